@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use flotte_proto::{AssemblyRecord, GroupRecord};
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
 use super::abroad::Abroad;
@@ -28,8 +28,8 @@ use crate::state_time::StateTime;
 #[derive(Debug)]
 pub struct GroupMachine {
     group: GroupId,
-    /// Held for one entry at a time by apply.
-    state: Mutex<GroupState>,
+    /// Written for one entry at a time by apply. A snapshot of it reads it for longer, while nothing is applied.
+    state: RwLock<GroupState>,
     time: Arc<StateTime>,
     /// That of the state, for readers that must not wait for its lock.
     last_epoch: AtomicU64,
@@ -95,7 +95,7 @@ impl GroupMachine {
             payloads,
             group,
             users: RwLock::new(Arc::clone(state.users())),
-            state: Mutex::new(state),
+            state: RwLock::new(state),
             time: Arc::default(),
             last_epoch: AtomicU64::new(0),
             applied: Mutex::default(),
@@ -115,8 +115,8 @@ impl GroupMachine {
     }
 
     /// Reads the state. Keep it short: apply waits.
-    pub fn read(&self) -> MutexGuard<'_, GroupState> {
-        self.state.lock()
+    pub fn read(&self) -> RwLockReadGuard<'_, GroupState> {
+        self.state.read()
     }
 
     /// State time as it passes.
@@ -173,7 +173,7 @@ impl GroupMachine {
 impl Machine for GroupMachine {
     fn apply(&self, index: u64, _term: u64, entry: Bytes) -> Result<Bytes, Fatal> {
         let mut effects = Effects::default();
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         let reply = state.apply(self.group, index, &entry, &mut effects);
         self.time.moved_to(state.time_ms());
         self.last_epoch.store(state.last_epoch(), Ordering::Release);
@@ -204,7 +204,7 @@ impl Machine for GroupMachine {
     }
 
     fn freeze(&self) -> Box<dyn FrozenState> {
-        let state = self.state.lock();
+        let state = self.state.read();
         Box::new(Frozen {
             records: state.client_records(),
             assemblies: state.assemblies.records().collect(),
@@ -213,7 +213,7 @@ impl Machine for GroupMachine {
     }
 
     fn live_bytes(&self) -> u64 {
-        self.state.lock().bytes()
+        self.state.read().bytes()
     }
 
     fn restore(&self, _index: u64, data: &mut dyn Read) -> Result<(), RestoreError> {
@@ -224,7 +224,7 @@ impl Machine for GroupMachine {
         self.time.moved_to(state.time_ms());
         self.last_epoch.store(state.last_epoch(), Ordering::Release);
         *self.users.write() = Arc::clone(state.users());
-        *self.state.lock() = state;
+        *self.state.write() = state;
         self.followers.note_all();
         self.abroad.note_all();
         self.work.notify_one();
