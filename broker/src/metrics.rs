@@ -6,9 +6,11 @@ mod counts;
 mod descriptions;
 mod kept;
 mod process;
+mod shares;
 
 pub use counts::Count;
 pub use process::resident_bytes;
+pub use shares::ShareLags;
 
 use std::sync::OnceLock;
 use std::time::Duration;

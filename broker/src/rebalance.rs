@@ -1,6 +1,6 @@
 //! Clients are spread evenly over the nodes: the node that an operator asks looks how many each has, and has those with too
-//! many send some to those with too few, as a draining node does. Sessions that outlive their connections stay: what they
-//! hold is on their node.
+//! many send some to those with too few, as a draining node does. Durable sessions from before feature level 4 stay: what
+//! they hold is on their node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -43,6 +43,11 @@ impl Fences {
         true
     }
 
+    /// Whether no publisher is remembered.
+    pub fn is_empty(&self) -> bool {
+        self.publishers.is_empty()
+    }
+
     fn insert(&mut self, publisher: Box<[u8]>, epoch: u64, until_ms: u64) {
         self.ends.push_back((until_ms, publisher.clone()));
         self.publishers.insert(publisher, Fence { epoch, until_ms });

@@ -70,12 +70,13 @@ fn each_copy_that_the_cluster_keeps_counts_once_over_all_nodes_and_restarts() {
         publisher
             .publish(publish(&topic).qos1(2).payload("expires").props(short))
             .await;
-        for id in 3..7 {
+        wait_copies(&cluster, [2, 1, 1, 0, 0]).await;
+        for id in 3..8 {
             publisher
                 .publish(publish(&topic).qos1(id).payload("waits"))
                 .await;
         }
-        wait_copies(&cluster, [6, 1, 0, 0, 5]).await;
+        wait_copies(&cluster, [7, 1, 1, 0, 5]).await;
         assert_eq!(sum(&cluster, "flotte_queues_nearly_full"), 1.0);
         let away = "flotte_sessions{kind=\"durable\",state=\"offline\"}";
         assert_eq!(sum(&cluster, away), 1.0);
@@ -83,13 +84,9 @@ fn each_copy_that_the_cluster_keeps_counts_once_over_all_nodes_and_restarts() {
         cluster.nodes.iter_mut().for_each(Broker::kill9);
         cluster.nodes.iter_mut().for_each(Broker::respawn);
         cluster.wait_ready();
-        wait_copies(&cluster, [6, 1, 0, 0, 5]).await;
+        wait_copies(&cluster, [7, 1, 1, 0, 5]).await;
 
-        // The first to be dropped is the one that has expired.
         let mut publisher = come(&cluster, 2, Version::V5, &fresh("p")).await;
-        publisher
-            .publish(publish(&topic).qos1(1).payload("waits"))
-            .await;
         publisher
             .send(publish(&topic).qos1(2).payload("too many"))
             .await;

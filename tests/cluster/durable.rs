@@ -1,11 +1,12 @@
 //! Sessions that outlive their connections live in the cluster: their clients find them at any node, whichever node died.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use flotte_tests::cluster::steady;
 use flotte_tests::{
-    Broker, Client, Cluster, Launch, Received, Version, block_on, connect, fresh, puback, pubcomp,
-    publish, pubrec, pubrel,
+    Broker, Client, Cluster, Launch, Received, Version, admin, block_on, connect, fresh, puback,
+    pubcomp, publish, pubrec, pubrel,
 };
 
 use crate::common::{durable, on_shared, reconnect};
@@ -211,6 +212,89 @@ fn what_was_acknowledged_survives_the_kill_of_any_node() {
             let mut client = come(cluster.mqtt(number % 3), Version::V5, id).await;
             assert!(client.session_present());
             take_all(&mut client, &payloads).await;
+            client.leave().await;
+        }
+    });
+}
+
+#[test]
+fn puback_waits_for_a_majority_unless_the_topic_is_acknowledged_locally() {
+    const EARLY: &str = "flotte_publishes_acked_early_total";
+    block_on(async {
+        let cluster = Cluster::start_with(|launch| {
+            steady(launch).env("FLOTTE_DURABILITY__TOPIC", "t/fast=local")
+        });
+        let here = cluster.follower();
+        let mut client = come(cluster.mqtt(here), Version::V5, "d").await;
+        client.subscribe("t/+", 1).await;
+        let mut publisher = come(cluster.mqtt(here), Version::V5, "p").await;
+        // It has a key, which is done only once the queue has the message.
+        publisher
+            .publish(publish("t/fast").qos_bits(2, 9).payload("0"))
+            .await;
+        let others = || (0..3).filter(|node| *node != here);
+        others().for_each(|node| cluster.nodes[node].pause());
+        publisher
+            .publish(publish("t/fast").qos1(1).payload("1"))
+            .await;
+        publisher.send(publish("t/safe").qos1(2).payload("2")).await;
+        publisher.expect_silence(Duration::from_millis(300)).await;
+        others().for_each(|node| cluster.nodes[node].resume());
+        publisher.recv_ack(4, 2).await;
+        take_all(&mut client, &["0", "1", "2"]).await;
+        assert_eq!(admin::metric(cluster.nodes[here].admin(), EARLY), Some(1.0));
+    });
+}
+
+#[test]
+fn qos_0_that_would_wait_comes_once_to_a_client_that_is_there() {
+    block_on(async {
+        let node = Launch::new("qos0")
+            .env("FLOTTE_SESSION__QUEUE_QOS0", true)
+            .start();
+        let mut client = come(node.mqtt(), Version::V311, "d").await;
+        client.subscribe("t", 0).await;
+        for payload in ["1", "2"] {
+            say(node.mqtt(), "t", 1, &[payload]).await;
+            client.take(payload).await;
+        }
+        client.fence().await;
+    });
+}
+
+/// A client that hears PUBCOMP uses the packet id again.
+#[test]
+fn a_repeated_pubrel_is_not_answered_before_the_first() {
+    on_shared(async |cluster| {
+        let mut client = come(cluster.mqtt(0), Version::V5, &fresh("d")).await;
+        client.send(publish(fresh("t")).qos_bits(2, 1)).await;
+        client.recv_kind(5).await;
+        client.send(pubrel(1)).await;
+        client.send(pubrel(1)).await;
+        for reason in [0, 0x92] {
+            assert_eq!(client.recv_kind(7).await.reason(), reason);
+        }
+        client.leave().await;
+    });
+}
+
+#[test]
+fn qos_0_reaches_a_client_as_soon_as_it_is_back() {
+    /// After this time CONNACK does not wait for the routes any more.
+    const ROUTED_WITHIN: Duration = Duration::from_millis(200);
+    on_shared(async |cluster| {
+        let mut publisher = cluster.client(0, Version::V311).await;
+        for _ in 0..3 {
+            let (id, topic) = (fresh("d"), fresh("t"));
+            let mut client = come(cluster.mqtt(1), Version::V311, &id).await;
+            client.subscribe(&topic, 0).await;
+            client.leave().await;
+            let began = Instant::now();
+            let mut client = come(cluster.mqtt(2), Version::V311, &id).await;
+            if began.elapsed() < ROUTED_WITHIN {
+                publisher.send(publish(&topic).payload("at once")).await;
+                client.take("at once").await;
+            }
             client.leave().await;
         }
     });

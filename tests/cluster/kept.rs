@@ -1,9 +1,11 @@
 //! What the cluster keeps of clients that are away: how much it may be, and its end by an operator.
 
+use std::time::Duration;
+
 use flotte_tests::wire::prop;
 use flotte_tests::{
     Client, Cluster, Connect, Launch, Version, admin, block_on, connect, fresh, props, publish,
-    will,
+    until, will,
 };
 
 use crate::common::{VERSIONS, ctl, durable, on_shared};
@@ -169,5 +171,47 @@ fn an_operator_sees_and_ends_what_is_kept() {
         assert!(code == Some(1) && said.contains("`nobody`"), "{said}");
         live.expect_refused(&[0x98]).await;
         back.expect_refused(&[0x98]).await;
+    });
+}
+
+#[test]
+fn an_operator_sees_what_is_in_flight_and_what_groups_keep() {
+    const PATIENCE: Duration = Duration::from_secs(20);
+    on_shared(|cluster| async move {
+        let (id, topic) = (fresh("d"), fresh("t"));
+        let slow = props()
+            .u32(prop::SESSION_EXPIRY, 600)
+            .u16(prop::RECEIVE_MAXIMUM, 2);
+        let packet = connect(&id).props(slow);
+        let mut client = Client::connect(cluster.mqtt(0), Version::V5, packet).await;
+        client.subscribe(&topic, 1).await;
+        let mut publisher = cluster.client(1, Version::V5).await;
+        for number in 1..=5 {
+            publisher.publish(publish(&topic).qos1(number)).await;
+        }
+        let asked = cluster.nodes[2].admin();
+        let shows = async |connected: bool| {
+            let session = admin::json(asked, &format!("/api/v1/sessions/{id}"))?;
+            let queue = &session["queue"];
+            let is_right = queue["messages"] == 5 && queue["in_flight"] == 2;
+            (is_right && session["connected"] == connected).then_some(())
+        };
+        until(PATIENCE, "two of five in flight", || shows(true)).await;
+        client.cut();
+        until(PATIENCE, "the same while it is away", || shows(false)).await;
+        let (routes, _) = ctl(asked, &["routes", "match", &topic]);
+        assert!(routes.contains("durable sessions of group"), "{routes}");
+        let (filters, _) = ctl(asked, &["subscriptions", "--client", &id]);
+        assert!(filters.contains(&topic), "{filters}");
+        until(PATIENCE, "a group that keeps them", || async {
+            let groups = admin::json(asked, "/api/v1/groups")?;
+            let mut groups = groups["items"].as_array()?.iter();
+            groups
+                .any(|group| group["messages"].as_u64() >= Some(5))
+                .then_some(())
+        })
+        .await;
+        let (groups, code) = ctl(asked, &["groups"]);
+        assert!(code == Some(0) && groups.contains("LAG"), "{groups}");
     });
 }

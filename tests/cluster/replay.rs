@@ -169,3 +169,18 @@ fn retained_messages_of_all_kinds_come_at_their_own_qos() {
         client.leave().await;
     });
 }
+
+#[test]
+fn a_retained_message_that_was_in_flight_comes_again_with_dup() {
+    on_shared(async |cluster| {
+        let (id, topic) = (fresh("d"), fresh("t"));
+        retain(cluster, &topic, 1, 1).await;
+        let mut client = come(cluster, 0, &id).await;
+        client.subscribe(format!("{topic}/#"), 1).await;
+        let first = client.recv_publish().await;
+        client.cut();
+        let again = come(cluster, 1, &id).await.recv_publish().await;
+        assert!(!first.dup() && again.dup(), "{first:?} {again:?}");
+        assert_eq!(first.packet_id(), again.packet_id());
+    });
+}

@@ -186,3 +186,22 @@ fn what_waits_for_a_member_goes_to_another() {
         ann.fence().await;
     });
 }
+
+#[test]
+fn a_copy_that_rules_lower_to_qos_0_comes_once() {
+    let low = "[[rule]]\neffect = \"deny\"\ntopics = [\"open/low\"]\nqos = [1, 2]\n";
+    let files = Files::new("flotte", &format!("{ROOT}{low}{WITHOUT_ANN}"), "");
+    let node = files.start();
+    block_on(async {
+        let version = Version::V5;
+        let mut ann = Client::connect(node.mqtt(), version, of(version, "ann", "d")).await;
+        ann.subscribe("open/#", 1).await;
+        let mut root = Client::connect(node.mqtt(), version, connect(fresh("root"))).await;
+        for text in ["1", "2"] {
+            root.publish(publish("open/low").qos1(1).payload(text))
+                .await;
+            ann.take(text).await;
+        }
+        ann.fence().await;
+    });
+}

@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use super::Context;
 use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::problem::problem;
-use super::why;
+use super::{groups, why};
 use crate::cli::ctl::model;
 use crate::connection::Shared;
 use crate::session::{Session, Wake};
@@ -30,7 +30,7 @@ use crate::session::{Session, Wake};
 /// How long a kicked connection may take to close.
 const KICK_WAIT: Duration = Duration::from_secs(2);
 /// Bytes of one answer to another node, but for its last session: consensus shares the stream with it.
-const PAGE_BYTES_MAX: usize = 128 << 10;
+pub(super) const PAGE_BYTES_MAX: usize = 128 << 10;
 
 pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new()
@@ -227,6 +227,15 @@ pub async fn answer(shared: Arc<Shared>, request: ClientsRequest) -> ClientsResp
             why: why::known(&shared, &ask),
             ..ClientsResponse::default()
         },
+        Some(ClientsAsk::Named(named)) => {
+            let found = named.clients.iter().take(LIMIT_MAX).filter_map(find);
+            ClientsResponse {
+                sessions: found.map(|session| described(&session)).collect(),
+                ..ClientsResponse::default()
+            }
+        }
+        Some(ClientsAsk::Groups(_)) => groups::led(&shared),
+        Some(ClientsAsk::Shares(page)) => groups::shares_here(&shared, &page),
         None => ClientsResponse::default(),
     }
 }
@@ -253,7 +262,12 @@ fn page_of(shared: &Shared, page: &ClientsPage) -> ClientsResponse {
 }
 
 fn described(session: &Arc<Session>) -> ClientSession {
-    let (queued, inflight) = session.output().lock().counts();
+    let output = session.output().lock();
+    let ((queued, inflight), next) = (output.counts(), output.next_stored());
+    drop(output);
+    let unread = session
+        .kept()
+        .and_then(|kept| kept.session().count_from(next));
     let connection = session.client_info().map(|info| ClientConnection {
         username: info.username.as_deref().map(Into::into),
         version: match info.version {
@@ -273,7 +287,7 @@ fn described(session: &Arc<Session>) -> ClientSession {
         client: session.client.as_bytes().clone(),
         durable: session.is_durable(),
         subscriptions: session.subscriptions().lock().len() as u64,
-        queued: queued as u64,
+        queued: queued as u64 + unread.unwrap_or(0),
         inflight: inflight as u64,
         connection,
     }

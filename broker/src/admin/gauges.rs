@@ -2,10 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
-use flotte_cluster::handle::{Role, Status};
+use flotte_cluster::handle::Role;
 use metrics::gauge;
 
 use crate::connection::Shared;
+use crate::metrics::ShareLags;
 use crate::sys::Census;
 
 /// Sets all gauges that nobody keeps up to date otherwise.
@@ -24,7 +25,6 @@ pub(super) fn record(shared: &Shared) {
     gauge!("flotte_routes", "kind" => "node").set(status.routes.0 as f64);
     gauge!("flotte_routes", "kind" => "share").set(status.routes.1 as f64);
     gauge!("flotte_routes", "kind" => "group").set(status.routes.2 as f64);
-    share_queues(shared, &status);
     gauge!("flotte_retained_messages").set(status.retained.0 as f64);
     gauge!("flotte_retained_bytes").set(status.retained.1 as f64);
     let coming = status.retained_coming;
@@ -67,17 +67,20 @@ pub(super) fn record(shared: &Shared) {
 }
 
 /// Those of each group are told by its leader alone.
-fn share_queues(shared: &Shared, status: &Status) {
+pub(super) fn share_queues(shared: &Shared) -> ShareLags {
+    let (status, mut lags) = (shared.cluster().status(), ShareLags::default());
     let (mut messages, mut oldest_ms) = (0, 0);
     for (group, queue, age_ms) in shared.cluster().share_queues() {
         let mut groups = status.groups.iter();
         if groups.any(|known| known.id == group && known.role == Role::Leader) {
+            lags.add(&queue.share, queue.messages, age_ms);
             messages += queue.messages;
             oldest_ms = oldest_ms.max(age_ms);
         }
     }
     gauge!("flotte_shared_queued").set(messages as f64);
     gauge!("flotte_shared_oldest_seconds").set(oldest_ms as f64 / 1_000.0);
+    lags
 }
 
 fn sessions(shared: &Shared) {

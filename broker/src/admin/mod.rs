@@ -5,6 +5,7 @@ mod api;
 mod browsers;
 pub(crate) mod clients;
 mod gauges;
+mod groups;
 mod membership;
 mod operations;
 mod problem;
@@ -158,6 +159,7 @@ fn routes(exposure: Exposure) -> Router<Context> {
             .merge(operations::routes())
             .merge(membership::routes())
             .merge(sessions::routes())
+            .merge(groups::routes())
             .merge(why::routes())
             .merge(topics::routes());
         routes = routes.nest("/api/v1", all.layer(map_response(texts::shown)));
@@ -209,7 +211,10 @@ async fn readyz(State(context): State<Context>) -> Response {
 
 async fn metrics(State(context): State<Context>) -> Response {
     gauges::record(&context.shared);
-    let text = crate::metrics::render(&context.recorder, &context.shared.cluster().led_sessions());
+    let lags = gauges::share_queues(&context.shared);
+    let led = context.shared.cluster().led_sessions();
+    let mut text = crate::metrics::render(&context.recorder, &led);
+    lags.render(&mut text);
     (
         [(
             header::CONTENT_TYPE,

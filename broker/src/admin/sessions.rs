@@ -11,7 +11,9 @@ use bytes::Bytes;
 use flotte_cluster::handle::NEVER_S;
 use flotte_cluster::id::{GroupId, NodeId};
 use flotte_cluster::level::FeatureLevel;
-use flotte_cluster::wire::{ClientsAsk, ClientsResponse, KeptClient, KeptPage, Kicked};
+use flotte_cluster::wire::{
+    ClientsAsk, ClientsResponse, KeptClient, KeptPage, Kicked, NamedClients,
+};
 use serde::Deserialize;
 
 use super::Context;
@@ -125,19 +127,38 @@ pub(super) async fn page_of(
     limit: usize,
 ) -> model::Page<model::Session> {
     let answers = ask_all(shared, ClientsAsk::Kept(page)).await;
-    let nodes = shared.cluster().status().nodes.into_iter();
-    let names = Names {
-        nodes: nodes.map(|node| (node.id.0, node.name)).collect(),
-        replicas: shared.cluster().replicas(),
-    };
+    let names = Names::new(shared);
     let responses = answers.given.into_iter().map(|(_, response)| response);
     let (kept, more) = merge(responses, limit);
-    let items: Vec<_> = kept.map(|one| shown(one, &names)).collect();
+    let mut kept: Vec<KeptClient> = kept.collect();
+    ask_owners(shared, &mut kept).await;
+    let items: Vec<_> = kept.into_iter().map(|one| shown(one, &names)).collect();
     let next = items.last().map(|last| last.client_id.clone());
     model::Page {
         items,
         next: next.filter(|_| more),
         missing: answers.missing,
+    }
+}
+
+/// Only the node of a connected client knows what is in flight to it. `kept` is in the order of the clients' ids.
+async fn ask_owners(shared: &Shared, kept: &mut [KeptClient]) {
+    let has_messages = |one: &&KeptClient| one.queue.is_some_and(|queue| queue.messages > 0);
+    let connected = kept.iter().filter(|one| one.offline_since_ms.is_none());
+    let clients: Vec<Bytes> = connected
+        .filter(has_messages)
+        .map(|one| one.client.clone())
+        .collect();
+    if clients.is_empty() {
+        return;
+    }
+    let answers = ask_all(shared, ClientsAsk::Named(NamedClients { clients })).await;
+    for session in answers.given.into_iter().flat_map(|(_, one)| one.sessions) {
+        if let Ok(at) = kept.binary_search_by(|one| one.client.cmp(&session.client))
+            && let Some(queue) = &mut kept[at].queue
+        {
+            queue.in_flight = session.inflight.min(queue.messages);
+        }
     }
 }
 
@@ -173,17 +194,29 @@ fn merge(
 }
 
 /// What nodes are called, and which of them keep a group.
-struct Names {
+pub(super) struct Names {
     nodes: BTreeMap<u64, String>,
     replicas: BTreeMap<GroupId, Vec<NodeId>>,
 }
 
 impl Names {
+    pub(super) fn new(shared: &Shared) -> Self {
+        let nodes = shared.cluster().status().nodes.into_iter();
+        Self {
+            nodes: nodes.map(|node| (node.id.0, node.name)).collect(),
+            replicas: shared.cluster().replicas(),
+        }
+    }
+
+    pub(super) fn groups(&self) -> impl Iterator<Item = u32> {
+        self.replicas.keys().map(|group| group.0)
+    }
+
     fn of(&self, node: u64) -> Option<String> {
         self.nodes.get(&node).cloned()
     }
 
-    fn of_group(&self, group: u32) -> Vec<String> {
+    pub(super) fn of_group(&self, group: u32) -> Vec<String> {
         let replicas = self.replicas.get(&GroupId(group)).into_iter().flatten();
         let mut names: Vec<String> = replicas.filter_map(|node| self.of(node.0)).collect();
         names.sort_unstable();
@@ -196,6 +229,7 @@ fn shown(kept: KeptClient, names: &Names) -> model::Session {
         queue: kept.queue.map(|queue| model::Queue {
             subscriptions: queue.subscriptions,
             messages: queue.messages,
+            in_flight: queue.in_flight,
             bytes: queue.bytes,
             oldest_since: (queue.oldest_ms > 0).then(|| rfc3339(queue.oldest_ms)),
         }),

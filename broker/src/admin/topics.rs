@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use flotte_cluster::id::NodeRef;
 use flotte_cluster::meta::Retained as Stored;
 use flotte_cluster::wire::{Retain, RetainedMessage};
+use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::topic::{TopicFilter, TopicName};
 use serde::Deserialize;
 use tracing::info;
@@ -26,7 +27,6 @@ use crate::session::{Session, wall_ms};
 pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new()
         .route("/subscriptions", get(subscriptions))
-        .route("/shares", get(shares))
         .route("/routes", get(destinations))
         .route("/retained", get(retained).delete(delete))
 }
@@ -73,42 +73,26 @@ async fn subscriptions(
             break;
         }
     }
+    if let (Some(client), true) = (&query.client, sessions.is_empty()) {
+        items = kept_subscriptions(&context.shared, client);
+    }
     Json(model::Page::of_one_node(items, next))
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SharesQuery {
-    limit: Option<usize>,
-    cursor: Option<String>,
-}
-
-/// Shared subscriptions whose messages wait in the cluster, as the replicas on this node have them.
-async fn shares(
-    State(context): State<Context>,
-    Query(query): Query<SharesQuery>,
-) -> Json<model::Page<model::Share>> {
-    let mut queues = context.shared.cluster().share_queues();
-    let cursor = query.cursor.unwrap_or_default();
-    queues.retain(|(_, queue, _)| queue.share > cursor);
-    queues.sort_by(|a, b| a.1.share.cmp(&b.1.share));
-    let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
-    let is_more = queues.len() > limit;
-    queues.truncate(limit);
-    let last = queues.last().map(|(_, queue, _)| queue.share.clone());
-    let items = queues.into_iter().map(|(_, queue, age_ms)| model::Share {
-        filter: queue.share,
-        connected: queue.connected,
-        away: queue.away,
-        messages: queue.messages,
-        waiting: queue.waiting,
-        bytes: queue.bytes,
-        oldest_s: queue.oldest_ms.map(|_| age_ms / 1_000),
+/// Those of a client that is not connected here, where a replica on this node keeps its session.
+fn kept_subscriptions(shared: &Shared, client: &str) -> Vec<model::Subscription> {
+    let all = shared.cluster().kept_subscriptions(client.as_bytes());
+    let shown = all.into_iter().flatten().filter_map(|one| {
+        let options = SubscribeOptions::from_byte(u8::try_from(one.options).ok()?).ok()?;
+        Some(model::Subscription {
+            client_id: client.to_owned(),
+            filter: String::from_utf8_lossy(&one.filter).into_owned(),
+            qos: options.qos as u8,
+            no_local: options.no_local,
+            retain_as_published: options.retain_as_published,
+        })
     });
-    Json(model::Page::of_one_node(
-        items.collect(),
-        last.filter(|_| is_more),
-    ))
+    shown.collect()
 }
 
 #[derive(Debug, Deserialize)]
@@ -148,7 +132,13 @@ async fn destinations(State(context): State<Context>, Query(query): Query<TopicQ
     });
     let routes = model::Routes {
         topic: topic.as_str().to_owned(),
-        nodes: found.nodes.iter().map(name).collect(),
+        nodes: found
+            .nodes
+            .iter()
+            .chain(&found.qos0_nodes)
+            .map(name)
+            .collect(),
+        groups: found.groups.iter().map(|(group, _)| group.0).collect(),
         shares: shares.collect(),
     };
     Json(routes).into_response()

@@ -96,7 +96,7 @@ impl Connection {
             discard_will,
             expiry_s,
             will_after_s,
-            sent_end: self.sent_end(),
+            sent_end: self.end_stored(),
             unsettled: !is_settled,
         };
         let may_fire = !discard_will && will_after_s.is_none() && *end != End::TakenOver;
@@ -106,10 +106,10 @@ impl Connection {
         })
     }
 
-    /// Up to where the client was sent what the cluster keeps for it.
-    fn sent_end(&self) -> Option<u64> {
+    /// Up to where the client was sent what the cluster keeps for it. It is sent no more of that.
+    fn end_stored(&self) -> Option<u64> {
         self.session.kept()?;
-        Some(self.session.output().lock().stored_sent_end())
+        Some(self.session.output().lock().end_stored())
     }
 
     /// The bytes of a DISCONNECT that the client takes; none, where it takes none at all.

@@ -148,7 +148,7 @@ impl Arrival {
         };
         Span::current().record("client", admitted.client.as_str());
         let opened = self.commit(&admitted, &mut buffer, &mut pending).await?;
-        self.open(admitted, opened, decoder, buffer)
+        self.open(admitted, opened, decoder, buffer).await
     }
 
     /// None = nothing more is to be said.
@@ -239,7 +239,7 @@ impl Arrival {
     }
 
     /// The CONNECT is committed: takes the session.
-    fn open(
+    async fn open(
         self,
         admitted: Admitted,
         mut opened: Opened,
@@ -287,7 +287,7 @@ impl Arrival {
         let who = (&admitted.subject, admitted.proof);
         access::attach(&shared, &session, who, &self.signal);
         let subscriptions = subscriptions.unwrap_or_default();
-        let replays = resuming::restore(&shared, &session, subscriptions);
+        let replays = resuming::restore(&shared, &session, subscriptions).await;
         if shared
             .cluster()
             .me()

@@ -1,6 +1,7 @@
 //! A client whose session the cluster keeps is back: its subscriptions are those that it had.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotte_cluster::wire::Subscription as KeptSubscription;
 use flotte_mqtt::ByteStr;
@@ -11,13 +12,34 @@ use super::worker::Shared;
 use crate::router::{Noted, Replay};
 use crate::session::{Session, Subscription};
 
-/// Has this node serve the subscriptions of a session that the cluster kept. What comes at QoS 0 follows once other nodes know. Returns the
-/// replays that no former connection has finished.
-pub(super) fn restore(
+/// CONNACK waits so long for the routes of a session, if it has no more subscriptions than this. Without them only QoS 0 is lost.
+const ROUTED_WITHIN: Duration = Duration::from_millis(200);
+const ROUTED_MAX: usize = 100;
+
+/// Has this node serve the subscriptions of a session that the cluster kept. Returns the replays that no former connection has finished.
+pub(super) async fn restore(
     shared: &Shared,
     session: &Arc<Session>,
     kept: Vec<KeptSubscription>,
 ) -> Vec<Replay> {
+    let is_shared = |one: &KeptSubscription| one.filter.starts_with(b"$share/");
+    let (shares, ordinary): (Vec<_>, Vec<_>) = kept.into_iter().partition(is_shared);
+    let waits = (1..=ROUTED_MAX).contains(&ordinary.len());
+    let replays = serve(shared, session, ordinary);
+    if waits {
+        // What comes at QoS 0 follows the routes to this node, and a client that is back expects it at once. Boxed, as most CONNECTs
+        // do not come here.
+        let routed = tokio::time::timeout(ROUTED_WITHIN, shared.router.routed(session));
+        let _ = Box::pin(routed).await;
+    }
+    // Last, as a member is given messages as soon as it has joined.
+    if !shares.is_empty() && !session.is_ended() {
+        serve(shared, session, shares);
+    }
+    replays
+}
+
+fn serve(shared: &Shared, session: &Arc<Session>, kept: Vec<KeptSubscription>) -> Vec<Replay> {
     let mut replays = Vec::new();
     for one in kept {
         let Some(subscription) = subscription_from(&one) else {

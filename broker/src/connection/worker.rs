@@ -126,6 +126,7 @@ impl Shared {
             epoch: opened.epoch,
             discard_will: !opened.drops_will,
             will_after_s: opened.drops_will.then_some(will_after_s),
+            sent_end: opened.kept.as_ref().map(|_| 0),
             ..Close::default()
         }));
     }

@@ -85,6 +85,9 @@ mod tests {
             copies,
             sums: Default::default(),
             coming: (0, 0),
+            sessions: 1,
+            bytes: 0,
+            lag: 0,
         };
         insert(&mut text, &[led]);
         let begin = "# TYPE flotte_copies_accepted_total counter\n\

@@ -95,6 +95,8 @@ impl Router {
 /// Lowers the QoS of a target to what is allowed. False = nothing is.
 fn keeps(judges: (&Rules, &Notices), topic: &TopicName, target: &mut Target) -> bool {
     match allowed_qos(judges, topic, &target.session, target.qos) {
+        // Its QoS 1 and 2 come by its group, and are lowered when they are sent. Lowered to 0 here, they would come twice.
+        Some(_) if target.session.kept().is_some() => true,
         Some(qos) => {
             target.qos = qos;
             true

@@ -59,7 +59,9 @@ impl Router {
         placing: Option<&'a Arc<Placing>>,
     ) -> Option<&'a Arc<Placing>> {
         let placing = placing.filter(|_| matched.is_kept(message.qos))?;
-        let is_early = self.durability.ack_of(&message.topic) == Ack::Local;
+        // A key is done only once all groups have its message: they drop one whose key is done.
+        let is_early =
+            message.will.is_none() && self.durability.ack_of(&message.topic) == Ack::Local;
         Count::ACKED_EARLY.add(is_early.into());
         (!is_early).then_some(placing)
     }

@@ -181,6 +181,19 @@ impl Router {
         drop(self.join_share(session, filter, options, id));
     }
 
+    /// Resolves once all nodes know the routes to this node for the subscriptions of a session.
+    pub async fn routed(self: &Arc<Self>, session: &Session) -> Result<(), Refused> {
+        let filters: Vec<SubscriptionFilter> = {
+            let held = session.subscriptions().lock();
+            held.iter().map(|(filter, _)| filter.clone()).collect()
+        };
+        let mut last = 0;
+        for filter in &filters {
+            last = last.max(self.announce(filter, subscriptions::Change::None).await?);
+        }
+        self.cluster().barrier(last).await
+    }
+
     /// Removes a subscription. Says whether there was one.
     pub fn unsubscribe(
         self: &Arc<Self>,

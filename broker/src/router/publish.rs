@@ -234,9 +234,10 @@ impl Router {
         if !overtakes && !self.has_fences.load(Ordering::Relaxed) {
             return false;
         }
-        self.has_fences.store(true, Ordering::Relaxed);
         let mut fences = self.fences.lock();
-        !fences.admit(message.publisher.as_bytes(), epoch, overtakes, now_ms())
+        let is_admitted = fences.admit(message.publisher.as_bytes(), epoch, overtakes, now_ms());
+        self.has_fences.store(!fences.is_empty(), Ordering::Relaxed);
+        !is_admitted
     }
 
     /// Puts a message into the queues of sessions here.
@@ -244,9 +245,12 @@ impl Router {
         let now = now_ms();
         let (mut frames, mut framed) = (Frames::default(), 0);
         let mut shared: Option<Arc<Message>> = None;
+        // What the node says of itself under `$SYS` goes to no group.
+        let is_of_client = message.origin.is_some() || message.will.is_some();
+        let keeps_qos0 = self.queue.qos0 && is_of_client;
         for target in targets {
             let qos = message.qos.min(target.qos);
-            if qos > QoS::AtMostOnce && target.session.kept().is_some() {
+            if (qos > QoS::AtMostOnce || keeps_qos0) && target.session.kept().is_some() {
                 // It comes by the group that keeps the session.
                 continue;
             }

@@ -99,6 +99,9 @@ impl Router {
             if !self.deliver(&mut replay, page).await? {
                 return Ok(None);
             }
+            if let Some(noted) = &mut replay.noted {
+                noted.repeats = noted.repeats.saturating_sub(count);
+            }
             let Some(last) = &cursor else {
                 return Ok(replay.noted.is_some().then_some(replay));
             };
@@ -191,7 +194,7 @@ impl Router {
             if replay.noted.is_some() && qos == QoS::ExactlyOnce {
                 queued.push_back(delivery);
             } else {
-                output.enqueue(delivery, now);
+                output.enqueue_at(replay.stage(), delivery, now);
             }
         }
         output.flush(now, self.cluster().lease().held());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use flotte_cluster::handle::Refused;
 use flotte_cluster::wire::{Publication, ReplayStep, Replayed};
-use flotte_mqtt::session::Delivery;
+use flotte_mqtt::session::{Delivery, Stage};
 use futures::future::join_all;
 
 use super::Router;
@@ -31,6 +31,8 @@ pub struct Noted {
     pub since: u64,
     /// The topic up to which the client has all; empty = none.
     pub after: String,
+    /// So many of the next messages a former connection may have been sent.
+    pub(super) repeats: usize,
     /// Where pages end that the client has not acknowledged: among all copies beside its line, and by topic. Bounded by the room for copies.
     pages: VecDeque<(u64, String)>,
 }
@@ -58,6 +60,9 @@ impl Router {
         };
         if !until(replay, has_waited).await {
             return Ok(false);
+        }
+        if let Some(noted) = &mut replay.noted {
+            noted.repeats = self.queue.reach as usize;
         }
         replay.upto = self.cluster().read_index().await?;
         Ok(true)
@@ -168,6 +173,14 @@ impl Replay {
                 tokio::time::sleep(pause).await;
                 pause = (2 * pause).min(PAUSE_MAX);
             }
+        }
+    }
+
+    /// How far its next messages came on former connections [MQTT-3.3.1-1].
+    pub(super) fn stage(&self) -> Stage {
+        match &self.noted {
+            Some(noted) if noted.repeats > 0 => Stage::Repeated,
+            _ => Stage::New,
         }
     }
 

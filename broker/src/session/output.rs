@@ -188,9 +188,9 @@ impl Output {
         self.outbound.next_stored()
     }
 
-    /// The sequence from which on none was sent.
-    pub fn stored_sent_end(&self) -> u64 {
-        self.outbound.stored_sent_end()
+    /// Sends no more of what the cluster keeps. Returns the sequence from which on nothing was sent.
+    pub fn end_stored(&mut self) -> u64 {
+        self.outbound.end_stored()
     }
 
     /// The sequence before which the client has all that the cluster keeps for it.
@@ -287,7 +287,14 @@ impl Output {
 
     /// Puts one copy in. Says whether the session is to be flushed by the caller's thread.
     pub fn enqueue(&mut self, delivery: Delivery, now_ms: u64) -> bool {
-        let enqueued = self.outbound.enqueue(delivery, now_ms, &mut self.buffer);
+        self.enqueue_at(Stage::New, delivery, now_ms)
+    }
+
+    /// The same for a copy that a former connection may have been sent.
+    pub fn enqueue_at(&mut self, stage: Stage, delivery: Delivery, now_ms: u64) -> bool {
+        let enqueued = self
+            .outbound
+            .enqueue_at(stage, delivery, now_ms, &mut self.buffer);
         metrics::count(&enqueued.tally);
         self.needs_flush()
     }

@@ -4,6 +4,7 @@
 
 mod publishing;
 mod routing;
+mod sweeping;
 mod telling;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use crate::id::{GroupId, NodeRef};
 use crate::meta::Routes;
 use publishing::Publishing;
 use routing::Routing;
+use sweeping::Sweeping;
 use telling::{Telling, homes_gone};
 
 /// Commands of one round.
@@ -78,6 +80,7 @@ pub struct Duties {
     publishing: Publishing,
     telling: Telling,
     routing: Routing,
+    sweeping: Sweeping,
 }
 
 impl Duties {
@@ -93,6 +96,7 @@ impl Duties {
             publishing: Publishing::default(),
             telling: Telling::default(),
             routing: Routing::new(group),
+            sweeping: Sweeping::default(),
         }
     }
 
@@ -170,6 +174,8 @@ impl Duties {
         let open_ms = if is_settled { view.open_ms } else { 0 };
         let mut commands = state.due(view.now_ms, open_ms, ROUND_MAX);
         commands.extend(self.telling.take_told(state.untold()));
+        let expired = self.sweeping.poll(state.sessions(), view.now_ms);
+        commands.extend(expired.map(Command::DropExpired));
         if self.reconciles {
             let is_up = |node| !(view.is_gone)(node);
             let orphans = state.orphans(is_up, ROUND_MAX);

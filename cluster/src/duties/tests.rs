@@ -2,8 +2,8 @@
 
 use flotte_proto::session_command::Command;
 use flotte_proto::{
-    Batch, Close, GroupEntry, Open, QueueLimits, SessionCommand, Subscribe, Subscription, Wants,
-    Will, WillDone,
+    Batch, Close, Enqueue, GroupEntry, JoinShare, Open, Publication, QueueLimits, SessionCommand,
+    Subscribe, Subscription, Wants, Will, WillDone,
 };
 use prost::Message;
 
@@ -267,4 +267,65 @@ fn a_route_that_came_too_late_is_found_by_the_next_comparison() {
     let newer = (Wants::Reliable, rig.state.index() + 1);
     rig.routes.set_group(&filter, GROUP, newer, 10);
     assert!(rig.route(10_000).is_empty(), "the group has gone on");
+}
+
+#[test]
+fn expired_messages_leave_queues_that_nobody_reads() {
+    let mut rig = Rig::new();
+    let join = Command::JoinShare(JoinShare {
+        share: "$share/g/t".into(),
+        options: 1,
+        durable: true,
+        ..JoinShare::default()
+    });
+    rig.apply(vec![
+        open("c", None),
+        subscribe("c", 1, &["t"]),
+        close("c", 1),
+        join,
+    ]);
+    let mortal = |share: &'static str| {
+        Command::Enqueue(Enqueue {
+            message: Some(Publication {
+                topic: "t".into(),
+                qos: 1,
+                expiry_ms: Some(500),
+                ..Publication::default()
+            }),
+            share: share.into(),
+            ..Enqueue::default()
+        })
+    };
+    rig.apply(vec![mortal(""), mortal("$share/g/t")]);
+    assert_eq!(rig.poll(), []);
+    rig.now_ms += 1_000;
+    let Some(Order::Propose(commands)) = rig.poll().pop() else {
+        panic!("nothing is proposed")
+    };
+    rig.apply(commands);
+    rig.state.check_invariants();
+    let counts = rig.state.sessions().counts();
+    assert_eq!((counts.expired, counts.queued()), (2, 0));
+}
+
+#[test]
+fn a_withdrawal_that_a_newer_route_has_overtaken_changes_nothing() {
+    let mut routes = Routes::default();
+    let filter = parse_filter("t".into()).unwrap().filter;
+    assert!(routes.set_group(&filter, GROUP, (Wants::Reliable, 9), 1));
+    assert!(!routes.set_group(&filter, GROUP, (Wants::Nothing, 8), 2));
+    assert!(routes.set_group(&filter, GROUP, (Wants::Nothing, 10), 3));
+}
+
+/// Its withdrawal may be on its way.
+#[test]
+fn a_route_from_before_a_subscription_does_not_serve_it() {
+    let mut routes = Routes::default();
+    let filter = parse_filter("t".into()).unwrap().filter;
+    routes.set_group(&filter, GROUP, (Wants::Reliable, 9), 1);
+    let serving = [9, 10].map(|version| {
+        let wants = Wants::Reliable.into();
+        routes.index_serving(&filter, GROUP, &flotte_proto::GroupWants { wants, version })
+    });
+    assert_eq!(serving, [Some(1), None]);
 }

@@ -72,7 +72,10 @@ impl Clients {
 
 /// What is kept of a client.
 pub(super) fn usage_of(id: &[u8], client: &Client) -> Usage {
-    usage(id, client.will.as_deref(), client.expiry_s)
+    match client.is_trace() {
+        true => Usage::default(),
+        false => usage(id, client.will.as_deref(), client.expiry_s),
+    }
 }
 
 /// What this CONNECT may add.

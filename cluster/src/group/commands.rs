@@ -56,6 +56,7 @@ fn came_with(command: &Command) -> FeatureLevel {
         | Command::Settle(_)
         | Command::Post(_)
         | Command::Release(_)
+        | Command::DropExpired(_)
         | Command::Part(_)
         | Command::JoinShare(_)
         | Command::LeaveShare(_)

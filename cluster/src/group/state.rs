@@ -86,7 +86,7 @@ impl Client {
     }
 
     /// Whether nothing is left of it but that something of it may still be on its way.
-    pub(super) fn is_trace(&self) -> bool {
+    pub fn is_trace(&self) -> bool {
         let has_more = self.home.is_some() || self.will.is_some() || self.session.is_some();
         !has_more && self.unsettled_until_ms > 0
     }
@@ -248,9 +248,10 @@ impl GroupState {
             Command::Subscribe(subscribe) => {
                 return self.subscribe(&subscribe, effects).encode_to_vec().into();
             }
-            Command::Settle(settle) => self.settle(&settle, effects),
+            Command::Settle(settle) => return self.settle(&settle, effects).encode_to_vec().into(),
             Command::Post(post) => return self.post(from.node, post).encode_to_vec().into(),
-            Command::Release(release) => self.release(&release),
+            Command::Release(release) => return self.release(&release).encode_to_vec().into(),
+            Command::DropExpired(queues) => self.drop_expired(&queues),
             Command::Part(part) => return self.part(from, &part, effects).encode_to_vec().into(),
             Command::JoinShare(join) => {
                 return self.join_share(from, &join, effects).encode_to_vec().into();
@@ -303,6 +304,8 @@ impl GroupState {
         if client.is_connected() {
             if let Some(number) = client.session {
                 self.sessions.disconnect(number, None);
+                // Some nodes may not know yet that its node is gone, and take what that still sends.
+                client.unsettled_until_ms = self.time_ms + FENCED_MS;
             }
             self.disconnected(id.clone(), client, effects);
         } else {

@@ -43,6 +43,21 @@ impl GroupState {
         false
     }
 
+    /// A client whose session the group keeps is back after the delay of its will, but before the leader has said so: all nodes may have
+    /// been down [MQTT-3.1.2-8].
+    pub(super) fn fire_overdue_will(
+        &mut self,
+        id: &Bytes,
+        old: &mut Client,
+        effects: &mut Effects,
+    ) {
+        let is_overdue = will_due(old).is_some_and(|due| due <= self.time_ms);
+        let fires = is_overdue && old.session.is_some() && old.will_after_s.is_none();
+        if let Some(will) = old.will.take_if(|_| fires) {
+            self.fire(id.clone(), *will, None, effects);
+        }
+    }
+
     /// A client said goodbye as it was being sent away: it does not return, and nobody is to miss it.
     pub(super) fn drop_put_off(&mut self, id: &Bytes, epoch: u64) {
         let is_it = |client: &Client| client.epoch == epoch && client.will_after_s.is_some();

@@ -107,7 +107,10 @@ impl Cluster {
         let kept = match reply.kept {
             true => {
                 let (here, who) = ((&self.node, &life), (&open.client, reply.epoch));
-                Some(KeptSession::open(here, (group, index), who).await?)
+                let reach = open.queue.map_or(0, |limits| limits.reach);
+                let kept = KeptSession::open(here, (group, index), who, reach).await;
+                // Else a client that is not let in would count as connected, and its session would never expire.
+                Some(kept.inspect_err(|_| drop(self.close(unopened(&open, &reply))))?)
             }
             false => None,
         };
@@ -174,5 +177,16 @@ impl Cluster {
         let (_, reply) = reply.await?;
         let reply = PurgeReply::decode(reply).map_err(|_| Refused::NotServing)?;
         Ok(reply.found)
+    }
+}
+
+/// The end of a connection that was committed, and whose session could not be read.
+fn unopened(open: &Open, reply: &OpenReply) -> Close {
+    Close {
+        client: open.client.clone(),
+        epoch: reply.epoch,
+        discard_will: !reply.drops_will,
+        sent_end: Some(0),
+        ..Close::default()
     }
 }

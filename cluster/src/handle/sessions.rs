@@ -8,7 +8,8 @@ use flotte_proto::meta_command::Command as MetaCommand;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
     Addressee, Enqueue, EnqueueReply, Fate, GroupWants, Post, PostReply, Publication, Release,
-    ReplayStep, Replayed, SetGroupRoute, Subscribe, SubscribeReply, Subscription, Wants,
+    ReleaseReply, ReplayStep, Replayed, SetGroupRoute, Subscribe, SubscribeReply, Subscription,
+    Wants,
 };
 use futures::future::{BoxFuture, join_all};
 use prost::Message as _;
@@ -35,6 +36,8 @@ pub struct KeptSession {
     epoch: u64,
     /// Of its Open: what is read is not older.
     index: u64,
+    /// So many copies may be sent before the group knows that the first is done.
+    reach: u32,
     /// What was here when it began.
     near: Option<Arc<GroupMachine>>,
     /// Made once there is no replica here.
@@ -68,6 +71,7 @@ impl KeptSession {
         (node, life): (&Arc<Node>, &Arc<Life>),
         (group, index): (GroupId, u64),
         (client, epoch): (&Bytes, u64),
+        reach: u32,
     ) -> Result<Self, Refused> {
         let near = tokio::time::timeout(NEAR_WITHIN, node.replica_at(group, index));
         let mut kept = Self {
@@ -77,6 +81,7 @@ impl KeptSession {
             client: client.clone(),
             epoch,
             index,
+            reach,
             near: near.await.ok().flatten(),
             afar: OnceLock::new(),
             beginning: Beginning::default(),
@@ -138,6 +143,14 @@ impl KeptSession {
         session.map_or(0, |number| state.sessions().queue_end(number))
     }
 
+    /// How many messages have this sequence or a later one; none where that is not known here.
+    pub fn count_from(&self, from: u64) -> Option<u64> {
+        let machine = self.machine()?;
+        let state = machine.read();
+        let number = state.client(&self.client)?.session?;
+        Some(state.sessions().count_from(number, from))
+    }
+
     /// Whether the client was given all that waited when it was opened, if it was given what is before this sequence.
     pub fn has_had_all(&self, next: u64) -> bool {
         // The last ones may be settled, and do not come.
@@ -178,7 +191,9 @@ impl KeptSession {
     /// Messages were acknowledged, or will not be sent. `follower` hears when the group knows of those that are received.
     pub fn settle(&self, settled: &[(u64, Fate)], follower: &Weak<dyn Follower>) {
         let who = (&self.client, self.epoch);
-        self.life.settling().add(self.group, who, settled, follower);
+        self.life
+            .settling()
+            .add(self.group, who, settled, self.reach, follower);
     }
 
     /// The client has retained messages by its subscriptions, as far as this says.
@@ -312,7 +327,8 @@ impl KeptSession {
         self.life.propose_session_then(self.group, release, done);
     }
 
-    /// PUBREL came for these packet ids. Resolves once the group knows: they may be used again.
+    /// PUBREL came for these packet ids. Resolves once the group knows: they may be used again. Never, where the connection was taken
+    /// over before: the next message under such an id would pass for a repeat.
     pub fn release(&self, packet_ids: Vec<u32>) -> BoxFuture<'static, Result<(), Refused>> {
         let release = Release {
             client: self.client.clone(),
@@ -322,7 +338,15 @@ impl KeptSession {
         let reply = self
             .life
             .propose_session(self.group, Command::Release(release));
-        Box::pin(async move { reply.await.map(drop) })
+        Box::pin(async move {
+            let (_, reply) = reply.await?;
+            let reply = ReleaseReply::decode(reply).map_err(|_| Refused::NotServing)?;
+            if reply.elsewhere {
+                // The order to end the connection is on its way, and says why.
+                std::future::pending::<()>().await;
+            }
+            Ok(())
+        })
     }
 }
 

@@ -424,6 +424,20 @@ fn a_will_that_is_retained_again_replaces_nothing() {
 }
 
 #[test]
+fn a_retained_message_that_its_publisher_has_overtaken_replaces_nothing() {
+    let mut rig = Rig::new();
+    for (payload, epoch, overtakes) in [("new", 5, true), ("old", 4, false)] {
+        let retain = Retain {
+            message: Some(message("t", payload)),
+            origin: Some(flotte_proto::Origin { epoch, overtakes }),
+            ..Retain::default()
+        };
+        rig.run(node(1, 1), Command::Retain(retain));
+    }
+    assert_eq!(rig.retained("t").unwrap(), "new");
+}
+
+#[test]
 fn routes_lead_to_every_node_once() {
     let mut rig = Rig::new();
     rig.run(node(1, 1), route("a/+", true));

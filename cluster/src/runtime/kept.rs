@@ -27,6 +27,12 @@ pub struct LedSessions {
     pub sums: Sums,
     /// Messages of which parts have come: how many, and their bytes.
     pub coming: (usize, u64),
+    /// How many there are.
+    pub sessions: usize,
+    /// About what the group keeps; a message counts in each queue that holds it.
+    pub bytes: u64,
+    /// Entries that the slowest replica lacks.
+    pub lag: u64,
 }
 
 impl Node {
@@ -48,12 +54,16 @@ impl Node {
             .into_values()
             .filter(|one| is_led(one) && self.lease.held());
         led.map(|replica| {
+            let lags = replica.group.lagging(0).into_iter().map(|(_, lag)| lag);
             let state = replica.machine.read();
             LedSessions {
                 group: replica.machine.group(),
                 copies: *state.sessions().counts(),
                 sums: state.sessions().sums(),
                 coming: state.assembling(),
+                sessions: state.sessions().len(),
+                bytes: state.bytes(),
+                lag: lags.max().unwrap_or(0),
             }
         })
         .collect()
@@ -65,7 +75,8 @@ impl Node {
             let machines = self.machines();
             let mut found = machines.iter().filter_map(|machine| {
                 let state = machine.read();
-                Some(kept((machine, &state), id, state.client(id)?))
+                let client = state.client(id).filter(|client| !client.is_trace())?;
+                Some(kept((machine, &state), id, client))
             });
             return ClientsResponse {
                 kept: found.next().into_iter().collect(),
@@ -110,7 +121,7 @@ fn page_of(machine: &GroupMachine, page: &KeptPage, limit: usize) -> (Vec<KeptCl
         let (mut looked, mut last) = (0, None);
         for (id, client) in state.clients_after(&after).take(LOOK) {
             (looked, last) = (looked + 1, Some(id));
-            if !is_wanted(client) {
+            if !is_wanted(client) || client.is_trace() {
                 continue;
             }
             if found.len() == limit || bytes >= PAGE_BYTES_MAX {

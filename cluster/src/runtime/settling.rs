@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_proto::session_command::Command;
-use flotte_proto::{Fate, Replayed, Settle, SettledRun, SettledSession};
+use flotte_proto::{Fate, Replayed, Settle, SettleReply, SettledRun, SettledSession};
 use foldhash::fast::RandomState;
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
@@ -57,6 +58,8 @@ struct Whose {
 #[derive(Default)]
 struct Runs {
     runs: Vec<SettledRun>,
+    /// How many of its own queue these are.
+    copies: usize,
     /// QoS 2 messages that the client has, and who sends their PUBREL.
     received: Option<(Vec<u64>, Weak<dyn Follower>)>,
     /// Retained messages that the client has.
@@ -71,12 +74,13 @@ impl Settling {
         }
     }
 
-    /// Notes what became of messages of one connection. `follower` hears when its group knows of those received.
+    /// Notes what became of messages of one connection, which may be `reach` ahead of its group. `follower` hears when its group knows of those received.
     pub fn add(
         &self,
         group: GroupId,
         (client, epoch): (&Bytes, u64),
         settled: &[(u64, Fate)],
+        reach: u32,
         follower: &Weak<dyn Follower>,
     ) {
         let Some(unsettled) = self.groups.get(&group) else {
@@ -92,7 +96,9 @@ impl Settling {
             })
             .or_default();
         let before = runs.runs.len();
-        let mut is_urgent = false;
+        runs.copies += settled.len();
+        // Else the client would soon wait for the end of the gathering, and what it has acknowledged would fill its queue.
+        let mut is_urgent = runs.copies >= reach as usize / 2;
         for (sequence, fate) in settled {
             runs.push(*sequence, *fate);
             if *fate == Fate::Received {
@@ -228,8 +234,9 @@ impl Life {
                 runs,
                 received,
                 replayed,
+                ..
             } = one;
-            waiting.extend(received);
+            waiting.extend(received.map(|received| (sessions.len() as u32, received)));
             sessions.push(SettledSession {
                 client: whose.client,
                 epoch: whose.epoch,
@@ -250,14 +257,43 @@ impl Life {
                 let _ = telling.await;
             }
             // Else this start of the node is over.
-            if reply.is_ok() {
-                for (sequences, follower) in waiting {
-                    if let Some(follower) = follower.upgrade() {
-                        follower.received(&sequences);
-                    }
+            let Ok(Ok(reply)) = reply.map(|(_, reply)| SettleReply::decode(reply)) else {
+                return;
+            };
+            // The next connection may have sent the message again: behind a PUBREL the client would take it for a new one.
+            waiting.retain(|(place, _)| reply.elsewhere.binary_search(place).is_err());
+            for (_, (sequences, follower)) in waiting {
+                if let Some(follower) = follower.upgrade() {
+                    follower.received(&sequences);
                 }
             }
         });
         unsettled.telling = Some(told);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    struct Nobody;
+
+    impl Follower for Nobody {
+        fn news(&self) {}
+        fn received(&self, _: &[u64]) {}
+    }
+
+    #[test]
+    fn acknowledgements_are_gathered_for_no_more_than_half_of_the_reach() {
+        let settling = Settling::new([GroupId(1)].into_iter());
+        let follower: Weak<dyn Follower> = Weak::<Nobody>::new();
+        let is_urgent = [0, 1, 2].map(|sequence| {
+            let settled = [(sequence, Fate::Delivered)];
+            settling.add(GroupId(1), (&"c".into(), 1), &settled, 6, &follower);
+            settling.urgent.notified().now_or_never().is_some()
+        });
+        assert_eq!(is_urgent, [false, false, true]);
     }
 }

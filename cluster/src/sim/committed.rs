@@ -173,6 +173,7 @@ impl Oracle {
                 | Session::Settle(_)
                 | Session::Post(_)
                 | Session::Release(_)
+                | Session::DropExpired(_)
                 | Session::Part(_)
                 | Session::JoinShare(_)
                 | Session::LeaveShare(_)

@@ -872,7 +872,7 @@ pub struct RetainedRecord {
 pub struct SessionCommand {
     #[prost(
         oneof = "session_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 21, 22, 23, 24, 30, 40, 41, 42"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 21, 22, 23, 24, 29, 30, 40, 41, 42"
     )]
     pub command: ::core::option::Option<session_command::Command>,
 }
@@ -910,6 +910,8 @@ pub mod session_command {
         Post(super::Post),
         #[prost(message, tag = "24")]
         Release(super::Release),
+        #[prost(message, tag = "29")]
+        DropExpired(super::DropExpired),
         #[prost(message, tag = "30")]
         Part(super::MessagePart),
         #[prost(message, tag = "40")]
@@ -1398,6 +1400,20 @@ pub struct Settle {
     #[prost(message, repeated, tag = "1")]
     pub sessions: ::prost::alloc::vec::Vec<SettledSession>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SettleReply {
+    /// Places in `sessions`, rising, of connections that do not have their sessions any more: they send no PUBREL.
+    #[prost(uint32, repeated, tag = "1")]
+    pub elsewhere: ::prost::alloc::vec::Vec<u32>,
+}
+/// Messages that have expired and were never sent leave the queues of these clients, if they are away, and of these shared subscriptions.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DropExpired {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub clients: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub shares: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SettledSession {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1469,6 +1485,12 @@ pub struct Release {
     pub epoch: u64,
     #[prost(uint32, repeated, tag = "3")]
     pub packet_ids: ::prost::alloc::vec::Vec<u32>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReleaseReply {
+    /// The connection does not have the session any more: the ids are not free.
+    #[prost(bool, tag = "1")]
+    pub elsewhere: bool,
 }
 /// A client that is connected to the proposing node takes messages of a shared subscription from now on, or on other terms. One whose
 /// session outlives its connection begins the queue, if there is none. The reply is JoinShareReply.
@@ -2375,7 +2397,7 @@ pub struct LoadResponse {
 /// What an operator asks about the clients of the callee.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClientsRequest {
-    #[prost(oneof = "clients_request::Ask", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "clients_request::Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub ask: ::core::option::Option<clients_request::Ask>,
 }
 /// Nested message and enum types in `ClientsRequest`.
@@ -2397,7 +2419,60 @@ pub mod clients_request {
         /// Why a client gets the messages of a topic, or does not. From feature level 4 on.
         #[prost(message, tag = "5")]
         Why(super::WhyAsk),
+        /// The sessions of these clients. From feature level 4 on, as those below.
+        #[prost(message, tag = "6")]
+        Named(super::NamedClients),
+        /// The session groups that it leads.
+        #[prost(bool, tag = "7")]
+        Groups(bool),
+        /// The queues of shared subscriptions, by its replicas, in the order of their texts.
+        #[prost(message, tag = "8")]
+        Shares(super::ClientsPage),
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NamedClients {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub clients: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// A session group as its leader sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LedGroup {
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    #[prost(uint64, tag = "2")]
+    pub sessions: u64,
+    /// Copies in all its queues.
+    #[prost(uint64, tag = "3")]
+    pub messages: u64,
+    /// About what it keeps; a message counts in each queue that holds it.
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    /// Entries that the slowest replica lacks.
+    #[prost(uint64, tag = "5")]
+    pub lag: u64,
+}
+/// The queue of a shared subscription.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeptShare {
+    /// `$share/NAME/FILTER`.
+    #[prost(string, tag = "1")]
+    pub share: ::prost::alloc::string::String,
+    /// Members.
+    #[prost(uint64, tag = "2")]
+    pub connected: u64,
+    #[prost(uint64, tag = "3")]
+    pub away: u64,
+    /// Not acknowledged by any member; of them those that no member has.
+    #[prost(uint64, tag = "4")]
+    pub messages: u64,
+    #[prost(uint64, tag = "5")]
+    pub waiting: u64,
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+    /// Of the oldest message; unset = there is none.
+    #[prost(uint64, optional, tag = "7")]
+    pub age_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WhyAsk {
@@ -2446,6 +2521,10 @@ pub struct ClientsResponse {
     /// Of `why`; unset = no session of the client is known here.
     #[prost(message, optional, tag = "5")]
     pub why: ::core::option::Option<Why>,
+    #[prost(message, repeated, tag = "6")]
+    pub groups: ::prost::alloc::vec::Vec<LedGroup>,
+    #[prost(message, repeated, tag = "7")]
+    pub shares: ::prost::alloc::vec::Vec<KeptShare>,
 }
 /// Nested message and enum types in `ClientsResponse`.
 pub mod clients_response {
@@ -2554,6 +2633,9 @@ pub struct KeptQueue {
     /// State time at which the oldest message came; 0 = none waits.
     #[prost(uint64, tag = "4")]
     pub oldest_ms: u64,
+    /// Messages that former connections may have been sent, and that are not acknowledged.
+    #[prost(uint64, tag = "5")]
+    pub in_flight: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClientSession {

@@ -130,6 +130,17 @@ impl Outbound {
 
     /// Takes one copy: writes it if it can go now, else queues or drops it.
     pub fn enqueue(&mut self, delivery: Delivery, now_ms: u64, dst: &mut BytesMut) -> Enqueued {
+        self.enqueue_at(Stage::New, delivery, now_ms, dst)
+    }
+
+    /// The same for a copy that a former connection may have been sent: it goes out with DUP then.
+    pub fn enqueue_at(
+        &mut self,
+        stage: Stage,
+        delivery: Delivery,
+        now_ms: u64,
+        dst: &mut BytesMut,
+    ) -> Enqueued {
         let mut tally = Tally::accepted_one();
         let outcome = if delivery.message.is_expired(now_ms) {
             // [MQTT-3.3.2-5]
@@ -138,7 +149,7 @@ impl Outbound {
         } else if delivery.qos == QoS::AtMostOnce {
             self.enqueue_qos0(delivery, now_ms, dst, &mut tally)
         } else {
-            self.enqueue_reliable(delivery, now_ms, dst, &mut tally)
+            self.enqueue_reliable(stage, delivery, now_ms, dst, &mut tally)
         };
         if let Outcome::Dropped(reason) = outcome {
             tally.drop_one(reason);
@@ -310,6 +321,7 @@ impl Outbound {
 
     fn enqueue_reliable(
         &mut self,
+        stage: Stage,
         delivery: Delivery,
         now_ms: u64,
         dst: &mut BytesMut,
@@ -319,7 +331,8 @@ impl Outbound {
             return Outcome::Dropped(DropReason::QueueFull);
         }
         let range = self.range_of(&delivery);
-        let waiting = self.queue.number(range, delivery);
+        let mut waiting = self.queue.number(range, delivery);
+        waiting.stage = stage;
         let is_next = self.queue.front().is_none() && self.window_allows(&waiting);
         if is_next && self.has_room(dst) {
             return self.send_first(waiting, now_ms, dst, tally);

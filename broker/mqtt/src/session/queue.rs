@@ -175,6 +175,14 @@ impl Queue {
         }
     }
 
+    /// Removes all ordinary copies.
+    pub(super) fn clear_ordinary(&mut self) {
+        if let Some(lines) = self.lines.get_mut() {
+            lines.reliable.retain(|one| one.range != IdRange::Ordinary);
+            lines.bytes = held_bytes(lines.copies());
+        }
+    }
+
     /// Removes all QoS 0 copies and says how many there were.
     pub(super) fn clear_qos0(&mut self) -> usize {
         let Some(lines) = self.lines.get_mut() else {

@@ -48,6 +48,8 @@ pub(super) struct StoredHalf {
     pub(super) waiting: usize,
     /// One past the last that was put in.
     next: u64,
+    /// Whoever keeps the copies was told how far they were sent.
+    is_ended: bool,
 }
 
 impl Outbound {
@@ -61,7 +63,7 @@ impl Outbound {
 
     /// Whether the next stored copies should be put in: the client is there, and few wait.
     pub fn wants_stored(&self) -> bool {
-        let is_short = |stored: &StoredHalf| stored.waiting < AHEAD;
+        let is_short = |stored: &StoredHalf| stored.waiting < AHEAD && !stored.is_ended;
         self.link.is_some() && self.stored.as_deref().is_some_and(is_short)
     }
 
@@ -70,8 +72,18 @@ impl Outbound {
         self.stored.as_ref().map_or(0, |stored| stored.next)
     }
 
+    /// Sends no more stored copies. Returns the sequence from which on none was sent: whoever keeps those may drop and renumber them.
+    pub fn end_stored(&mut self) -> u64 {
+        let end = self.stored_sent_end();
+        if let Some(stored) = &mut self.stored {
+            (stored.is_ended, stored.waiting, stored.next) = (true, 0, end);
+            self.queue.clear_ordinary();
+        }
+        end
+    }
+
     /// The sequence from which on none was sent on this connection.
-    pub fn stored_sent_end(&self) -> u64 {
+    fn stored_sent_end(&self) -> u64 {
         let first = self.queue.first_ordinary();
         first.unwrap_or_else(|| self.next_stored())
     }
@@ -206,6 +218,9 @@ impl Outbound {
         } else if !is_begun && waiting.delivery.message.is_expired(now_ms) {
             // [MQTT-3.3.2-5]
             self.settle(sequence, Settled::Expired);
+        } else if qos == QoS::AtMostOnce && stage == Stage::Repeated {
+            // At most once: a former connection may have written it.
+            self.settle(sequence, Settled::Delivered);
         } else if qos == QoS::AtMostOnce {
             let Some(link) = &mut self.link else { return };
             let settled = match link.write(&waiting.delivery, None, Dup::First, now_ms, dst) {
@@ -429,5 +444,38 @@ mod tests {
         let _ = bench.0.withdraw(|_| true);
         bench.puback(1);
         assert!(bench.0.wants_stored() && bench.0.take_settled().len() == AHEAD + 1);
+    }
+
+    #[test]
+    fn nothing_is_sent_beyond_the_end_that_was_told() {
+        let mut bench = Bench::new(1);
+        bench.put(0, Stage::New, copy("a", 1));
+        bench.put(1, Stage::New, copy("b", 2));
+        assert_eq!(bench.0.end_stored(), 1);
+        bench.puback(1);
+        assert_eq!(bench.written(), ["a/1"]);
+        assert!(!bench.0.wants_stored());
+    }
+
+    #[test]
+    fn qos_0_that_may_have_been_sent_is_not_sent_again() {
+        let mut bench = Bench::new(9);
+        bench.put(0, Stage::Repeated, copy("a", 0));
+        bench.put(1, Stage::New, copy("b", 0));
+        assert_eq!(bench.written(), ["b/0"]);
+        assert_eq!(bench.0.take_settled().len(), 2);
+    }
+
+    #[test]
+    fn a_resumed_window_goes_on_where_packet_ids_begin_again() {
+        let mut bench = Bench::new(9);
+        bench.put(65_533, Stage::Received, copy("", 2));
+        bench.put(65_534, Stage::Repeated, copy("a", 2));
+        bench.put(65_535, Stage::New, copy("b", 1));
+        assert_eq!(bench.written(), ["rel 32767", "a/1*", "b/2"]);
+        bench.pubrec(1);
+        bench.puback(2);
+        let settled = [(65_534, Settled::Received), (65_535, Settled::Delivered)];
+        assert_eq!(bench.0.take_settled(), settled);
     }
 }

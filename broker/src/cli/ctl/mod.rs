@@ -59,6 +59,8 @@ enum Command {
     Ready,
     /// The members of the cluster.
     Nodes,
+    /// The session groups: who leads each, how far its slowest replica is behind, and how much it keeps.
+    Groups,
     /// Clients and their sessions.
     Clients {
         #[command(subcommand)]
@@ -219,9 +221,8 @@ impl Arguments {
                     show::subscriptions(page)
                 });
             }
-            Command::Shares => {
-                return list(&api, self.json, "/shares", None, show::shares);
-            }
+            Command::Groups => return list(&api, self.json, "/groups", None, show::groups),
+            Command::Shares => return list(&api, self.json, "/shares", None, show::shares),
             Command::Routes {
                 command: RoutesCommand::Match { ref topic },
             } => {

@@ -158,6 +158,9 @@ pub struct Queue {
     /// Its subscriptions.
     pub subscriptions: u64,
     pub messages: u64,
+    /// Of them those that were sent and not acknowledged. After the loss of its node: all that may have been sent.
+    #[serde(default)]
+    pub in_flight: u64,
     pub bytes: u64,
     /// When the oldest message came.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -170,7 +173,7 @@ pub struct Session {
     pub client_id: String,
     /// Whose it is; none = nobody's.
     pub user: Option<String>,
-    /// Holds its queue; none = the session is gone, and its will is left.
+    /// Where it is connected; none while it is away.
     pub node: Option<String>,
     pub connected: bool,
     /// RFC 3339, UTC; none while it is connected.
@@ -215,9 +218,9 @@ pub struct Share {
     /// With `$share/NAME/`.
     pub filter: String,
     /// Members that are connected.
-    pub connected: usize,
+    pub connected: u64,
     /// Members whose sessions wait for their clients.
-    pub away: usize,
+    pub away: u64,
     /// Messages that no member has acknowledged.
     pub messages: u64,
     /// Of them those that no member has.
@@ -233,6 +236,9 @@ pub struct Routes {
     pub topic: String,
     /// Nodes with ordinary subscribers.
     pub nodes: Vec<String>,
+    /// Session groups that keep it for durable sessions.
+    #[serde(default)]
+    pub groups: Vec<u32>,
     /// Shared subscriptions, of which one member each gets it.
     pub shares: Vec<ShareRoute>,
 }
@@ -292,6 +298,23 @@ pub struct Group {
     /// While the voters change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<VoterChange>,
+}
+
+/// `GET /api/v1/groups`: a session group. The numbers are those of its leader; none where no leader answers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionGroup {
+    pub id: u32,
+    pub leader: Option<String>,
+    /// The nodes that keep it, by name.
+    pub replicas: Vec<String>,
+    /// Log entries that the slowest replica lacks.
+    pub lag: Option<u64>,
+    /// Durable sessions.
+    pub sessions: Option<u64>,
+    /// In all its queues.
+    pub messages: Option<u64>,
+    /// About what it keeps; a message counts in each queue that holds it.
+    pub bytes: Option<u64>,
 }
 
 /// A change of the voters of a group that is not finished: a majority of both has to be there until then.

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use serde_json::json;
 
 use super::http::{Api, CtlError, path_segment};
-use super::model::{Page, Session};
+use super::model::{Page, Queue, Session};
 use super::show::{or_dash, yes_or_no};
 use super::table::Table;
 use super::{PAGE, list, pretty, write};
@@ -125,7 +125,9 @@ fn sessions(sessions: &[Session]) -> String {
         "AWAY SINCE",
         "EXPIRY",
         "WILL",
-        "WAITING",
+        "MESSAGES",
+        "IN FLIGHT",
+        "BYTES",
         "OLDEST",
         "KEPT BY",
     ]);
@@ -134,6 +136,9 @@ fn sessions(sessions: &[Session]) -> String {
             None => "never".to_owned(),
             Some(seconds) => format!("{seconds} s"),
         };
+        let queue = session.queue.as_ref();
+        let number =
+            |of: fn(&Queue) -> u64| or_dash(queue.map(|queue| of(queue).to_string()).as_deref());
         table.push(vec![
             session.client_id.clone(),
             or_dash(session.user.as_deref()),
@@ -145,16 +150,10 @@ fn sessions(sessions: &[Session]) -> String {
                 0 => or_dash(None),
                 bytes => format!("{bytes} bytes"),
             },
-            match &session.queue {
-                None => or_dash(None),
-                Some(queue) => queue.messages.to_string(),
-            },
-            or_dash(
-                session
-                    .queue
-                    .as_ref()
-                    .and_then(|queue| queue.oldest_since.as_deref()),
-            ),
+            number(|queue| queue.messages),
+            number(|queue| queue.in_flight),
+            number(|queue| queue.bytes),
+            or_dash(queue.and_then(|queue| queue.oldest_since.as_deref())),
             session.replicas.join(","),
         ]);
     }

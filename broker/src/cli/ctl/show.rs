@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use super::model::{
-    Client, Group, Node, Reload, Retained, Routes, Share, Status, Subscription, Why,
+    Client, Group, Node, Reload, Retained, Routes, SessionGroup, Share, Status, Subscription, Why,
 };
 use super::table::Table;
 
@@ -232,12 +232,39 @@ pub fn shares(shares: &[Share]) -> String {
     table.text()
 }
 
+/// Session groups, one a line.
+pub fn groups(groups: &[SessionGroup]) -> String {
+    let mut table = Table::new(&[
+        "GROUP", "LEADER", "LAG", "SESSIONS", "MESSAGES", "BYTES", "KEPT BY",
+    ]);
+    let number = |known: Option<u64>| or_dash(known.map(|number| number.to_string()).as_deref());
+    for one in groups {
+        table.push(vec![
+            one.id.to_string(),
+            or_dash(one.leader.as_deref()),
+            number(one.lag),
+            number(one.sessions),
+            number(one.messages),
+            number(one.bytes),
+            one.replicas.join(","),
+        ]);
+    }
+    table.text()
+}
+
 /// Where a topic goes.
 pub fn routes(routes: &Routes) -> String {
-    let nodes = match (routes.nodes.is_empty(), routes.shares.is_empty()) {
+    let mut places = routes.nodes.clone();
+    places.extend(
+        routes
+            .groups
+            .iter()
+            .map(|id| format!("durable sessions of group {id}")),
+    );
+    let nodes = match (places.is_empty(), routes.shares.is_empty()) {
         (true, true) => "nobody".to_owned(),
         (true, false) => "nobody but members of shared subscriptions".to_owned(),
-        (false, _) => routes.nodes.join(", "),
+        (false, _) => places.join(", "),
     };
     let mut text = format!("{} goes to {nodes}\n", routes.topic);
     for share in &routes.shares {

@@ -1,10 +1,15 @@
 //! Which sessions of a group have subscribed to what, and what the group wants for each filter therefore. It knows sessions by number.
 
+use std::collections::BTreeMap;
+
 use flotte_mqtt::QoS;
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::topic::{TopicFilter, TopicTree};
 use flotte_proto::Wants;
 use smallvec::SmallVec;
+
+/// So many subscribers of a filter stand in a list at most.
+const FEW: usize = 64;
 
 /// A session and how it has subscribed.
 #[derive(Debug, Clone, Copy)]
@@ -49,9 +54,60 @@ impl Wanted {
     };
 }
 
+/// Most filters have one. One that a whole fleet subscribes to has a tree, so that no change looks at all of them.
+#[derive(Debug)]
+enum Subscribers {
+    Few(SmallVec<[Subscriber; 1]>),
+    /// By session.
+    Many(BTreeMap<u32, Subscriber>),
+}
+
+impl Default for Subscribers {
+    fn default() -> Self {
+        Self::Few(SmallVec::new())
+    }
+}
+
+impl Subscribers {
+    fn iter(&self) -> impl Iterator<Item = &Subscriber> {
+        let (list, tree) = match self {
+            Self::Few(list) => (&list[..], None),
+            Self::Many(tree) => (&[][..], Some(tree.values())),
+        };
+        list.iter().chain(tree.into_iter().flatten())
+    }
+
+    fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
+    fn push(&mut self, one: Subscriber) {
+        match self {
+            Self::Few(list) if list.len() < FEW => list.push(one),
+            Self::Few(list) => {
+                let all = list.iter().copied().chain([one]);
+                *self = Self::Many(all.map(|one| (one.session, one)).collect());
+            }
+            Self::Many(tree) => {
+                tree.insert(one.session, one);
+            }
+        }
+    }
+
+    fn take(&mut self, session: u32) -> Option<Subscriber> {
+        match self {
+            Self::Few(list) => {
+                let at = list.iter().position(|one| one.session == session)?;
+                Some(list.swap_remove(at))
+            }
+            Self::Many(tree) => tree.remove(&session),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Filter {
-    subscribers: SmallVec<[Subscriber; 1]>,
+    subscribers: Subscribers,
     /// How many want how much, by [`Wants`].
     wanting: [u32; 3],
     /// The highest of its subscribers: the index at which one of them wanted more than those before it.
@@ -78,9 +134,7 @@ impl Filter {
     }
 
     fn take(&mut self, session: u32) -> Option<Subscriber> {
-        let mut all = self.subscribers.iter();
-        let at = all.position(|one| one.session == session)?;
-        let taken = self.subscribers.swap_remove(at);
+        let taken = self.subscribers.take(session)?;
         self.wanting[taken.wants() as usize] -= 1;
         // Others have joined under the same version, nearly always.
         let mut versions = self.subscribers.iter().map(|one| one.version);

@@ -2,6 +2,8 @@
 //! knows nothing of connections but whether there is one, nor of who may do what: that is judged before.
 
 mod counts;
+mod enqueuing;
+mod expiring;
 mod filters;
 mod message;
 mod payload_files;
@@ -17,19 +19,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
-use flotte_proto::{
-    KeptQueue, Overflow, Publication, QueueLimits, ReplayStep, Replayed, SettledRun, Subscription,
-};
+use flotte_proto::{KeptQueue, QueueLimits, SettledRun, Subscription};
 use smallvec::SmallVec;
 
 use counts::Dropped;
 pub use counts::{Counts, Sums};
+pub use enqueuing::{Enqueued, To};
 pub use filters::Wanted;
 use filters::{Filters, Subscriber};
 pub use message::Stored;
 pub use payload_files::{PayloadDir, PayloadFiles};
 pub use queue::KeptCopy;
-use queue::{Copy, Ids, Queue, Stage};
+use queue::Queue;
 pub(super) use records::{FrozenSession, Reading, Written, take_large};
 use replays::Replays;
 pub use shares::{Absent, News, ShareQueue, Shares};
@@ -64,37 +65,8 @@ struct Session {
     queue: Queue,
     limits: QueueLimits,
     is_connected: bool,
-    /// QoS 2 publishes of the client between PUBLISH and PUBREL. Bounded by the packet ids that there are.
+    /// QoS 2 publishes of the client between PUBLISH and PUBREL, sorted. Bounded by the packet ids that there are.
     begun: SmallVec<[u16; 4]>,
-}
-
-/// Whom a message goes to.
-#[derive(Debug, Clone, Copy)]
-pub enum To<'a> {
-    /// All that have subscribed to its topic, but for this client where it wants none of its own.
-    Subscribers { publisher: &'a [u8] },
-    /// One session, for subscriptions with these identifiers.
-    One(SessionNo, &'a [u32]),
-}
-
-/// What became of a message.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Enqueued {
-    /// Some session has subscribed to its topic.
-    pub is_matched: bool,
-    /// A session that is full refuses it, and its publisher is to be told.
-    pub is_refused: bool,
-    /// Connected clients for which there is more now.
-    pub news: Vec<Arc<[u8]>>,
-}
-
-/// One session that a topic matches, by one or more of its subscriptions.
-struct Match {
-    session: u32,
-    qos: u8,
-    retain_as_published: bool,
-    queues_qos0: bool,
-    ids: SmallVec<[u32; 1]>,
 }
 
 impl Session {
@@ -155,10 +127,15 @@ impl Sessions {
         unwanted.collect()
     }
 
-    /// A client is back.
-    pub fn connect(&mut self, number: SessionNo, limits: QueueLimits) {
+    /// A client is back. Returns the filters whose routes may have to change.
+    pub fn connect(&mut self, number: SessionNo, limits: QueueLimits, index: u64) -> Vec<Unwanted> {
         let Some(session) = self.all.get_mut(number.0 as usize).and_then(Option::as_mut) else {
-            return;
+            return Vec::new();
+        };
+        // Each subscriber of a filter says whether QoS 0 waits for it.
+        let outdated = match session.limits.qos0 == limits.qos0 {
+            true => Vec::new(),
+            false => session.subscriptions(),
         };
         self.sums.subtract(Sums::of(session));
         // A connection that was there before may have been sent all within its reach.
@@ -167,6 +144,14 @@ impl Sessions {
         }
         (session.limits, session.is_connected) = (limits, true);
         self.sums.add(Sums::of(session));
+        let renewed = outdated.into_iter().filter_map(|mut one| {
+            // A replay stays where it is.
+            one.replay = None;
+            let filter = parse(one.filter.clone()).ok()?;
+            self.subscribe(number, &filter, &one, index)?;
+            Some(Unwanted::new(filter.filter.as_str(), index))
+        });
+        renewed.collect()
     }
 
     /// A client is gone. `sent_end`: up to where its owner has sent the queue; else it may have sent all that it might.
@@ -228,139 +213,6 @@ impl Sessions {
         is_unwanted.then(|| Unwanted::new(text, index))
     }
 
-    /// Puts a retained message into the queue of a client that gets it by a subscription. Returns one past its sequence; none where a
-    /// step before it was not taken, or there is no room.
-    pub fn replay(
-        &mut self,
-        number: SessionNo,
-        (step, ids): (&ReplayStep, &[u32]),
-        message: &Publication,
-        now_ms: u64,
-    ) -> Option<(u64, Enqueued)> {
-        let session = self.get(number)?;
-        let bytes = Stored::bytes_of(message);
-        let has_room = session.queue.has_room(bytes, &session.limits);
-        if !has_room || !session.replays.stands_at(step) {
-            return None;
-        }
-        let enqueued = self.enqueue(message, To::One(number, ids), now_ms);
-        let session = self.get_mut(number)?;
-        session.replays.handle(&Replayed {
-            filter: step.filter.clone(),
-            since: step.since,
-            upto: Some(message.topic.clone()),
-        });
-        Some((session.queue.end(), enqueued))
-    }
-
-    /// A client has acknowledged retained messages.
-    pub fn handle_replayed(&mut self, number: SessionNo, replayed: &[Replayed]) {
-        if let Some(session) = self.get_mut(number) {
-            replayed.iter().for_each(|one| session.replays.handle(one));
-        }
-    }
-
-    /// Puts a message into the queues of those that it is for.
-    pub fn enqueue(&mut self, message: &Publication, to: To<'_>, now_ms: u64) -> Enqueued {
-        let mut result = Enqueued::default();
-        let (mut files, queued_bytes) = (std::mem::take(&mut self.files), self.sums.bytes);
-        // One for all that hold it.
-        let mut stored = None;
-        let mut stored = || {
-            let stored = stored.get_or_insert_with(|| {
-                let files = (&mut files, queued_bytes);
-                Arc::new(Stored::kept(message, now_ms, files))
-            });
-            Some(Arc::clone(stored))
-        };
-        match to {
-            To::One(number, ids) => {
-                let copy = Copy {
-                    message: stored(),
-                    ids: Ids::new(ids),
-                    qos: message.qos.min(2) as u8,
-                    retain: message.retain,
-                    stage: Stage::Waiting,
-                };
-                result.is_matched = true;
-                self.push(number.0, copy, now_ms, &mut result);
-            }
-            To::Subscribers { publisher } => {
-                let topic = std::str::from_utf8(&message.topic).unwrap_or_default();
-                for matched in self.matches(topic, publisher) {
-                    result.is_matched = true;
-                    let qos = matched.qos.min(message.qos.min(2) as u8);
-                    // QoS 0 goes to the node of the client, by a route of that node.
-                    if qos == 0 && !matched.queues_qos0 {
-                        continue;
-                    }
-                    let copy = Copy {
-                        message: stored(),
-                        ids: Ids::new(&matched.ids),
-                        qos,
-                        // [MQTT-3.3.1-12], [MQTT-3.3.1-13]
-                        retain: message.retain && matched.retain_as_published,
-                        stage: Stage::Waiting,
-                    };
-                    self.push(matched.session, copy, now_ms, &mut result);
-                }
-            }
-        }
-        self.files = files;
-        result
-    }
-
-    fn push(&mut self, number: u32, copy: Copy, now_ms: u64, result: &mut Enqueued) {
-        let Some(session) = self.all.get_mut(number as usize).and_then(Option::as_mut) else {
-            return;
-        };
-        self.sums.subtract(Sums::of(session));
-        let limits = (&session.limits, session.is_connected);
-        let is_in = session.queue.push(copy, limits, now_ms, &mut self.counts);
-        self.sums.add(Sums::of(session));
-        if !is_in {
-            result.is_refused |= session.limits.overflow() == Overflow::Refuse;
-        } else if session.is_connected {
-            result.news.push(Arc::clone(&session.client));
-        }
-    }
-
-    /// The sessions that a topic matches, each once: at the highest QoS, with all identifiers [MQTT-3.3.4-2], [MQTT-3.3.4-3].
-    fn matches(&self, topic: &str, publisher: &[u8]) -> SmallVec<[Match; 4]> {
-        let mut found: SmallVec<[Match; 4]> = SmallVec::new();
-        self.filters.for_each_match(topic, |one| {
-            let options = one.options();
-            // [MQTT-3.8.3-3]
-            if options.no_local
-                && self
-                    .get(SessionNo(one.session))
-                    .is_some_and(|s| *s.client == *publisher)
-            {
-                return;
-            }
-            found.push(Match {
-                session: one.session,
-                qos: options.qos as u8,
-                retain_as_published: options.retain_as_published,
-                queues_qos0: one.queues_qos0,
-                ids: (one.id != 0).then_some(one.id).into_iter().collect(),
-            });
-        });
-        if found.len() > 1 {
-            found.sort_by_key(|one| one.session);
-            found.dedup_by(|next, first| {
-                let is_same = next.session == first.session;
-                if is_same {
-                    first.qos = first.qos.max(next.qos);
-                    first.retain_as_published |= next.retain_as_published;
-                    first.ids.extend(next.ids.drain(..));
-                }
-                is_same
-            });
-        }
-        found
-    }
-
     /// The owner says what became of some messages. That of a former connection is right, too: what was sent keeps its number for as
     /// long as the session lives. Returns the client where more may be sent now.
     pub fn settle(
@@ -387,19 +239,22 @@ impl Sessions {
         let Some(session) = self.get_mut(number) else {
             return false;
         };
-        let is_new = !session.begun.contains(&packet_id);
-        if is_new {
-            session.begun.push(packet_id);
+        let place = session.begun.binary_search(&packet_id);
+        if let Err(at) = place {
+            session.begun.insert(at, packet_id);
         }
-        is_new
+        place.is_err()
     }
 
     /// PUBREL came.
     pub fn release(&mut self, number: SessionNo, packet_ids: &[u32]) {
-        if let Some(session) = self.get_mut(number) {
-            session
-                .begun
-                .retain(|id| !packet_ids.contains(&u32::from(*id)));
+        let Some(session) = self.get_mut(number) else {
+            return;
+        };
+        for id in packet_ids.iter().filter_map(|id| u16::try_from(*id).ok()) {
+            if let Ok(at) = session.begun.binary_search(&id) {
+                session.begun.remove(at);
+            }
         }
     }
 
@@ -463,6 +318,7 @@ impl Sessions {
             subscriptions: session.subscriptions.len() as u64,
             messages: session.queue.len().into(),
             bytes: session.queue.bytes(),
+            in_flight: session.queue.sent_len(),
             oldest_ms: oldest.map_or(0, |message| message.since_ms()),
         })
     }
@@ -470,6 +326,14 @@ impl Sessions {
     /// One past the sequence of the last message for a client.
     pub fn queue_end(&self, number: SessionNo) -> u64 {
         self.get(number).map_or(0, |session| session.queue.end())
+    }
+
+    /// How many messages for a client have this sequence or a later one.
+    pub fn count_from(&self, number: SessionNo, from: u64) -> u64 {
+        let queue = self.get(number).map(|session| &session.queue);
+        queue.map_or(0, |queue| {
+            queue.end().saturating_sub(from.max(queue.first()))
+        })
     }
 
     /// How many there are.
@@ -541,7 +405,7 @@ impl Sessions {
     }
 }
 
-/// A filter that no session of the group wants any more, since this index of it.
+/// A filter that no session of the group wants any more, or not as before, since this index of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unwanted {
     pub filter: Box<str>,

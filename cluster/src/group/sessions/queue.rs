@@ -15,6 +15,8 @@ use super::message::Stored;
 
 /// Between two looks for what expired, in state time.
 const EXPIRY_PAUSE_MS: u64 = 1_000;
+/// A look is linear. So in a queue that is not full, what expired waits this much longer for each copy.
+const EXPIRY_SLACK_MS: u64 = 5;
 /// Capacity that an empty queue keeps.
 const IDLE_CAPACITY: usize = 4;
 
@@ -95,7 +97,7 @@ pub(super) struct Queue {
     /// Copies that are not done.
     undone: u32,
     bytes: u64,
-    /// None that was never sent expires before this; 0 until it was looked through.
+    /// None that was never sent expires before this, or it is not looked for before.
     expires_from_ms: u64,
 }
 
@@ -115,6 +117,16 @@ impl Queue {
 
     pub fn sent_end(&self) -> u64 {
         self.sent_end
+    }
+
+    /// Copies that former connections may have been sent, and that are not settled.
+    pub fn sent_len(&self) -> u64 {
+        let sent = self.copies.iter().take(self.sent_places());
+        sent.filter(|copy| copy.stage != Stage::Done).count() as u64
+    }
+
+    fn sent_places(&self) -> usize {
+        self.sent_end.saturating_sub(self.first) as usize
     }
 
     /// When to look for what expired. It decides what is dropped, so all replicas have to have the same.
@@ -167,6 +179,9 @@ impl Queue {
         if !self.make_room(bytes, (limits, kept), now_ms, counts) {
             counts.drop(Dropped::QueueFull, 1);
             return false;
+        }
+        if self.copies.is_empty() {
+            self.expires_from_ms = u64::MAX;
         }
         if message.expires_at_ms() != 0 {
             self.expires_from_ms = self.expires_from_ms.min(message.expires_at_ms());
@@ -224,15 +239,26 @@ impl Queue {
         true
     }
 
+    /// Whether it is time to look for what expired, though the queue is not full.
+    pub fn may_hold_expired(&self, now_ms: u64) -> bool {
+        let slack_ms = EXPIRY_SLACK_MS * u64::from(self.undone);
+        let has_unsent = self.sent_end.max(self.first) < self.end();
+        has_unsent && self.expires_from_ms.saturating_add(slack_ms) <= now_ms
+    }
+
     /// Removes those that expired and were never sent, and says how many. Linear, but only when there may be some and the last look was
     /// a while ago.
-    fn drop_expired(&mut self, now_ms: u64, kept: u64) -> u64 {
+    pub fn drop_expired(&mut self, now_ms: u64, kept: u64) -> u64 {
         if now_ms < self.expires_from_ms {
             return 0;
         }
         let at = (kept.saturating_sub(self.first) as usize).min(self.copies.len());
         let unsent = self.copies.split_off(at);
-        let (mut expired, mut next) = (0, u64::MAX);
+        // Those within reach may turn out unsent when the connection ends.
+        let reached = self.copies.iter().skip(self.sent_places());
+        let ends = reached.filter_map(|copy| Some(copy.message.as_ref()?.expires_at_ms()));
+        let mut next = ends.filter(|end| *end != 0).min().unwrap_or(u64::MAX);
+        let mut expired = 0;
         for copy in unsent {
             match &copy.message {
                 Some(message) if message.is_expired(now_ms) => {
@@ -248,6 +274,7 @@ impl Queue {
             }
             self.copies.push_back(copy);
         }
+        self.copies.shrink_to(2 * self.copies.len());
         self.expires_from_ms = next.max(now_ms + EXPIRY_PAUSE_MS);
         expired
     }

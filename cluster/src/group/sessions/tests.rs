@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use flotte_mqtt::topic::SubscriptionFilter;
-use flotte_proto::{Fate, Wants};
+use flotte_proto::{Fate, Overflow, Publication, Wants};
 use proptest::prelude::*;
 
 use super::*;
@@ -159,7 +159,7 @@ fn a_full_queue_drops_what_was_never_sent_and_nothing_else() {
     for payload in ["6", "7", "8", "9"] {
         publish(&mut sessions, &message("a", payload));
     }
-    sessions.connect(number, limits(4));
+    sessions.connect(number, limits(4), 1);
     settle(&mut sessions, number, 0, 1, Fate::Delivered);
     assert_eq!(payloads(&sessions, number, 0), ["7", "8"]);
     let dropped: u64 = sessions.counts().dropped().map(|(_, copies)| copies).sum();
@@ -207,7 +207,7 @@ fn expired_messages_make_room_and_those_that_were_sent_stay() {
     );
     sessions.check_invariants();
     assert_eq!(sessions.counts().expired, 3);
-    sessions.connect(number, limits(4));
+    sessions.connect(number, limits(4), 1);
     assert_eq!(payloads(&sessions, number, 0), ["mortal", "x"]);
 }
 
@@ -222,7 +222,7 @@ fn what_may_have_been_sent_says_so_on_the_next_connection() {
     settle(&mut sessions, number, 0, 1, Fate::Received);
     settle(&mut sessions, number, 1, 1, Fate::Delivered);
     sessions.disconnect(number, Some(3));
-    sessions.connect(number, limits(100));
+    sessions.connect(number, limits(100), 1);
     let page = sessions.page(number, 0, ROOM);
     let shown: Vec<_> = page
         .iter()
@@ -231,7 +231,7 @@ fn what_may_have_been_sent_says_so_on_the_next_connection() {
     assert_eq!(shown, [(0, false, true), (2, true, true), (3, true, false)]);
     settle(&mut sessions, number, 0, 1, Fate::Delivered);
     assert_eq!(sessions.page(number, 0, (1, 0)).len(), 1, "one at least");
-    sessions.connect(number, limits(100));
+    sessions.connect(number, limits(100), 1);
     assert!(
         sessions.page(number, 3, ROOM)[0].is_repeated,
         "nobody knows"
@@ -303,7 +303,7 @@ proptest! {
                     is_connected = false;
                 }
                 Step::Connect => {
-                    sessions.connect(number, limits(messages));
+                    sessions.connect(number, limits(messages), 1);
                     (is_connected, next) = (true, 0);
                 }
                 _ => {}
@@ -342,4 +342,18 @@ fn payloads_of_a_long_queue_come_from_files_as_from_memory() {
     let frozen = sessions.freeze(number).unwrap();
     let records = frozen.records(&mut Written::default()).unwrap();
     assert_eq!(records.len(), 52, "session, messages, copies");
+}
+
+#[test]
+fn a_filter_of_many_sessions_has_each_of_them_once() {
+    let mut sessions = Sessions::default();
+    let begin = |client: u8| sessions.begin(&[client], 1, limits(9));
+    let all: Vec<SessionNo> = (0..100).map(begin).collect();
+    for number in all.iter().chain(&all) {
+        subscribe(&mut sessions, *number, "a", 1, 7);
+    }
+    assert_eq!(publish(&mut sessions, &message("a", "x")).news.len(), 100);
+    assert_eq!(*sessions.copies(all[0])[0].subscription_ids, [7]);
+    let last = all.iter().position(|one| !sessions.end(*one, 2).is_empty());
+    assert_eq!(last, Some(99), "the route is wanted until then");
 }

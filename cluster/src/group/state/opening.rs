@@ -2,7 +2,7 @@
 
 use flotte_proto::{KeptLimit, Open, OpenReply};
 
-use super::{Client, Effects, GroupState, owner};
+use super::{Client, Effects, GroupState, end_due, owner};
 use crate::fences::FENCED_MS;
 use crate::group::clients::usage_of;
 use crate::group::sessions::SessionNo;
@@ -60,6 +60,7 @@ impl GroupState {
         if let Some(mut old) = self.remove(&open.client) {
             // Its own client has not returned.
             old.will_after_s.take_if(|_| is_foreign);
+            open.clean |= self.is_over(&old);
             let is_at_home = old.expiry_s > 0 && old.home == Some(from) && open.queue.is_none();
             let elsewhere = old.owner().is_some_and(|owner| owner.node != from.node);
             if elsewhere {
@@ -67,6 +68,7 @@ impl GroupState {
             }
             client.unsettled_until_ms = old.unsettled_until_ms;
             reply.overtakes = open.queue.is_some() && old.unsettled_until_ms > self.time_ms;
+            self.fire_overdue_will(&open.client, &mut old, effects);
             client.session = self.resume(&open, &mut old, effects);
             reply.session_present = !open.clean && is_at_home || client.session.is_some();
             reply.former = old.owner().map(|node| owner(node, old.epoch));
@@ -91,6 +93,13 @@ impl GroupState {
         reply
     }
 
+    /// Whether a session that the group keeps cannot be resumed: it ends with the connection that is taken over, or its expiry has passed
+    /// and the leader has not said so yet [MQTT-4.1.0-2].
+    fn is_over(&self, old: &Client) -> bool {
+        let has_expired = end_due(old).is_some_and(|due| due <= self.time_ms);
+        old.session.is_some() && (old.expiry_s == 0 || has_expired)
+    }
+
     /// The session that the group keeps goes on with this connection, or ends.
     fn resume(
         &mut self,
@@ -103,7 +112,8 @@ impl GroupState {
             return None;
         };
         let session = old.session.take()?;
-        self.sessions.connect(session, limits);
+        let changed = self.sessions.connect(session, limits, self.index);
+        effects.unwanted.extend(changed);
         Some(session)
     }
 

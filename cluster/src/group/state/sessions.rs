@@ -1,8 +1,8 @@
 //! The sessions that the group keeps: what their clients and publishers ask of them.
 
 use flotte_proto::{
-    Enqueue, EnqueueReply, GroupWants, Origin, Post, PostReply, Publication, Release, ReplayStep,
-    Settle, Subscribe, SubscribeReply,
+    DropExpired, Enqueue, EnqueueReply, GroupWants, Origin, Post, PostReply, Publication, Release,
+    ReleaseReply, ReplayStep, Settle, SettleReply, Subscribe, SubscribeReply,
 };
 
 use super::{Client, Effects, GroupState};
@@ -162,13 +162,18 @@ impl GroupState {
         reply
     }
 
-    pub(super) fn settle(&mut self, settle: &Settle, effects: &mut Effects) {
-        for one in &settle.sessions {
+    pub(super) fn settle(&mut self, settle: &Settle, effects: &mut Effects) -> SettleReply {
+        let mut reply = SettleReply::default();
+        for (place, one) in (0..).zip(&settle.sessions) {
             if !one.share.is_empty() {
                 self.settle_shared(one, effects);
                 continue;
             }
-            if let Some(client) = self.clients.get(&one.client)
+            let client = self.clients.get(&one.client);
+            if client.is_none_or(|client| client.epoch != one.epoch) {
+                reply.elsewhere.push(place);
+            }
+            if let Some(client) = client
                 && let Some(number) = client.session
             {
                 let news = self.sessions.settle(number, one.epoch, &one.runs);
@@ -177,6 +182,19 @@ impl GroupState {
                     self.sessions.handle_replayed(number, &one.replayed);
                 }
             }
+        }
+        reply
+    }
+
+    pub(super) fn drop_expired(&mut self, queues: &DropExpired) {
+        for id in &queues.clients {
+            if let Some(number) = self.clients.get(id).and_then(|client| client.session) {
+                self.sessions.drop_expired(number, self.time_ms);
+            }
+        }
+        let (shares, counts) = self.sessions.shares_mut();
+        for share in &queues.shares {
+            shares.drop_expired(share, self.time_ms, counts);
         }
     }
 
@@ -205,9 +223,11 @@ impl GroupState {
         reply
     }
 
-    pub(super) fn release(&mut self, release: &Release) {
-        if let Some(number) = self.session_of(&release.client, release.epoch) {
-            self.sessions.release(number, &release.packet_ids);
-        }
+    pub(super) fn release(&mut self, release: &Release) -> ReleaseReply {
+        let Some(number) = self.session_of(&release.client, release.epoch) else {
+            return ReleaseReply { elsewhere: true };
+        };
+        self.sessions.release(number, &release.packet_ids);
+        ReleaseReply::default()
     }
 }

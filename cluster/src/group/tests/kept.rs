@@ -1,5 +1,7 @@
 //! Sessions that the group keeps, from CONNECT to their end.
 
+mod late;
+
 use flotte_proto::{
     Addressee, Enqueue, EnqueueReply, Fate, Overflow, Post, PostReply, Publication, QueueLimits,
     ReplayStep, Replayed, Settle, SettledRun, SettledSession, Subscribe, SubscribeReply,
@@ -152,7 +154,8 @@ fn a_session_outlives_its_node_and_ends_with_its_expiry() {
     let due = rig.state.due(rig.now_ms, 0, 10);
     let (_, effects) = rig.run(B, due[0].clone());
     assert_eq!(effects.unwanted.len(), 1);
-    assert!(rig.state.is_empty() && rig.enqueue(message("2")).0.unmatched);
+    assert_eq!(rig.state.users().all().sessions, 0);
+    assert!(rig.state.sessions().is_empty() && rig.enqueue(message("2")).0.unmatched);
 }
 
 #[test]

@@ -234,6 +234,23 @@ impl Shares {
         }
     }
 
+    /// Those whose queues may hold expired messages.
+    pub fn with_expired(&self, now_ms: u64) -> impl Iterator<Item = Bytes> {
+        let all = self.all.values();
+        all.filter(move |share| share.queue.may_hold_expired(now_ms))
+            .map(|share| Bytes::copy_from_slice(share.text.as_bytes()))
+    }
+
+    /// Removes what has expired and was never given to a member.
+    pub fn drop_expired(&mut self, text: &[u8], now_ms: u64, counts: &mut Counts) {
+        let text = std::str::from_utf8(text).unwrap_or_default();
+        if let Some(Share { queue, .. }) = self.all.get_mut(text) {
+            self.bytes -= queue.bytes();
+            counts.expired += queue.drop_expired(now_ms, queue.sent_end());
+            self.bytes += queue.bytes();
+        }
+    }
+
     /// What the leader has to take into sessions: key and command, from a key on.
     pub fn moving(
         &self,

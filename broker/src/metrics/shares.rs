@@ -1,0 +1,65 @@
+//! The lag of each shared subscription whose queue a group keeps, by its name. Clients choose these names, so the number of series is
+//! limited, and a series ends with its queue. The recorder would keep it for ever, so these are written here.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+/// Names that a node tells of: those with the most messages.
+const NAMES_MAX: usize = 100;
+/// A longer name is cut.
+const NAME_CHARS_MAX: usize = 64;
+
+/// Messages that no member has acknowledged, and the age of the oldest in ms, by name.
+#[derive(Debug, Default)]
+pub struct ShareLags(BTreeMap<String, (u64, u64)>);
+
+impl ShareLags {
+    /// Adds the queue of `$share/NAME/FILTER` to the others of its name.
+    pub fn add(&mut self, share: &str, messages: u64, age_ms: u64) {
+        let name = share.split('/').nth(1).unwrap_or_default();
+        let plain = |one: char| match one == '"' || one == '\\' || one.is_control() {
+            true => '_',
+            false => one,
+        };
+        let label = name.chars().take(NAME_CHARS_MAX).map(plain).collect();
+        let lag = self.0.entry(label).or_default();
+        *lag = (lag.0 + messages, lag.1.max(age_ms));
+    }
+
+    /// Appends the series as Prometheus reads them.
+    pub fn render(&self, text: &mut String) {
+        let mut longest: Vec<_> = self.0.iter().collect();
+        longest.sort_by_key(|(_, lag)| Reverse(**lag));
+        longest.truncate(NAMES_MAX);
+        let mut family = |name: &str, help: &str, value: fn(&(u64, u64)) -> f64| {
+            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
+            for (share, lag) in &longest {
+                let _ = writeln!(text, "{name}{{share=\"{share}\"}} {}", value(lag));
+            }
+        };
+        if !longest.is_empty() {
+            let help = "Messages that no member has acknowledged, by the name of the share";
+            family("flotte_share_lag_messages", help, |lag| lag.0 as f64);
+            let help = "How long the oldest of these has waited";
+            family("flotte_share_lag_seconds", help, |lag| lag.1 as f64 / 1e3);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_queues_are_told_by_names_that_break_no_line() {
+        let (mut lags, mut text) = (ShareLags::default(), String::new());
+        (0..NAMES_MAX).for_each(|name| lags.add(&format!("$share/{name}/t"), 1, 0));
+        lags.add("$share/z\"\n/a", 2, 1_500);
+        lags.add("$share/z\"\n/b", 3, 500);
+        lags.render(&mut text);
+        assert!(text.contains("flotte_share_lag_messages{share=\"z__\"} 5\n"));
+        assert!(text.contains("flotte_share_lag_seconds{share=\"z__\"} 1.5\n"));
+        assert_eq!(text.lines().count(), 2 * (NAMES_MAX + 2));
+    }
+}

@@ -1,0 +1,173 @@
+//! A message comes to the sessions of a group: which of them it matches, and its way into their queues.
+
+use std::sync::Arc;
+
+use flotte_proto::{Overflow, Publication, ReplayStep, Replayed};
+use smallvec::SmallVec;
+
+use super::queue::{Copy, Ids, Stage};
+use super::{SessionNo, Sessions, Stored, Sums};
+
+/// Whom a message goes to.
+#[derive(Debug, Clone, Copy)]
+pub enum To<'a> {
+    /// All that have subscribed to its topic, but for this client where it wants none of its own.
+    Subscribers { publisher: &'a [u8] },
+    /// One session, for subscriptions with these identifiers.
+    One(SessionNo, &'a [u32]),
+}
+
+/// What became of a message.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Enqueued {
+    /// Some session has subscribed to its topic.
+    pub is_matched: bool,
+    /// A session that is full refuses it, and its publisher is to be told.
+    pub is_refused: bool,
+    /// Connected clients for which there is more now.
+    pub news: Vec<Arc<[u8]>>,
+}
+
+/// One session that a topic matches, by one or more of its subscriptions.
+struct Match {
+    session: u32,
+    qos: u8,
+    retain_as_published: bool,
+    queues_qos0: bool,
+    ids: SmallVec<[u32; 1]>,
+}
+
+impl Sessions {
+    /// Puts a retained message into the queue of a client that gets it by a subscription. Returns one past its sequence; none where a
+    /// step before it was not taken, or there is no room.
+    pub fn replay(
+        &mut self,
+        number: SessionNo,
+        (step, ids): (&ReplayStep, &[u32]),
+        message: &Publication,
+        now_ms: u64,
+    ) -> Option<(u64, Enqueued)> {
+        let session = self.get(number)?;
+        let bytes = Stored::bytes_of(message);
+        let has_room = session.queue.has_room(bytes, &session.limits);
+        if !has_room || !session.replays.stands_at(step) {
+            return None;
+        }
+        let enqueued = self.enqueue(message, To::One(number, ids), now_ms);
+        let session = self.get_mut(number)?;
+        session.replays.handle(&Replayed {
+            filter: step.filter.clone(),
+            since: step.since,
+            upto: Some(message.topic.clone()),
+        });
+        Some((session.queue.end(), enqueued))
+    }
+
+    /// A client has acknowledged retained messages.
+    pub fn handle_replayed(&mut self, number: SessionNo, replayed: &[Replayed]) {
+        if let Some(session) = self.get_mut(number) {
+            replayed.iter().for_each(|one| session.replays.handle(one));
+        }
+    }
+
+    /// Puts a message into the queues of those that it is for.
+    pub fn enqueue(&mut self, message: &Publication, to: To<'_>, now_ms: u64) -> Enqueued {
+        let mut result = Enqueued::default();
+        let (mut files, queued_bytes) = (std::mem::take(&mut self.files), self.sums.bytes);
+        // One for all that hold it.
+        let mut stored = None;
+        let mut stored = || {
+            let stored = stored.get_or_insert_with(|| {
+                let files = (&mut files, queued_bytes);
+                Arc::new(Stored::kept(message, now_ms, files))
+            });
+            Some(Arc::clone(stored))
+        };
+        match to {
+            To::One(number, ids) => {
+                let copy = Copy {
+                    message: stored(),
+                    ids: Ids::new(ids),
+                    qos: message.qos.min(2) as u8,
+                    retain: message.retain,
+                    stage: Stage::Waiting,
+                };
+                result.is_matched = true;
+                self.push(number.0, copy, now_ms, &mut result);
+            }
+            To::Subscribers { publisher } => {
+                let topic = std::str::from_utf8(&message.topic).unwrap_or_default();
+                for matched in self.matches(topic, publisher) {
+                    result.is_matched = true;
+                    let qos = matched.qos.min(message.qos.min(2) as u8);
+                    // QoS 0 goes to the node of the client, by a route of that node.
+                    if qos == 0 && !matched.queues_qos0 {
+                        continue;
+                    }
+                    let copy = Copy {
+                        message: stored(),
+                        ids: Ids::new(&matched.ids),
+                        qos,
+                        // [MQTT-3.3.1-12], [MQTT-3.3.1-13]
+                        retain: message.retain && matched.retain_as_published,
+                        stage: Stage::Waiting,
+                    };
+                    self.push(matched.session, copy, now_ms, &mut result);
+                }
+            }
+        }
+        self.files = files;
+        result
+    }
+
+    fn push(&mut self, number: u32, copy: Copy, now_ms: u64, result: &mut Enqueued) {
+        let Some(session) = self.all.get_mut(number as usize).and_then(Option::as_mut) else {
+            return;
+        };
+        self.sums.subtract(Sums::of(session));
+        let limits = (&session.limits, session.is_connected);
+        let is_in = session.queue.push(copy, limits, now_ms, &mut self.counts);
+        self.sums.add(Sums::of(session));
+        if !is_in {
+            result.is_refused |= session.limits.overflow() == Overflow::Refuse;
+        } else if session.is_connected {
+            result.news.push(Arc::clone(&session.client));
+        }
+    }
+
+    /// The sessions that a topic matches, each once: at the highest QoS, with all identifiers [MQTT-3.3.4-2], [MQTT-3.3.4-3].
+    fn matches(&self, topic: &str, publisher: &[u8]) -> SmallVec<[Match; 4]> {
+        let mut found: SmallVec<[Match; 4]> = SmallVec::new();
+        self.filters.for_each_match(topic, |one| {
+            let options = one.options();
+            // [MQTT-3.8.3-3]
+            if options.no_local
+                && self
+                    .get(SessionNo(one.session))
+                    .is_some_and(|s| *s.client == *publisher)
+            {
+                return;
+            }
+            found.push(Match {
+                session: one.session,
+                qos: options.qos as u8,
+                retain_as_published: options.retain_as_published,
+                queues_qos0: one.queues_qos0,
+                ids: (one.id != 0).then_some(one.id).into_iter().collect(),
+            });
+        });
+        if found.len() > 1 {
+            found.sort_by_key(|one| one.session);
+            found.dedup_by(|next, first| {
+                let is_same = next.session == first.session;
+                if is_same {
+                    first.qos = first.qos.max(next.qos);
+                    first.retain_as_published |= next.retain_as_published;
+                    first.ids.extend(next.ids.drain(..));
+                }
+                is_same
+            });
+        }
+        found
+    }
+}
