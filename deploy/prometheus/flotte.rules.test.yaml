@@ -285,3 +285,22 @@ tests:
             exp_annotations:
               summary: "A revocation list of listener mqtts of Flotte node a has expired"
               description: "Certificates that were taken back since then are accepted, or with tls.crl_expired = refuse all clients of that authority are refused. Put a new list in the place of the file tls.crl of the listener, and reload (SIGHUP or flotte ctl reload)."
+
+  - name: queues that stay nearly full are named, whoever leads their group
+    interval: 1m
+    input_series:
+      - series: flotte_queues_nearly_full{job="flotte", instance="a"}
+        values: 2x2 0x7
+      - series: flotte_queues_nearly_full{job="flotte", instance="b"}
+        values: 0x2 2x7
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: FlotteQueuesNearlyFull
+        exp_alerts: []
+      - eval_time: 6m
+        alertname: FlotteQueuesNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: warning, job: flotte}
+            exp_annotations:
+              summary: "Queues of the Flotte cluster flotte are nearly full"
+              description: "Queues above 80 % of their limits ([session]): 2. A full queue drops or refuses messages. `flotte ctl sessions` and `flotte ctl clients` show whose they are."

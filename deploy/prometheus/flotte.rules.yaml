@@ -111,6 +111,16 @@ groups:
           summary: "The Flotte cluster {{ $labels.job }} drops messages: {{ $labels.reason }}"
           description: "{{ $value | humanize }} copies a second for five minutes. A subscriber is slower than what is published to it, or a limit ([session], [limits]) is too low for this load."
 
+      # A queue counts at the node that leads its group, and leaders change.
+      - alert: FlotteQueuesNearlyFull
+        expr: sum by (job) (flotte_queues_nearly_full) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Queues of the Flotte cluster {{ $labels.job }} are nearly full"
+          description: "Queues above 80 % of their limits ([session]): {{ $value }}. A full queue drops or refuses messages. `flotte ctl sessions` and `flotte ctl clients` show whose they are."
+
       # Clients refuse an expired certificate, and a reload takes a new one without dropping a connection.
       - alert: FlotteCertificateExpires
         expr: flotte_tls_certificate_expiry_timestamp_seconds - time() < 7 * 86400
