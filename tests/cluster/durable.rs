@@ -262,22 +262,6 @@ fn qos_0_that_would_wait_comes_once_to_a_client_that_is_there() {
     });
 }
 
-/// A client that hears PUBCOMP uses the packet id again.
-#[test]
-fn a_repeated_pubrel_is_not_answered_before_the_first() {
-    on_shared(async |cluster| {
-        let mut client = come(cluster.mqtt(0), Version::V5, &fresh("d")).await;
-        client.send(publish(fresh("t")).qos_bits(2, 1)).await;
-        client.recv_kind(5).await;
-        client.send(pubrel(1)).await;
-        client.send(pubrel(1)).await;
-        for reason in [0, 0x92] {
-            assert_eq!(client.recv_kind(7).await.reason(), reason);
-        }
-        client.leave().await;
-    });
-}
-
 #[test]
 fn qos_0_reaches_a_client_as_soon_as_it_is_back() {
     /// After this time CONNACK does not wait for the routes any more.

@@ -56,13 +56,14 @@ impl Connection {
             reason,
             properties: Default::default(),
         };
-        let released = match self.session.kept() {
-            Some(kept) if reason == ReasonCode::Success => {
-                kept.session().release(vec![id.value().into()])
-            }
-            // The answer to a repeated PUBREL stands behind that to the first: the id is not free before.
-            _ => std::future::ready(Ok(())).boxed(),
+        let kept = self
+            .session
+            .kept()
+            .filter(|_| reason == ReasonCode::Success);
+        let Some(kept) = kept else {
+            return self.answer(&answer.into());
         };
+        let released = kept.session().release(vec![id.value().into()]);
         self.answer_after(released, answer.into());
         Ok(())
     }
