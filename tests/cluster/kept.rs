@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flotte_tests::cluster::steady;
 use flotte_tests::wire::prop;
 use flotte_tests::{
     Client, Cluster, Connect, Launch, Version, admin, block_on, connect, fresh, props, publish,
@@ -25,7 +26,7 @@ fn refusals(node: &flotte_tests::Broker, result: &str) -> f64 {
 
 #[test]
 fn sessions_of_a_user_are_bounded_and_those_that_are_there_go_on() {
-    let limited = |launch: Launch| launch.env("FLOTTE_SESSION__DURABLE_MAX_PER_USER", 3);
+    let limited = |launch: Launch| steady(launch).env("FLOTTE_SESSION__DURABLE_MAX_PER_USER", 3);
     let cluster = Cluster::start_with(limited);
     block_on(async {
         for (at, node) in cluster.nodes.iter().enumerate() {

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotte_tests::{Client, Cluster, Received, Version, connect, fresh, pubcomp, publish};
+use flotte_tests::{
+    Client, Cluster, Received, Version, admin, connect, fresh, pubcomp, publish, until,
+};
 use tokio::time::timeout;
 
 use crate::common::{durable, numbers, on_shared, reconnect};
@@ -95,6 +97,17 @@ fn what_was_acknowledged_right_before_a_disconnect_does_not_come_again() {
             client.subscribe(format!("{topic}/#"), 1).await;
             take_until(&mut client, |taken| taken.len() == 3).await;
             client.leave().await;
+            // A CONNECT at another node may overtake the end of this connection, and QoS 1 comes again then.
+            until(
+                Duration::from_secs(20),
+                "the end of the connection",
+                || async {
+                    let session =
+                        admin::json(cluster.nodes[0].admin(), &format!("/api/v1/sessions/{id}"))?;
+                    (session["connected"] == false).then_some(())
+                },
+            )
+            .await;
             let mut client = come(cluster, (round + 1) % 3, &id).await;
             client.expect_silence(Duration::from_millis(200)).await;
             client.leave().await;
