@@ -1,0 +1,202 @@
+"""Starts and stops the brokers that are measured: one node, three nodes, or mosquitto."""
+
+import contextlib
+import os
+import random
+import re
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+
+START_S = 60
+STOP_S = 10
+
+
+class CannotMeasure(Exception):
+    """The set-up is wrong, or a broker did not start or broke off: there is no figure to judge."""
+
+
+class Broker:
+    """A running broker of either kind, with one listener for clients on a free port of the loopback interface."""
+
+    def __init__(self, program, directory, listener="mqtt"):
+        self.program = program
+        self.directory = Path(directory)
+        self.listener = listener
+        self.log = self.directory / "log"
+        self.process = None
+        self.addr = None
+
+    def __enter__(self):
+        try:
+            if is_mosquitto(self.program):
+                self.start_mosquitto()
+            else:
+                self.start_flotte()
+        except BaseException:
+            self.stop()
+            raise
+        return self
+
+    def __exit__(self, *_):
+        self.stop()
+
+    @property
+    def pid(self):
+        return self.process.pid
+
+    def start_mosquitto(self):
+        port = int(free_address().rpartition(":")[2])
+        config = self.directory / "mosquitto.conf"
+        config.write_text(
+            f"listener {port} 127.0.0.1\nallow_anonymous true\npersistence false\n"
+            "set_tcp_nodelay true\nmax_inflight_messages 1000\nlog_type error\n"
+        )
+        self.spawn([self.program, "-c", config])
+        self.addr = f"127.0.0.1:{port}"
+        self.wait_until(lambda: answers(port))
+
+    def start_flotte(self):
+        key = f"FLOTTE_LISTENER__{self.listener.upper()}__"
+        settings = {f"{key}BIND": "127.0.0.1:0"}
+        if self.listener == "mqtts":
+            settings |= {f"{key}TLS__CERT": self.directory / "server.pem", f"{key}TLS__KEY": self.directory / "server.key"}
+        self.spawn(
+            [self.program, "serve", "--data-dir", self.directory / "data"]
+            + ["--admin-bind", "127.0.0.1:0", "--cluster-bind", "127.0.0.1:0"],
+            {name: str(value) for name, value in settings.items()},
+        )
+        ready = self.wait_until(lambda: re.search(rf"\bready\b.*?\b{self.listener}=(\S+)", self.log.read_text()))
+        self.addr = ready.group(1)
+
+    def start_member(self, name, joins, binds):
+        """One of three nodes: `binds` are its addresses for clients, operators and nodes, `joins` those of all nodes."""
+        flags = [f"--{kind}-bind={address}" for kind, address in zip(("mqtt", "admin", "cluster"), binds)]
+        flags += [f"--join={address}" for address in joins] + [f"--bootstrap-expect={len(joins)}", f"--node-name={name}"]
+        self.spawn([self.program, "serve", "--data-dir", self.directory / "data", *flags])
+        self.addr, self.admin = binds[:2]
+
+    def is_ready(self):
+        return self.ask("/readyz") is not None
+
+    def ask(self, path):
+        """What the admin port answers with 200."""
+        with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{self.admin}{path}", timeout=2) as answer:
+            return answer.read().decode()
+        return None
+
+    def cpu_s(self):
+        fields = Path(f"/proc/{self.pid}/stat").read_text().rsplit(")", 1)[1].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def written_bytes(self):
+        """What the process has given to the disk, as the kernel counts it."""
+        return int(re.search(r"^write_bytes: (\d+)", Path(f"/proc/{self.pid}/io").read_text(), re.MULTILINE).group(1))
+
+    def metric(self, name, labels=""):
+        """The sum of all series of this name whose labels contain the given text."""
+        series = re.findall(rf"^{name}(\{{.*\}})? (\S+)$", self.ask("/metrics") or "", re.MULTILINE)
+        return sum(float(value) for theirs, value in series if labels in theirs)
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+    def start_again(self):
+        self.spawn(self.process.args)
+
+    def spawn(self, command, settings=None):
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen(
+                [str(part) for part in command], stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.directory,
+                env=os.environ | (settings or {}),
+            )
+
+    def over(self):
+        """How flotte-load reaches the listener."""
+        return {"mqtt": [], "ws": ["--ws"], "mqtts": ["--tls", str(self.directory / "ca.pem")]}[self.listener]
+
+    def wait_until(self, condition):
+        deadline = time.monotonic() + START_S
+        while time.monotonic() < deadline:
+            if self.process.poll() is not None:
+                raise CannotMeasure(f"{self.program} ended with {self.process.returncode}:\n{self.log_tail()}")
+            if result := condition():
+                return result
+            time.sleep(0.02)
+        raise CannotMeasure(f"{self.program} was not ready after {START_S} s:\n{self.log_tail()}")
+
+    def log_tail(self):
+        return "".join(self.log.read_text(errors="replace").splitlines(keepends=True)[-20:])
+
+    def resident_mib(self):
+        for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
+            if line.startswith("VmRSS:"):
+                return int(line.split()[1]) / 1024
+        raise CannotMeasure(f"{self.program} is gone:\n{self.log_tail()}")
+
+    def stop(self):
+        if self.process is None:
+            return
+        self.process.send_signal(signal.SIGTERM)
+        try:
+            self.process.wait(STOP_S)
+        except subprocess.TimeoutExpired:
+            self.kill()
+
+
+@contextlib.contextmanager
+def three(program):
+    """A cluster of three nodes, all of them ready."""
+    with contextlib.ExitStack() as stack:
+        addresses = [free_address() for _ in range(9)]
+        members = []
+        for place in range(3):
+            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="flotte-bench-"))
+            member = Broker(program, directory)
+            stack.callback(member.stop)
+            member.start_member(f"n{place + 1}", addresses[6:], addresses[place::3])
+            members.append(member)
+        for member in members:
+            member.wait_until(member.is_ready)
+        yield members
+
+
+def free_address():
+    """Below the ports that the kernel takes for outgoing connections: a node listens seconds after its address was chosen."""
+    while True:
+        address = ("127.0.0.1", random.randrange(12_000, 32_000))
+        with contextlib.suppress(OSError), socket.create_server(address):
+            return f"{address[0]}:{address[1]}"
+
+
+def is_mosquitto(program):
+    return Path(program).name.startswith("mosquitto")
+
+
+def answers(port):
+    try:
+        socket.create_connection(("127.0.0.1", port), timeout=1).close()
+        return True
+    except OSError:
+        return False
+
+
+@contextlib.contextmanager
+def fresh(program):
+    with tempfile.TemporaryDirectory(prefix="flotte-bench-") as directory, Broker(program, directory) as broker:
+        yield broker
+
+
+@contextlib.contextmanager
+def fresh_with(listener, program, load):
+    """A node with this listener only; one for TLS has certificates that `load` makes."""
+    with tempfile.TemporaryDirectory(prefix="flotte-bench-") as directory:
+        if listener == "mqtts":
+            subprocess.run([load, "certificates", directory], check=True)
+        with Broker(program, directory, listener) as broker:
+            yield broker

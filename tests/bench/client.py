@@ -1,0 +1,63 @@
+"""A blocking MQTT 3.1.1 client, for measurements whose load is light for the client."""
+
+import socket
+
+CONNECT, PUBLISH_QOS1, SUBSCRIBE = 0x10, 0x32, 0x82
+PATIENCE_S = 120
+
+
+def text(value):
+    return len(value).to_bytes(2, "big") + value.encode()
+
+
+def packet(first, body):
+    head, left = [first], len(body)
+    while left >= 0x80:
+        head.append(left & 0x7F | 0x80)
+        left >>= 7
+    return bytes([*head, left]) + body
+
+
+class Client:
+    """Connected once it is made. Each method raises OSError if the broker closes the connection."""
+
+    def __init__(self, address, name, *, durable):
+        host, _, port = address.rpartition(":")
+        self.socket = socket.create_connection((host, int(port)), timeout=PATIENCE_S)
+        self.input = self.socket.makefile("rb")
+        self.socket.sendall(packet(CONNECT, text("MQTT") + bytes([4, 0 if durable else 2, 0, 0]) + text(name)))
+        if code := self.receive()[1]:
+            raise ConnectionRefusedError(f"{name}: CONNACK {code}")
+
+    def close(self):
+        self.input.close()
+        self.socket.close()
+
+    def subscribe(self, lists):
+        """Sends one SUBSCRIBE for each list of filters, all at once, and waits for the answers."""
+        for number, filters in enumerate(lists, 1):
+            self.socket.sendall(packet(SUBSCRIBE, number.to_bytes(2, "big") + b"".join(text(one) + b"\1" for one in filters)))
+        for _ in lists:
+            if set(self.receive()[2:]) != {1}:
+                raise ConnectionRefusedError("a subscription was refused")
+
+    def publish(self, topic, payload):
+        """Waits for the PUBACK."""
+        self.socket.sendall(packet(PUBLISH_QOS1, text(topic) + b"\0\1" + payload))
+        self.receive()
+
+    def receive(self):
+        """The body of the next packet."""
+        self.read(1)
+        length = 0
+        for shift in range(0, 28, 7):
+            byte = self.read(1)[0]
+            length |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                break
+        return self.read(length)
+
+    def read(self, count):
+        if len(data := self.input.read(count)) < count:
+            raise ConnectionResetError("the broker closed the connection")
+        return data

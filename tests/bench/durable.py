@@ -1,0 +1,193 @@
+"""Measurements of durable sessions. Each function runs one round on fresh nodes and returns its figures."""
+
+import contextlib
+import time
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple, Optional
+
+from brokers import fresh, three
+from client import Client
+
+GROUPS = range(1, 9)
+LEADER = 3
+KILLS = 9
+
+
+class Figure(NamedTuple):
+    title: str
+    unit: str
+    value: float
+    most: Optional[float] = None
+    least: Optional[int] = None
+
+
+def load(bench, members, shape):
+    """Publishers are at the first node, subscribers at the last."""
+    pids = ",".join(str(member.pid) for member in members)
+    return bench.run_load([*shape, "--addr", members[-1].addr, "--publish-addr", members[0].addr, "--pid", pids], members)[0]
+
+
+def pairs(bench, members, payload=256, window=16):
+    shape = f"pairs --pairs 50 --qos 1 --durable --payload {payload} --window {window} --seconds {bench.args.seconds}".split()
+    report = load(bench, members, shape)
+    bench.note(f"{len(members)} nodes", shape, report)
+    return report
+
+
+def away(bench, members, options):
+    report = load(bench, members, ["away", *options.split()])
+    bench.faults += [f"{report[what]} {what}" for what in ("lost", "damaged") if report[what]]
+    return report
+
+
+def one_node(bench):
+    with fresh(bench.args.broker) as node:
+        return [Figure("durable pairs, one node", "per s", pairs(bench, [node])["deliveries_per_s"], least=30_000)]
+
+
+def across(bench):
+    with three(bench.args.broker) as members:
+        report = pairs(bench, members)
+    return [Figure("durable pairs, across nodes", "per s", report["deliveries_per_s"], least=15_000),
+            Figure("  CPU of all nodes", "us each", report["cpu_us_per_delivery"], 100)]
+
+
+def puback(bench):
+    with three(bench.args.broker) as members:
+        queued = away(bench, members, "--rate 1000 --messages 200")["queued"]
+        sync_ms = 1000 * members[0].metric("flotte_fsync_seconds_sum") / members[0].metric("flotte_fsync_seconds_count")
+    return [Figure("durable PUBACK at 1k/s, p50", "ms", queued["p50_us"] / 1000, 2 + 2 * sync_ms),
+            Figure("  p99", "ms", queued["p99_us"] / 1000, 10),
+            Figure("  one sync, mean", "ms", sync_ms)]
+
+
+def offline(bench):
+    with three(bench.args.broker) as members:
+        report = away(bench, members, "--messages 8000")
+    return [Figure("queueing for 50 offline sessions", "per s", report["queued"]["per_s"], least=25_000),
+            Figure("  draining them", "per s", report["delivered"]["per_s"], least=70_000)]
+
+
+def connect(bench):
+    with three(bench.args.broker) as members, ThreadPoolExecutor() as pool:
+        saturating = pool.submit(pairs, bench, members, window=1000)
+        members[0].wait_until(lambda: members[0].metric("flotte_messages_received_total"))
+        shape = ["connect", "--durable", "--addr", members[0].addr, "--seconds", str(bench.args.seconds)]
+        report = bench.run_load(shape, members)[0]
+        saturating.result()
+    return [Figure("CONNECT beside saturated queues, p99", "ms", report["p99_us"] / 1000, 250)]
+
+
+def disk(bench):
+    with three(bench.args.broker) as members:
+        count = away(bench, members, "--sessions 200 --messages 10000 --payload 64 --only fill")["queued"]["count"]
+        sizes = [sum(file.stat().st_blocks * 512 for file in (member.directory / "data").rglob("*")) for member in members]
+    return [Figure("a queued message of 64 bytes on disk", "bytes", max(sizes) / count, 400)]
+
+
+def written(bench):
+    payload, passed = 4096, 0
+    with three(bench.args.broker) as members:
+        while passed < 10 << 30:
+            pairs(bench, members, payload)
+            passed = members[0].metric("flotte_messages_received_total") * payload
+        most = max(member.written_bytes() for member in members)
+    return [Figure("written by a node while 10 GiB pass", "per byte", most / passed, 4)]
+
+
+def backlog(bench):
+    shape = "--sessions 1000 --messages 1000 --payload 1024 --only"
+    with three(bench.args.broker) as members:
+        away(bench, members, f"{shape} fill")
+        resident = max(member.resident_mib() for member in members)
+        away(bench, members, f"{shape} drain")
+    return [Figure("1,000,000 queued messages of 1 KiB", "MiB a node", resident, 600)]
+
+
+def sessions(bench):
+    with three(bench.args.broker) as members:
+        report = away(bench, members, "--sessions 100000 --messages 0 --only fill")
+    grown = report["resident_kib_subscribed"] - report["resident_kib_before"]
+    return [Figure("100,000 durable sessions", "KiB a replica", grown / 300_000, 1.5)]
+
+
+def restart(bench):
+    """From the start of the processes until all clients are connected and each has got a new message."""
+    with three(bench.args.broker) as members, ThreadPoolExecutor(1000) as pool:
+        away(bench, members, "--sessions 1000 --filters 1000 --messages 0 --only fill")
+        for member in members:
+            member.kill()
+        began = time.monotonic()
+        for member in members:
+            member.start_again()
+        for member in members:
+            member.wait_until(member.is_ready)
+        ready = time.monotonic()
+
+        def come_back(number):
+            client = Client(members[number % 3].addr, f"away-{number}", durable=True)
+            client.publish(f"away/{number}/999/state", b"back")
+            client.receive()
+            return client
+
+        returns = [pool.submit(come_back, number) for number in range(1000)]
+        failed = sum(one.exception() is not None for one in returns)
+        seconds = time.monotonic() - began
+        # The routes for QoS 0 follow CONNACK. They must close nobody either.
+        for member in members:
+            member.wait_until(lambda: not member.metric("flotte_proposer_commands"))
+        closed = max(failed, 1000 - sum(member.metric("flotte_connections") for member in members))
+    return [Figure("1,000,000 subscriptions after restart", "s", seconds, 30),
+            Figure("  until the nodes are ready", "s", ready - began), Figure("  clients closed", "", closed, 0)]
+
+
+def filters(bench):
+    """100 clients send 8,000 new filters each without waiting. Every second client has a durable session."""
+    with three(bench.args.broker) as members, ThreadPoolExecutor(100) as pool:
+        clients = [Client(members[number % 3].addr, f"storm-{number}", durable=number % 2) for number in range(100)]
+        began = time.monotonic()
+        storm = [pool.submit(client.subscribe, [[f"storm/{number}/{a}/{b}" for b in range(500)] for a in range(16)])
+                 for number, client in enumerate(clients)]
+        closed = sum(one.exception() is not None for one in storm)
+        return [Figure("800,000 new filters at once", "s", time.monotonic() - began), Figure("  clients closed", "", closed, 0)]
+
+
+def longest_wait(address, group):
+    """Publishes for the session of a group for four seconds."""
+    with contextlib.closing(Client(address, f"publisher-{group}", durable=True)) as client:
+        longest, end = 0, time.monotonic() + 4
+        while (began := time.monotonic()) < end:
+            client.publish(f"group/{group}", bytes(256))
+            longest = max(longest, time.monotonic() - began)
+            time.sleep(0.01)
+        return longest
+
+
+def kill(bench):
+    """Kills each node in turn. One publisher for each session group is at the next node."""
+    names = {1 + zlib.crc32(name.encode()) % len(GROUPS): name for name in (f"s{number}" for number in range(100))}
+    waits = {True: [], False: []}
+    with three(bench.args.broker) as members, ThreadPoolExecutor(len(GROUPS)) as pool:
+        for group, name in names.items():
+            with contextlib.closing(Client(members[0].addr, name, durable=True)) as client:
+                client.subscribe([[f"group/{group}"]])
+        for turn in range(KILLS):
+            victim, home = members[turn % 3], members[(turn + 1) % 3]
+            received = home.metric("flotte_messages_received_total")
+            running = [pool.submit(longest_wait, home.addr, group) for group in GROUPS]
+            home.wait_until(lambda: home.metric("flotte_messages_received_total") > received + 400)
+            led = [victim.metric("flotte_raft_role", f'"{group}"') == LEADER for group in GROUPS]
+            victim.kill()
+            for was_led, wait in zip(led, running):
+                waits[was_led].append(wait.result())
+            victim.start_again()
+            victim.wait_until(victim.is_ready)
+    return [Figure("longest wait for PUBACK, leader killed", "s", max(waits[True]), 2.0),
+            Figure("  another node killed", "s", max(waits[False]), 1.5)]
+
+
+DURABLE = {"durable": one_node} | {
+    f"durable-{measure.__name__}": measure
+    for measure in (across, puback, offline, connect, disk, written, backlog, sessions, restart, filters, kill)
+}
