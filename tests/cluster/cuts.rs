@@ -12,7 +12,7 @@ use crate::barrier::{ELECTION_MAX, SLACK, suback_time};
 const NODE_DOWN_AFTER: Duration = Duration::from_secs(4);
 
 /// Runs a test with three nodes in namespaces and the number of the leader's.
-fn with_three(test: impl AsyncFnOnce(&Netns, &Cluster, u8)) {
+pub fn with_three(test: impl AsyncFnOnce(&Netns, &Cluster, u8)) {
     with_three_of(NODE_DOWN_AFTER, test);
 }
 

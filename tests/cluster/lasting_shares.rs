@@ -236,7 +236,7 @@ fn members_at_each_of_five_nodes_take_part() {
     const EACH: u64 = 30;
     block_on(async {
         let nodes = launches(5).into_iter().map(Launch::spawn).collect();
-        let cluster = Cluster { nodes };
+        let mut cluster = Cluster { nodes };
         cluster.wait_ready();
         for share in 0..6 {
             let (id, topic, qos) = (fresh("d"), fresh("t"), 1 + share as u8 % 2);

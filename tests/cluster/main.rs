@@ -5,6 +5,7 @@
 mod access;
 mod accounts;
 mod afar;
+mod backpressure;
 mod barrier;
 mod bootstrap;
 mod clocks;
@@ -24,6 +25,7 @@ mod joining;
 mod kept;
 mod large;
 mod lasting_shares;
+mod leaders;
 mod leavers;
 mod limits;
 mod links;

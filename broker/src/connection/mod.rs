@@ -20,6 +20,7 @@ mod pending;
 mod posting;
 mod publish;
 mod replays;
+mod requests;
 mod resuming;
 mod samples;
 mod subscribe;
@@ -45,6 +46,7 @@ use std::task::{Context, Poll};
 
 use bytes::BytesMut;
 use flotte_mqtt::codec::Decoder;
+use flotte_mqtt::packet::Subscribe;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::topic::Mountpoint;
 use flotte_mqtt::{PacketType, QoS, Version};
@@ -54,7 +56,7 @@ use tracing::{Span, debug};
 use crate::auth::acl::Rights;
 use crate::metrics::Count;
 use crate::notices::Cause;
-use crate::router::MatchCache;
+use crate::router::{MatchCache, Turn};
 use crate::session::{Session, Signal, Wake, flush_dirty, mark_dirty, now_ms};
 use crate::transport::Socket;
 use throttle::Throttle;
@@ -72,6 +74,8 @@ enum Event {
     Willed(bool),
     /// A request was answered, or its retained messages were sent.
     Requested(Result<(), ReasonCode>),
+    /// A SUBSCRIBE that waited may go on.
+    Turn(Box<(Subscribe, Turn)>),
     Room,
 }
 
@@ -104,7 +108,7 @@ pub struct Connection {
     /// Publishes that wait behind a retained one; bounded, as nothing is read while they are many.
     waiting: WaitingLine,
     /// SUBSCRIBEs and UNSUBSCRIBEs that are under way; none is kept while there are none.
-    requests: Option<Box<subscribe::Requests>>,
+    requests: Option<Box<requests::Requests>>,
     /// Resolves when the link that was full when this client last published to it has room.
     full: Option<LocalBoxFuture<'static, ()>>,
     /// How far it has used what it may publish; none without limits.
@@ -179,6 +183,11 @@ impl Connection {
             && let Poll::Ready(done) = requests.poll_progress(&self.worker.shared.router, cx)
         {
             return Poll::Ready(Event::Requested(done));
+        }
+        if let Some(requests) = &mut self.requests
+            && let Poll::Ready(due) = requests.poll_turn(cx)
+        {
+            return Poll::Ready(Event::Turn(due));
         }
         if let Some(full) = &mut self.full
             && full.poll_unpin(cx).is_ready()
@@ -279,6 +288,12 @@ impl Connection {
             Event::Requested(done) => {
                 done.map_err(End::Refused)?;
                 self.drop_requests();
+                self.process()
+            }
+            Event::Turn(_) if self.session.epoch() != self.epoch => Err(End::TakenOver),
+            Event::Turn(due) => {
+                let (subscribe, turn) = *due;
+                self.subscribe(&subscribe, turn)?;
                 self.process()
             }
             Event::Room => {

@@ -47,7 +47,7 @@ impl Connection {
                     .into(),
                 )
             }
-            Packet::Subscribe(subscribe) => self.handle_subscribe(&subscribe),
+            Packet::Subscribe(subscribe) => self.handle_subscribe(subscribe),
             Packet::Unsubscribe(unsubscribe) => self.handle_unsubscribe(&unsubscribe),
             // [MQTT-3.12.4-1]
             Packet::PingReq => self.answer(&Packet::PingResp),
@@ -127,6 +127,10 @@ impl Connection {
         if self.stalled_at(now).is_some_and(|at| at <= now) {
             debug!("the client takes nothing of a large message");
             return Err(End::Refused(ReasonCode::KeepAliveTimeout));
+        }
+        if self.unplaced_since.is_set() && shared.cluster().has_moving_backlog() {
+            // Nobody is closed because the cluster is slow.
+            self.unplaced_since = Since::at(now);
         }
         let timeout = u64::from(shared.config.mqtt.publish_timeout_ms);
         if self

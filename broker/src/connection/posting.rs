@@ -32,7 +32,7 @@ pub(super) type Posting = BoxFuture<'static, Result<Posted, Refused>>;
 impl Connection {
     /// Has the cluster keep a publish, if it is one of those. `retain`: what is to be retained of it, behind that.
     pub(super) fn post(
-        &self,
+        &mut self,
         message: &Outgoing,
         id: PacketId,
         retain: Option<Retain>,
@@ -44,6 +44,9 @@ impl Connection {
         let progress = Arc::clone(&self.session) as Arc<dyn Progress>;
         let will = posted_from(message);
         let post = kept.session().post(id.value(), will, Arc::clone(&progress));
+        if let Some(room) = kept.session().room() {
+            self.full = Some(room);
+        }
         let cluster = self.worker.shared.cluster().clone();
         Some(finish(cluster, post, retain, progress).boxed())
     }

@@ -2,11 +2,8 @@
 //! only when every node that may take a publish knows of the subscription; retained messages follow it, and hold up no
 //! later request.
 
-use std::collections::VecDeque;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use flotte_cluster::handle::{Refused, Subscribed};
@@ -18,148 +15,21 @@ use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_mqtt::{ByteStr, QoS, Version};
 use futures::FutureExt;
-use futures::future::{BoxFuture, LocalBoxFuture};
+use futures::future::BoxFuture;
 use metrics::counter;
-use tokio::time::Sleep;
 use tracing::debug;
 
-use super::replays::Replays;
+use super::requests::Answer;
 use super::resuming::record_of;
 use super::{Connection, End, Worker};
-use crate::router::{Noted, Replay, Router};
-use crate::session::{Kept, Output, Session, Subscription, flush_dirty, mark_dirty};
+use crate::router::{Noted, Replay, Turn};
+use crate::session::{Kept, Session, Subscription, flush_dirty, mark_dirty};
 
 /// Pause between looks at the lease, before an acknowledgement.
 const LEASE_PAUSE: Duration = Duration::from_millis(20);
-/// Requests that are not answered before nothing more is read.
-const REQUESTS_MAX: usize = 64;
-/// For how long after a replay its messages may come live: publishers place theirs in far less, unless links are full.
-const LINGER: Duration = Duration::from_secs(10);
 
-/// What is left of a request: its answer, and what is to be replayed behind that.
-type Answer = LocalBoxFuture<'static, Result<Vec<Replay>, ReasonCode>>;
 /// The meta index of a route that was asked for.
 type Route = BoxFuture<'static, Result<u64, Refused>>;
-/// Resolves to the replay where the cluster is to be told that it is finished.
-type Replaying = LocalBoxFuture<'static, Result<Option<Replay>, Refused>>;
-
-/// The requests of a connection that are under way.
-#[derive(Default)]
-pub(super) struct Requests {
-    /// Not answered, in their order; only the first is waited for. Bounded by [`REQUESTS_MAX`].
-    answers: VecDeque<Answer>,
-    /// Retained messages to be sent.
-    replays: Replays,
-    /// Waits for the client to take what was sent, so nothing else may wait for it.
-    replaying: Option<Replaying>,
-    /// Those that are finished, and of which the cluster was not told. Bounded by the subscriptions of the session.
-    finished: Vec<Replay>,
-    /// Resolves once the client has acknowledged all of those.
-    finishing: Option<LocalBoxFuture<'static, ()>>,
-    /// Once all is done: until what was replayed may come live no more.
-    lingering: Option<Pin<Box<Sleep>>>,
-}
-
-impl Requests {
-    /// Whether none is under way.
-    pub(super) fn is_idle(&self) -> bool {
-        self.answers.is_empty() && self.replaying.is_none()
-    }
-
-    /// Whether so many are under way that nothing more should be read.
-    pub(super) fn is_full(&self) -> bool {
-        self.answers.len() >= REQUESTS_MAX
-    }
-
-    /// All is done. Says whether nothing is left to wait for: what was replayed may still come live.
-    pub(super) fn is_over(&mut self, output: &mut Output) -> bool {
-        let may_come = output.replays_done();
-        if self.finishing.is_some() {
-            return false;
-        }
-        if !may_come {
-            return true;
-        }
-        let lingering = self
-            .lingering
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
-        lingering.is_elapsed()
-    }
-
-    /// Ready when something was answered or replayed; an error ends the connection.
-    pub(super) fn poll_progress(
-        &mut self,
-        router: &Arc<Router>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<(), ReasonCode>> {
-        if let Some(first) = self.answers.front_mut()
-            && let Poll::Ready(answered) = first.poll_unpin(cx)
-        {
-            self.answers.pop_front();
-            return Poll::Ready(answered.map(|replays| self.replay(replays, router)));
-        }
-        if let Some(replaying) = &mut self.replaying
-            && let Poll::Ready(replayed) = replaying.poll_unpin(cx)
-        {
-            self.replaying = None;
-            let replayed = replayed.map_err(|_| ReasonCode::UseAnotherServer);
-            return Poll::Ready(replayed.map(|finished| {
-                self.finished.extend(finished);
-                self.next_replay(router);
-            }));
-        }
-        if let Some(finishing) = &mut self.finishing
-            && finishing.poll_unpin(cx).is_ready()
-        {
-            self.finishing = None;
-            router.note_finished(&mut self.finished);
-            self.finish(router);
-            return Poll::Ready(Ok(()));
-        }
-        if let Some(lingering) = &mut self.lingering
-            && !lingering.is_elapsed()
-        {
-            return lingering.poll_unpin(cx).map(Ok);
-        }
-        Poll::Pending
-    }
-
-    fn replay(&mut self, replays: Vec<Replay>, router: &Arc<Router>) {
-        replays
-            .into_iter()
-            .for_each(|replay| self.replays.push(replay));
-        if self.replaying.is_none() {
-            self.next_replay(router);
-        }
-    }
-
-    fn next_replay(&mut self, router: &Arc<Router>) {
-        let Some(replay) = self.replays.pop() else {
-            return self.finish(router);
-        };
-        router.note_finished(&mut self.finished);
-        self.lingering = None;
-        let router = Arc::clone(router);
-        self.replaying = Some(async move { router.replay(replay).await }.boxed_local());
-    }
-
-    /// Has the cluster told of what is finished, if nothing more is to be replayed.
-    fn finish(&mut self, router: &Arc<Router>) {
-        if self.replaying.is_some() || self.finishing.is_some() {
-            return;
-        }
-        if !router.note_finished(&mut self.finished)
-            && let Some(first) = self.finished.first()
-        {
-            self.finishing = Some(first.acknowledged().boxed_local());
-        }
-    }
-
-    /// The connection ends: what its client has acknowledged is not replayed again.
-    pub(super) fn close(&mut self, router: &Router) {
-        router.note_finished(&mut self.finished);
-    }
-}
 
 impl Connection {
     /// Goes on with the replays that a former connection has not finished.
@@ -170,7 +40,23 @@ impl Connection {
         }
     }
 
-    pub(super) fn handle_subscribe(&mut self, subscribe: &Subscribe) -> Result<(), End> {
+    pub(super) fn handle_subscribe(&mut self, subscribe: Subscribe) -> Result<(), End> {
+        match self
+            .worker
+            .shared
+            .router
+            .turns()
+            .take(subscribe.filters.len())
+        {
+            Ok(turn) => self.subscribe(&subscribe, turn),
+            Err(turn) => {
+                self.requests.get_or_insert_default().hold(subscribe, turn);
+                Ok(())
+            }
+        }
+    }
+
+    pub(super) fn subscribe(&mut self, subscribe: &Subscribe, turn: Turn) -> Result<(), End> {
         let id = subscribe.properties.subscription_ids().next().unwrap_or(0);
         let available = self.worker.shared.config.mqtt.subscription_ids_available;
         if id != 0 && !available {
@@ -178,20 +64,7 @@ impl Connection {
                 ReasonCode::SubscriptionIdentifiersNotSupported,
             ));
         }
-        // All are read before the first takes effect.
-        let mut filters = Vec::with_capacity(subscribe.filters.len());
-        for (text, options) in &subscribe.filters {
-            let filter = self.parse(text)?;
-            if filter.share.is_some() && options.no_local {
-                // [MQTT-3.8.3-4]
-                return Err(End::Refused(ReasonCode::ProtocolError));
-            }
-            if let (Some(missing), Version::V5) = (self.unavailable(&filter), self.version) {
-                // CONNACK said so: sections 3.2.2.3.11 and 3.2.2.3.13 call it a protocol error.
-                return Err(End::Refused(missing));
-            }
-            filters.push((filter, *options));
-        }
+        let filters = self.filters_of(subscribe)?;
         let (mut reasons, mut routes, mut replays) = (Vec::new(), Vec::new(), Vec::new());
         let mut lasting = Vec::new();
         for (filter, options) in filters {
@@ -234,7 +107,7 @@ impl Connection {
         };
         let serving = self.serving();
         let answer = async move {
-            let since = serving.wait_for_routes(routes, kept).await?;
+            let since = serving.wait_for_routes(routes, kept, Some(turn)).await?;
             let noted = replays
                 .iter_mut()
                 .filter_map(|replay| replay.noted.as_mut());
@@ -245,6 +118,27 @@ impl Connection {
         };
         self.await_answer(answer.boxed_local());
         Ok(())
+    }
+
+    /// All filters are read before the first takes effect.
+    fn filters_of(
+        &self,
+        subscribe: &Subscribe,
+    ) -> Result<Vec<(SubscriptionFilter, SubscribeOptions)>, End> {
+        let mut filters = Vec::with_capacity(subscribe.filters.len());
+        for (text, options) in &subscribe.filters {
+            let filter = self.parse(text)?;
+            if filter.share.is_some() && options.no_local {
+                // [MQTT-3.8.3-4]
+                return Err(End::Refused(ReasonCode::ProtocolError));
+            }
+            if let (Some(missing), Version::V5) = (self.unavailable(&filter), self.version) {
+                // CONNACK said so: sections 3.2.2.3.11 and 3.2.2.3.13 call it a protocol error.
+                return Err(End::Refused(missing));
+            }
+            filters.push((filter, *options));
+        }
+        Ok(filters)
     }
 
     /// The options with which a filter is subscribed to. A bridge of 3.x gets messages as they were published and none of its
@@ -285,7 +179,9 @@ impl Connection {
         };
         let serving = self.serving();
         let answer = async move {
-            serving.wait_for_routes(Vec::<Route>::new(), kept).await?;
+            serving
+                .wait_for_routes(Vec::<Route>::new(), kept, None)
+                .await?;
             serving.acknowledge(unsuback.into()).await?;
             Ok(Vec::new())
         };
@@ -324,7 +220,7 @@ impl Connection {
 
     fn await_answer(&mut self, answer: Answer) {
         let requests = self.requests.get_or_insert_default();
-        requests.answers.push_back(answer);
+        requests.push(answer);
     }
 
     fn serving(&self) -> Serving {
@@ -436,6 +332,7 @@ impl Serving {
         &self,
         routes: Vec<impl Future<Output = Result<u64, Refused>>>,
         kept: Option<BoxFuture<'static, Result<Subscribed, Refused>>>,
+        turn: Option<Turn>,
     ) -> Result<u64, ReasonCode> {
         let limit = self.worker.shared.barrier_max();
         let cluster = self.worker.shared.cluster();
@@ -448,6 +345,8 @@ impl Serving {
                 let subscribed = kept.await?;
                 (last, since) = (last.max(subscribed.routed), subscribed.index);
             }
+            // The barrier may wait for a dead node, and costs nothing meanwhile.
+            drop(turn);
             if let Some(index) = last {
                 cluster.barrier(index).await?;
             }

@@ -17,6 +17,7 @@ mod replay;
 mod share;
 mod steps;
 mod subscriptions;
+mod turns;
 mod wills;
 
 use announce::Announcements;
@@ -31,6 +32,7 @@ pub use replay::Replay;
 pub use share::Share;
 pub use steps::Noted;
 pub use subscriptions::{Change, Subscriber, Subscriptions, Target};
+pub use turns::{Turn, Turns};
 use wills::SharedWills;
 
 use std::num::NonZeroU32;
@@ -67,6 +69,8 @@ pub struct Router {
     epochs: BranchEpochs,
     /// What the cluster is being told.
     announcements: Mutex<Announcements>,
+    /// Which SUBSCRIBE goes on.
+    turns: Turns,
     /// How a message finds its member of a shared subscription.
     strategy: Strategy,
     /// What an acknowledgement promises.
@@ -110,6 +114,7 @@ impl Router {
             subscriptions: RwLock::default(),
             epochs: BranchEpochs::default(),
             announcements: Mutex::default(),
+            turns: Turns::default(),
             strategy,
             durability,
             shares: Mutex::default(),
@@ -138,6 +143,11 @@ impl Router {
     /// The cluster this node is part of.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
+    }
+
+    /// Where a SUBSCRIBE waits before it takes effect.
+    pub fn turns(&self) -> &Turns {
+        &self.turns
     }
 
     /// Adds a subscription, from now on served by this node. The future resolves once its route is set, to the meta

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use flotte_proto::{AssemblyRecord, GroupRecord};
+use flotte_proto::{AssemblyRecord, Batch, BatchReply, GroupRecord};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
@@ -19,7 +19,8 @@ use super::untold::Ended;
 use super::users::Users;
 use crate::assemblies::Held;
 use crate::entries::Voids;
-use crate::id::{GroupId, NodeRef};
+use crate::id::{GroupId, NodeId, NodeRef};
+use crate::ledger::{Admission, Line};
 use crate::raft::{Fatal, FrozenState, Machine, RestoreError};
 use crate::snapshot;
 use crate::state_time::StateTime;
@@ -119,6 +120,22 @@ impl GroupMachine {
         self.state.read()
     }
 
+    /// The reply to a batch that was applied here, as long as its proposer may repeat it.
+    pub fn stored_reply(&self, batch: &Batch) -> Option<BatchReply> {
+        let from = NodeRef {
+            node: NodeId(batch.node_id),
+            incarnation: batch.incarnation,
+        };
+        match self
+            .read()
+            .ledger
+            .admit(from, Line::of(batch), batch.sequence)
+        {
+            Admission::Repeat(reply) => prost::Message::decode(reply).ok(),
+            Admission::Take | Admission::Gap(_) | Admission::Stale => None,
+        }
+    }
+
     /// State time as it passes.
     pub fn time(&self) -> &Arc<StateTime> {
         &self.time
@@ -209,6 +226,7 @@ impl Machine for GroupMachine {
             records: state.client_records(),
             assemblies: state.assemblies.records().collect(),
             sessions: state.frozen_sessions(),
+            written: Written::new(self.payloads.clone()),
         })
     }
 
@@ -237,11 +255,12 @@ struct Frozen {
     records: Vec<GroupRecord>,
     assemblies: Vec<(AssemblyRecord, Held)>,
     sessions: Vec<FrozenSession>,
+    written: Written,
 }
 
 impl FrozenState for Frozen {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        let (mut written, mut failed) = (Written::default(), None);
+        let (mut written, mut failed) = (self.written, None);
         let records = |session: FrozenSession| {
             let records = session.records(&mut written);
             records.map_err(|error| failed = Some(error)).ok()

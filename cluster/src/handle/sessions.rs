@@ -293,6 +293,13 @@ impl KeptSession {
         })
     }
 
+    /// If too much waits for the group: the client should not be read until this resolves.
+    pub fn room(&self) -> Option<BoxFuture<'static, ()>> {
+        let (life, group) = (Arc::clone(&self.life), self.group);
+        life.is_full(group)
+            .then(|| Box::pin(async move { life.message_room(group).await }) as _)
+    }
+
     /// A QoS 2 publish under this key is where it is to be.
     pub fn posted(&self, key: u64) {
         let done = Command::WillDone(flotte_proto::WillDone { key });
@@ -390,6 +397,13 @@ impl Cluster {
         if let Some(life) = self.node.life() {
             life.enqueue_room(group, lane).await;
         }
+    }
+
+    /// Whether messages of this node wait for a session group that goes on taking them.
+    pub fn has_moving_backlog(&self) -> bool {
+        self.node
+            .life()
+            .is_some_and(|life| life.has_moving_backlog())
     }
 
     /// The sessions of each group that this node leads: those of all nodes are all that the cluster keeps.

@@ -196,7 +196,7 @@ impl Journal {
     }
 
     /// Adds entries at the end of a group's log. The first must follow the last entry, or the purge mark of an
-    /// empty log; an empty log without purge mark begins anywhere. No records: `done` waits for all before it.
+    /// empty log; an empty log without purge mark begins anywhere. No records: `done` waits for all of its group before it.
     pub fn append(&self, group: GroupId, records: Vec<Record>, done: Done) {
         self.request(group, Op::Append { records, ticket: 0 }, done);
     }

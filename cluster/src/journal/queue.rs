@@ -282,11 +282,16 @@ impl Shared {
         self.take()
     }
 
-    /// The next batch of what waits.
+    /// The next batch of what waits. The meta group goes first if not all fits: leases depend on it.
     pub(super) fn take(&self) -> Vec<Request> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         let mut state = self.state.lock();
+        if state.queue_bytes > BATCH_BYTES {
+            // A stable sort: the requests of each group keep their order.
+            let queue = state.queue.make_contiguous();
+            queue.sort_by_key(|request| request.group != GroupId::META);
+        }
         while bytes < BATCH_BYTES {
             let Some(request) = state.queue.pop_front() else {
                 break;

@@ -1,11 +1,13 @@
 //! How nodes find each other and become one cluster.
 
 mod bootstrap;
+mod leaders;
 mod placement;
 mod plan;
 mod steps;
 
 pub use bootstrap::{Bootstrap, Grant, Probed, Step};
+pub use leaders::{Handovers, preferred_leader};
 pub use placement::place;
 pub use plan::{Voting, holds_nothing, needed_by, next_move, voter_count};
 pub use steps::{Goal, Members, Next};

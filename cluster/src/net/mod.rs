@@ -116,13 +116,15 @@ pub const MEMBERS_MAX: usize = 256;
 /// How a refusal ends that is over once a node has been taken in: no cause for a warning.
 pub const NO_MEMBER_YET: &str = "is no member of this cluster yet";
 
-/// Whether a request may wait for others, with which it makes one frame.
+/// Whether a request may wait for others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Haste {
     /// It goes at once, and so does its answer.
     Now,
-    /// Both may wait for a moment.
+    /// Both may wait for a moment, to share a frame with others.
     MayWait,
+    /// It carries payloads. Only a few such bytes are under way to a peer, so that other requests find a short queue on a slow link.
+    Bulk,
 }
 
 /// What answers the requests of peers.

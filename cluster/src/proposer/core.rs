@@ -13,6 +13,10 @@ use crate::ledger::{Line, WINDOW};
 /// Bounds of one batch.
 const BATCH_COMMANDS_MAX: usize = 1_024;
 const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Batches of messages are smaller, so that groups take turns in the node's budget.
+const MESSAGE_BATCH_BYTES_MAX: usize = 128 << 10;
+/// Fewer of them are under way: each entry costs every replica, and messages that wait share the next one.
+const MESSAGE_WINDOW: usize = 2;
 
 /// A command and who waits for its reply.
 #[derive(Debug)]
@@ -142,7 +146,11 @@ impl<T> Core<T> {
             .under_way
             .front()
             .map_or(self.next_sequence, |flight| flight.sequence);
-        self.next_sequence - oldest >= WINDOW as u64
+        let window = match self.line {
+            Line::Usual => WINDOW,
+            Line::Messages => MESSAGE_WINDOW,
+        };
+        self.next_sequence - oldest >= window as u64
     }
 
     fn gather(&mut self) -> Flight<T> {
@@ -153,9 +161,13 @@ impl<T> Core<T> {
             tickets: Vec::new(),
             sent: true,
         };
+        let bytes_max = match self.line {
+            Line::Usual => BATCH_BYTES_MAX,
+            Line::Messages => MESSAGE_BATCH_BYTES_MAX,
+        };
         while let Some(next) = self.queue.front() {
             let full = flight.commands.len() >= BATCH_COMMANDS_MAX
-                || flight.bytes + next.command.len() > BATCH_BYTES_MAX;
+                || flight.bytes + next.command.len() > bytes_max;
             if full && !flight.commands.is_empty() {
                 break;
             }

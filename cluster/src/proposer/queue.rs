@@ -1,10 +1,12 @@
 //! Commands on their way to the task of a proposer, in the order in which they were proposed, whoever waits for which.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use metrics::counter;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
 use super::core::{Core, Waiting};
 use super::service::Reply;
@@ -20,8 +22,11 @@ const PENDING_MAX: usize = 65_536;
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
 /// What waits for a group before those who ask are told to wait, too; and how little that has to become before they go on.
-const FULL_BYTES: usize = 16 << 20;
+const FULL_BYTES: usize = 2 << 20;
 const FULL_COMMANDS: usize = 1 << 17;
+/// A backlog is at least this large, and it moves if the last answer is no older than this.
+const BACKLOG_BYTES: usize = 256 << 10;
+const MOVING: Duration = Duration::from_secs(3);
 
 /// Gets the reply to a command. Dropped, it will never come.
 pub(super) enum Ticket {
@@ -84,6 +89,8 @@ struct State {
     taken: Pending,
     /// Somebody was told that it is full.
     was_full: bool,
+    /// When the group last took a batch.
+    answered_at: Option<Instant>,
     closed: bool,
 }
 
@@ -141,6 +148,16 @@ impl Queue {
         let is_full = !state.closed && (commands >= FULL_COMMANDS || bytes >= FULL_BYTES);
         state.was_full |= is_full;
         is_full
+    }
+
+    pub(super) fn note_answer(&self) {
+        self.state.lock().answered_at = Some(Instant::now());
+    }
+
+    pub(super) fn has_moving_backlog(&self) -> bool {
+        let state = self.state.lock();
+        state.pending().bytes >= BACKLOG_BYTES
+            && state.answered_at.is_some_and(|at| at.elapsed() < MOVING)
     }
 
     /// Resolves when half of it is free, or nothing is taken any more.
@@ -264,5 +281,16 @@ mod tests {
         let mut core = core();
         queue.drain_into(&mut core);
         assert_eq!(core.pending().commands, PENDING_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backlog_moves_only_while_answers_come() {
+        let queue = Queue::default();
+        queue.note_answer();
+        assert!(!queue.has_moving_backlog());
+        push(&queue, 1, &Bytes::from(vec![0; BACKLOG_BYTES]));
+        assert!(queue.has_moving_backlog());
+        tokio::time::advance(MOVING).await;
+        assert!(!queue.has_moving_backlog());
     }
 }

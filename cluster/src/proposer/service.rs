@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_proto::{Batch, BatchReply};
-use futures::StreamExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Fuse, FusedFuture};
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::budget::{Budget, Share};
 use super::core::{Core, Outcome, Refusal, Waiting};
 use super::queue::{Pending, Queue, Ticket};
 use crate::handle::Refused;
@@ -44,6 +45,7 @@ impl Proposer {
     pub fn start(
         node: NodeRef,
         line: Line,
+        budget: Budget,
         route: Arc<dyn Route>,
         shutdown: CancellationToken,
     ) -> Proposer {
@@ -52,6 +54,8 @@ impl Proposer {
             core: Core::new(node, line),
             queue: Arc::clone(&queue),
             route,
+            budget,
+            next: Fuse::terminated(),
             calls: FuturesUnordered::new(),
         };
         let end = shutdown.child_token();
@@ -80,6 +84,16 @@ impl Proposer {
         self.queue.is_full()
     }
 
+    /// Whether nobody should ask for more before [`Proposer::room`].
+    pub fn is_full(&self) -> bool {
+        self.queue.is_full()
+    }
+
+    /// Whether much waits here and the group goes on taking it: the group is slow, and not broken.
+    pub fn has_moving_backlog(&self) -> bool {
+        self.queue.has_moving_backlog()
+    }
+
     /// Resolves when there is room for more.
     pub async fn room(&self) {
         self.queue.room().await;
@@ -95,6 +109,9 @@ struct Service {
     core: Core<Ticket>,
     queue: Arc<Queue>,
     route: Arc<dyn Route>,
+    budget: Budget,
+    /// The batch of messages that waits for its share of the budget.
+    next: Fuse<BoxFuture<'static, (Batch, Share)>>,
     calls: FuturesUnordered<BoxFuture<'static, (u64, Option<BatchReply>)>>,
 }
 
@@ -108,6 +125,7 @@ impl Service {
             }
             tokio::select! {
                 () = self.queue.news() => {}
+                (batch, share) = &mut self.next, if !self.next.is_terminated() => self.send(batch, share),
                 Some((sequence, reply)) = self.calls.next() => match reply {
                     Some(reply) => {
                         let outcome = self.core.handle_reply(sequence, reply);
@@ -126,18 +144,31 @@ impl Service {
     }
 
     fn send_all(&mut self) {
-        while let Some(batch) = self.core.poll_send() {
-            let sequence = batch.sequence;
-            let call = self.route.send(batch);
-            self.calls
-                .push(Box::pin(async move { (sequence, call.await) }));
+        while self.next.is_terminated()
+            && let Some(batch) = self.core.poll_send()
+        {
+            if batch.messages {
+                let bytes = batch.commands.iter().map(Bytes::len).sum();
+                let share = self.budget.clone().take(bytes);
+                self.next = share.map(|share| (batch, share)).boxed().fuse();
+            } else {
+                self.send(batch, Share::default());
+            }
         }
+    }
+
+    fn send(&mut self, batch: Batch, share: Share) {
+        let sequence = batch.sequence;
+        let call = share.hold_during(self.route.send(batch));
+        self.calls
+            .push(Box::pin(async move { (sequence, call.await) }));
     }
 
     /// Says whether to go on.
     fn settle(&self, outcome: Outcome<Ticket>) -> bool {
         match outcome {
             Outcome::Applied(index, replies) => {
+                self.queue.note_answer();
                 for (ticket, reply) in replies {
                     ticket.settle((index, reply));
                 }
@@ -242,7 +273,13 @@ mod tests {
             log: Arc::clone(&log),
             ..Flaky::default()
         };
-        let proposer = Proposer::start(ME, Line::Usual, Arc::new(route), CancellationToken::new());
+        let proposer = Proposer::start(
+            ME,
+            Line::Usual,
+            Budget::default(),
+            Arc::new(route),
+            CancellationToken::new(),
+        );
         let commands: Vec<Bytes> = (0..500_u32).map(|n| Bytes::from(n.to_string())).collect();
         let mut replies = Vec::new();
         for command in &commands {
@@ -276,7 +313,13 @@ mod tests {
         }
         let log = Arc::new(Mutex::new(Vec::new()));
         let route = Arc::new(Steady(Arc::clone(&log)));
-        let proposer = Proposer::start(ME, Line::Usual, route, CancellationToken::new());
+        let proposer = Proposer::start(
+            ME,
+            Line::Usual,
+            Budget::default(),
+            route,
+            CancellationToken::new(),
+        );
         let numbers = 0..10_000_u32;
         let commands: Vec<Bytes> = numbers.map(|n| Bytes::from(n.to_string())).collect();
         let (early, late) = commands.split_at(9_000);
@@ -310,7 +353,13 @@ mod tests {
 
     #[tokio::test]
     async fn the_task_ends_with_the_last_that_can_propose() {
-        let proposer = Proposer::start(ME, Line::Usual, Arc::new(Silent), CancellationToken::new());
+        let proposer = Proposer::start(
+            ME,
+            Line::Usual,
+            Budget::default(),
+            Arc::new(Silent),
+            CancellationToken::new(),
+        );
         let another = proposer.clone();
         drop(proposer);
         let reply = another.propose(Bytes::from_static(b"x"));
@@ -321,7 +370,13 @@ mod tests {
     #[tokio::test]
     async fn who_waits_at_the_end_is_told() {
         let shutdown = CancellationToken::new();
-        let proposer = Proposer::start(ME, Line::Usual, Arc::new(Silent), shutdown.clone());
+        let proposer = Proposer::start(
+            ME,
+            Line::Usual,
+            Budget::default(),
+            Arc::new(Silent),
+            shutdown.clone(),
+        );
         let reply = proposer.propose(Bytes::from_static(b"x"));
         shutdown.cancel();
         assert_eq!(reply.await, Err(Refused::NotServing));

@@ -19,7 +19,7 @@ use crate::journal::{GroupId, Journal, JournalError, Mark, Record};
 
 /// Bytes read from the journal at a time, so also about what one append request carries. At least
 /// one entry is read whatever its size.
-const READ_BYTES: usize = 1 << 20;
+const READ_BYTES: usize = 256 << 10;
 
 /// A group's log. Clones share it; the library reads through several.
 #[derive(Clone, Debug)]

@@ -9,7 +9,7 @@ use flotte_proto as proto;
 use flotte_proto::envelope::Body;
 use flotte_proto::raft_request::Request;
 use flotte_proto::raft_response::Response;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Fuse, FusedFuture};
 use futures::stream::{self, BoxStream, FuturesOrdered};
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::errors::{
@@ -32,7 +32,7 @@ use crate::net::{CallError, Haste, Network, NodeId};
 /// Append requests under way to one member.
 const PIPELINE: usize = 32;
 /// Bytes of a snapshot in one request: few enough that heartbeats pass in between on a slow wire.
-const CHUNK_BYTES: usize = 512 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// A piece that is not the last one is only written down.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// A receiver that does not move on for this many pieces will not.
@@ -40,6 +40,8 @@ const CHUNK_STALLS_MAX: u32 = 8;
 
 type LibrarySnapshot = Snapshot<CommittedLeaderId, NodeId, NodeInfo, SnapshotFile>;
 type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
+/// An append request is on its way: the future resolves to its answer.
+type Queued = Result<BoxFuture<'static, AppendResult>, RPCError<Types>>;
 
 /// Makes a client for each member of a group.
 #[derive(Clone)]
@@ -91,9 +93,27 @@ enum Kind {
 
 impl Client {
     async fn call(&self, request: Request, limit: Duration) -> Result<Response, CallError> {
-        let body = self.envelope(request);
-        let answer = self.peers.network.call(self.target, body, limit).await?;
-        response(answer)
+        let haste = match &request {
+            // The answer to the last piece comes only when the snapshot is installed: other groups must not wait for that.
+            Request::Snapshot(chunk) if chunk.offset + (chunk.data.len() as u64) < chunk.size => {
+                self.haste_of_data()
+            }
+            _ => Haste::Now,
+        };
+        let sent = self
+            .peers
+            .network
+            .send(self.target, self.envelope(request), limit, haste);
+        let answer = tokio::time::timeout(limit, async { sent.await?.wait().await });
+        response(answer.await.unwrap_or(Err(CallError::Timeout))?)
+    }
+
+    /// The meta group never waits for the entries and snapshots of session groups.
+    fn haste_of_data(&self) -> Haste {
+        match self.peers.group {
+            GroupId::META => Haste::Now,
+            _ => Haste::Bulk,
+        }
     }
 
     fn envelope(&self, request: Request) -> Body {
@@ -104,16 +124,13 @@ impl Client {
     }
 
     /// Queues an append request, and returns what waits for its answer.
-    async fn begin_append(
-        &self,
-        request: AppendEntriesRequest<Types>,
-    ) -> Result<BoxFuture<'static, AppendResult>, RPCError<Types>> {
-        let client = self.clone();
+    async fn begin_append(self, request: AppendEntriesRequest<Types>) -> Queued {
         let limit = self.peers.append_timeout;
         let body = self.envelope(Request::Append(codec::append_out(request)));
         let haste = match self.kind {
             Kind::Heartbeats if self.peers.urgent.load(Ordering::Acquire) == 0 => Haste::MayWait,
-            Kind::Heartbeats | Kind::Log => Haste::Now,
+            Kind::Heartbeats => Haste::Now,
+            Kind::Log => self.haste_of_data(),
         };
         let network = &self.peers.network;
         let sent = network.send(self.target, body, limit, haste).await;
@@ -126,7 +143,7 @@ impl Client {
             match answered {
                 Ok(Response::Append(appended)) => codec::appended_in(appended).map_err(malformed),
                 Ok(_) => Err(malformed(Malformed("not an answer to an append request"))),
-                Err(error) => Err(client.error(error, RPCTypes::AppendEntries, limit)),
+                Err(error) => Err(self.error(error, RPCTypes::AppendEntries, limit)),
             }
         };
         Ok(waiting.boxed())
@@ -242,7 +259,7 @@ impl RaftNetworkV2<Types> for Client {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let result = self.begin_append(request).await?.await?;
+        let result = self.clone().begin_append(request).await?.await?;
         Ok(AppendEntriesResponse::from(result))
     }
 
@@ -257,6 +274,7 @@ impl RaftNetworkV2<Types> for Client {
         let pipeline = Pipeline {
             client: self.clone(),
             input: Some(input),
+            queuing: Fuse::terminated(),
             waiting: FuturesOrdered::new(),
         };
         let answers = stream::unfold(pipeline, |mut pipeline| async move {
@@ -322,6 +340,8 @@ struct Pipeline<S> {
     client: Client,
     /// `None` once it has ended.
     input: Option<S>,
+    /// The request that waits for room on the stream. Answers to earlier ones are passed on meanwhile.
+    queuing: Fuse<BoxFuture<'static, Queued>>,
     /// At most [`PIPELINE`].
     waiting: FuturesOrdered<BoxFuture<'static, AppendResult>>,
 }
@@ -337,16 +357,17 @@ where
                 let answer = self.waiting.next().await?;
                 return Some(self.judge(answer));
             };
-            let request = tokio::select! {
+            let is_queuing = !self.queuing.is_terminated();
+            tokio::select! {
                 biased;
-                Some(answer) = self.waiting.next(), if waits => return Some(self.judge(answer)),
-                request = input.next(), if room => request,
-            };
-            match request {
-                None => self.input = None,
-                Some(request) => match self.client.begin_append(request).await {
+                queued = &mut self.queuing, if is_queuing => match queued {
                     Ok(waiting) => self.waiting.push_back(waiting),
                     Err(error) => return Some(self.judge(Err(error))),
+                },
+                Some(answer) = self.waiting.next(), if waits => return Some(self.judge(answer)),
+                request = input.next(), if room && !is_queuing => match request {
+                    Some(request) => self.queuing = self.client.clone().begin_append(request).boxed().fuse(),
+                    None => self.input = None,
                 },
             }
         }
@@ -355,6 +376,7 @@ where
     fn judge(&mut self, answer: AppendResult) -> AppendResult {
         if !matches!(answer, Ok(Ok(_))) {
             self.input = None;
+            self.queuing = Fuse::terminated();
             self.waiting.clear();
         }
         answer

@@ -194,7 +194,7 @@ impl Life {
     ) -> BoxFuture<'static, Result<Reply, Refused>> {
         let message = post.message.get_or_insert_default();
         if message.properties.len() + message.payload.len() <= PART_BYTES {
-            return self.propose_session(group, Command::Post(post));
+            return self.propose_payload(group, Command::Post(post));
         }
         let held = [&mut message.properties, &mut message.payload].map(std::mem::take);
         let (life, shutdown) = (Arc::clone(self), self.shutdown.clone());
@@ -202,7 +202,7 @@ impl Life {
             let progressed = || progress.progressed();
             let _turn = life.enqueuing.parting.turn(&progressed).await?;
             post.assembled = Some(life.assemble(group, held, &progressed).await?);
-            life.propose_session(group, Command::Post(post)).await
+            life.propose_payload(group, Command::Post(post)).await
         };
         let going = async move { shutdown.run_until_cancelled(going).await };
         let going = self.enqueuing.parting.runtime.spawn(going);
@@ -296,7 +296,7 @@ impl Life {
 
     /// False = neither the group nor its proposer has room for it yet.
     async fn is_part_taken(&self, group: GroupId, part: MessagePart) -> Result<bool, Refused> {
-        let Ok((_, reply)) = self.propose_part(group, part).await else {
+        let Ok((_, reply)) = self.propose_payload(group, Command::Part(part)).await else {
             return Ok(false);
         };
         let reply = MessagePartReply::decode(reply).map_err(|_| Refused::NotServing)?;

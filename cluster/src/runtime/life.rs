@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_proto::{
-    Batch, BatchReply, MessagePart, MetaCommand, ProposeRequest, ProposeResponse, SessionCommand,
-    envelope, meta_command, propose_response, session_command,
+    Batch, BatchReply, MetaCommand, ProposeRequest, ProposeResponse, SessionCommand, envelope,
+    meta_command, propose_response, session_command,
 };
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -170,13 +170,13 @@ impl Life {
     }
 
     /// As [`Life::propose_session`], beside all else that is proposed to the group.
-    pub(super) fn propose_part(
+    pub(super) fn propose_payload(
         &self,
         group: GroupId,
-        part: MessagePart,
+        command: session_command::Command,
     ) -> BoxFuture<'static, Result<Reply, Refused>> {
         let command = SessionCommand {
-            command: Some(session_command::Command::Part(part)),
+            command: Some(command),
         };
         match self.messages.get(&group) {
             Some(proposer) => proposer.propose(command.encode_to_vec().into()),
@@ -185,10 +185,20 @@ impl Life {
     }
 
     /// Resolves when a session group takes messages again.
-    pub(super) async fn message_room(&self, group: GroupId) {
+    pub(crate) async fn message_room(&self, group: GroupId) {
         if let Some(proposer) = self.messages.get(&group) {
             proposer.room().await;
         }
+    }
+
+    /// Whether publishers should wait for [`Life::message_room`].
+    pub(crate) fn is_full(&self, group: GroupId) -> bool {
+        self.messages.get(&group).is_some_and(Proposer::is_full)
+    }
+
+    /// Whether messages wait for a session group that goes on taking them.
+    pub(crate) fn has_moving_backlog(&self) -> bool {
+        self.messages.values().any(Proposer::has_moving_backlog)
     }
 
     pub(crate) fn settling(&self) -> &Settling {
@@ -234,13 +244,20 @@ impl Node {
             let meta = self.meta.read();
             (refusal(group, &batch, &meta), meta.feature_level())
         };
-        if refused.is_some() {
-            return Box::pin(async { refused });
+        let answer = refused.or_else(|| self.stored_reply(group, &batch).map(reply_response));
+        if answer.is_some() {
+            return Box::pin(async { answer });
         }
         match check(group, &batch, level) {
             Ok(()) => leader.propose(batch),
             Err(reply) => Box::pin(async { reply.map(reply_response) }),
         }
+    }
+
+    /// The reply to a batch that a session group has applied already. Its payloads need not enter the log again.
+    fn stored_reply(&self, group: GroupId, batch: &Batch) -> Option<BatchReply> {
+        let machine = Arc::clone(&self.groups.read().get(&group)?.machine);
+        machine.stored_reply(batch)
     }
 }
 

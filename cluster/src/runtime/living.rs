@@ -29,7 +29,7 @@ use crate::handle::Refused;
 use crate::id::{GroupId, NodeId, NodeRef};
 use crate::ledger::Line;
 use crate::link::Receiver;
-use crate::proposer::Proposer;
+use crate::proposer::{Budget, Proposer};
 use crate::raft::Death;
 
 /// How often a node looks whether it has a lease, and asks others whether it is a member where it has had none for as long.
@@ -47,6 +47,7 @@ impl Node {
         tokio::spawn(Arc::clone(&self).run_groups());
         tokio::spawn(Arc::clone(&self).run_downs(downs));
         tokio::spawn(Arc::clone(&self).run_care());
+        tokio::spawn(Arc::clone(&self).spread_leaders());
         tokio::spawn(Arc::clone(&self).run_upkeep());
         if let Err(e) = self.enter().await {
             return self.die(Death::Disk(e.to_string()));
@@ -168,7 +169,8 @@ impl Node {
         me: NodeRef,
         shutdown: CancellationToken,
     ) -> Result<(Arc<Life>, watch::Sender<u64>), Refused> {
-        let proposer = |group, line| self.proposer((group, line), me, &shutdown);
+        let budget = Budget::default();
+        let proposer = |group, line| self.proposer((group, line), me, &budget, &shutdown);
         let meta_proposer = proposer(GroupId::META, Line::Usual);
         let up = Up {
             name: self.config.node_name.clone(),
@@ -227,6 +229,7 @@ impl Node {
         self: &Arc<Self>,
         (group, line): (GroupId, Line),
         me: NodeRef,
+        budget: &Budget,
         shutdown: &CancellationToken,
     ) -> Proposer {
         let route = ToLeader {
@@ -235,7 +238,7 @@ impl Node {
             hint: Arc::default(),
             life: shutdown.clone(),
         };
-        Proposer::start(me, line, Arc::new(route), shutdown.clone())
+        Proposer::start(me, line, budget.clone(), Arc::new(route), shutdown.clone())
     }
 
     /// Serves until this start is over, then ends everything that belonged to it.

@@ -36,6 +36,7 @@ pub(crate) mod retaining;
 mod sessions;
 mod settling;
 mod sharing;
+mod spreading;
 mod start;
 mod status;
 mod times;

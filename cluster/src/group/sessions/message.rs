@@ -11,7 +11,7 @@ use flotte_mqtt::{ByteStr, ClientId, QoS};
 use flotte_proto::Publication;
 use parking_lot::Mutex;
 
-use super::payload_files::{FiledPayload, PayloadFiles};
+use super::payload_files::{Counted, FiledPayload, PayloadFiles};
 use crate::assemblies::PART_BYTES;
 
 /// What a copy costs beside the message, about: its place in a queue and its share of the message's own fields.
@@ -24,6 +24,7 @@ pub struct Stored {
     data: Bytes,
     /// A payload that is not in `data`.
     apart: Option<Box<Apart>>,
+    size: Counted,
     topic_bytes: u32,
     properties_bytes: u32,
     qos: u8,
@@ -43,30 +44,17 @@ enum Apart {
     /// A large one, as it was put together.
     Held(Bytes),
     /// One of a long queue; and the message with it, as long as somebody sends that.
-    Filed(FiledPayload, Mutex<Weak<Message>>),
-}
-
-impl Apart {
-    fn len(&self) -> usize {
-        match self {
-            Self::Held(payload) => payload.len(),
-            Self::Filed(payload, _) => payload.len(),
-        }
-    }
+    Filed(Mutex<FiledPayload>, Mutex<Weak<Message>>),
 }
 
 impl Stored {
     /// A message that was proposed, at this state time.
     pub fn new(publication: &Publication, now_ms: u64) -> Self {
-        Self::kept(publication, now_ms, (&mut PayloadFiles::default(), 0))
+        Self::kept(publication, now_ms, &mut PayloadFiles::default())
     }
 
-    /// The same in a group whose queues hold so much.
-    pub(super) fn kept(
-        publication: &Publication,
-        now_ms: u64,
-        files: (&mut PayloadFiles, u64),
-    ) -> Self {
+    /// The same in a group with these files.
+    pub(super) fn kept(publication: &Publication, now_ms: u64, files: &mut PayloadFiles) -> Self {
         let expires_at_ms = publication
             .expiry_ms
             .map(|left| now_ms.saturating_add(left));
@@ -77,7 +65,7 @@ impl Stored {
     pub(super) fn expiring(
         publication: &Publication,
         (expires_at_ms, since_ms): (u64, u64),
-        (files, queued_bytes): (&mut PayloadFiles, u64),
+        files: &mut PayloadFiles,
     ) -> Self {
         let Publication {
             topic,
@@ -85,8 +73,8 @@ impl Stored {
             payload,
             ..
         } = publication;
-        let apart = match files.put(payload, queued_bytes) {
-            Some(filed) => Some(Apart::Filed(filed, Mutex::default())),
+        let apart = match files.put(payload) {
+            Some(filed) => Some(Apart::Filed(Mutex::new(filed), Mutex::default())),
             None => (payload.len() > PART_BYTES).then(|| Apart::Held(payload.clone())),
         };
         let apart = apart.map(Box::new);
@@ -98,6 +86,7 @@ impl Stored {
         Self {
             data: data.freeze(),
             apart,
+            size: files.count(Self::bytes_of(publication)),
             topic_bytes: topic.len() as u32,
             properties_bytes: properties.len() as u32,
             qos: publication.qos.min(2) as u8,
@@ -123,12 +112,23 @@ impl Stored {
         })
     }
 
+    /// Moves the payload, which the caller has read, out of a file that is nearly empty. Else a few messages for a client that is away
+    /// would keep the room of all that were delivered to others meanwhile.
+    pub(super) fn leave_sparse_file(&self, payload: &[u8], files: &mut PayloadFiles) {
+        if let Some(Apart::Filed(place, _)) = self.apart.as_deref()
+            && place.lock().is_in_sparse_file()
+            && let Some(moved) = files.write(payload)
+        {
+            *place.lock() = moved;
+        }
+    }
+
     fn parts(&self) -> io::Result<(Bytes, Bytes, Bytes)> {
         let topic_end = self.topic_bytes as usize;
         let payload_at = topic_end + self.properties_bytes as usize;
         let payload = match self.apart.as_deref() {
             Some(Apart::Held(payload)) => payload.clone(),
-            Some(Apart::Filed(payload, _)) => payload.read()?,
+            Some(Apart::Filed(payload, _)) => payload.lock().read()?,
             None => self.data.slice(payload_at..),
         };
         Ok((
@@ -179,8 +179,7 @@ impl Stored {
 
     /// What each queue that holds it counts.
     pub(super) fn held_bytes(&self) -> u64 {
-        let apart = self.apart.as_ref().map_or(0, |payload| payload.len());
-        (COPY_BYTES + self.data.len() + apart) as u64
+        self.size.bytes()
     }
 
     /// As it is sent, with the same end of its life on the clock of the node that asks first. None = it cannot be understood. Fails where

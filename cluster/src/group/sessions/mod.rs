@@ -263,20 +263,17 @@ impl Sessions {
     /// Puts a message into the queues of those that it is for.
     pub fn enqueue(&mut self, message: &Publication, to: To<'_>, now_ms: u64) -> Enqueued {
         let mut result = Enqueued::default();
-        let (mut files, queued_bytes) = (std::mem::take(&mut self.files), self.sums.bytes);
         // One for all that hold it.
         let mut stored = None;
-        let mut stored = || {
-            let stored = stored.get_or_insert_with(|| {
-                let files = (&mut files, queued_bytes);
-                Arc::new(Stored::kept(message, now_ms, files))
-            });
+        let mut stored = |files: &mut PayloadFiles| {
+            let stored =
+                stored.get_or_insert_with(|| Arc::new(Stored::kept(message, now_ms, files)));
             Some(Arc::clone(stored))
         };
         match to {
             To::One(number, ids) => {
                 let copy = Copy {
-                    message: stored(),
+                    message: stored(&mut self.files),
                     ids: Ids::new(ids),
                     qos: message.qos.min(2) as u8,
                     retain: message.retain,
@@ -295,7 +292,7 @@ impl Sessions {
                         continue;
                     }
                     let copy = Copy {
-                        message: stored(),
+                        message: stored(&mut self.files),
                         ids: Ids::new(&matched.ids),
                         qos,
                         // [MQTT-3.3.1-12], [MQTT-3.3.1-13]
@@ -306,7 +303,6 @@ impl Sessions {
                 }
             }
         }
-        self.files = files;
         result
     }
 
@@ -494,7 +490,11 @@ impl Sessions {
 
     /// About what they take in a snapshot.
     pub fn bytes(&self) -> u64 {
-        self.sums.bytes + self.shares.bytes() + 64 * (self.len() + self.subscriptions) as u64
+        let copies = 8 * self.counts.queued();
+        self.files.held_bytes()
+            + copies
+            + self.shares.bytes()
+            + 64 * (self.len() + self.subscriptions) as u64
     }
 
     /// From now on payloads of long queues go into files there.

@@ -1,11 +1,12 @@
 //! Payloads of long queues lie in files, not in memory. The files have no names: each is gone with the last payload in it, and all with the
-//! process. What has to last is in the log and in snapshots.
+//! process. What has to last is in the log and in snapshots. A snapshot moves the payloads out of files that are nearly empty.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -71,11 +72,45 @@ pub struct PayloadFiles {
     /// The file that is written, and where it ends.
     current: Option<(Arc<PayloadFile>, u64)>,
     failed_at: Option<Instant>,
+    /// Bytes of all messages, in memory or in files. Each counts once, however many queues hold it.
+    held: Tally,
+}
+
+/// Bytes that are in use.
+#[derive(Debug, Default)]
+struct Tally(Arc<AtomicU64>);
+
+/// Bytes that count in a [`Tally`] until this is dropped.
+#[derive(Debug)]
+pub(super) struct Counted(Arc<AtomicU64>, u64);
+
+impl Tally {
+    fn count(&self, bytes: u64) -> Counted {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+        Counted(Arc::clone(&self.0), bytes)
+    }
+
+    fn bytes(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Counted {
+    pub fn bytes(&self) -> u64 {
+        self.1
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
 }
 
 #[derive(Debug)]
 struct PayloadFile {
     file: File,
+    used: Tally,
     fatal: FatalSignal,
 }
 
@@ -84,7 +119,7 @@ struct PayloadFile {
 pub(super) struct FiledPayload {
     file: Arc<PayloadFile>,
     at: u64,
-    bytes: u32,
+    size: Counted,
 }
 
 impl PayloadFiles {
@@ -96,15 +131,33 @@ impl PayloadFiles {
         }
     }
 
-    /// Writes a payload into a file, where the queues of the group hold so much that it should be there. None = it stays in memory.
-    pub(super) fn put(&mut self, payload: &[u8], queued_bytes: u64) -> Option<FiledPayload> {
-        let dir = self.dir.as_ref()?;
-        let is_wanted = queued_bytes >= dir.memory_bytes && payload.len() >= PAYLOAD_BYTES_MIN;
-        let is_pause = self.failed_at.is_some_and(|at| at.elapsed() < AGAIN);
-        if !is_wanted || is_pause {
+    /// Counts a message for as long as it is held.
+    pub(super) fn count(&self, bytes: u64) -> Counted {
+        self.held.count(bytes)
+    }
+
+    /// Bytes of all messages that are held. Replicas may differ in it.
+    pub(super) fn held_bytes(&self) -> u64 {
+        self.held.bytes()
+    }
+
+    /// Writes a payload into a file, if so much is held that it should be there. None = it stays in memory.
+    pub(super) fn put(&mut self, payload: &[u8]) -> Option<FiledPayload> {
+        if self.held.bytes() < self.dir.as_ref()?.memory_bytes {
+            self.current.take_if(|(file, _)| file.used.bytes() == 0);
             return None;
         }
-        match Self::write(dir, &mut self.current, payload) {
+        self.write(payload)
+    }
+
+    /// The same, however much is held.
+    pub(super) fn write(&mut self, payload: &[u8]) -> Option<FiledPayload> {
+        let dir = self.dir.as_ref()?;
+        let is_pause = self.failed_at.is_some_and(|at| at.elapsed() < AGAIN);
+        if payload.len() < PAYLOAD_BYTES_MIN || is_pause {
+            return None;
+        }
+        match Self::append(dir, &mut self.current, payload) {
             Ok(filed) => Some(filed),
             Err(error) => {
                 warn!(dir = %dir.dir.display(), %error, "messages that wait stay in memory: they cannot be written to a file");
@@ -115,32 +168,44 @@ impl PayloadFiles {
         }
     }
 
-    fn write(
+    fn append(
         dir: &PayloadDir,
         current: &mut Option<(Arc<PayloadFile>, u64)>,
         payload: &[u8],
     ) -> io::Result<FiledPayload> {
-        let bytes = u32::try_from(payload.len()).map_err(io::Error::other)?;
+        let bytes = payload.len() as u64;
         let (file, end) = match current.take().filter(|(_, end)| *end < FILE_BYTES) {
             Some(current) => current,
             None => {
                 let (file, fatal) = (dir.make_file()?, dir.fatal.clone());
-                (Arc::new(PayloadFile { file, fatal }), 0)
+                (
+                    Arc::new(PayloadFile {
+                        file,
+                        used: Tally::default(),
+                        fatal,
+                    }),
+                    0,
+                )
             }
         };
         file.file.write_all_at(payload, end)?;
-        *current = Some((Arc::clone(&file), end + u64::from(bytes)));
+        *current = Some((Arc::clone(&file), end + bytes));
         Ok(FiledPayload {
+            size: file.used.count(bytes),
             file,
             at: end,
-            bytes,
         })
     }
 }
 
 impl FiledPayload {
     pub fn len(&self) -> usize {
-        self.bytes as usize
+        self.size.bytes() as usize
+    }
+
+    /// Whether its file is kept for less than a quarter of the size that a file may have.
+    pub fn is_in_sparse_file(&self) -> bool {
+        self.file.used.bytes() < FILE_BYTES / 4
     }
 
     /// Fails where the disk does: the node ends then.
@@ -171,9 +236,9 @@ mod tests {
 
     #[test]
     fn payloads_are_read_as_they_were_written_and_leave_no_names() {
-        let (dir, mut files) = files(10);
+        let (dir, mut files) = files(0);
         let filed: Vec<FiledPayload> = (0..3u8)
-            .map(|fill| files.put(&[fill; 1_000], 10).unwrap())
+            .map(|fill| files.put(&[fill; 1_000]).unwrap())
             .collect();
         for (fill, one) in (0u8..).zip(&filed) {
             assert_eq!(*one.read().unwrap(), [fill; 1_000]);
@@ -185,22 +250,24 @@ mod tests {
     #[test]
     fn small_payloads_and_those_of_short_queues_stay_in_memory() {
         let (_dir, mut files) = files(10);
-        assert!(files.put(&[1; 1_000], 9).is_none());
-        assert!(files.put(&[1; 100], 10).is_none());
+        assert!(files.put(&[1; 1_000]).is_none());
+        let _held = files.count(10);
+        assert!(files.put(&[1; 1_000]).is_some());
+        assert!(files.put(&[1; 100]).is_none());
     }
 
     #[test]
     fn without_a_directory_payloads_stay_in_memory() {
         let (dir, mut files) = files(0);
         fs::remove_dir_all(dir.path()).unwrap();
-        assert!(files.put(&[1; 1_000], 10).is_none());
+        assert!(files.put(&[1; 1_000]).is_none());
         assert!(files.failed_at.is_some());
     }
 
     #[test]
     fn a_payload_that_cannot_be_read_ends_the_node() {
         let (_dir, mut files) = files(0);
-        let filed = files.put(&[1; 1_000], 0).unwrap();
+        let filed = files.put(&[1; 1_000]).unwrap();
         filed.file.file.set_len(10).unwrap();
         assert!(filed.read().is_err());
         assert!(filed.file.fatal.reason().is_some());

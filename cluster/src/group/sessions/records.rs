@@ -17,7 +17,7 @@ use super::filters::Subscriber;
 use super::queue::{Copy, Ids, Queue, Stage};
 use super::replays::Replays;
 use super::subscriptions::{Entry, Subscriptions, parse};
-use super::{Session, SessionNo, Sessions, Stored};
+use super::{PayloadDir, PayloadFiles, Session, SessionNo, Sessions, Stored};
 use crate::assemblies::{PART_BYTES, cut};
 
 /// Copies of one record.
@@ -29,16 +29,28 @@ pub(in crate::group) struct FrozenSession {
     queue: Queue,
 }
 
-/// The numbers of the messages that were written, by where they are.
+/// What was written of a snapshot so far.
 #[derive(Default)]
-pub(in crate::group) struct Written(HashMap<usize, u64, RandomState>);
+pub(in crate::group) struct Written {
+    /// The numbers of the messages, by where they are.
+    numbers: HashMap<usize, u64, RandomState>,
+    /// Takes the payloads of files that are nearly empty.
+    files: PayloadFiles,
+}
+
+impl Written {
+    pub fn new(payloads: Option<PayloadDir>) -> Self {
+        Self {
+            numbers: HashMap::default(),
+            files: payloads.map(PayloadFiles::new).unwrap_or_default(),
+        }
+    }
+}
 
 /// What was read of a snapshot so far.
 #[derive(Debug, Default)]
 pub(in crate::group) struct Reading {
     messages: HashMap<u64, Arc<Stored>, RandomState>,
-    /// Of their payloads.
-    bytes: u64,
     /// The session whose copies come next.
     session: Option<SessionNo>,
     /// The same of a shared subscription.
@@ -52,13 +64,14 @@ impl FrozenSession {
         let mut copies = Vec::new();
         for copy in self.queue.copies() {
             let mut number_of = |message: &Arc<Stored>| {
-                let next = written.0.len() as u64 + 1;
+                let next = written.numbers.len() as u64 + 1;
                 let number = *written
-                    .0
+                    .numbers
                     .entry(Arc::as_ptr(message) as usize)
                     .or_insert(next);
                 if number == next {
                     let mut publication = message.publication()?;
+                    message.leave_sparse_file(&publication.payload, &mut written.files);
                     let apart = take_large(&mut publication.payload);
                     records.push(group_record::Record::Message(StoredMessage {
                         number,
@@ -161,8 +174,7 @@ impl Sessions {
         let message = record.message.as_ref();
         let message = message.ok_or("the record of a message without it")?;
         let times = (record.expires_at_ms, record.since_ms);
-        let stored = Stored::expiring(message, times, (&mut self.files, read.bytes));
-        read.bytes += message.payload.len() as u64;
+        let stored = Stored::expiring(message, times, &mut self.files);
         read.messages.insert(record.number, Arc::new(stored));
         Ok(())
     }

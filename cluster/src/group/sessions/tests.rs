@@ -315,6 +315,60 @@ proptest! {
     }
 }
 
+/// The room that a node keeps free on its disk follows from this size.
+#[test]
+fn a_message_for_many_sessions_counts_once_in_the_size_of_a_snapshot() {
+    let mut sessions = Sessions::default();
+    let numbers: Vec<_> = (0..100)
+        .map(|id| sessions.begin(&[id], 1, limits(10)))
+        .collect();
+    for number in &numbers {
+        subscribe(&mut sessions, *number, "t", 1, 0);
+    }
+    publish(&mut sessions, &message("t", &"x".repeat(100_000)));
+    assert!((100_000..120_000).contains(&sessions.bytes()));
+    for number in numbers {
+        sessions.end(number, 2);
+    }
+    assert_eq!(sessions.bytes(), 0);
+}
+
+#[test]
+fn a_snapshot_frees_a_file_that_one_waiting_message_keeps() {
+    let dir = tempfile::tempdir().unwrap();
+    let open_bytes = || -> u64 {
+        let open = std::fs::read_dir("/proc/self/fd")
+            .unwrap()
+            .flatten()
+            .map(|entry| entry.path());
+        let ours = open.filter(|path| path.read_link().is_ok_and(|to| to.starts_with(dir.path())));
+        ours.map(|path| path.metadata().unwrap().len()).sum()
+    };
+    let payloads_dir =
+        PayloadDir::open(dir.path().join("payloads"), 0, FatalSignal::new()).unwrap();
+    let mut sessions = Sessions::default();
+    sessions.set_payload_dir(&payloads_dir);
+    let [away, busy] = ["away", "busy"].map(|name| {
+        let number = sessions.begin(name.as_bytes(), 1, limits(10));
+        subscribe(&mut sessions, number, name, 1, 0);
+        number
+    });
+    let waiting = "w".repeat(200);
+    publish(&mut sessions, &message("away", &waiting));
+    let passing = message("busy", &"x".repeat(1 << 20));
+    for sequence in 0..65 {
+        publish(&mut sessions, &passing);
+        settle(&mut sessions, busy, sequence, 1, Fate::Delivered);
+    }
+    assert!(open_bytes() > 64 << 20);
+    let frozen = sessions.freeze(away).unwrap();
+    frozen
+        .records(&mut Written::new(Some(payloads_dir)))
+        .unwrap();
+    assert!(open_bytes() < 2 << 20);
+    assert_eq!(payloads(&sessions, away, 0), [waiting]);
+}
+
 /// Where the payloads lie changes nothing that others see.
 #[test]
 fn payloads_of_a_long_queue_come_from_files_as_from_memory() {

@@ -560,3 +560,23 @@ fn foreign_files_in_the_directory_are_left_alone() {
         b"mine"
     );
 }
+
+#[test]
+fn the_meta_group_does_not_wait_behind_payloads() {
+    let rig = Rig::open(
+        &SimDisk::new(),
+        JournalConfig {
+            queue_max: 1_000,
+            queue_bytes_max: 8 << 20,
+            ..small()
+        },
+    )
+    .unwrap();
+    let payloads = (0..100).map(|at| (GroupId(1), records(1 + 40 * at, 40, 1_000)));
+    for (group, records) in payloads.chain([(GroupId::META, records(1, 1, 10))]) {
+        let (op, done) = (super::Op::Append { records, ticket: 0 }, Box::new(|_| ()));
+        assert!(rig.shared.admit(super::Request { group, op, done }).is_ok());
+    }
+    assert_eq!(rig.shared.take()[0].group, GroupId::META);
+    assert!(!rig.shared.idle(), "all fitted into one batch");
+}

@@ -89,7 +89,7 @@ impl Shares {
         let share = self.all.get_mut(text)?;
         let (before, last_key) = (share.queue.bytes(), self.moves.last_key);
         let mut around = Around {
-            files: (&mut self.files, self.bytes),
+            files: &mut self.files,
             moves: &mut self.moves,
             counts,
             now_ms,

@@ -88,8 +88,8 @@ impl SentEnd {
 
 /// What a change of a share needs beside it.
 pub(super) struct Around<'a> {
-    /// Where payloads go, and how much the queues of all shares hold.
-    pub files: (&'a mut PayloadFiles, u64),
+    /// Where payloads go.
+    pub files: &'a mut PayloadFiles,
     pub moves: &'a mut Moves,
     pub counts: &'a mut Counts,
     /// State time.
@@ -120,9 +120,8 @@ impl Share {
 
     /// Takes a message. Says whether its publisher is to hear that it is refused.
     pub fn enqueue(&mut self, message: &Publication, around: &mut Around<'_>) -> Enqueued {
-        let files = (&mut *around.files.0, around.files.1);
         let copy = Copy {
-            message: Some(Arc::new(Stored::kept(message, around.now_ms, files))),
+            message: Some(Arc::new(Stored::kept(message, around.now_ms, around.files))),
             ids: Ids::default(),
             qos: message.qos.min(2) as u8,
             retain: message.retain,

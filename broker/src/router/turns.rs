@@ -1,0 +1,68 @@
+//! Bounds the filters of this node that are on their way into the logs. A SUBSCRIBE waits for its turn, and its client is not read
+//! meanwhile. So a storm of subscriptions takes its time and closes nobody.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Filters under way in each line. A SUBSCRIBE with more goes alone.
+const FILTERS_MAX: usize = 2_048;
+/// A SUBSCRIBE with at most so many filters does not wait behind those with more.
+const FEW: usize = 16;
+
+/// The two lines in which SUBSCRIBEs wait.
+#[derive(Debug)]
+pub struct Turns {
+    few: Arc<Semaphore>,
+    many: Arc<Semaphore>,
+}
+
+/// Held until the routes of a SUBSCRIBE are committed.
+pub type Turn = OwnedSemaphorePermit;
+
+impl Default for Turns {
+    fn default() -> Self {
+        let line = || Arc::new(Semaphore::new(FILTERS_MAX));
+        Self {
+            few: line(),
+            many: line(),
+        }
+    }
+}
+
+impl Turns {
+    /// The turn of a SUBSCRIBE with so many filters; or else what waits for it.
+    pub fn take(&self, filters: usize) -> Result<Turn, impl Future<Output = Turn> + use<>> {
+        let line = Arc::clone(if filters <= FEW {
+            &self.few
+        } else {
+            &self.many
+        });
+        let places = filters.min(FILTERS_MAX) as u32;
+        Arc::clone(&line)
+            .try_acquire_many_owned(places)
+            .map_err(|_| async move {
+                line.acquire_many_owned(places)
+                    .await
+                    .expect("the lines are never closed")
+            })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn many_filters_wait_for_each_other_and_few_pass_them() {
+        let turns = Turns::default();
+        let (Ok(first), Err(second)) = (turns.take(10 * FILTERS_MAX), turns.take(FEW + 1)) else {
+            panic!("the first goes alone");
+        };
+        assert!(turns.take(FEW).is_ok());
+        drop(first);
+        assert!(second.now_or_never().is_some());
+    }
+}

@@ -1,0 +1,74 @@
+//! Hands session groups to their preferred leaders. Without it a restarted node would lead nothing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotte_proto::envelope::Body;
+use flotte_proto::sessions_request::Ask;
+use flotte_proto::{SessionsRequest, SubscribersAsked};
+use tracing::debug;
+
+use super::node::Node;
+use super::replicas::LAG_MAX;
+use crate::beat;
+use crate::id::{GroupId, NodeId};
+use crate::level::FeatureLevel;
+use crate::membership::{Handovers, preferred_leader};
+use crate::raft::Group;
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The next leader has to apply within this time what this node has applied. Else clients would wait for it.
+const APPLIED_WITHIN: Duration = Duration::from_millis(250);
+
+impl Node {
+    /// Runs until the process ends.
+    pub(super) async fn spread_leaders(self: Arc<Self>) {
+        let forever = async {
+            let (mut handovers, mut look) = (Handovers::default(), beat::interval(LOOK_EVERY));
+            loop {
+                look.tick().await;
+                let groups = self.session_groups();
+                let fit = groups.iter().filter_map(|group| self.fit_leader(group));
+                for (id, heir) in handovers.handle_look(fit.collect()) {
+                    if let Some(group) = groups.iter().find(|group| group.id() == id)
+                        && self.keeps_up(group, heir).await
+                    {
+                        let result = group.transfer_leader(Some(heir)).await;
+                        debug!(group = %id, ?result, "handed to its preferred leader");
+                    }
+                }
+            }
+        };
+        self.shutdown.run_until_cancelled(forever).await;
+    }
+
+    /// The preferred leader of a group that this node leads in its place, if it serves clients and has the log.
+    fn fit_leader(&self, group: &Group) -> Option<(GroupId, NodeId)> {
+        let heir = preferred_leader(group.id(), group.status().voters.iter().copied())?;
+        let is_settled = || {
+            let meta = self.meta.read();
+            let placed = meta.placement().get(&group.id());
+            meta.feature_level() >= FeatureLevel::KEPT_SESSIONS
+                && placed.is_some_and(|placed| !placed.moving)
+        };
+        let is_fit = group.is_leader()
+            && heir != self.id
+            && is_settled()
+            && self.serving().iter().any(|(id, _)| *id == heir)
+            && group.caught_up(LAG_MAX).contains(&heir);
+        is_fit.then_some((group.id(), heir))
+    }
+
+    /// A replica answers a question only when it has applied the index in it. This question is empty.
+    async fn keeps_up(&self, group: &Group, heir: NodeId) -> bool {
+        let request = Body::SessionsRequest(SessionsRequest {
+            group: group.id().0,
+            index: group.applied(),
+            ask: Some(Ask::Subscribers(SubscribersAsked::default())),
+        });
+        self.network
+            .call(heir, request, APPLIED_WITHIN)
+            .await
+            .is_ok()
+    }
+}
