@@ -24,6 +24,22 @@ pub enum ReadError {
     },
 }
 
+/// Records that wait to be written. As bytes they take a tenth of the memory.
+#[derive(Debug, Default)]
+pub struct Encoded(Vec<u8>);
+
+impl Encoded {
+    pub fn push(&mut self, record: &impl Message) {
+        record
+            .encode_length_delimited(&mut self.0)
+            .expect("a vector grows");
+    }
+
+    pub fn write(self, out: &mut dyn Write) -> io::Result<()> {
+        out.write_all(&self.0)
+    }
+}
+
 /// Writes records one after the other.
 pub fn write_records<M: Message>(
     records: impl IntoIterator<Item = M>,

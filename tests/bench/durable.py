@@ -107,7 +107,7 @@ def backlog(bench):
 
 def sessions(bench):
     with three(bench.args.broker) as members:
-        report = away(bench, members, "--sessions 100000 --messages 0 --only fill")
+        report = away(bench, members, "--sessions 100000 --lanes 400 --messages 0 --only fill")
     grown = report["resident_kib_subscribed"] - report["resident_kib_before"]
     return [Figure("100,000 durable sessions", "KiB a replica", grown / 300_000, 1.5)]
 

@@ -222,10 +222,18 @@ impl Machine for GroupMachine {
 
     fn freeze(&self) -> Box<dyn FrozenState> {
         let state = self.state.read();
+        let (mut empty_sessions, mut sessions) = (snapshot::Encoded::default(), Vec::new());
+        for session in state.frozen_sessions() {
+            match session.is_empty_session() {
+                true => empty_sessions.push(&session.into_head()),
+                false => sessions.push(session),
+            }
+        }
         Box::new(Frozen {
             records: state.client_records(),
             assemblies: state.assemblies.records().collect(),
-            sessions: state.frozen_sessions(),
+            empty_sessions,
+            sessions,
             written: Written::new(self.payloads.clone()),
         })
     }
@@ -254,6 +262,7 @@ impl Machine for GroupMachine {
 struct Frozen {
     records: Vec<GroupRecord>,
     assemblies: Vec<(AssemblyRecord, Held)>,
+    empty_sessions: snapshot::Encoded,
     sessions: Vec<FrozenSession>,
     written: Written,
 }
@@ -268,8 +277,9 @@ impl FrozenState for Frozen {
         let sessions = self.sessions.into_iter().map_while(records).flatten();
         let assemblies = self.assemblies.into_iter();
         let assemblies = assemblies.flat_map(|(record, held)| assembly_records(record, held));
-        let records = self.records.into_iter().chain(assemblies).chain(sessions);
-        snapshot::write_records(records, out)?;
+        snapshot::write_records(self.records.into_iter().chain(assemblies), out)?;
+        self.empty_sessions.write(out)?;
+        snapshot::write_records(sessions, out)?;
         failed.map_or(Ok(()), Err)
     }
 }

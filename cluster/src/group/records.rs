@@ -88,10 +88,10 @@ impl GroupState {
     }
 
     /// The sessions that the group keeps, as they are now. They make the last records.
-    pub(super) fn frozen_sessions(&self) -> Vec<FrozenSession> {
+    pub(super) fn frozen_sessions(&self) -> impl Iterator<Item = FrozenSession> {
         let numbers = self.clients.iter().filter_map(|(_, client)| client.session);
         let sessions = numbers.filter_map(|number| self.sessions.freeze(number));
-        sessions.chain(self.sessions.freeze_shares()).collect()
+        sessions.chain(self.sessions.freeze_shares())
     }
 
     /// All but the sessions, and the messages that come in parts.

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
-use flotte_proto::{AssemblyRecord, MetaRecord};
+use flotte_proto::AssemblyRecord;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
 
@@ -198,8 +198,10 @@ impl Machine for MetaMachine {
 
     fn freeze(&self) -> Box<dyn FrozenState> {
         let state = self.state.read();
+        let mut records = snapshot::Encoded::default();
+        state.records_but_retained(|record| records.push(&record));
         Box::new(Frozen {
-            records: state.records_but_retained(),
+            records,
             assemblies: state.assemblies.records().collect(),
             retained: state.retained().tree().iter().cloned().collect(),
         })
@@ -234,7 +236,7 @@ impl Machine for MetaMachine {
 /// The state as it was. Retained messages are shared with the state, which replaces and never changes them; so is what has
 /// come of those under way, which only grows.
 struct Frozen {
-    records: Vec<MetaRecord>,
+    records: snapshot::Encoded,
     assemblies: Vec<(AssemblyRecord, Held)>,
     retained: Vec<Retained>,
 }
@@ -246,7 +248,7 @@ impl FrozenState for Frozen {
             assemblies,
             retained,
         } = *self;
-        snapshot::write_records(records, out)?;
+        records.write(out)?;
         let assemblies = assemblies.into_iter();
         let assemblies = assemblies.flat_map(|(record, data)| assembly_records(record, data));
         snapshot::write_records(assemblies, out)?;

@@ -32,12 +32,14 @@ impl MetaState {
         let retained = self.retained.tree().iter().flat_map(retained_records);
         let assemblies = self.assemblies.records();
         let assemblies = assemblies.flat_map(|(record, data)| assembly_records(record, data));
-        let others = self.records_but_retained().into_iter();
-        others.chain(assemblies).chain(retained).collect()
+        let mut records = Vec::new();
+        self.records_but_retained(|record| records.push(record));
+        records.extend(assemblies.chain(retained));
+        records
     }
 
     /// The state but for the retained messages, and those under way, which a snapshot makes records of one by one.
-    pub fn records_but_retained(&self) -> Vec<MetaRecord> {
+    pub fn records_but_retained(&self, mut take: impl FnMut(MetaRecord)) {
         use meta_record::Record as R;
         let head = MetaHead {
             cluster_id: self.cluster_id,
@@ -54,8 +56,9 @@ impl MetaState {
         records.extend(self.ledger.records().map(R::Proposer));
         records.extend(self.will_keys.records().map(R::WillKeys));
         records.extend(self.fences.records().map(R::Fence));
-        records.extend(self.routes.records().into_iter().map(R::Route));
-        records.into_iter().map(whole).collect()
+        records.into_iter().map(whole).for_each(&mut take);
+        self.routes
+            .for_each_record(|route| take(whole(R::Route(route))));
     }
 
     /// Takes a record back from a snapshot, into a state that began as the default.

@@ -336,11 +336,9 @@ impl Routes {
     }
 
     /// One record per filter, for a snapshot.
-    pub fn records(&self) -> Vec<RouteRecord> {
-        let mut records = Vec::with_capacity(self.tree.len());
+    pub fn for_each_record(&self, mut take: impl FnMut(RouteRecord)) {
         self.tree
-            .for_each(|filter, routes| records.push(routes.record(filter)));
-        records
+            .for_each(|filter, routes| take(routes.record(filter)));
     }
 
     /// Takes a record back from a snapshot.

@@ -58,6 +58,18 @@ pub(in crate::group) struct Reading {
 }
 
 impl FrozenSession {
+    /// Whether it has only one record, and shares no message.
+    pub fn is_empty_session(&self) -> bool {
+        matches!(self.head, group_record::Record::Session(_)) && self.queue.copies().is_empty()
+    }
+
+    /// Its first record.
+    pub fn into_head(self) -> GroupRecord {
+        GroupRecord {
+            record: Some(self.head),
+        }
+    }
+
     /// Its records, with those of the messages that none before it had. Fails where the disk does.
     pub fn records(&self, written: &mut Written) -> io::Result<Vec<GroupRecord>> {
         let mut records = vec![self.head.clone()];
