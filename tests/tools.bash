@@ -55,11 +55,13 @@ package_of() {
         # It brings the headers of C, too.
         cc | c++) echo g++ ;;
         certutil | pk12util) echo libnss3-tools ;;
-        ip) echo iproute2 ;;
+        ip | tc) echo iproute2 ;;
+        mkfs.ext4) echo e2fsprogs ;;
         mosquitto_*) echo mosquitto-clients ;;
         nft) echo nftables ;;
         node) echo nodejs ;;
         systemd-analyze) echo systemd ;;
+        xfs_io) echo xfsprogs ;;
         xz) echo xz-utils ;;
         *) echo "$1" ;;
     esac

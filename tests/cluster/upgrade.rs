@@ -2,11 +2,12 @@
 //! node by node, under load.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::PathBuf;
+use std::process::Command;
 
 use flotte_tests::broker::{START_LIMIT, fresh_dir};
 use flotte_tests::cluster::{launches, steady};
+use flotte_tests::release::{FIRST_RELEASE, first_release};
 use flotte_tests::run::until_blocking;
 use flotte_tests::{
     Broker, Client, Cluster, Launch, Version, admin, block_on, connect, fresh, publish, skip,
@@ -16,8 +17,6 @@ use serde_json::Value;
 use crate::common::{durable, reconnect};
 use crate::rolling::{restart_all, restart_one, under_load};
 
-const FIRST_RELEASE: &str = "820ec6a";
-const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// The data directories of three nodes of the first release, n1 to n3, which were killed at the same moment. They had taken
 /// `old/0` to `old/19`, then 40 messages of 900 kB on `old/busy`, which made them write a snapshot and purge the log; behind it
 /// `old/10` to `old/19` once more, an empty `old/0`, and `old/properties`. A client with a will on `old/will` was connected.
@@ -202,42 +201,4 @@ fn durable_sessions_of_the_former_kind_end_with_the_upgrade() {
             client.take("kept").await;
         }
     });
-}
-
-/// The binary of the first release: `FLOTTE_FIRST_RELEASE`, or one that is built from the history and kept for the next run. None
-/// where the history is not there, as in a shallow clone.
-fn first_release() -> Option<PathBuf> {
-    if let Some(path) = std::env::var_os("FLOTTE_FIRST_RELEASE") {
-        return Some(path.into());
-    }
-    let commit = format!("{FIRST_RELEASE}^{{commit}}");
-    let known = Command::new("git")
-        .args(["-C", WORKSPACE, "cat-file", "-e", &commit])
-        .stderr(Stdio::null())
-        .status();
-    if !known.is_ok_and(|status| status.success()) {
-        return None;
-    }
-    // `target/debug/deps/TEST` is where this runs.
-    let test = std::env::current_exe().expect("the test knows its own path");
-    let target = test.ancestors().nth(3).expect("the target directory");
-    let room = target.join("releases").join(FIRST_RELEASE);
-    let binary = room.join("target/debug/flotte");
-    if !binary.exists() {
-        build(&room);
-    }
-    Some(binary)
-}
-
-fn build(room: &Path) {
-    let script = format!(
-        "set -e; mkdir -p tree; git -C '{WORKSPACE}' archive {FIRST_RELEASE} | tar -x -C tree; cd tree; \
-         cargo build --locked --package flotte --bin flotte --target-dir ../target"
-    );
-    std::fs::create_dir_all(room).expect("a directory can be made");
-    let built = Command::new("sh")
-        .args(["-c", &script])
-        .current_dir(room)
-        .status();
-    assert!(built.is_ok_and(|status| status.success()), "see above");
 }

@@ -1,7 +1,11 @@
-//! Three real nodes, a fourth that is there at times, and the faults that can be done to them; where namespaces are
+//! Three real nodes or one, a fourth that is there at times, and the faults that can be done to them; where namespaces are
 //! permitted, each has an address of its own and can be cut off. Clients come from the host and reach every node at all times.
 
 mod members;
+mod outages;
+mod versions;
+
+pub use outages::Cause;
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -12,7 +16,7 @@ use flotte_tests::ports::free_address;
 use flotte_tests::{Broker, Launch, Volume, admin, cluster};
 
 use crate::history::{Kind, NOBODY, Phase, Recorder, What};
-use crate::schedule::{GUEST, Length, MINORITY_GRACE_MS, NODE_DOWN_AFTER_MS, Possible, Step};
+use crate::schedule::{GUEST, MINORITY_GRACE_MS, NODE_DOWN_AFTER_MS, Possible, Step};
 use crate::upset::{Upset, Upsets};
 
 /// How long a healed cluster may take to be whole again, on a busy machine.
@@ -26,9 +30,19 @@ const REST_LIMIT: Duration = Duration::from_secs(10);
 /// How far a clock is set, in seconds.
 const HOUR: i64 = 3_600;
 /// The disk of a node: room for a journal at its longest, and for what a node keeps free.
-const VOLUME_MIB: u32 = 600;
+const VOLUME_MIB: u32 = 1_024;
 /// What a slow disk adds to each sync.
 const SYNC_TAKES: Duration = Duration::from_millis(150);
+
+/// Where nodes keep their data. What this machine does not permit is replaced by the kind before it.
+#[derive(Clone, Copy, Debug)]
+pub enum Disks {
+    Shared,
+    /// Each has a file system that can be filled.
+    Own,
+    /// Its power can be cut, too.
+    Ext4,
+}
 
 pub struct Arena {
     /// n1 to n3.
@@ -44,19 +58,16 @@ pub struct Arena {
 }
 
 impl Arena {
-    /// Starts three nodes and waits until they are ready.
-    pub fn start(length: Length) -> Self {
+    /// Starts so many nodes, each changed by `adjust` first, and waits until they are ready.
+    pub fn start(count: u8, disks: Disks, adjust: impl Fn(u8, Launch) -> Launch) -> Self {
         let upsets = Upsets::new();
         let netns = netns::missing().is_none().then(|| Netns::new(GUEST));
         let (launches, invitation, guest_mqtt) = match &netns {
-            Some(netns) => launches_in(netns),
-            None => launches(),
+            Some(netns) => launches_in(netns, count),
+            None => launches(count),
         };
-        let timed = |(node, launch)| timed(upsets.load(node, launch));
-        let volumes = match length {
-            Length::Short => Vec::new(),
-            Length::Long => mount_volumes(),
-        };
+        let timed = |(node, launch)| timed(upsets.load(node, adjust(node, launch)));
+        let volumes = mount_volumes(count, disks);
         let start = |(node, launch): (u8, Launch)| {
             let launch = match volumes.get(usize::from(node - 1)) {
                 Some(volume) => launch.data_dir(&volume.data()),
@@ -112,15 +123,38 @@ impl Arena {
         note(Phase::Holds);
         tokio::time::sleep(step.hold).await;
         note(Phase::Ends);
+        self.recover(step);
+        note(Phase::Over);
+    }
+
+    /// Takes a fault back, and waits until the cluster is as it was.
+    pub fn recover(&mut self, step: Step) {
         self.end(step);
         self.wait_all_ready();
         if step.kind.changes_members() {
             self.wait_whole();
         }
-        note(Phase::Over);
     }
 
-    fn begin(&mut self, Step { kind, node, .. }: Step) {
+    /// The numbers of the nodes, without the guest.
+    pub fn numbers(&self) -> Vec<u8> {
+        (1..).take(self.nodes.len()).collect()
+    }
+
+    /// The metrics page of each node; none where one does not answer.
+    pub fn metrics(&self) -> Option<Vec<String>> {
+        let page = |node| Some(self.ask(node, |address| admin::get(address, "/metrics"))?.1);
+        self.numbers().into_iter().map(page).collect()
+    }
+
+    /// How many messages each node retains; 0 where it does not answer.
+    pub fn retained_counts(&self) -> Vec<usize> {
+        let metric = |address| admin::metric(address, "flotte_retained_messages");
+        let count = |node| self.ask(node, metric).unwrap_or_default() as usize;
+        self.numbers().into_iter().map(count).collect()
+    }
+
+    pub fn begin(&mut self, Step { kind, node, .. }: Step) {
         match kind {
             Kind::Kill | Kind::QuickRestart | Kind::Expel | Kind::Wipe => self.node(node).kill9(),
             Kind::PauseShort | Kind::PauseLong => self.node(node).pause(),
@@ -187,7 +221,7 @@ impl Arena {
         self.netns().heal(node);
     }
 
-    fn netns(&self) -> &Netns {
+    pub fn netns(&self) -> &Netns {
         let netns = self.netns.as_ref();
         netns.expect("links are cut only where they can be")
     }
@@ -218,7 +252,7 @@ impl Arena {
 
     /// Waits until all nodes say that they are ready, several times in a row: one that was declared Down says so until it
     /// learns of it.
-    fn wait_all_ready(&self) {
+    pub fn wait_all_ready(&self) {
         const LOOKS: u32 = 4;
         const LOOK_AGAIN: Duration = Duration::from_millis(150);
         let mut good = 0;
@@ -230,7 +264,10 @@ impl Arena {
                 self.logs()
             );
             std::thread::sleep(LOOK_AGAIN);
-            let ready = (1..=3).all(|node| self.ask(node, admin::is_ready));
+            let ready = self
+                .numbers()
+                .into_iter()
+                .all(|node| self.ask(node, admin::is_ready));
             good = if ready { good + 1 } else { 0 };
         }
     }
@@ -283,9 +320,16 @@ impl Drop for Arena {
     }
 }
 
-/// A disk for each of n1 to n3; none where nothing may be mounted.
-fn mount_volumes() -> Vec<Volume> {
-    let volumes: Option<Vec<_>> = (1..=3).map(|_| Volume::mount(VOLUME_MIB)).collect();
+/// A disk for each node; none where nothing may be mounted.
+fn mount_volumes(count: u8, disks: Disks) -> Vec<Volume> {
+    let mount = |_| match disks {
+        Disks::Shared => None,
+        Disks::Own => Volume::mount(VOLUME_MIB),
+        Disks::Ext4 => Volume::mount_ext4(VOLUME_MIB)
+            .ok()
+            .or_else(|| Volume::mount(VOLUME_MIB)),
+    };
+    let volumes: Option<Vec<_>> = (0..count).map(mount).collect();
     volumes.unwrap_or_default()
 }
 
@@ -316,9 +360,9 @@ fn timed(launch: Launch) -> Launch {
     launch.env("FLOTTE_CLUSTER__MINORITY_GRACE_MS", MINORITY_GRACE_MS)
 }
 
-/// Launches of the first three nodes and of the fourth, and where that one takes clients.
-fn launches() -> (Vec<Launch>, Launch, SocketAddr) {
-    let founders = cluster::launches(3);
+/// Launches of the founders and of the guest, and where that one takes clients.
+fn launches(count: u8) -> (Vec<Launch>, Launch, SocketAddr) {
+    let founders = cluster::launches(count.into());
     let (mqtt, mut guest) = (free_address(), Launch::new(&name(GUEST)));
     for founder in &founders {
         guest = guest
@@ -333,10 +377,15 @@ fn launches() -> (Vec<Launch>, Launch, SocketAddr) {
 }
 
 /// The same in namespaces.
-fn launches_in(netns: &Netns) -> (Vec<Launch>, Launch, SocketAddr) {
-    let founder = |node| netns.launch(node, 3).arg("--bootstrap-expect").arg("3");
-    let guest = netns.launch(GUEST, 3);
-    let founders = (1..=3).map(founder).collect();
+fn launches_in(netns: &Netns, count: u8) -> (Vec<Launch>, Launch, SocketAddr) {
+    let founder = |node| {
+        netns
+            .launch(node, count)
+            .arg("--bootstrap-expect")
+            .arg(count.to_string())
+    };
+    let guest = netns.launch(GUEST, count);
+    let founders = (1..=count).map(founder).collect();
     (founders, guest, netns.socket(GUEST, netns::MQTT))
 }
 

@@ -1,13 +1,15 @@
 //! Faults: real nodes are killed, paused, restarted and cut off by a seeded schedule while clients go on; then all is healed
 //! and the recorded history is checked. A failure prints the seed, the steps so far, each violation with the events around
 //! it, and where the whole history is. `flotte verify` runs beside them: its clients have durable sessions and change nodes.
+//! A second kind of run, in `durable`, breaks several nodes at once and judges durable sessions.
 //!
 //! `FLOTTE_FAULTS_SEED` sets the first seed; `FLOTTE_FAULTS_MINUTES` says how long the ignored test goes on, in which
-//! members come and go, too.
+//! members come and go, too. `FLOTTE_FAULTS_RUN` keeps that test to one kind of run.
 
 mod actor;
 mod arena;
 mod checker;
+mod durable;
 mod history;
 mod load;
 mod schedule;
@@ -15,12 +17,15 @@ mod upset;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use arena::Arena;
+use arena::{Arena, Disks};
 use checker::Violation;
-use flotte_tests::{Verify, block_on, netns, skip};
+use durable::Setting;
+use flotte_tests::release::{FIRST_RELEASE, first_release};
+use flotte_tests::{Verify, Volume, block_on, netns, skip};
 use history::{Ack, Event, NOBODY, Phase, Recorder, What};
 use load::{Crowd, Load, Mode, World};
 use schedule::{Length, Schedule, Step};
@@ -38,6 +43,8 @@ const DEVICES: usize = 2;
 const SHOWN_OF_EACH: usize = 3;
 /// The feature level from which on durable sessions outlive their nodes.
 const KEPT_SESSIONS: u64 = 4;
+/// The kinds of long runs, which take turns by the seed.
+const RUNS: [&str; 5] = ["durable", "live", "single", "mixed", "upgraded"];
 
 /// Prints what is needed to understand a failed run, however it failed.
 struct Report {
@@ -59,18 +66,21 @@ impl Drop for Report {
     }
 }
 
-/// One run: faults, then the heal phase, then the checker.
-async fn run(seed: u64, length: Length) {
-    let duration = match length {
-        Length::Short => SHORT,
-        Length::Long => LONG,
+/// One run: faults, then the heal phase, then the checker. One node runs the `old` binary, if there is one.
+async fn run(seed: u64, length: Length, old: Option<&Path>) {
+    let (duration, disks) = match length {
+        Length::Short => (SHORT, Disks::Shared),
+        Length::Long => (LONG, Disks::Own),
     };
     let mut report = Report {
         seed,
         steps: Vec::new(),
         world: None,
     };
-    let mut arena = Arena::start(length);
+    let mut arena = Arena::start(3, disks, |node, launch| match old {
+        Some(old) if node == 1 => launch.program(old),
+        _ => launch,
+    });
     let crowd = match length {
         Length::Long if seed.is_multiple_of(2) => Crowd::Few,
         _ => Crowd::Many,
@@ -227,22 +237,49 @@ fn first_seed() -> u64 {
 
 #[test]
 fn promises_hold_through_the_faults_of_one_seed() {
-    block_on(run(first_seed(), Length::Short));
+    block_on(run(first_seed(), Length::Short, None));
 }
 
 #[test]
 fn promises_hold_through_the_faults_of_another_seed() {
-    block_on(run(first_seed() + 1, Length::Short));
+    block_on(run(first_seed() + 1, Length::Short, None));
+}
+
+#[test]
+fn durable_sessions_outlive_faults_of_several_nodes() {
+    block_on(durable::run(first_seed(), Length::Short, Setting::Three));
+}
+
+#[test]
+fn durable_sessions_outlive_faults_of_a_cluster_of_one() {
+    block_on(durable::run(first_seed(), Length::Short, Setting::Single));
 }
 
 /// Seed after seed until the time is over.
 #[test]
 #[ignore = "tests/run --long --minutes N runs it"]
 fn promises_hold_through_the_faults_of_many_seeds() {
-    let minutes = variable("FLOTTE_FAULTS_MINUTES").unwrap_or(10);
+    let minutes = variable("FLOTTE_FAULTS_MINUTES").unwrap_or(15);
+    let only = std::env::var("FLOTTE_FAULTS_RUN").ok();
+    let old = first_release();
+    if old.is_none() {
+        let reason = format!("the history here does not go back to {FIRST_RELEASE}");
+        skip::record("faults with mixed versions", &reason);
+    }
     let end = Instant::now() + Duration::from_secs(60 * minutes);
     for seed in first_seed().. {
-        block_on(run(seed, Length::Long));
+        let kind = only.as_deref().unwrap_or(RUNS[seed as usize % RUNS.len()]);
+        println!("seed {seed} begins: {kind}");
+        let durable = |setting| block_on(durable::run(seed, Length::Long, setting));
+        match (kind, old.as_deref()) {
+            ("live", _) => block_on(run(seed, Length::Long, None)),
+            // Members stay: without the old one the feature level would rise.
+            ("mixed", old) => block_on(run(seed, Length::Short, old)),
+            ("single", _) => durable(Setting::Single),
+            ("upgraded", Some(old)) => durable(Setting::UpgradedFrom(old)),
+            ("durable" | "upgraded", _) => durable(Setting::Three),
+            _ => panic!("FLOTTE_FAULTS_RUN = {kind}: it is none of {RUNS:?}"),
+        }
         if Instant::now() >= end {
             return;
         }
@@ -251,10 +288,39 @@ fn promises_hold_through_the_faults_of_many_seeds() {
 
 /// Counts what the runs above leave out where links cannot be cut.
 #[test]
-fn links_can_be_cut_here() {
+fn links_can_be_cut_and_slowed_here() {
     if let Some(reason) = netns::missing() {
         skip!(format!(
             "no cut, deaf or mute nodes in the schedule: {reason}"
         ));
     }
+    if let Err(reason) = netns::Netns::new(1).throttle(1, 1_000) {
+        skip!(format!("no slow links between nodes: {reason}"));
+    }
+}
+
+/// Where this is skipped, the power cuts of the runs above are only kills.
+#[test]
+fn a_power_cut_drops_what_was_not_synced() {
+    use std::io::Write as _;
+    let volume = match Volume::mount_ext4(16) {
+        Ok(volume) => volume,
+        Err(reason) => skip!(format!("no power cuts: {reason}")),
+    };
+    let mut file = std::fs::File::create(volume.data()).expect("a file");
+    file.write_all(b"synced").expect("written");
+    file.sync_all().expect("synced");
+    drop(file);
+    // Any process may sync all file systems at any time, so one try may not be enough.
+    let is_dropped = |_| {
+        let before = std::fs::read(volume.data()).expect("it was synced");
+        assert!(before.starts_with(b"synced"));
+        let file = std::fs::File::options().append(true).open(volume.data());
+        file.and_then(|mut file| file.write_all(b"more"))
+            .expect("written");
+        volume.power_off().expect("it worked before");
+        volume.power_on().expect("it worked before");
+        std::fs::read(volume.data()).expect("it was synced") == before
+    };
+    assert!((0..3).any(is_dropped));
 }

@@ -99,6 +99,12 @@ impl Schedule {
             deck: Vec::new(),
         }
     }
+
+    /// One step of each kind.
+    pub fn round(self) -> impl Iterator<Item = Step> {
+        let kinds = self.kinds.len();
+        self.take(kinds)
+    }
 }
 
 impl Iterator for Schedule {

@@ -1,7 +1,9 @@
-/* What a machine does to a node, for one process: a wall clock that is set, a disk that takes its time. Loaded with
- * LD_PRELOAD; UPSET_FILE names a file of two 64-bit numbers, which may change at any time: nanoseconds that the wall clock is
- * off, and microseconds that each sync takes longer. The monotonic clock is left alone, as it is when somebody sets a clock. */
+/* What a machine does to a node, for one process: a wall clock that is set, a disk that is slow or fails. Loaded with
+ * LD_PRELOAD; UPSET_FILE names a file of three 64-bit numbers, which may change at any time: nanoseconds that the wall clock is
+ * off, microseconds that each sync takes longer, and whether it fails.
+ * The monotonic clock is left alone, as it is when somebody sets a clock. */
 #define _GNU_SOURCE
+#include <errno.h>
 #include <fcntl.h>
 #include <stdint.h>
 #include <stdlib.h>
@@ -10,7 +12,7 @@
 #include <time.h>
 #include <unistd.h>
 
-static const int64_t calm[2];
+static const int64_t calm[3];
 static const volatile int64_t *upset = calm;
 
 __attribute__((constructor)) static void attach(void) {
@@ -34,17 +36,20 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     return result;
 }
 
-static void hesitate(void) {
+static int sync_by(long call, int file) {
     if (upset[1] > 0)
         usleep(upset[1]);
+    if (upset[2]) {
+        errno = EIO;
+        return -1;
+    }
+    return syscall(call, file);
 }
 
 int fsync(int file) {
-    hesitate();
-    return syscall(SYS_fsync, file);
+    return sync_by(SYS_fsync, file);
 }
 
 int fdatasync(int file) {
-    hesitate();
-    return syscall(SYS_fdatasync, file);
+    return sync_by(SYS_fdatasync, file);
 }

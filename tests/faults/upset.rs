@@ -1,4 +1,4 @@
-//! What a machine does to a node: a wall clock that is set, a disk that takes its time. `upset.c` does it inside the process.
+//! What a machine does to a node: a wall clock that is set, a disk that is slow or fails. `upset.c` does it inside the process.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -15,12 +15,20 @@ use tempfile::TempDir;
 pub struct Upset {
     clock_off_ns: i64,
     sync_takes_us: i64,
+    sync_fails: i64,
 }
 
 impl Upset {
     pub const NONE: Self = Self {
         clock_off_ns: 0,
         sync_takes_us: 0,
+        sync_fails: 0,
+    };
+
+    /// Each sync fails with EIO.
+    pub const FAILING_DISK: Self = Self {
+        sync_fails: 1,
+        ..Self::NONE
     };
 
     /// The wall clock is off by so many seconds.
@@ -39,10 +47,11 @@ impl Upset {
         }
     }
 
-    fn bytes(self) -> [u8; 16] {
-        let mut bytes = [0; 16];
+    fn bytes(self) -> [u8; 24] {
+        let mut bytes = [0; 24];
         bytes[..8].copy_from_slice(&self.clock_off_ns.to_ne_bytes());
-        bytes[8..].copy_from_slice(&self.sync_takes_us.to_ne_bytes());
+        bytes[8..16].copy_from_slice(&self.sync_takes_us.to_ne_bytes());
+        bytes[16..].copy_from_slice(&self.sync_fails.to_ne_bytes());
         bytes
     }
 }

@@ -313,7 +313,7 @@ impl Broker {
         }
     }
 
-    /// Ends the process on the spot, as a power cut would, and waits until it is gone.
+    /// Ends the process on the spot, and waits until it is gone.
     pub fn kill9(&mut self) {
         self.signal(Signal::KILL);
         self.wait_end(STOP_LIMIT);
@@ -385,6 +385,11 @@ impl Broker {
     /// The next start is one of the binary under test, whatever ran before.
     pub fn take_binary_under_test(&mut self) {
         self.launch.program = None;
+    }
+
+    /// The next start is one of this program.
+    pub fn take_program(&mut self, path: &Path) {
+        self.launch.program = Some(path.to_owned());
     }
 
     /// Adds a variable for the next start.

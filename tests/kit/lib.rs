@@ -14,6 +14,7 @@ pub mod packets;
 pub mod ports;
 pub mod reaper;
 pub mod received;
+pub mod release;
 pub mod run;
 pub mod skip;
 pub mod slow;

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd as _;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{self, UnixDatagram};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -20,6 +22,8 @@ pub struct Netns {
     tag: String,
     subnet: u8,
     count: u8,
+    /// Keeps other tests on this machine from taking the same subnet.
+    _claim: UnixDatagram,
 }
 
 /// Why there can be no namespaces here, or `None`.
@@ -34,7 +38,7 @@ pub fn missing() -> Option<String> {
             return Some(format!("no {tool} on this machine"));
         }
     }
-    let probe = format!("flotte-probe-{}", std::process::id());
+    let probe = crate::fresh("flotte-probe-");
     let made = try_ip(&["netns", "add", &probe]);
     let _ = try_ip(&["netns", "del", &probe]);
     made.err()
@@ -47,8 +51,13 @@ impl Netns {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let tag = format!("fl{:x}{number}", std::process::id() & 0xffff);
-        let subnet = u8::try_from((std::process::id() + number) % 250).expect("below 250");
-        let netns = Self { tag, subnet, count };
+        let (subnet, _claim) = claim_subnet();
+        let netns = Self {
+            tag,
+            subnet,
+            count,
+            _claim,
+        };
         let bridge = netns.bridge();
         reaper::watch_bridge(&bridge);
         ip(&["link", "add", &bridge, "type", "bridge"]);
@@ -173,6 +182,21 @@ impl Netns {
         ]);
     }
 
+    /// Limits what a node sends, to other nodes and to clients. A packet that would wait for more than 400 ms is dropped.
+    pub fn throttle(&self, node: u8, kbit_per_s: u32) -> Result<(), String> {
+        let bucket = format!("tbf rate {kbit_per_s}kbit burst 8kb latency 400ms");
+        self.tc(node, &format!("qdisc add dev eth0 root {bucket}"))
+    }
+
+    pub fn unthrottle(&self, node: u8) -> Result<(), String> {
+        self.tc(node, "qdisc del dev eth0 root")
+    }
+
+    fn tc(&self, node: u8, command: &str) -> Result<(), String> {
+        let line = format!("-n {} {command}", self.name(node));
+        run("tc", &line.split(' ').collect::<Vec<_>>())
+    }
+
     /// Runs `work` on a thread inside the node's namespace, where its loopback is reachable.
     pub fn inside<T: Send + 'static>(
         &self,
@@ -200,6 +224,20 @@ impl Drop for Netns {
         }
         let _ = try_ip(&["link", "del", &self.bridge()]);
     }
+}
+
+/// A subnet that no interface has. The claim is the name of an abstract socket, which is free again however its process ends.
+fn claim_subnet() -> (u8, UnixDatagram) {
+    let claim = |subnet: u8| {
+        let name = net::SocketAddr::from_abstract_name(format!("flotte-tests-subnet-{subnet}"));
+        let claim = UnixDatagram::bind_addr(&name.ok()?).ok()?;
+        let bridge = Ipv4Addr::new(10, 213, subnet, 254).to_string();
+        let found = Command::new("ip")
+            .args(["addr", "show", "to", &bridge])
+            .output();
+        found.ok()?.stdout.is_empty().then_some((subnet, claim))
+    };
+    (0..250).find_map(claim).expect("a free subnet")
 }
 
 fn ip(args: &[&str]) {

@@ -19,7 +19,7 @@ while read -r sign what; do
     case "$sign" in
         namespace) namespaces="$namespaces $what" ;;
         bridge) bridges="$bridges $what" ;;
-        volume) volumes="$volumes $what" ;;
+        volume) volumes="$what $volumes" ;;
         +) alive="$alive$what " ;;
         -) case "$alive" in *" $what "*) alive="${alive%%" $what "*} ${alive#*" $what "}" ;; esac ;;
     esac

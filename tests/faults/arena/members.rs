@@ -74,6 +74,13 @@ impl Arena {
         self.wait_end(node);
     }
 
+    /// Every node reads its files again.
+    pub fn reload(&self) {
+        for node in self.numbers() {
+            self.order(node, "/api/v1/reload", json!({}), 200);
+        }
+    }
+
     /// Asks until it is done. Who did not hear the first answer may find that it has been done.
     fn order(&self, at: u8, path: &'static str, body: Value, wanted: u16) {
         let begin = Instant::now();

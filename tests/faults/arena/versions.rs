@@ -1,0 +1,40 @@
+//! Nodes that change their version: the upgrade of all, and one that goes back when it is too late for that.
+
+use std::path::Path;
+
+use flotte_tests::admin;
+use flotte_tests::run::until_blocking;
+
+use super::{Arena, Cause, ENDED_LIMIT, READY_LIMIT};
+use crate::KEPT_SESSIONS;
+
+/// The exit code of a node that cannot use its data directory.
+const UNUSABLE: i32 = 73;
+
+impl Arena {
+    /// One node after the other is killed and comes back as the binary under test. Waits until all keep durable sessions.
+    pub fn upgrade(&mut self) {
+        for node in self.numbers() {
+            self.stop(&[node], Cause::Kill);
+            self.node(node).take_binary_under_test();
+            self.revive(&[node]);
+            self.wait_all_ready();
+        }
+        for node in self.numbers() {
+            until_blocking(READY_LIMIT, "the feature level rises", || {
+                let status = self.ask(node, |address| admin::json(address, "/api/v1/status"))?;
+                (status["feature_level"].as_u64()? >= KEPT_SESSIONS).then_some(())
+            });
+        }
+    }
+
+    /// Starts an old version in place of a node that is down. It has to end, and to leave the data as this version needs them.
+    pub fn try_downgrade(&mut self, node: u8, old: &Path) {
+        let broker = self.node(node);
+        broker.take_program(old);
+        broker.respawn();
+        let code = broker.wait_end(ENDED_LIMIT).code();
+        assert_eq!(code, Some(UNUSABLE), "the old version at n{node}");
+        broker.take_binary_under_test();
+    }
+}

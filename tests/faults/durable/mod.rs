@@ -1,0 +1,423 @@
+//! Runs that judge durable sessions. These outlive any fault that leaves a majority of the disks, so several nodes may fail at once,
+//! and the end of a connection excuses no loss.
+
+mod judge;
+mod plan;
+mod record;
+mod roamer;
+mod world;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use flotte_tests::Version::{self, V5, V311};
+use flotte_tests::broker::fresh_dir;
+use flotte_tests::slow::{Quality, SlowLink};
+use flotte_tests::{Client, connect, fresh, puback, subscribe, until};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::SHOWN_OF_EACH;
+use crate::arena::{Arena, Cause, Disks};
+use crate::schedule::{GUEST, Length};
+use plan::{Fault, Turn};
+use record::{Message, Record, Role};
+use roamer::{Roamer, Session};
+use world::World;
+
+/// Those whose names begin with `far` are behind slow links.
+const RECEIVERS: [(&str, Role, Version); 8] = [
+    ("subscriber", Role::Subscriber, V5),
+    ("far-subscriber", Role::Subscriber, V311),
+    (GUARDED, Role::Guarded, V311),
+    ("latecomer1", Role::Latecomer(1), V311),
+    ("latecomer2", Role::Latecomer(2), V5),
+    ("member3", Role::Member, V311),
+    ("member5", Role::Member, V5),
+    ("far-member", Role::Member, V5),
+];
+const SENDERS: [(&str, Role, Version); 8] = [
+    ("publisher3", Role::Publisher, V311),
+    ("publisher5", Role::Publisher, V5),
+    ("far-publisher", Role::Publisher, V5),
+    ("clean-publisher", Role::CleanPublisher, V311),
+    ("device1", Role::Device(1), V311),
+    ("device2", Role::Device(2), V5),
+    ("mortal1", Role::Mortal(1), V5),
+    ("mortal2", Role::Mortal(2), V311),
+];
+const GUARDED: &str = "guarded";
+const ALLOW_ALL: &str = "[[rule]]\neffect = \"allow\"\n";
+const DENY_SECRETS: &str =
+    "[[rule]]\neffect = \"deny\"\nclient = \"guarded\"\ntopics = [\"load/+/+/secret\"]\n";
+const FAR: Quality = Quality {
+    delay: Duration::from_millis(60),
+    stalls_per_cent: 1,
+    stall_ms: 100..=600,
+};
+/// How long a whole cluster may make no progress before what is missing counts as lost.
+const STANDSTILL_MAX: Duration = Duration::from_secs(30);
+/// How long anything may take in a whole cluster, on a busy machine.
+const WAIT_MAX: Duration = Duration::from_secs(180);
+
+/// The cluster of a run.
+#[derive(Clone, Copy, Debug)]
+pub enum Setting<'a> {
+    Three,
+    Single,
+    /// Three that were founded by this binary.
+    UpgradedFrom(&'a Path),
+}
+
+impl Setting<'_> {
+    fn nodes(self) -> u8 {
+        if matches!(self, Self::Single) { 1 } else { 3 }
+    }
+}
+
+struct Run<'a> {
+    seed: u64,
+    setting: Setting<'a>,
+    /// When the clock of the record began, to find its times in the logs of the nodes.
+    began: SystemTime,
+    clients: JoinSet<()>,
+    far_links: Vec<SlowLink>,
+    world: Arc<World>,
+    arena: Arena,
+    /// The rule file of all nodes.
+    rules: PathBuf,
+    turns: Vec<Turn>,
+}
+
+/// One run: the faults of the plan under load, then rest, then the judge.
+pub async fn run(seed: u64, length: Length, setting: Setting<'_>) {
+    let mut run = Run::start(seed, length, setting).await;
+    let mut rng = StdRng::seed_from_u64(seed);
+    run.invite(&RECEIVERS, &mut rng).await;
+    run.invite(&SENDERS, &mut rng).await;
+    run.world.order(|orders| orders.load = true);
+    let plan = plan::plan(seed, length, setting, run.arena.possible());
+    for (number, turn) in plan.iter().enumerate() {
+        sleep(turn.rest).await;
+        run.world
+            .order(|orders| orders.is_late = number >= plan.len() / 2);
+        run.turns.push(turn.clone());
+        let began = run.world.now();
+        run.suffer(turn).await;
+        run.arena.wait_all_ready();
+        run.world
+            .record()
+            .faults
+            .push((turn.fault, began..=run.world.now()));
+    }
+    run.world.order(|orders| orders.load = false);
+    let violations = run.settle().await;
+    let (seconds, summary) = (run.world.now() / 1_000, summary(&run.world.record()));
+    println!(
+        "seed {seed}, durable sessions, {seconds} s: {summary}; {} violations",
+        violations.len()
+    );
+    assert!(violations.is_empty(), "{}", explain(&violations));
+    let ended = run.clients.try_join_next();
+    assert!(ended.is_none(), "a client failed: {ended:?}");
+}
+
+impl<'a> Run<'a> {
+    async fn start(seed: u64, length: Length, setting: Setting<'a>) -> Self {
+        let rules = fresh_dir("rules").join("rules.toml");
+        std::fs::write(&rules, ALLOW_ALL).expect("the file can be written");
+        let mut arena = Arena::start(setting.nodes(), Disks::Ext4, |node, launch| {
+            let launch = launch
+                .env("FLOTTE_ACL__FILE", rules.display())
+                .env("FLOTTE_SESSION__QUEUE_MAX_MESSAGES", 1_000_000)
+                .env("FLOTTE_SESSION__QUEUE_MAX_BYTES", "1 GiB");
+            match setting {
+                Setting::UpgradedFrom(old) if node != GUEST => launch.program(old),
+                // This node keeps payloads in files.
+                _ if node == 1 => launch.env("FLOTTE_SESSION__QUEUE_MEMORY", "16 KiB"),
+                _ => launch,
+            }
+        });
+        if matches!(setting, Setting::UpgradedFrom(_)) {
+            arena.upgrade();
+        }
+        let mut far_links = Vec::new();
+        for address in arena.addresses() {
+            far_links.push(SlowLink::start(address, FAR, seed).await);
+        }
+        Self {
+            seed,
+            setting,
+            began: SystemTime::now(),
+            clients: JoinSet::new(),
+            far_links,
+            world: Arc::new(World::new(length)),
+            arena,
+            rules,
+            turns: Vec::new(),
+        }
+    }
+
+    /// Starts clients, and waits until they are connected and subscribed.
+    async fn invite(&mut self, clients: &[(&'static str, Role, Version)], rng: &mut StdRng) {
+        for &(name, role, version) in clients {
+            let addresses = match name.starts_with("far") {
+                true => self.far_links.iter().map(SlowLink::address).collect(),
+                false => self.arena.addresses(),
+            };
+            let mut record = self.world.record();
+            record.roles.insert(name, role);
+            record
+                .waiting
+                .insert(name, "its first connection".to_owned());
+            let roamer = Roamer {
+                world: Arc::clone(&self.world),
+                name,
+                role,
+                version,
+                addresses,
+                rng: StdRng::seed_from_u64(rng.random()),
+                session: Session::default(),
+            };
+            self.clients.spawn(roamer.run());
+        }
+        self.wait("all clients are there", |record| record.waiting.is_empty())
+            .await;
+    }
+
+    async fn wait(&self, what: &str, condition: impl Fn(&Record) -> bool) {
+        until(WAIT_MAX, what, || async {
+            condition(&self.world.record()).then_some(())
+        })
+        .await;
+    }
+
+    /// Does one fault, and takes it back.
+    async fn suffer(&mut self, turn: &Turn) {
+        let (first, hold) = (turn.nodes[0], turn.hold);
+        match turn.fault {
+            Fault::One(step) => {
+                self.arena.begin(step);
+                if step.kind.kills() {
+                    self.note_deaths(&[step.node]);
+                }
+                sleep(step.hold).await;
+                self.arena.recover(step);
+            }
+            Fault::Outage(cause, count) => {
+                let victims = &turn.nodes[..count];
+                self.stop(victims, cause);
+                sleep(hold).await;
+                self.arena.revive(&victims[1..]);
+                self.arena.revive(&[first]);
+            }
+            Fault::KillsInTurn => {
+                self.stop(&[first], Cause::Kill);
+                sleep(hold).await;
+                self.stop(&turn.nodes[1..2], Cause::Kill);
+                self.arena.revive(&[first]);
+                self.arena.revive(&turn.nodes[1..2]);
+            }
+            // Another test counts the skip where the kernel cannot do it.
+            Fault::SlowLink(kbit_per_s) => {
+                if self.arena.netns().throttle(first, kbit_per_s).is_ok() {
+                    sleep(hold).await;
+                    self.arena
+                        .netns()
+                        .unthrottle(first)
+                        .expect("it was throttled");
+                }
+            }
+            Fault::Rules => self.forbid_secrets().await,
+            Fault::Downgrade => {
+                let Setting::UpgradedFrom(old) = self.setting else {
+                    unreachable!("only upgraded clusters have an old version");
+                };
+                self.stop(&[first], Cause::Kill);
+                self.arena.try_downgrade(first, old);
+                self.arena.revive(&[first]);
+            }
+        }
+    }
+
+    fn stop(&mut self, nodes: &[u8], cause: Cause) {
+        self.arena.stop(nodes, cause);
+        self.note_deaths(nodes);
+    }
+
+    fn note_deaths(&self, nodes: &[u8]) {
+        let deaths = nodes.iter().map(|node| (*node, self.world.now()));
+        self.world.record().deaths.extend(deaths);
+    }
+
+    /// Secrets pile up while the guarded subscriber is away. They are forbidden until it has come back and got past them.
+    async fn forbid_secrets(&self) {
+        self.world.order(|orders| orders.guarded_is_away = true);
+        let left = self.world.record().messages.len();
+        self.wait("secrets wait", |record| {
+            let since = record.messages[left..].iter();
+            since
+                .filter(|message| message.is_secret() && message.is_acked())
+                .count()
+                >= 5
+        })
+        .await;
+        self.set_rules(&format!("{DENY_SECRETS}{ALLOW_ALL}"));
+        let since = self.world.now();
+        self.world.order(|orders| orders.guarded_is_away = false);
+        self.wait(
+            "the guarded subscriber gets what came behind the secrets",
+            |record| {
+                record
+                    .deliveries_to(GUARDED)
+                    .any(|delivery| record.messages[delivery.message].began > since)
+            },
+        )
+        .await;
+        self.world
+            .record()
+            .forbidden
+            .push(since..=self.world.now() - 1);
+        self.set_rules(ALLOW_ALL);
+    }
+
+    fn set_rules(&self, text: &str) {
+        std::fs::write(&self.rules, text).expect("the file can be written");
+        self.arena.reload();
+    }
+
+    /// Judges until nothing is wrong, or until nothing has arrived for long.
+    async fn settle(&self) -> Vec<String> {
+        let (began, mut moved, mut arrived) = (Instant::now(), Instant::now(), 0);
+        loop {
+            sleep(Duration::from_millis(500)).await;
+            let record = self.world.record().clone();
+            if record.deliveries.len() > arrived {
+                (moved, arrived) = (Instant::now(), record.deliveries.len());
+            }
+            let is_over = moved.elapsed() > STANDSTILL_MAX || began.elapsed() > WAIT_MAX;
+            if is_over || judge::check(&record).is_empty() {
+                let violations = self.judge_with_nodes().await;
+                if is_over || violations.is_empty() {
+                    return violations;
+                }
+            }
+        }
+    }
+
+    /// Asks the nodes for their counters and retained messages, and judges these with the record.
+    async fn judge_with_nodes(&self) -> Vec<String> {
+        let copies = copies(&self.world.record());
+        let mut violations =
+            judge::accounts::check(&self.arena.metrics().unwrap_or_default(), copies);
+        let mut retained = Vec::new();
+        let counts = self.arena.retained_counts();
+        for (address, count) in self.arena.addresses().into_iter().zip(counts) {
+            retained.push(read_retained(address, count).await.unwrap_or_default());
+        }
+        // The record is taken last: the queues were empty before, so nothing that came twice is still under way.
+        let record = Record {
+            retained,
+            ..self.world.record().clone()
+        };
+        violations.extend(judge::check(&record));
+        violations
+    }
+}
+
+/// Prints what is needed to understand a failed run, however it failed.
+impl Drop for Run<'_> {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        eprintln!(
+            "--- seed {}, durable sessions, {:?}, faults so far:",
+            self.seed, self.setting
+        );
+        self.turns.iter().for_each(|turn| eprintln!("{turn:?}"));
+        let name = format!("flotte-faults-{}-{}.txt", self.seed, fresh(""));
+        let path = std::env::temp_dir().join(name);
+        let text = format!("began at {:?}\n{}", self.began, self.world.record().text());
+        match std::fs::write(&path, text) {
+            Ok(()) => eprintln!("--- record: {}", path.display()),
+            Err(why) => eprintln!("--- the record is not kept: {why}"),
+        }
+    }
+}
+
+/// What a new subscriber gets from a node that retains so many messages; none if the connection fails.
+async fn read_retained(address: SocketAddr, count: usize) -> Option<BTreeMap<String, usize>> {
+    let mut client = Client::connect(address, V5, connect(fresh("reader"))).await;
+    client.try_send(subscribe(1).to("#", 1)).await.ok()?;
+    let mut retained = BTreeMap::new();
+    while retained.len() < count {
+        let packet = client.next_or_end().await.ok()??;
+        if packet.is_publish() && packet.retain() {
+            retained.insert(packet.topic(), record::number(&packet.payload())?);
+            client.try_send(puback(packet.packet_id())).await.ok()?;
+        }
+    }
+    Some(retained)
+}
+
+/// How many copies the groups have accepted at least. A job is one copy for all members; a replay may pass by the queue.
+fn copies(record: &Record) -> u64 {
+    let copies = record.deliveries.iter().filter_map(|delivery| {
+        let client = record.connections[delivery.connection].client;
+        match record.roles[client] {
+            Role::Latecomer(_) => None,
+            Role::Member => Some((delivery.message, "")),
+            _ => Some((delivery.message, client)),
+        }
+    });
+    copies.collect::<BTreeSet<_>>().len() as u64
+}
+
+/// How much the judge had to look at: a run that demands nothing proves nothing.
+fn summary(record: &Record) -> String {
+    let count = |pick: &dyn Fn(&Message) -> bool| {
+        record
+            .messages
+            .iter()
+            .filter(|message| pick(message))
+            .count()
+    };
+    let wills =
+        |is_due| count(&|will| will.is_will && judge::is_will_due(record, will) == Some(is_due));
+    let jobs = count(&|message| message.is_acked() && message.is_job());
+    assert!(jobs > 0, "nothing had to arrive");
+    format!(
+        "{} faults, {} connections, {} acknowledged ({jobs} for members), {} sent again, {} deliveries, {} wills due and {} not",
+        record.faults.len(),
+        record
+            .connections
+            .iter()
+            .filter_map(|connection| connection.accepted)
+            .count(),
+        count(&Message::is_acked),
+        count(&|message| message.sent_on.len() > 1),
+        record.deliveries.len(),
+        wills(true),
+        wills(false),
+    )
+}
+
+/// The first violations of each promise, and how many there are of each.
+fn explain(violations: &[String]) -> String {
+    let mut found = BTreeMap::<&str, Vec<&str>>::new();
+    for line in violations {
+        let promise = line.split(':').next().unwrap_or_default();
+        found.entry(promise).or_default().push(line);
+    }
+    let part = |(promise, lines): (&str, Vec<&str>)| {
+        let shown = lines[..lines.len().min(SHOWN_OF_EACH)].join("\n");
+        format!("--- {promise}: {} violations\n{shown}\n", lines.len())
+    };
+    found.into_iter().map(part).collect()
+}

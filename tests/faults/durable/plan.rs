@@ -1,0 +1,133 @@
+//! The faults of a run with durable sessions: from one seed, the same ones in the same order.
+
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::Setting;
+use crate::arena::Cause;
+use crate::history::Kind;
+use crate::schedule::{Length, NODE_DOWN_AFTER_MS, Possible, Schedule, Step};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// A fault of one node, as in the runs with live sessions.
+    One(Step),
+    /// So many nodes end at the same moment. A majority comes back first, and has to do without the rest.
+    Outage(Cause, usize),
+    /// One node is killed; when it starts again, another one is. Only the third has what came between.
+    KillsInTurn,
+    /// A node sends no more than so many kbit/s.
+    SlowLink(u32),
+    /// A subscriber loses the right to some of what waits for it, and gets it back later.
+    Rules,
+    /// A node is started as the first release, although the feature level has risen.
+    Downgrade,
+}
+
+/// A fault with what the seed chose for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Turn {
+    pub fault: Fault,
+    /// All nodes, the victims first.
+    pub nodes: Vec<u8>,
+    pub hold: Duration,
+    /// How long all is well before it.
+    pub rest: Duration,
+}
+
+impl Fault {
+    /// Whether a client may be sent away without knowing it. Its will is not published then.
+    pub fn may_send_away(self) -> bool {
+        match self {
+            Self::One(step) => step.kind.drains(),
+            Self::Outage(cause, _) => cause == Cause::Term,
+            Self::SlowLink(_) => true,
+            Self::KillsInTurn | Self::Rules | Self::Downgrade => false,
+        }
+    }
+
+    pub fn fills_disk(self) -> bool {
+        matches!(self, Self::One(step) if step.kind == Kind::FullDisk)
+    }
+}
+
+/// A long plan has every fault that its setting allows.
+pub fn plan(seed: u64, length: Length, setting: Setting<'_>, possible: Possible) -> Vec<Turn> {
+    use Cause::{FailedSync, Kill, PowerCut, Term};
+    use Fault::{Downgrade, KillsInTurn, One, Outage, Rules, SlowLink};
+    let mut rng = StdRng::seed_from_u64(seed);
+    let steps = Schedule::new(seed, Length::Long, possible).round();
+    let mut faults = Vec::new();
+    match (setting, length) {
+        (Setting::Single, Length::Short) => {
+            faults.extend([Outage(PowerCut, 1), Outage(FailedSync, 1), Rules])
+        }
+        (Setting::Single, Length::Long) => {
+            let causes = [Kill, Term, PowerCut, PowerCut, FailedSync];
+            faults.extend(causes.map(|cause| Outage(cause, 1)).repeat(2));
+            let alone = [
+                Kind::PauseLong,
+                Kind::ClockAhead,
+                Kind::ClockBehind,
+                Kind::FullDisk,
+            ];
+            let steps = steps.filter(|step| alone.contains(&step.kind));
+            faults.extend(steps.map(|step| One(Step { node: 1, ..step })));
+            faults.push(Rules);
+        }
+        (_, Length::Short) => {
+            faults.extend(steps.filter(|step| step.kind == Kind::PauseLong).map(One));
+            faults.extend([KillsInTurn, Outage(PowerCut, 3)]);
+        }
+        (_, Length::Long) => {
+            faults.extend(steps.map(One));
+            faults.extend((1..=3).map(|count| Outage(PowerCut, count)));
+            faults.extend([Outage(Kill, 2), Outage(Kill, 3), Outage(Term, 3)]);
+            faults.extend([Outage(FailedSync, 1), KillsInTurn, KillsInTurn, Rules]);
+            if possible.cuts {
+                faults.extend([SlowLink(500), SlowLink(5_000)]);
+            }
+        }
+    }
+    if matches!(setting, Setting::UpgradedFrom(_)) {
+        faults.extend([Downgrade; 2]);
+    }
+    faults.shuffle(&mut rng);
+    let turn = |fault| {
+        const T: u64 = NODE_DOWN_AFTER_MS;
+        let mut nodes: Vec<u8> = (1..=setting.nodes()).collect();
+        nodes.shuffle(&mut rng);
+        let hold_ms = match (fault, length) {
+            (SlowLink(_), _) => 2 * T..5 * T,
+            (KillsInTurn, _) => T..2 * T,
+            (_, Length::Short) => 0..T / 4,
+            (_, Length::Long) => 0..2 * T,
+        };
+        Turn {
+            fault,
+            nodes,
+            hold: Duration::from_millis(rng.random_range(hold_ms)),
+            rest: Duration::from_millis(rng.random_range(500..2_000)),
+        }
+    };
+    faults.into_iter().map(turn).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn same_seed_gives_the_same_plan() {
+        let possible = Possible {
+            cuts: true,
+            full_disks: true,
+        };
+        let of = |seed| plan(seed, Length::Long, Setting::Three, possible);
+        assert_eq!(of(7), of(7));
+        assert_ne!(of(7), of(8));
+    }
+}

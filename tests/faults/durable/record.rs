@@ -1,0 +1,166 @@
+//! What the clients with durable sessions did and saw. It judges nothing. Times are milliseconds since the run began; messages and
+//! connections are numbered by their places in the lists.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::ops::RangeInclusive;
+
+use super::plan::Fault;
+
+/// What a client does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// Publishes at QoS 1 and 2: plain, retained, and for the members.
+    Publisher,
+    /// The same at QoS 1, with a session that ends with its connection. It, too, sends again what was not acknowledged.
+    CleanPublisher,
+    /// Gets everything but the work of the members.
+    Subscriber,
+    /// A subscriber that at times may not have the topics that end in `secret`.
+    Guarded,
+    /// Subscribes to the retained topics, at this QoS, in the middle of the run.
+    Latecomer(u8),
+    /// Shares a subscription with the others of its kind.
+    Member,
+    /// Publishes to the topic of its will after each connect, both at this QoS.
+    Mortal(u8),
+    /// The same with retained messages.
+    Device(u8),
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Record {
+    pub roles: BTreeMap<&'static str, Role>,
+    pub connections: Vec<Connection>,
+    pub messages: Vec<Message>,
+    /// In the order of their arrival. A QoS 2 message that comes again before its PUBREL is no delivery.
+    pub deliveries: Vec<Delivery>,
+    /// Each fault, from its begin until the cluster was whole again.
+    pub faults: Vec<(Fault, RangeInclusive<u64>)>,
+    /// Nodes that were killed, and a time at which they were dead.
+    pub deaths: Vec<(u8, u64)>,
+    /// When all nodes had the rules that forbid the secrets.
+    pub forbidden: Vec<RangeInclusive<u64>>,
+    /// For each client, what it waits for now; nothing if it is at rest.
+    pub waiting: BTreeMap<&'static str, String>,
+    /// Packets that were wrong in themselves.
+    pub complaints: Vec<String>,
+    /// The retained message of each topic, as each node gave it at the end.
+    pub retained: Vec<BTreeMap<String, usize>>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Connection {
+    pub client: &'static str,
+    pub node: u8,
+    pub began: u64,
+    pub accepted: Option<u64>,
+    pub session_present: bool,
+    /// When the last packet came.
+    pub heard: u64,
+    pub end: Option<(End, u64)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// The client sent DISCONNECT.
+    Goodbye,
+    /// The client closed the socket.
+    Cut,
+    /// The client went to another node and left the socket open. The broker has not closed it yet.
+    LeftOpen,
+    /// The broker closed the socket.
+    Closed,
+    /// The broker sent DISCONNECT, or refused the CONNECT, for this reason.
+    SentAway(u8),
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Message {
+    pub topic: String,
+    pub qos: u8,
+    pub retain: bool,
+    pub is_will: bool,
+    /// Bytes of the payload behind the number.
+    pub padding: usize,
+    pub began: u64,
+    /// The connections on which it was sent.
+    pub sent_on: Vec<usize>,
+    /// The reason code of its PUBACK or PUBREC, and when that came.
+    pub answer: Option<(u8, u64)>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Delivery {
+    pub message: usize,
+    pub connection: usize,
+    pub at: u64,
+    pub packet_id: u16,
+    pub dup: bool,
+}
+
+impl Message {
+    pub fn is_acked(&self) -> bool {
+        self.answer.is_some_and(|(reason, _)| reason < 0x80)
+    }
+
+    pub fn is_job(&self) -> bool {
+        self.topic.starts_with("jobs/")
+    }
+
+    pub fn is_secret(&self) -> bool {
+        self.topic.ends_with("/secret")
+    }
+
+    /// The payload of the message with this number.
+    pub fn payload(&self, number: usize) -> Vec<u8> {
+        let word = format!("{number} ");
+        word.repeat(1 + self.padding / word.len()).into_bytes()
+    }
+}
+
+/// The number with which a payload begins.
+pub fn number(payload: &[u8]) -> Option<usize> {
+    let word = payload.split(|byte| *byte == b' ').next()?;
+    str::from_utf8(word).ok()?.parse().ok()
+}
+
+impl Record {
+    /// What came to a client, in order.
+    pub fn deliveries_to(&self, client: &str) -> impl Iterator<Item = &Delivery> {
+        self.deliveries
+            .iter()
+            .filter(move |delivery| self.connections[delivery.connection].client == client)
+    }
+
+    /// When the client of a connection was accepted the next time.
+    pub fn succeeded(&self, connection: usize) -> Option<u64> {
+        let client = self.connections[connection].client;
+        let later = self.connections[connection + 1..].iter();
+        later
+            .filter(|next| next.client == client)
+            .find_map(|next| next.accepted)
+    }
+
+    /// Whether such a fault was in force at some moment of a time.
+    pub fn suffered(&self, time: RangeInclusive<u64>, pick: impl Fn(Fault) -> bool) -> bool {
+        self.faults.iter().any(|(fault, span)| {
+            pick(*fault) && span.start() <= time.end() && time.start() <= span.end()
+        })
+    }
+
+    /// Everything, a line for each item.
+    pub fn text(&self) -> String {
+        fn lines(name: &str, items: &[impl Debug]) -> String {
+            let line = |(number, item)| format!("{name} {number}: {item:?}\n");
+            items.iter().enumerate().map(line).collect()
+        }
+        [
+            lines("fault", &self.faults),
+            lines("connection", &self.connections),
+            lines("message", &self.messages),
+            lines("delivery", &self.deliveries),
+        ]
+        .concat()
+    }
+}

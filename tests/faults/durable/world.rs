@@ -1,0 +1,71 @@
+//! What the clients of a run share: the clock, the record, and what they are to do now.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use super::record::{End, Message, Record};
+use crate::schedule::Length;
+
+pub struct World {
+    pub length: Length,
+    began: Instant,
+    record: Mutex<Record>,
+    orders: Mutex<Orders>,
+}
+
+/// The run changes them, and clients look at them at each tick.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Orders {
+    /// Clients publish and change nodes. Otherwise they only finish what is under way.
+    pub load: bool,
+    /// The latecomers subscribe.
+    pub is_late: bool,
+    pub guarded_is_away: bool,
+}
+
+impl World {
+    pub fn new(length: Length) -> Self {
+        Self {
+            length,
+            began: Instant::now(),
+            record: Mutex::default(),
+            orders: Mutex::default(),
+        }
+    }
+
+    /// Milliseconds since the run began.
+    pub fn now(&self) -> u64 {
+        u64::try_from(self.began.elapsed().as_millis()).expect("a run is short")
+    }
+
+    pub fn record(&self) -> MutexGuard<'_, Record> {
+        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn orders(&self) -> Orders {
+        *self.orders.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn order(&self, change: impl FnOnce(&mut Orders)) {
+        change(&mut self.orders.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    /// Notes a new message, and gives its number.
+    pub fn add(&self, message: Message) -> usize {
+        let messages = &mut self.record().messages;
+        messages.push(Message {
+            began: self.now(),
+            ..message
+        });
+        messages.len() - 1
+    }
+
+    pub fn end(&self, connection: usize, end: End) {
+        self.record().connections[connection].end = Some((end, self.now()));
+    }
+
+    pub fn complain(&self, connection: usize, what: String) {
+        let line = format!("connection {connection} at {}: {what}", self.now());
+        self.record().complaints.push(line);
+    }
+}
