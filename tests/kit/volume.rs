@@ -88,6 +88,9 @@ impl Volume {
 
     pub fn free(&self) {
         std::fs::remove_file(self.filler()).expect("it was filled");
+        // Otherwise a power cut brings the file back.
+        let synced = std::fs::File::open(&self.path).and_then(|dir| dir.sync_all());
+        synced.expect("the directory is there");
     }
 
     fn filler(&self) -> PathBuf {
