@@ -69,6 +69,11 @@ impl Cluster {
         Cluster { node }
     }
 
+    #[cfg(test)]
+    pub(crate) fn node(&self) -> &Node {
+        &self.node
+    }
+
     /// The serve lease: checked after each read and before each acknowledgement.
     pub fn lease(&self) -> &Arc<Lease> {
         self.node.lease()

@@ -207,6 +207,10 @@ impl Node {
             if is_here || self.host.journal.first_index(*id).is_none() {
                 continue;
             }
+            // The caller may have read the placement before this node was Up, from a time before the replica came here.
+            if self.meta.read().placement().get(id) != Some(placed) {
+                continue;
+            }
             match self.host.clear(*id).await {
                 Ok(()) => info!(group = %id, "the log of its former replica is removed"),
                 Err(error) => warn!(group = %id, %error, "the log of its former replica stays"),

@@ -142,3 +142,23 @@ async fn the_journal_stays_short_while_one_topic_is_updated_and_the_other_groups
     let journal = Journal::open(&dir.path().join("journal"), limits().journal).unwrap();
     assert!(journal.stats().bytes < 12 * MB, "{journal:?}");
 }
+
+/// A node that starts replays the meta group, and sees placements of long ago on the way. One thread: nothing starts the replica again
+/// in the middle of the test.
+#[tokio::test]
+async fn a_placement_of_long_ago_removes_no_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let alone = node(dir.path(), &CancellationToken::new()).await;
+    let (node, id) = (alone.node(), GroupId(1));
+    tokio::time::timeout(LIMIT, node.caught_up()).await.unwrap();
+    let mut outdated = node.meta.read().placement().clone();
+    outdated.get_mut(&id).unwrap().members.clear();
+    let not_started = node.groups.write().remove(&id).unwrap();
+    node.clear_leftovers(&outdated).await;
+    assert!(
+        node.host.journal.first_index(id).is_some(),
+        "the log is gone"
+    );
+    node.groups.write().insert(id, not_started);
+    alone.shutdown().await;
+}
