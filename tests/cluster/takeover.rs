@@ -248,3 +248,35 @@ fn frozen_former_owner_delivers_nothing_more() {
         }
     });
 }
+
+/// The group refuses a QoS 2 publish of a connection that was taken over, and that refusal may come before the kick.
+#[test]
+fn a_client_that_publishes_while_it_is_taken_over_hears_why_and_leaves_its_will() {
+    on_shared(|cluster| async move {
+        let topic = fresh("w");
+        let mut mourner = cluster.client(0, Version::V5).await;
+        mourner.subscribe(&topic, 1).await;
+        for round in 0..30 {
+            let id = fresh("t");
+            let packet = durable(Version::V5, &id);
+            let mortal = packet.clone().will(will(&topic, &id).qos(1));
+            let mut first = Client::connect(cluster.mqtt(round % 3), Version::V5, mortal).await;
+            let publishing = async {
+                for packet_id in 1..=20 {
+                    let _ = first.try_send(publish(&id).qos2(packet_id)).await;
+                    // Spreads them over the time of the takeover.
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+            };
+            let second = Client::connect(cluster.mqtt(round / 3 % 3), Version::V5, packet);
+            let (second, ()) = tokio::join!(second, publishing);
+            let mut last = first.next().await;
+            while last.kind() != 14 {
+                last = first.next().await;
+            }
+            assert_eq!(last.reason(), 0x8e, "round {round}");
+            mourner.take(&id).await;
+            second.leave().await;
+        }
+    });
+}

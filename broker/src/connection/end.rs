@@ -1,5 +1,6 @@
 //! The ways in which a connection ends, and what metrics and log call them.
 
+use flotte_cluster::handle::Refused;
 use flotte_mqtt::reason::ReasonCode;
 
 use crate::notices::Cause;
@@ -31,6 +32,24 @@ pub enum End {
     Moved,
     /// This start of the node is over: the cluster knows.
     Reset,
+}
+
+/// What a client hears when the cluster refuses something of its connection.
+pub(super) fn reason_of(refused: Refused) -> ReasonCode {
+    match refused {
+        Refused::Overtaken => ReasonCode::SessionTakenOver,
+        _ => ReasonCode::UseAnotherServer,
+    }
+}
+
+/// A refusal may tell of a takeover before the kick does. The client is not sent away then: that would drop its will.
+impl From<Refused> for End {
+    fn from(refused: Refused) -> End {
+        match refused {
+            Refused::Overtaken => End::TakenOver,
+            _ => End::SentAway(ReasonCode::UseAnotherServer),
+        }
+    }
 }
 
 impl End {

@@ -84,7 +84,7 @@ impl Worker {
                 flush_dirty(self.shared.cluster().lease());
             }
             Settled::Gone => {}
-            Settled::Refused | Settled::Failed => {
+            Settled::Refused | Settled::Failed(_) => {
                 counter!("flotte_publishes_abandoned_total").increment(1);
             }
         }

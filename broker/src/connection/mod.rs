@@ -45,6 +45,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::BytesMut;
+use flotte_cluster::handle::Refused;
 use flotte_mqtt::codec::Decoder;
 use flotte_mqtt::packet::Subscribe;
 use flotte_mqtt::reason::ReasonCode;
@@ -71,7 +72,7 @@ enum Event {
     /// The first of the publishes that wait can be routed.
     Placeable,
     /// The wills of the client's former connections are on their ways, or never will be by this node.
-    Willed(bool),
+    Willed(Result<(), Refused>),
     /// A request was answered, or its retained messages were sent.
     Requested(Result<(), ReasonCode>),
     /// A SUBSCRIBE that waited may go on.
@@ -177,7 +178,7 @@ impl Connection {
             return Poll::Ready(Event::Placeable);
         }
         if let Poll::Ready(routed) = self.waiting.poll_wills(cx) {
-            return Poll::Ready(Event::Willed(routed.is_ok()));
+            return Poll::Ready(Event::Willed(routed));
         }
         if let Some(requests) = &mut self.requests
             && let Poll::Ready(done) = requests.poll_progress(&self.worker.shared.router, cx)
@@ -282,9 +283,10 @@ impl Connection {
                 self.place_waiting()?;
                 self.process()
             }
-            Event::Willed(true) => self.process(),
-            // This start of the node is over. Nothing is acknowledged: the client sends it elsewhere.
-            Event::Willed(false) => Err(End::SentAway(ReasonCode::UseAnotherServer)),
+            Event::Willed(Ok(())) => self.process(),
+            // Nothing is acknowledged: the client sends it elsewhere.
+            Event::Willed(Err(refused)) => Err(refused.into()),
+            Event::Requested(Err(ReasonCode::SessionTakenOver)) => Err(End::TakenOver),
             Event::Requested(done) => {
                 done.map_err(End::Refused)?;
                 self.drop_requests();

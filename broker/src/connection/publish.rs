@@ -249,7 +249,7 @@ impl Connection {
                     }
                 }
                 // Not acknowledged: the client sends it again, elsewhere perhaps.
-                Settled::Failed => return Err(End::SentAway(ReasonCode::UseAnotherServer)),
+                Settled::Failed(refused) => return Err(refused.into()),
             }
         }
         Ok(())

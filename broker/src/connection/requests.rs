@@ -13,6 +13,7 @@ use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use tokio::time::Sleep;
 
+use super::end::reason_of;
 use super::replays::Replays;
 use crate::router::{Replay, Router, Turn};
 use crate::session::Output;
@@ -110,7 +111,7 @@ impl Requests {
             && let Poll::Ready(replayed) = replaying.poll_unpin(cx)
         {
             self.replaying = None;
-            let replayed = replayed.map_err(|_| ReasonCode::UseAnotherServer);
+            let replayed = replayed.map_err(reason_of);
             return Poll::Ready(replayed.map(|finished| {
                 self.finished.extend(finished);
                 self.next_replay(router);

@@ -19,6 +19,7 @@ use futures::future::BoxFuture;
 use metrics::counter;
 use tracing::debug;
 
+use super::end::reason_of;
 use super::requests::Answer;
 use super::resuming::record_of;
 use super::{Connection, End, Worker};
@@ -197,8 +198,7 @@ impl Connection {
     ) {
         let serving = self.serving();
         let answer = async move {
-            // Else this start of the node is over.
-            noted.await.map_err(|_| ReasonCode::UseAnotherServer)?;
+            noted.await.map_err(reason_of)?;
             serving.acknowledge(packet).await?;
             Ok(Vec::new())
         };
@@ -353,6 +353,9 @@ impl Serving {
             Ok::<_, Refused>(since)
         };
         let result = tokio::time::timeout(limit, set).await;
+        if let Ok(Err(Refused::Overtaken)) = result {
+            return Err(ReasonCode::SessionTakenOver);
+        }
         let Ok(Ok(since)) = result else {
             debug!("a subscription could not be made known to all nodes in time");
             // Never a false SUBACK.

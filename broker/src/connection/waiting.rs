@@ -10,7 +10,6 @@ use flotte_mqtt::Version;
 use flotte_mqtt::session::Ticket;
 use futures::future::{BoxFuture, FutureExt};
 use tokio::sync::oneshot;
-use tokio::sync::oneshot::error::RecvError;
 
 use super::posting::{Posted, Posting};
 use super::publish::{RetainRefusal, refusal_of_retain};
@@ -43,7 +42,7 @@ pub(super) enum Settled {
     /// Its publisher is told.
     Refused,
     /// Whether it is retained is not known.
-    Failed,
+    Failed(Refused),
 }
 
 impl Waiting {
@@ -85,7 +84,8 @@ impl Waiting {
                 }
             }
             // Its client is elsewhere, and hears nothing of it here.
-            Some(Ok((_, RetainResult::Overtaken)) | Err(_)) => return Settled::Failed,
+            Some(Ok((_, RetainResult::Overtaken))) => return Settled::Failed(Refused::Overtaken),
+            Some(Err(refused)) => return Settled::Failed(refused),
         }
         if self.is_known {
             return Settled::Gone;
@@ -101,14 +101,14 @@ pub(super) struct WaitingLine(Option<Box<Line>>);
 #[derive(Default)]
 struct Line {
     /// Resolves when the wills of the client's former connections are on their ways: no PUBLISH is taken before.
-    wills: Option<oneshot::Receiver<()>>,
+    wills: Option<oneshot::Receiver<Result<(), Refused>>>,
     /// Those behind a retained one.
     publishes: VecDeque<Waiting>,
 }
 
 impl WaitingLine {
     /// The line of a new connection.
-    pub(super) fn behind(wills: Option<oneshot::Receiver<()>>) -> WaitingLine {
+    pub(super) fn behind(wills: Option<oneshot::Receiver<Result<(), Refused>>>) -> WaitingLine {
         let line = |wills| {
             Box::new(Line {
                 wills: Some(wills),
@@ -124,7 +124,7 @@ impl WaitingLine {
     }
 
     /// Ready when these are on their ways. An error: they are not, and nothing may be published here.
-    pub(super) fn poll_wills(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), RecvError>> {
+    pub(super) fn poll_wills(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Refused>> {
         let Some(wills) = self.0.as_mut().and_then(|line| line.wills.as_mut()) else {
             return Poll::Pending;
         };
@@ -133,7 +133,7 @@ impl WaitingLine {
             line.wills = None;
         }
         self.drop_if_idle();
-        Poll::Ready(routed)
+        Poll::Ready(routed.unwrap_or(Err(Refused::NotServing)))
     }
 
     fn drop_if_idle(&mut self) {

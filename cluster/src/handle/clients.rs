@@ -34,8 +34,8 @@ pub struct Opened {
     /// Which start of the node it belongs to.
     pub incarnation: u64,
     /// Former connections of the client left wills. Resolves once these are on their ways; nothing that the client publishes may be
-    /// routed before. An error: they are not, and this start of the node is over.
-    pub wills: Option<oneshot::Receiver<()>>,
+    /// routed before. An error: they are not, as the client is elsewhere or this start of the node is over.
+    pub wills: Option<oneshot::Receiver<Result<(), Refused>>>,
     /// A will that waited for the client's return is dropped, so that the new one has to come if the client is not let in after all and
     /// stays away.
     pub drops_will: bool,

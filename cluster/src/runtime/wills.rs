@@ -16,7 +16,7 @@ use super::kicks::{Answer, Former};
 use super::life::Life;
 use super::node::Node;
 use crate::group::{FiredWill, UNHEARD_MS};
-use crate::handle::{Wanted, WillPlaced};
+use crate::handle::{Refused, Wanted, WillPlaced};
 use crate::id::GroupId;
 
 /// How long a former owner has to say how its connection ended.
@@ -46,7 +46,11 @@ pub struct Returned {
 
 impl Returned {
     /// Publishes the wills, whatever becomes of the new connection. Resolves once they are on their ways.
-    pub fn publish(self, wills: ReturnedWills, former: Option<Former>) -> oneshot::Receiver<()> {
+    pub fn publish(
+        self,
+        wills: ReturnedWills,
+        former: Option<Former>,
+    ) -> oneshot::Receiver<Result<(), Refused>> {
         let (routed, all_routed) = oneshot::channel();
         let shutdown = self.life.shutdown.clone();
         self.life.kicks.runtime().clone().spawn(async move {
@@ -57,13 +61,33 @@ impl Returned {
         all_routed
     }
 
-    /// None = another node publishes them, or this start of the node is over.
     async fn run(
         self,
+        wills: ReturnedWills,
+        former: Option<Former>,
+        routed: oneshot::Sender<Result<(), Refused>>,
+    ) {
+        let (placed, result) = match self.route_all(wills, former).await {
+            Ok(placed) => (placed, Ok(())),
+            Err(refused) => (Vec::new(), Err(refused)),
+        };
+        // The connection may be over by now.
+        let _ = routed.send(result);
+        let (life, group) = (&self.life, self.group);
+        let done = placed.into_iter().map(|(key, placed)| async move {
+            if placed.await {
+                done(life, group, key).await;
+            }
+        });
+        join_all(done).await;
+    }
+
+    /// An error: another node publishes them, or this start of the node is over.
+    async fn route_all(
+        &self,
         mut wills: ReturnedWills,
         former: Option<Former>,
-        routed: oneshot::Sender<()>,
-    ) -> Option<()> {
+    ) -> Result<Vec<(u64, WillPlaced)>, Refused> {
         let mut word = Word::of(former);
         let (mut placed, mut last) = (Vec::new(), 0);
         loop {
@@ -72,24 +96,15 @@ impl Returned {
             for ReturnedWill { key, will, .. } in page.wills {
                 let group = self.group.0;
                 let will_key = WillKey { group, key, floor };
-                placed.push((key, self.route(will?, will_key).await?));
+                let will = will.ok_or(Refused::NotServing)?;
+                placed.push((key, self.route(will, will_key).await?));
                 last = key;
             }
             if !page.more {
-                break;
+                return Ok(placed);
             }
             wills = self.ask(word.is_over(), last).await?;
         }
-        // The connection may be over by now.
-        let _ = routed.send(());
-        let (life, group) = (&self.life, self.group);
-        let done = placed.into_iter().map(|(key, placed)| async move {
-            if placed.await {
-                done(life, group, key).await;
-            }
-        });
-        join_all(done).await;
-        Some(())
     }
 
     /// Waits until it is known of each will whether it is to be published.
@@ -98,7 +113,7 @@ impl Returned {
         mut wills: ReturnedWills,
         word: &mut Word,
         after: u64,
-    ) -> Option<ReturnedWills> {
+    ) -> Result<ReturnedWills, Refused> {
         let mut pause = Duration::ZERO;
         while wills.wills.iter().any(|will| will.waits) {
             word.listen().await;
@@ -106,11 +121,11 @@ impl Returned {
             pause = (pause * 2).clamp(ASK_AGAIN, ASK_SELDOM);
             wills = self.ask(word.is_over(), after).await?;
         }
-        Some(wills)
+        Ok(wills)
     }
 
-    /// None = the client was opened elsewhere since, or this start of the node is over.
-    async fn ask(&self, is_over: bool, after: u64) -> Option<ReturnedWills> {
+    /// An error: the client was opened elsewhere since, or this start of the node is over.
+    async fn ask(&self, is_over: bool, after: u64) -> Result<ReturnedWills, Refused> {
         let take = TakeWills {
             client: self.client.clone(),
             epoch: self.epoch,
@@ -120,12 +135,14 @@ impl Returned {
         let reply = self
             .life
             .propose_session(self.group, Command::TakeWills(take));
-        let (_, wills) = reply.await.ok()?;
-        let wills = ReturnedWills::decode(wills).ok()?;
-        (!wills.elsewhere).then_some(wills)
+        let (_, wills) = reply.await?;
+        let wills = ReturnedWills::decode(wills).map_err(|_| Refused::NotServing)?;
+        (!wills.elsewhere)
+            .then_some(wills)
+            .ok_or(Refused::Overtaken)
     }
 
-    async fn route(&self, will: Will, key: WillKey) -> Option<WillPlaced> {
+    async fn route(&self, will: Will, key: WillKey) -> Result<WillPlaced, Refused> {
         let fired = FiredWill {
             client: self.client.clone(),
             will,
@@ -137,7 +154,7 @@ impl Returned {
             let wanted: Wanted = Box::new(move || began.elapsed() < fresh);
             let routed = self.node.local().publish_will(fired.clone(), key, wanted);
             if let Some(placed) = routed.await {
-                return Some(placed);
+                return Ok(placed);
             }
             tokio::time::sleep(RETRY).await;
             // The client may be elsewhere by now, and have said there that it is back.
