@@ -358,7 +358,11 @@ impl Sessions {
 
     /// About what they take in a snapshot.
     pub fn bytes(&self) -> u64 {
-        self.sums.bytes + self.shares.bytes() + 64 * (self.len() + self.subscriptions) as u64
+        let copies = 8 * self.counts.queued();
+        self.files.held_bytes()
+            + copies
+            + self.shares.bytes()
+            + 64 * (self.len() + self.subscriptions) as u64
     }
 
     /// From now on payloads of long queues go into files there.
