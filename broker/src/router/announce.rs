@@ -19,21 +19,31 @@ use super::subscriptions::Change;
 
 /// Proposals under way, beyond which those wait that nobody waits for. Thousands of clients may come back at once, each with thousands of
 /// filters; a SUBSCRIBE must not wait behind them.
-const UNDER_WAY_MAX: usize = 4_096;
+const UNDER_WAY_MAX: usize = 1_024;
 
 /// What this node has proposed of its routes and not seen applied.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Announcements {
     /// Filters and shares with a change that is not settled.
     unsettled: HashMap<SubscriptionFilter, Unsettled, RandomState>,
     /// Those that are proposed once there are fewer under way. Some may be proposed already.
     later: VecDeque<SubscriptionFilter>,
+    /// Proposals in the order in which they are applied. One task waits for them in turn: with a task for each, every entry would wake
+    /// thousands, and a replica that is behind would fall further behind.
+    proposals: VecDeque<Proposal>,
+    /// These, and the one that the task waits for.
     under_way: usize,
+    has_task: bool,
     /// Starts of the node, so that an answer to an earlier one is told from others.
     resets: u64,
 }
 
-#[derive(Debug)]
+struct Proposal {
+    filter: SubscriptionFilter,
+    value: u32,
+    applied: BoxFuture<'static, Result<u64, Refused>>,
+}
+
 struct Unsettled {
     /// What is wanted for subscribers, or members, as bits, as last seen here.
     wanted: u32,
@@ -150,7 +160,7 @@ impl Router {
         value: u32,
     ) {
         announcements.under_way += 1;
-        let proposal = match &filter.share {
+        let applied = match &filter.share {
             None => {
                 let wants = NodeWants::from_bits(value);
                 self.cluster().set_route(&filter.filter, wants)
@@ -161,11 +171,30 @@ impl Router {
                     .set_share(group.as_str(), &filter.filter, members)
             }
         };
-        let (router, filter, resets) = (Arc::clone(self), filter.clone(), announcements.resets);
-        tokio::spawn(async move {
-            let result = proposal.await;
-            router.proposed(filter, (value, resets), result);
+        announcements.proposals.push_back(Proposal {
+            filter: filter.clone(),
+            value,
+            applied,
         });
+        if !mem::replace(&mut announcements.has_task, true) {
+            tokio::spawn(Arc::clone(self).follow_proposals(announcements.resets));
+        }
+    }
+
+    /// Ends when no proposal of this start of the node is left.
+    async fn follow_proposals(self: Arc<Self>, resets: u64) {
+        let next = || {
+            let mut announcements = self.announcements.lock();
+            if announcements.resets != resets {
+                return None;
+            }
+            announcements.has_task = !announcements.proposals.is_empty();
+            announcements.proposals.pop_front()
+        };
+        while let Some(proposal) = next() {
+            let result = proposal.applied.await;
+            self.proposed(proposal.filter, (proposal.value, resets), result);
+        }
     }
 
     fn proposed(

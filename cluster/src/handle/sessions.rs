@@ -367,7 +367,7 @@ impl Drop for KeptSession {
     }
 }
 
-/// The meta index of the route of a filter to a session group, which is set first if need be.
+/// The meta index of the route of a filter to a session group, which is set first if need be. This node may not have applied it yet.
 async fn route(
     node: &Node,
     life: &Life,
@@ -391,7 +391,6 @@ async fn route(
         version: wanted.version,
     };
     let (index, _) = life.propose_meta(MetaCommand::SetGroupRoute(route)).await?;
-    node.meta_applied(index).await;
     Ok(index)
 }
 

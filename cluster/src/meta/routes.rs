@@ -238,14 +238,28 @@ impl Routes {
 
     /// Visits all shared subscriptions whose queue a session group keeps.
     pub fn for_each_kept_share(&self, mut visit: impl FnMut(&ShareName, &str, GroupId)) {
-        self.tree.for_each(|filter, routes| {
-            let shares = routes.shares.iter().flat_map(|shares| shares.kept());
-            shares.for_each(|(name, group)| visit(name, filter, group));
-        });
+        for shares in self
+            .tree
+            .values()
+            .filter_map(|routes| routes.shares.as_ref())
+        {
+            shares
+                .kept()
+                .for_each(|(name, group)| visit(name, shares.filter.as_str(), group));
+        }
     }
 
     /// Removes every route of a node up to and including an incarnation.
     pub fn remove_node(&mut self, node: NodeRef) {
+        // A walk over a million filters holds up the node, and each Up asks for one.
+        if self.count_share == 0
+            && self
+                .per_node
+                .get(&node.node)
+                .is_none_or(|count| *count == 0)
+        {
+            return;
+        }
         let (mut nodes, mut shares) = (0, 0);
         self.tree.retain(|_, routes| {
             let before = routes.nodes.len();

@@ -78,7 +78,7 @@ struct Share {
 /// The shared subscriptions of one filter; never empty.
 #[derive(Debug, Clone)]
 pub(super) struct Shares {
-    filter: TopicFilter,
+    pub filter: TopicFilter,
     all: BTreeMap<ShareName, Share>,
 }
 

@@ -57,12 +57,12 @@ impl GroupConfig {
     }
 
     /// The defaults of the session groups. A follower waits for the longest election timeout and then for a random one, so a dead leader is
-    /// replaced within 1.5 s.
+    /// replaced within 1.3 s.
     pub fn sessions() -> Self {
         Self {
             heartbeat_ms: 200,
-            election_min_ms: 450,
-            election_max_ms: 700,
+            election_min_ms: 410,
+            election_max_ms: 600,
             ..Self::meta()
         }
     }

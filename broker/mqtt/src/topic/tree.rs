@@ -174,6 +174,11 @@ impl<V> TopicTree<V> {
         (next < self.nodes.len()).then_some(next)
     }
 
+    /// All values, without the cost of writing their filters.
+    pub fn values(&self) -> impl Iterator<Item = &V> {
+        self.values.iter()
+    }
+
     /// Keeps the filters for which `keep` says so.
     pub fn retain(&mut self, mut keep: impl FnMut(&str, &mut V) -> bool) {
         let mut text = String::new();

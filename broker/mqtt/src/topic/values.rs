@@ -32,6 +32,10 @@ impl<V> Values<V> {
         self.slots.get(number as usize)?.as_ref()
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = &V> {
+        self.slots.iter().flatten()
+    }
+
     pub(super) fn get_mut(&mut self, number: u32) -> Option<&mut V> {
         self.slots.get_mut(number as usize)?.as_mut()
     }
