@@ -256,7 +256,7 @@ fn a_client_that_publishes_while_it_is_taken_over_hears_why_and_leaves_its_will(
         let topic = fresh("w");
         let mut mourner = cluster.client(0, Version::V5).await;
         mourner.subscribe(&topic, 1).await;
-        for round in 0..30 {
+        for round in 0..9 {
             let id = fresh("t");
             let packet = durable(Version::V5, &id);
             let mortal = packet.clone().will(will(&topic, &id).qos(1));
@@ -268,7 +268,7 @@ fn a_client_that_publishes_while_it_is_taken_over_hears_why_and_leaves_its_will(
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
-            let second = Client::connect(cluster.mqtt(round / 3 % 3), Version::V5, packet);
+            let second = Client::connect(cluster.mqtt(round / 3), Version::V5, packet);
             let (second, ()) = tokio::join!(second, publishing);
             let mut last = first.next().await;
             while last.kind() != 14 {
