@@ -184,3 +184,27 @@ fn a_retained_message_that_was_in_flight_comes_again_with_dup() {
         assert_eq!(first.packet_id(), again.packet_id());
     });
 }
+
+/// Those of QoS 2 are read with their page, and wait until the client has acknowledged the others.
+#[test]
+fn a_replayed_message_does_not_come_behind_a_later_one_of_its_topic() {
+    on_shared(async |cluster| {
+        let topic = fresh("t");
+        let mut publisher = cluster.client(0, Version::V5).await;
+        let mut set = async |level: &str, qos, payload: &str| {
+            let packet = publish(format!("{topic}/{level}")).qos_bits(qos, 1);
+            publisher.publish(packet.retain().payload(payload)).await;
+        };
+        set("a", 1, "first").await;
+        set("b", 2, "old").await;
+        set("c", 2, "last").await;
+        let mut client = come(cluster, 1, &fresh("d")).await;
+        client.subscribe(format!("{topic}/#"), 2).await;
+        let first = client.recv_publish().await;
+        assert_eq!(first.payload(), b"first");
+        set("b", 2, "new").await;
+        client.take("new").await;
+        client.acknowledge(&first).await;
+        client.take("last").await;
+    });
+}

@@ -147,7 +147,7 @@ impl Router {
         &self,
         replay: &Replay,
         page: &mut VecDeque<(u64, Message)>,
-        queued: &mut VecDeque<Delivery>,
+        queued: &mut VecDeque<(u64, Delivery)>,
     ) -> bool {
         if !replay.is_subscribed() {
             return false;
@@ -192,7 +192,7 @@ impl Router {
                 continue;
             }
             if replay.noted.is_some() && qos == QoS::ExactlyOnce {
-                queued.push_back(delivery);
+                queued.push_back((index, delivery));
             } else {
                 output.enqueue_at(replay.stage(), delivery, now);
             }

@@ -68,11 +68,12 @@ impl Router {
         Ok(true)
     }
 
-    /// Puts messages into the queue of the session, behind those that are acknowledged. False = the replay is not wanted any more.
+    /// Puts messages, each with the index at which it was retained, into the queue of the session, behind those that are acknowledged.
+    /// False = the replay is not wanted any more.
     pub(super) async fn replay_through_queue(
         &self,
         replay: &mut Replay,
-        mut copies: VecDeque<Delivery>,
+        mut copies: VecDeque<(u64, Delivery)>,
     ) -> Result<bool, Refused> {
         let session = Arc::clone(&replay.session);
         let Some(kept) = session.kept() else {
@@ -85,17 +86,20 @@ impl Router {
         }
         let mut pause = PAUSE;
         while goes_on && !copies.is_empty() {
+            // What waited for the client is older than the replay.
+            let seen_end = drop_outdated(replay, &mut copies).max(kept.session().waited_end());
             let (mut noted, mut bytes) = (replay.noted.clone().unwrap_or_default(), 0);
-            let fits = copies.iter().take(STEPS).take_while(|copy| {
+            let fits = copies.iter().take(STEPS).take_while(|(_, copy)| {
                 let has_room = bytes < STEP_BYTES;
                 bytes += copy.message.held_bytes();
                 has_room
             });
-            let steps = fits.map(|copy| {
+            let steps = fits.map(|(_, copy)| {
                 let step = ReplayStep {
                     filter: replay.filter_bytes(),
                     since: noted.since,
                     after: std::mem::take(&mut noted.after).into(),
+                    seen_end,
                 };
                 noted.after = copy.message.topic.as_str().to_owned();
                 let ids = copy.subscription_ids.to_vec();
@@ -110,7 +114,7 @@ impl Router {
                     Err(Refused::Overtaken) => return Ok(false),
                     Err(refused) => return Err(refused),
                 }
-                if let (Some(copy), Some(noted)) = (copies.pop_front(), &mut replay.noted) {
+                if let (Some((_, copy)), Some(noted)) = (copies.pop_front(), &mut replay.noted) {
                     noted.after = copy.message.topic.as_str().to_owned();
                 }
             }
@@ -195,6 +199,16 @@ impl Replay {
             upto: upto.map(|topic| topic.to_owned().into()),
         })
     }
+}
+
+/// Drops the copies whose topics have had a later message while they waited. Returns up to which sequence of the queue that is known:
+/// the group looks at the rest.
+fn drop_outdated(replay: &Replay, copies: &mut VecDeque<(u64, Delivery)>) -> u64 {
+    let output = replay.session.output().lock();
+    copies.retain(|(index, copy)| {
+        !output.is_outdated(*index, copy.message.topic.as_str(), replay.since)
+    });
+    output.next_stored()
 }
 
 /// Waits for the client. False = the replay is not wanted any more.

@@ -265,6 +265,12 @@ impl Output {
         meeting.is_none_or(|meeting| meeting.comes_live(retain_index, topic, form))
     }
 
+    /// Whether a later message of its topic came live since the replay of one that was retained at this index was asked for.
+    pub fn is_outdated(&self, index: u64, topic: &str, since: u64) -> bool {
+        let meeting = self.meeting.as_ref();
+        meeting.is_some_and(|meeting| meeting.came_live(index + 1, topic, since))
+    }
+
     /// Whether one message of a replay is to be put in: neither it nor a later one of its topic came live since that was asked for. Live
     /// copies of it are dropped from now on.
     pub fn is_to_be_replayed(

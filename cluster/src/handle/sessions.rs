@@ -151,6 +151,11 @@ impl KeptSession {
         Some(state.sessions().count_from(number, from))
     }
 
+    /// One past the sequence of the last message that waited when the client was opened.
+    pub fn waited_end(&self) -> u64 {
+        self.beginning.end
+    }
+
     /// Whether the client was given all that waited when it was opened, if it was given what is before this sequence.
     pub fn has_had_all(&self, next: u64) -> bool {
         // The last ones may be settled, and do not come.

@@ -1317,6 +1317,9 @@ pub struct ReplayStep {
     pub since: u64,
     #[prost(bytes = "bytes", tag = "3")]
     pub after: ::prost::bytes::Bytes,
+    /// Its node has seen the queue up to this sequence, and no later retained message of the topic in it.
+    #[prost(uint64, tag = "4")]
+    pub seen_end: u64,
 }
 /// Encoded as nothing where a session has it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

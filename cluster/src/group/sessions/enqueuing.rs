@@ -39,7 +39,7 @@ struct Match {
 
 impl Sessions {
     /// Puts a retained message into the queue of a client that gets it by a subscription. Returns one past its sequence; none where a
-    /// step before it was not taken, or there is no room.
+    /// step before it was not taken, there is no room, or it could stand behind a later message of its topic. Its node then looks again.
     pub fn replay(
         &mut self,
         number: SessionNo,
@@ -51,6 +51,9 @@ impl Sessions {
         let bytes = Stored::bytes_of(message);
         let has_room = session.queue.has_room(bytes, &session.limits);
         if !has_room || !session.replays.stands_at(step) {
+            return None;
+        }
+        if session.queue.may_update(&message.topic, step.seen_end) {
             return None;
         }
         let enqueued = self.enqueue(message, To::One(number, ids), now_ms);

@@ -154,6 +154,17 @@ impl Queue {
         self.copies.get(at as usize)
     }
 
+    /// Whether a copy from this sequence on may be a retained message of this topic that came live. Those that the client has do not say
+    /// any more what they were.
+    pub fn may_update(&self, topic: &[u8], from: u64) -> bool {
+        let updates =
+            |message: &Arc<Stored>| message.retain_index() != 0 && message.topic() == topic;
+        from.checked_sub(self.first).is_none_or(|at| {
+            let mut copies = self.copies.iter().skip(at as usize);
+            copies.any(|copy| copy.message.as_ref().is_none_or(updates))
+        })
+    }
+
     /// What is before this sequence may have been sent, from now on.
     pub fn note_sent(&mut self, end: u64) {
         self.sent_end = self.sent_end.max(end.min(self.end()));

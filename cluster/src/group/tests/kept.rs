@@ -341,6 +341,7 @@ fn a_replay_stands_where_the_client_had_all_until_it_is_finished() {
                 filter: "a/#".into(),
                 since,
                 after: after.into(),
+                seen_end: 0,
             }),
         }),
         ..message("1")
@@ -361,6 +362,13 @@ fn a_replay_stands_where_the_client_had_all_until_it_is_finished() {
     replayed(&mut rig, opened.epoch, None, since);
     replayed(&mut rig, opened.epoch + 1, None, again);
     assert_eq!(standing(&rig), Some((again, "".into())));
+    let mut live = message("2");
+    live.message.as_mut().unwrap().retain_index = 9;
+    rig.enqueue(live);
+    assert!(
+        rig.enqueue(step("", again)).0.held,
+        "its node has not seen a later message of the topic"
+    );
     replayed(&mut rig, opened.epoch, None, again);
     assert_eq!(standing(&rig), None);
 }
