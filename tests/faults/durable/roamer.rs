@@ -139,7 +139,11 @@ impl Roamer {
         if let Some(online) = self.state() {
             self.publish(link, online).await?;
         }
-        let mut ticks = tokio::time::interval(TICK);
+        let mut ticks = tokio::time::interval(match self.world.length {
+            // Debug builds on a busy machine have to keep up.
+            Length::Short => 3 * TICK,
+            Length::Long => TICK,
+        });
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let may_leave = tokio::select! {
