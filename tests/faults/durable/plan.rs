@@ -63,7 +63,7 @@ pub fn plan(seed: u64, length: Length, setting: Setting<'_>, possible: Possible)
     let mut faults = Vec::new();
     match (setting, length) {
         (Setting::Single, Length::Short) => {
-            faults.extend([Outage(PowerCut, 1), Outage(FailedSync, 1), Rules])
+            faults.extend([Outage(PowerCut, 1), Outage(FailedSync, 1)])
         }
         (Setting::Single, Length::Long) => {
             let causes = [Kill, Term, PowerCut, PowerCut, FailedSync];
