@@ -28,6 +28,10 @@ impl Replays {
     /// The subscription is no more, or its replay is finished.
     pub fn end(&mut self, filter: &str) {
         self.0.remove(filter);
+        if self.0.is_empty() {
+            // A tree keeps its last node: 500 bytes for each session.
+            self.0 = BTreeMap::new();
+        }
     }
 
     /// That of a filter, for whoever goes on with it.
