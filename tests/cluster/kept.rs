@@ -24,6 +24,18 @@ fn refusals(node: &flotte_tests::Broker, result: &str) -> f64 {
     admin::metric(node.admin(), &series).unwrap_or_default()
 }
 
+/// A node judges the limits by its own replicas, which may be a moment behind.
+async fn wait_kept(node: &flotte_tests::Broker, sessions: f64) {
+    until(
+        Duration::from_secs(20),
+        "the number of sessions",
+        || async {
+            (admin::metric(node.admin(), "flotte_kept_sessions")? == sessions).then_some(())
+        },
+    )
+    .await;
+}
+
 #[test]
 fn sessions_of_a_user_are_bounded_and_those_that_are_there_go_on() {
     let limited = |launch: Launch| steady(launch).env("FLOTTE_SESSION__DURABLE_MAX_PER_USER", 3);
@@ -36,6 +48,7 @@ fn sessions_of_a_user_are_bounded_and_those_that_are_there_go_on() {
             );
         }
         for (at, node) in cluster.nodes.iter().enumerate() {
+            wait_kept(node, 3.0).await;
             for (version, code) in VERSIONS.into_iter().zip([3, 0x97]) {
                 assert_eq!(answer(node, version, durable(version, "more")).await, code);
             }
@@ -53,6 +66,7 @@ fn sessions_of_a_user_are_bounded_and_those_that_are_there_go_on() {
             answer(&cluster.nodes[0], Version::V5, connect("d1")).await,
             0
         );
+        wait_kept(&cluster.nodes[2], 2.0).await;
         let next = durable(Version::V5, "more");
         assert_eq!(answer(&cluster.nodes[2], Version::V5, next).await, 0);
     });

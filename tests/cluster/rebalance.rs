@@ -1,11 +1,13 @@
 //! Clients that an operator has spread evenly over the nodes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotte_tests::packets::Connect;
 use flotte_tests::run::until;
 use flotte_tests::wire::prop;
 use flotte_tests::{Client, Cluster, Version, admin, block_on, connect, fresh, props, will};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use crate::common::{ctl, durable};
@@ -46,21 +48,20 @@ fn counts(cluster: &Cluster) -> Vec<u64> {
         .collect()
 }
 
-/// A client finds its session where it is sent.
-async fn follow(mut client: Client, packet: Connect) -> Client {
-    let there = loop {
-        if let Ok(goodbye) = client.next_or_end().await {
-            let goodbye = goodbye.expect("a word before the end");
-            break goodbye
-                .bytes_prop(prop::SERVER_REFERENCE)
-                .expect("where to");
-        }
-    };
-    let there = String::from_utf8(there).expect("text");
-    let there = there.parse().expect("an address");
-    let client = Client::connect(there, Version::V5, packet).await;
-    assert!(client.session_present());
-    client
+/// A client finds its session wherever it is sent: a second pass may move it again.
+async fn follow(mut client: Client, packet: Connect, moved: Arc<Notify>) {
+    loop {
+        let Ok(goodbye) = client.next_or_end().await else {
+            continue;
+        };
+        let goodbye = goodbye.expect("a word before the end");
+        let there = goodbye.bytes_prop(prop::SERVER_REFERENCE);
+        let there = String::from_utf8(there.expect("where to")).expect("text");
+        let there = there.parse().expect("an address");
+        client = Client::connect(there, Version::V5, packet.clone()).await;
+        assert!(client.session_present());
+        moved.notify_one();
+    }
 }
 
 /// All are at one node; no will comes.
@@ -72,11 +73,11 @@ fn clients_are_spread_evenly_when_an_operator_says_so() {
         let mut watcher = cluster.client(1, Version::V5).await;
         watcher.subscribe(&wills, 1).await;
         let mut moving = JoinSet::new();
-        let mut lasting = JoinSet::new();
+        let moved = Arc::new(Notify::new());
         for _ in 0..CLIENTS / 2 {
             let packet = durable(Version::V5, &fresh("d"));
             let client = Client::connect(cluster.mqtt(0), Version::V5, packet.clone()).await;
-            lasting.spawn(follow(client, packet));
+            moving.spawn(follow(client, packet, Arc::clone(&moved)));
         }
         for _ in CLIENTS / 2 + 1..CLIENTS {
             let packet = connect(fresh("c")).will(will(&wills, "never").qos(1));
@@ -105,9 +106,8 @@ fn clients_are_spread_evenly_when_an_operator_says_so() {
         );
         assert_eq!(text.lines().count(), NODES, "{text}");
         assert!(moving.try_join_next().is_none(), "a client failed");
-        let moved = std::iter::from_fn(|| lasting.try_join_next());
-        let moved: Vec<_> = moved.map(|moved| moved.expect("it is let in")).collect();
-        assert!(!moved.is_empty());
+        let moved = tokio::time::timeout(GRACE, moved.notified()).await;
+        moved.expect("a client with a durable session has moved");
         watcher.expect_silence(Duration::from_millis(100)).await;
     });
 }
