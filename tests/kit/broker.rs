@@ -362,6 +362,18 @@ impl Broker {
         status
     }
 
+    /// Waits until the process ends, or logs `needle` in this start; it is killed then. Returns the exit code of one that ended by itself.
+    pub fn wait_end_or_line(&mut self, needle: &str, limit: Duration) -> Option<i32> {
+        let child = self.child.as_mut().expect("the node was started");
+        until_blocking(limit, needle, || {
+            let ended = child.try_wait().expect("own child").map(drop);
+            let says = |line: &str| line.contains(needle).then_some(());
+            ended.or_else(|| self.log.find(Duration::ZERO, says))
+        });
+        let _ = child.kill();
+        self.wait_end(limit).code()
+    }
+
     /// Starts it again with the same data directory and the same ports, and returns at once.
     pub fn respawn(&mut self) {
         assert!(self.child.is_none(), "{} still runs", self.name());

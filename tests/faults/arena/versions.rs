@@ -28,13 +28,17 @@ impl Arena {
         }
     }
 
-    /// Starts an old version in place of a node that is down. It has to end, and to leave the data as this version needs them.
+    /// Starts an old version in place of a node that is down. It ends where it finds data of a later level; else the others refuse
+    /// it. Either way it has to leave the data as this version needs them.
     pub fn try_downgrade(&mut self, node: u8, old: &Path) {
         let broker = self.node(node);
         broker.take_program(old);
         broker.respawn();
-        let code = broker.wait_end(ENDED_LIMIT).code();
-        assert_eq!(code, Some(UNUSABLE), "the old version at n{node}");
+        let code = broker.wait_end_or_line("needs a newer version", ENDED_LIMIT);
+        assert!(
+            matches!(code, None | Some(UNUSABLE)),
+            "the old version at n{node} ends with {code:?}"
+        );
         broker.take_binary_under_test();
     }
 }
