@@ -9,8 +9,9 @@ use std::sync::Arc;
 
 use crate::descriptors::patiently;
 
-/// Zeroes are written in pieces of this size when a segment is allocated.
-const ZERO_CHUNK: usize = 256 * 1024;
+/// Zeroes are written in pieces of this size when a segment is allocated. Newer kernels cache a file in units as large as its first
+/// writes, and each later append makes a whole unit dirty.
+const ZERO_CHUNK: usize = 8 * 1024;
 
 /// One directory of files.
 pub(super) trait Disk: Send + Sync {
