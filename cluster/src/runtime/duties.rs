@@ -86,7 +86,8 @@ impl Node {
         if status.leader.is_none() {
             self.find_again().await;
         }
-        if status.leader != Some(self.id) {
+        // Until its first Up this process replays the log, and may know the members of long ago.
+        if status.leader != Some(self.id) || *self.lives.borrow() == 0 {
             return;
         }
         if self.leads_and_something_expired() {

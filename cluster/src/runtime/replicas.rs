@@ -236,12 +236,10 @@ impl Node {
         }
         // A commit may take as long as there is no quorum, and other groups shall not wait for this one.
         let limit = self.config.barrier_max();
-        if !placed.moving {
-            // The group had followed, as far as this node knows: a later placement may be on its way here.
-            let is_current = tokio::time::timeout(limit, self.is_placed_so(id, placed));
-            if is_current.await != Ok(true) {
-                return false;
-            }
+        // A later placement may be on its way here; after a start this one may be very old.
+        let is_current = tokio::time::timeout(limit, self.is_placed_so(id, placed));
+        if is_current.await != Ok(true) {
+            return false;
         }
         let step = advance(&replica.group, self.id, &goal, members);
         let why = match tokio::time::timeout(limit, step).await {
