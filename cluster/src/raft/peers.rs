@@ -33,8 +33,8 @@ use crate::net::{CallError, Haste, Network, NodeId};
 const PIPELINE: usize = 32;
 /// Bytes of a snapshot in one request: few enough that heartbeats pass in between on a slow wire.
 const CHUNK_BYTES: usize = 256 << 10;
-/// A piece that is not the last one is only written down.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long entries of a session group, or a piece of a snapshot, may take. On a slow link a repeat would only make the queue longer.
+const BULK_TIMEOUT: Duration = Duration::from_secs(10);
 /// A receiver that does not move on for this many pieces will not.
 const CHUNK_STALLS_MAX: u32 = 8;
 
@@ -125,12 +125,15 @@ impl Client {
 
     /// Queues an append request, and returns what waits for its answer.
     async fn begin_append(self, request: AppendEntriesRequest<Types>) -> Queued {
-        let limit = self.peers.append_timeout;
         let body = self.envelope(Request::Append(codec::append_out(request)));
         let haste = match self.kind {
             Kind::Heartbeats if self.peers.urgent.load(Ordering::Acquire) == 0 => Haste::MayWait,
             Kind::Heartbeats => Haste::Now,
             Kind::Log => self.haste_of_data(),
+        };
+        let limit = match haste {
+            Haste::Bulk => BULK_TIMEOUT,
+            Haste::Now | Haste::MayWait => self.peers.append_timeout,
         };
         let network = &self.peers.network;
         let sent = network.send(self.target, body, limit, haste).await;
@@ -196,7 +199,7 @@ impl Client {
                 .map_err(|error| StorageError::read_snapshot(None, source_of(&error)))?;
             let after = offset + data.len() as u64;
             let limit = if after < file.size {
-                CHUNK_TIMEOUT
+                BULK_TIMEOUT
             } else {
                 install_timeout
             };
