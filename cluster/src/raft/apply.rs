@@ -11,7 +11,7 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use rustix::process::setpriority_process;
 use rustix::thread::gettid;
-use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use super::machine::{FrozenState, Machine};
 use super::snapshot::{GroupSnapshots, SnapshotError, SnapshotFile, Stored};
@@ -181,15 +181,7 @@ impl RaftStateMachine<Types> for Applier {
             self.snapshots.note_refused();
             return None;
         }
-        // While that of another group is being written, this one waits to be asked for again.
-        let turn = self.snapshots.turn();
-        if !force && turn.is_none() {
-            return None;
-        }
-        Some(Builder {
-            turn,
-            ..self.get_snapshot_builder().await
-        })
+        Some(self.get_snapshot_builder().await)
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
@@ -206,7 +198,6 @@ impl RaftStateMachine<Types> for Applier {
             },
             live,
             snapshots: Arc::clone(&self.snapshots),
-            turn: None,
         }
     }
 
@@ -255,8 +246,6 @@ pub struct Builder {
     /// What it holds for users.
     live: u64,
     snapshots: Arc<GroupSnapshots>,
-    /// No other group writes a snapshot meanwhile.
-    turn: Option<OwnedSemaphorePermit>,
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
@@ -269,6 +258,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
         };
         let (meta, live) = (self.meta.clone(), self.live);
         let snapshots = Arc::clone(&self.snapshots);
+        let _turn = self.snapshots.turn().await;
         let written = in_background(move || match snapshots.write(&meta, state) {
             Ok(stored) => {
                 snapshots.set_live(live);
@@ -276,9 +266,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
             }
             Err(error) => older_one(&snapshots, error),
         });
-        let written = written.await;
-        self.turn = None;
-        Ok(library_snapshot(written?))
+        Ok(library_snapshot(written.await?))
     }
 }
 

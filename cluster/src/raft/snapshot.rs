@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use file::{COPY_BYTES, HEAD_LEN, MAGIC, META_LEN_MAX};
 pub use file::{SnapshotFile, Staged};
@@ -62,7 +61,7 @@ struct Dir {
     /// The open directory, for its sync: that happens under a lock, where nobody may wait for a descriptor.
     handle: File,
     /// Whose snapshot is being written: one group at a time.
-    turn: Arc<Semaphore>,
+    turn: tokio::sync::Mutex<()>,
 }
 
 impl SnapshotStore {
@@ -82,7 +81,7 @@ impl SnapshotStore {
         let dir = Dir {
             path: dir.to_owned(),
             handle: patiently(|| File::open(dir)).map_err(failed)?,
-            turn: Arc::new(Semaphore::new(1)),
+            turn: tokio::sync::Mutex::default(),
         };
         Ok(Self { dir: Arc::new(dir) })
     }
@@ -186,9 +185,9 @@ impl GroupSnapshots {
         }
     }
 
-    /// The turn to write one; none while another group has it.
-    pub fn turn(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.dir.turn).try_acquire_owned().ok()
+    /// Waits for the turn to write one. Groups get it in order, so that a busy one keeps no quiet one from giving up its log.
+    pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.dir.turn.lock().await
     }
 
     /// The newest snapshot.

@@ -25,7 +25,7 @@ impl Group {
                 if reached >= target {
                     return Ok(reached);
                 }
-                // Does nothing while one is being written, of this group or another: it is asked for again.
+                // Does nothing while one is being written: it is asked for again.
                 let trigger = self.inner.raft.trigger();
                 trigger.snapshot().await.map_err(|_| Stopped)?;
                 if let Ok(changed) = timeout(AGAIN, status.changed()).await {
