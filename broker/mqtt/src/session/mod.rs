@@ -35,6 +35,7 @@
 //!                                          kept over connections (QoS 2)
 //! ```
 
+mod acknowledged;
 mod alias;
 mod config;
 mod flight;

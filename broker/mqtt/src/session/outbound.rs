@@ -5,16 +5,15 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use super::SessionError;
 use super::config::OutboundConfig;
 use super::flight::Flight;
 use super::link::{Dup, Link, Peer};
 use super::message::Delivery;
-use super::outcome::{AckOutcome, Acked, Enqueued, Outcome};
+use super::outcome::{Enqueued, Outcome};
 use super::queue::{Queue, Waiting};
-use super::stored::{Settled, Stage, StoredHalf};
+use super::stored::{Stage, StoredHalf};
 use super::tally::{DropReason, Tally};
-use super::window::{IdRange, Slot};
+use super::window::Slot;
 use crate::packet::{PacketId, QoS, Version};
 use crate::reason::ReasonCode;
 
@@ -170,84 +169,6 @@ impl Outbound {
         tally.delivered += 1;
         tally.published[0] += 1;
         Some(tally)
-    }
-
-    /// PUBACK: a QoS 1 copy is done, or refused.
-    pub fn handle_puback(
-        &mut self,
-        id: PacketId,
-        reason: ReasonCode,
-        now_ms: u64,
-        dst: &mut BytesMut,
-    ) -> Result<Acked, SessionError> {
-        let Some((window, sequence)) = self.flight.locate(id) else {
-            return Ok(Acked::unknown());
-        };
-        if !matches!(window.slot(sequence), Slot::Published(copy) if copy.qos == QoS::AtLeastOnce) {
-            return Err(SessionError::UnexpectedAck(id));
-        }
-        let (delivery, done) = (window.complete(sequence), (window.range(), sequence));
-        Ok(self.finish(done, delivery, reason, now_ms, dst))
-    }
-
-    /// PUBREC: a QoS 2 copy is with the client, and PUBREL goes out; or it is refused.
-    pub fn handle_pubrec(
-        &mut self,
-        id: PacketId,
-        reason: ReasonCode,
-        now_ms: u64,
-        dst: &mut BytesMut,
-    ) -> Result<Acked, SessionError> {
-        let Some((window, sequence)) = self.flight.locate(id) else {
-            let mut unknown = Acked::unknown();
-            if !reason.is_error() {
-                unknown.tally = self.write_pubrel(id, ReasonCode::PacketIdentifierNotFound, dst);
-            }
-            return Ok(unknown);
-        };
-        if matches!(window.slot(sequence), Slot::Published(copy) if copy.qos != QoS::ExactlyOnce) {
-            return Err(SessionError::UnexpectedAck(id));
-        }
-        if reason.is_error() {
-            // [MQTT-4.4.0-2]
-            let (delivery, done) = (window.complete(sequence), (window.range(), sequence));
-            return Ok(self.finish(done, delivery, reason, now_ms, dst));
-        }
-        let range = window.range();
-        let is_released = matches!(window.slot(sequence), Slot::Released);
-        if self.stores(range) && !is_released {
-            return Ok(self.receive(sequence));
-        }
-        let Some((window, sequence)) = self.flight.locate(id) else {
-            return Ok(Acked::unknown());
-        };
-        // [MQTT-4.3.3-4], [MQTT-4.3.3-6]
-        let delivery = window.release(sequence);
-        self.flight.release_bytes(delivery.as_ref());
-        let tally = self.write_pubrel(id, ReasonCode::Success, dst);
-        Ok(Acked {
-            outcome: AckOutcome::Released,
-            delivery,
-            tally,
-        })
-    }
-
-    /// PUBCOMP: a released QoS 2 copy is done, whatever the reason.
-    pub fn handle_pubcomp(
-        &mut self,
-        id: PacketId,
-        now_ms: u64,
-        dst: &mut BytesMut,
-    ) -> Result<Acked, SessionError> {
-        let Some((window, sequence)) = self.flight.locate(id) else {
-            return Ok(Acked::unknown());
-        };
-        if !matches!(window.slot(sequence), Slot::Released) {
-            return Err(SessionError::UnexpectedAck(id));
-        }
-        window.complete(sequence);
-        let done = (window.range(), sequence);
-        Ok(self.finish(done, None, ReasonCode::Success, now_ms, dst))
     }
 
     /// The socket takes no more: publishes are queued until it does.
@@ -453,32 +374,6 @@ impl Outbound {
         self.link.as_ref().is_some_and(Link::is_open) && dst.len() < self.config.dst_bytes_max
     }
 
-    /// A copy is done: counts it and sends what the window now allows.
-    fn finish(
-        &mut self,
-        (range, sequence): (IdRange, u64),
-        delivery: Option<Delivery>,
-        reason: ReasonCode,
-        now_ms: u64,
-        dst: &mut BytesMut,
-    ) -> Acked {
-        self.flight.release_bytes(delivery.as_ref());
-        let outcome = match reason.is_error() {
-            true => AckOutcome::Refused(reason),
-            false => AckOutcome::Completed,
-        };
-        let mut tally = self.poll_send(now_ms, dst);
-        match self.stores(range) {
-            true => self.settle(sequence, Settled::Delivered),
-            false => tally.delivered += 1,
-        }
-        Acked {
-            outcome,
-            delivery,
-            tally,
-        }
-    }
-
     pub(super) fn write_pubrel(
         &self,
         id: PacketId,
@@ -519,7 +414,9 @@ mod tests {
     use super::*;
     use crate::codec::Decoder;
     use crate::packet::{Packet, Publish};
+    use crate::session::SessionError;
     use crate::session::message::testing::Tag;
+    use crate::session::outcome::{AckOutcome, Acked};
     use crate::session::{Message, Readiness, TAIL_BYTES};
     use crate::topic::SubscriptionFilter;
     use crate::topic::{Mountpoint, TopicName};

@@ -1,0 +1,118 @@
+//! What the acknowledgements of a client do to the copies that it was sent.
+
+use bytes::BytesMut;
+
+use super::SessionError;
+use super::message::Delivery;
+use super::outbound::Outbound;
+use super::outcome::{AckOutcome, Acked};
+use super::stored::Settled;
+use super::window::{IdRange, Slot};
+use crate::packet::{PacketId, QoS};
+use crate::reason::ReasonCode;
+
+impl Outbound {
+    /// PUBACK: a QoS 1 copy is done, or refused.
+    pub fn handle_puback(
+        &mut self,
+        id: PacketId,
+        reason: ReasonCode,
+        now_ms: u64,
+        dst: &mut BytesMut,
+    ) -> Result<Acked, SessionError> {
+        let Some((window, sequence)) = self.flight.locate(id) else {
+            return Ok(Acked::unknown());
+        };
+        if !matches!(window.slot(sequence), Slot::Published(copy) if copy.qos == QoS::AtLeastOnce) {
+            return Err(SessionError::UnexpectedAck(id));
+        }
+        let (delivery, done) = (window.complete(sequence), (window.range(), sequence));
+        Ok(self.finish(done, delivery, reason, now_ms, dst))
+    }
+
+    /// PUBREC: a QoS 2 copy is with the client, and PUBREL goes out; or it is refused.
+    pub fn handle_pubrec(
+        &mut self,
+        id: PacketId,
+        reason: ReasonCode,
+        now_ms: u64,
+        dst: &mut BytesMut,
+    ) -> Result<Acked, SessionError> {
+        let Some((window, sequence)) = self.flight.locate(id) else {
+            let mut unknown = Acked::unknown();
+            if !reason.is_error() {
+                unknown.tally = self.write_pubrel(id, ReasonCode::PacketIdentifierNotFound, dst);
+            }
+            return Ok(unknown);
+        };
+        if matches!(window.slot(sequence), Slot::Published(copy) if copy.qos != QoS::ExactlyOnce) {
+            return Err(SessionError::UnexpectedAck(id));
+        }
+        if reason.is_error() {
+            // [MQTT-4.4.0-2]
+            let (delivery, done) = (window.complete(sequence), (window.range(), sequence));
+            return Ok(self.finish(done, delivery, reason, now_ms, dst));
+        }
+        let range = window.range();
+        let is_released = matches!(window.slot(sequence), Slot::Released);
+        if self.stores(range) && !is_released {
+            return Ok(self.receive(sequence));
+        }
+        let Some((window, sequence)) = self.flight.locate(id) else {
+            return Ok(Acked::unknown());
+        };
+        // [MQTT-4.3.3-4], [MQTT-4.3.3-6]
+        let delivery = window.release(sequence);
+        self.flight.release_bytes(delivery.as_ref());
+        let tally = self.write_pubrel(id, ReasonCode::Success, dst);
+        Ok(Acked {
+            outcome: AckOutcome::Released,
+            delivery,
+            tally,
+        })
+    }
+
+    /// PUBCOMP: a released QoS 2 copy is done, whatever the reason.
+    pub fn handle_pubcomp(
+        &mut self,
+        id: PacketId,
+        now_ms: u64,
+        dst: &mut BytesMut,
+    ) -> Result<Acked, SessionError> {
+        let Some((window, sequence)) = self.flight.locate(id) else {
+            return Ok(Acked::unknown());
+        };
+        if !matches!(window.slot(sequence), Slot::Released) {
+            return Err(SessionError::UnexpectedAck(id));
+        }
+        window.complete(sequence);
+        let done = (window.range(), sequence);
+        Ok(self.finish(done, None, ReasonCode::Success, now_ms, dst))
+    }
+
+    /// A copy is done: counts it and sends what the window now allows.
+    fn finish(
+        &mut self,
+        (range, sequence): (IdRange, u64),
+        delivery: Option<Delivery>,
+        reason: ReasonCode,
+        now_ms: u64,
+        dst: &mut BytesMut,
+    ) -> Acked {
+        self.flight.release_bytes(delivery.as_ref());
+        let outcome = match reason.is_error() {
+            true => AckOutcome::Refused(reason),
+            false => AckOutcome::Completed,
+        };
+        let mut tally = self.poll_send(now_ms, dst);
+        match self.stores(range) {
+            true => self.settle(sequence, Settled::Delivered),
+            false => tally.delivered += 1,
+        }
+        Acked {
+            outcome,
+            delivery,
+            tally,
+        }
+    }
+}
