@@ -25,7 +25,7 @@ const BACKGROUND_NICE: i32 = 10;
 /// Waiters are told of progress at least this often within one batch.
 const TELL_EVERY: u64 = 256;
 /// The same in time.
-const TELL_AFTER: Duration = Duration::from_millis(3);
+const TELL_AFTER: Duration = Duration::from_millis(20);
 
 type LibrarySnapshot = Snapshot<CommittedLeaderId, NodeId, NodeInfo, SnapshotFile>;
 
@@ -164,10 +164,11 @@ impl RaftStateMachine<Types> for Applier {
             self.apply_one(item?)?;
             untold += 1;
             if untold == TELL_EVERY || began.elapsed() > TELL_AFTER {
-                (untold, began) = (0, Instant::now());
                 self.progress.tell();
                 // A long way to go must not keep this thread from others.
                 tokio::task::yield_now().await;
+                // The time of others does not count: on a busy thread each turn would apply only one entry.
+                (untold, began) = (0, Instant::now());
             }
         }
         self.progress.tell();
