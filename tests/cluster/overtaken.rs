@@ -58,9 +58,10 @@ fn nobody_ends_with_what_a_node_that_hung_still_had() {
             for number in [2, 3] {
                 after.recv_ack(4, number).await;
             }
-            for watcher in &mut watchers {
+            let check = async |watcher: &mut Client| {
                 assert_eq!(last_word(watcher).await, "2", "{}", watcher.name);
-            }
+            };
+            futures::future::join_all(watchers.iter_mut().map(check)).await;
             let mut late = reconnect(other, Version::V311, connect(fresh("w"))).await;
             late.subscribe(&topic, 1).await;
             assert_eq!(last_word(&mut late).await, "2", "retained");

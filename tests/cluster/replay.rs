@@ -40,6 +40,19 @@ async fn come(cluster: &Cluster, node: usize, id: &str) -> Client {
     client
 }
 
+/// A CONNECT at another node may overtake the end of a connection, and QoS 1 comes again then.
+async fn until_away(cluster: &Cluster, id: &str) {
+    until(
+        Duration::from_secs(20),
+        "the end of the connection",
+        || async {
+            let session = admin::json(cluster.nodes[0].admin(), &format!("/api/v1/sessions/{id}"))?;
+            (session["connected"] == false).then_some(())
+        },
+    )
+    .await;
+}
+
 /// Receives and acknowledges messages until `is_enough` of those that came.
 async fn take_until(client: &mut Client, is_enough: impl Fn(&[Received]) -> bool) -> Vec<u64> {
     let mut taken = Vec::new();
@@ -64,8 +77,9 @@ fn a_client_that_is_cut_in_the_middle_of_2000_retained_messages_gets_all() {
         retain(cluster, &topic, 1, 2_000).await;
         let mut client = come(cluster, 0, &id).await;
         client.subscribe(format!("{topic}/#"), 1).await;
-        let first = take_until(&mut client, |taken| taken.len() == 1_000).await;
+        let first = take_until(&mut client, |taken| taken.len() == 1_600).await;
         client.cut();
+        until_away(cluster, &id).await;
         let mut client = come(cluster, 1, &id).await;
         assert!(client.session_present());
         let last = |taken: &[Received]| taken.last().is_some_and(|last| last.payload() == b"2000");
@@ -79,8 +93,8 @@ fn a_client_that_is_cut_in_the_middle_of_2000_retained_messages_gets_all() {
         assert_eq!(all.len(), 2_000);
         // The cluster hears that it is finished, and the next connection gets nothing.
         client.fence().await;
-        tokio::time::sleep(Duration::from_millis(500)).await;
         client.leave().await;
+        until_away(cluster, &id).await;
         let mut client = come(cluster, 2, &id).await;
         client.expect_silence(Duration::from_millis(500)).await;
         client.leave().await;
@@ -97,17 +111,7 @@ fn what_was_acknowledged_right_before_a_disconnect_does_not_come_again() {
             client.subscribe(format!("{topic}/#"), 1).await;
             take_until(&mut client, |taken| taken.len() == 3).await;
             client.leave().await;
-            // A CONNECT at another node may overtake the end of this connection, and QoS 1 comes again then.
-            until(
-                Duration::from_secs(20),
-                "the end of the connection",
-                || async {
-                    let session =
-                        admin::json(cluster.nodes[0].admin(), &format!("/api/v1/sessions/{id}"))?;
-                    (session["connected"] == false).then_some(())
-                },
-            )
-            .await;
+            until_away(cluster, &id).await;
             let mut client = come(cluster, (round + 1) % 3, &id).await;
             client.expect_silence(Duration::from_millis(200)).await;
             client.leave().await;
