@@ -414,7 +414,6 @@ mod tests {
     use super::*;
     use crate::codec::Decoder;
     use crate::packet::{Packet, Publish};
-    use crate::session::SessionError;
     use crate::session::message::testing::Tag;
     use crate::session::outcome::{AckOutcome, Acked};
     use crate::session::{Message, Readiness, TAIL_BYTES};
