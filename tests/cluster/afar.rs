@@ -84,7 +84,13 @@ fn clients_at_each_of_five_nodes_get_all_though_one_is_killed() {
 #[test]
 fn deliveries_go_on_while_replicas_move_away() {
     block_on(async {
-        let first = Launch::new("a1").bind("cluster", free_address()).start();
+        // Placement follows random ids. With three replicas the first node would keep all groups in one run of sixty.
+        let launch = |name| {
+            Launch::new(name)
+                .bind("cluster", free_address())
+                .env("FLOTTE_CLUSTER__REPLICATION_FACTOR", 2)
+        };
+        let first = launch("a1").start();
         wait_node_ready(&first);
         let topic = fresh("t");
         let mut clients = Vec::new();
@@ -98,8 +104,7 @@ fn deliveries_go_on_while_replicas_move_away() {
         let mut numbers = 0..;
         for name in ["a2", "a3", "a4", "a5"] {
             let join = first.cluster().to_string();
-            let launch = Launch::new(name).bind("cluster", free_address());
-            others.push(launch.arg("--join").arg(join).start());
+            others.push(launch(name).arg("--join").arg(join).start());
             for number in numbers.by_ref().take(20) {
                 publisher.publish(&topic, number).await;
             }

@@ -104,8 +104,10 @@ async fn an_empty_node_gets_a_snapshot_and_the_rest_of_the_log() {
     leader.group.add_learner(NodeId(4), info).await.unwrap();
     cluster.propose("after").await;
     cluster.agree(21).await;
-    let status = cluster.nodes[&4].group.status();
-    assert_eq!((status.role, status.snapshot >= 20), (Role::Learner, true));
+    until(&cluster.nodes[&4], "a learner with the snapshot", |s| {
+        s.role == Role::Learner && s.snapshot >= 20
+    })
+    .await;
     // The new node becomes a voter in place of another one.
     let leader = cluster.leader().await;
     let others: Vec<NodeId> = [1, 2, 3]
@@ -115,12 +117,10 @@ async fn an_empty_node_gets_a_snapshot_and_the_rest_of_the_log() {
         .collect();
     let voters = BTreeSet::from([leader.id, others[0], NodeId(4)]);
     leader.group.change_voters(voters.clone()).await.unwrap();
-    let status = leader.group.status();
-    assert_eq!(
-        status.voters.iter().copied().collect::<BTreeSet<_>>(),
-        voters
-    );
-    assert_eq!(*status.learners, [others[1]]);
+    until(leader, "the new voters", |s| {
+        s.voters.iter().eq(&voters) && *s.learners == [others[1]]
+    })
+    .await;
     leader
         .group
         .remove_learners(BTreeSet::from([others[1]]))
