@@ -284,7 +284,8 @@ impl Route for ToLeader {
         let response: BoxFuture<'static, _> = if target == self.node.id() {
             match leader {
                 Some(leader) => self.node.take_batch(self.group, &leader, batch),
-                None => return Box::pin(async { None }),
+                // The hint names this node, and its replica has moved away. The hint is cleared below.
+                None => Box::pin(async { None }),
             }
         } else {
             let request = envelope::Body::ProposeRequest(ProposeRequest {
