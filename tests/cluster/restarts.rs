@@ -87,11 +87,6 @@ fn killed_follower_is_survived_and_returns() {
 /// while the leader is dead and not even Down.
 #[test]
 fn messages_flow_on_through_an_election() {
-    // Without the lease every attempt would wait for the election. With it only a split vote makes one wait.
-    assert!((0..3).any(|_| slowest_puback_in_an_election() < NODE_DOWN_AFTER / 2));
-}
-
-fn slowest_puback_in_an_election() -> Duration {
     block_on(async {
         let mut cluster = Cluster::start();
         let (victim, from, to) = pick(&cluster, Role::Leader);
@@ -110,14 +105,19 @@ fn slowest_puback_in_an_election() -> Duration {
         }
         eprintln!("slowest PUBACK {:?} of {number}", publisher.slowest);
         take_all_numbers(&mut subscriber, number).await;
+        // Without the lease each would have waited until an election was won and the next renewal answered.
+        assert!(
+            publisher.slowest < NODE_DOWN_AFTER / 2,
+            "{:?} until a PUBACK",
+            publisher.slowest
+        );
         // New clients and subscriptions need the new leader: it is there before the dead one is Down, or soon after.
         let asked = std::time::Instant::now();
         let mut late = reconnect(cluster.mqtt(to), Version::V5, connect(fresh("s"))).await;
         late.patience = RECOVERY_LIMIT;
         late.subscribe(fresh("late"), 1).await;
         eprintln!("CONNECT and SUBSCRIBE {:?} after T", asked.elapsed());
-        publisher.slowest
-    })
+    });
 }
 
 /// Back before anyone called it Down: its old routes, owners and sessions are gone all the same.
