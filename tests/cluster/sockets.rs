@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use flotte_tests::broker::{STOP_LIMIT, fresh_dir};
 use flotte_tests::{Client, Launch, Version, admin, block_on, connect, fresh, publish, until};
 
+use crate::common::reconnect;
+
 /// A node with a unix socket, and its path.
 fn node(name: &str) -> (Launch, PathBuf) {
     let path = fresh_dir("socket").join("mqtt.sock");
@@ -80,7 +82,8 @@ fn a_node_without_file_descriptors_takes_clients_again_when_it_has_some() {
         .await;
         there.fence().await;
         drop(many);
-        let late = Client::connect(node.mqtt(), Version::V5, connect(fresh("e"))).await;
+        // The node refuses clients until it has noticed that those sockets are closed.
+        let late = reconnect(node.mqtt(), Version::V5, connect(fresh("e"))).await;
         late.leave().await;
         there.fence().await;
         let said = node
