@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotte_tests::{Client, Cluster, Version, admin, connect, fresh, publish, will};
+use flotte_tests::{Client, Cluster, Launch, Version, admin, connect, fresh, publish, will};
 
 use crate::common::{VERSIONS, durable, on_shared, reconnect};
 
@@ -99,7 +99,6 @@ fn simultaneous_connects_leave_one_connection() {
 
 /// Whether the connection is accepted and answers a PING for a second.
 async fn stands(client: &mut Client) -> bool {
-    client.patience = Duration::from_secs(2);
     match client.next_or_end().await {
         Ok(Some(answer)) if answer.kind() == 2 && answer.reason() == 0 => {}
         _ => return false,
@@ -180,6 +179,34 @@ fn a_goodbye_counts_though_the_client_is_back_at_another_node_at_once() {
             older.expect_closed().await;
         }
         watcher.expect_silence(NO_WILL_COMES).await;
+    });
+}
+
+/// The rate limit stops the node from reading. A PUBLISH that waits for the cluster does the same.
+#[test]
+fn a_disconnect_that_is_still_unread_at_a_takeover_discards_the_will() {
+    flotte_tests::block_on(async {
+        let launch = Launch::new("unread").env("FLOTTE_LIMITS__PUBLISH_BYTES_RATE", 10);
+        let node = launch.start();
+        let mut watcher = Client::connect(node.mqtt(), Version::V5, connect("watcher")).await;
+        watcher.subscribe("state", 1).await;
+        for (reason, expected) in [(0x00, &["back"][..]), (0x04, &["gone", "back"])] {
+            let id = fresh("unread");
+            let with_will = connect(&id).will(will("state", "gone").qos(1));
+            let mut older = Client::connect(node.mqtt(), Version::V5, with_will).await;
+            let large = publish("data").payload([0; 1_000]);
+            older.publish(large.clone().qos1(1)).await;
+            older.send(large).await;
+            older.send_raw(&[0xe0, 0x01, reason]).await;
+            let mut newer = Client::connect(node.mqtt(), Version::V5, connect(&id)).await;
+            // A will comes before the messages of the next connection.
+            newer
+                .publish(publish("state").qos1(1).payload("back"))
+                .await;
+            for payload in expected {
+                watcher.take(payload).await;
+            }
+        }
     });
 }
 

@@ -15,7 +15,6 @@ use tokio::task::JoinHandle;
 use tracing::debug;
 
 use super::counted::Counted;
-use super::goodbye::Rest;
 use super::{Connection, End};
 use crate::drain;
 use crate::metrics::Count;
@@ -69,12 +68,12 @@ impl Connection {
     }
 
     fn commit_end(
-        &self,
+        &mut self,
         end: &End,
         placed: Option<JoinHandle<()>>,
         is_settled: bool,
     ) -> Option<JoinHandle<()>> {
-        let shared = &self.worker.shared;
+        let shared = Arc::clone(&self.worker.shared);
         // Before all nodes know how to put a will off it is dropped where the client moves, and else published at once.
         let is_put_off = shared.cluster().feature_level() >= FeatureLevel::RETURNED_WILLS;
         let will_after_s =
@@ -86,7 +85,7 @@ impl Connection {
             End::DisconnectedWithWill { expiry_s } => (false, expiry_s),
             End::Lost | End::Refused(_) | End::Unreadable(_) | End::SentAway(_) => (false, None),
             // The cluster has ended it already, but for the will: that waits for our word.
-            End::TakenOver => (false, None),
+            End::TakenOver => (self.has_unread_goodbye(), None),
             // It knows.
             End::Reset => return None,
         };
@@ -138,7 +137,7 @@ impl Connection {
     }
 
     /// [MQTT-3.14.0-1], [MQTT-4.13.1-1]: in 5.0 the client is told why, where its socket still takes it.
-    fn last_words(&self, end: &End, commit: Option<JoinHandle<()>>) {
+    fn last_words(&mut self, end: &End, commit: Option<JoinHandle<()>>) {
         let reason = match end {
             End::Refused(reason) | End::Unreadable(reason) | End::SentAway(reason) => Some(*reason),
             End::TakenOver => Some(ReasonCode::SessionTakenOver),
@@ -174,10 +173,7 @@ impl Connection {
             Count::packets_out(PacketType::Disconnect).add(1);
         }
         if let (End::Moved, Some(commit)) = (end, commit) {
-            let rest = Rest {
-                decoder: self.decoder.clone(),
-                partial: self.partial.clone(),
-            };
+            let rest = self.take_rest();
             let for_good = Close {
                 client: self.session.client.as_bytes().clone(),
                 epoch: self.epoch,

@@ -1,29 +1,44 @@
-//! What a client still says while it is served no more, before it heard of that: perhaps that it goes by itself. Then its will is not
-//! to be published, though it never returns.
+//! Looks for a DISCONNECT in the input of a connection that is no longer served. A client that has sent one must not have its will
+//! published [MQTT-3.14.4-3], even if the broker ended the connection before it read the packet.
 
 use bytes::BytesMut;
 use flotte_mqtt::codec::Decoder;
 use flotte_mqtt::packet::Packet;
 use flotte_mqtt::reason::ReasonCode;
+use futures::FutureExt;
 
-use super::{Worker, read_some};
+use super::{Connection, Worker, read_some};
 use crate::transport::Socket;
 
-/// The rest of what a client sends.
+impl Connection {
+    /// Tells whether a DISCONNECT has arrived behind packets that were not handled. Does not wait. The task budget of tokio bounds the
+    /// number of reads.
+    pub(super) fn has_unread_goodbye(&mut self) -> bool {
+        let mut rest = self.take_rest();
+        rest.goodbye(&self.socket, &self.worker).now_or_never() == Some(true)
+    }
+
+    pub(super) fn take_rest(&mut self) -> Rest {
+        Rest {
+            decoder: self.decoder.clone(),
+            partial: std::mem::take(&mut self.partial),
+        }
+    }
+}
+
+/// The input that a connection has not handled.
 pub(super) struct Rest {
-    pub(super) decoder: Decoder,
-    /// Read, and not decoded.
-    pub(super) partial: BytesMut,
+    decoder: Decoder,
+    /// Bytes that were read but not decoded.
+    partial: BytesMut,
 }
 
 impl Rest {
-    /// Reads on until the client has said goodbye. False = it says nothing more.
+    /// Skips packets up to a DISCONNECT. Returns true if that packet discards the will, and false if the input ends before.
     pub(super) async fn goodbye(&mut self, socket: &Socket, worker: &Worker) -> bool {
         loop {
             match self.decoder.decode(&mut self.partial) {
-                Ok(Some(Packet::Disconnect(said))) if said.reason == ReasonCode::Success => {
-                    return true;
-                }
+                Ok(Some(Packet::Disconnect(said))) => return said.reason == ReasonCode::Success,
                 Ok(Some(_)) => continue,
                 Ok(None) => {}
                 Err(_) => return false,
