@@ -1,5 +1,5 @@
-//! The few things the journal asks of a disk, behind a trait so that the tests can break it.
-//! It never caches, retries or orders: that is the journal's work. It only waits where there are too many open files.
+//! The disk operations of the journal, behind a trait so that tests can inject faults. This layer never caches, retries or orders
+//! operations: the journal does that. It only waits when too many files are open.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -9,15 +9,15 @@ use std::sync::Arc;
 
 use crate::descriptors::patiently;
 
-/// Zeroes are written in pieces of this size when a segment is allocated. Newer kernels cache a file in units as large as its first
-/// writes, and each later append makes a whole unit dirty.
+/// A new segment is filled with zeroes in chunks of this size. Newer kernels cache a file in units as large as its first writes,
+/// and each later append makes a whole unit dirty.
 const ZERO_CHUNK: usize = 8 * 1024;
 
 /// One directory of files.
 pub(super) trait Disk: Send + Sync {
     /// Names of all files in the directory.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// An empty file for reading and writing; fails when the name exists.
+    /// Creates an empty file for reading and writing. Fails if the name exists.
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
@@ -33,7 +33,7 @@ pub(super) trait DiskFile: Send + Sync {
     fn len(&self) -> io::Result<u64>;
     /// Fills `buf` from `offset`; fails when the file is shorter.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Writes a first part of `buf`, at least one byte, and says how much.
+    /// Writes a prefix of `buf`, at least one byte. Returns the number of bytes written.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize>;
     /// Gives the file `len` bytes of real blocks.
     fn allocate(&self, len: u64) -> io::Result<()>;
@@ -41,10 +41,10 @@ pub(super) trait DiskFile: Send + Sync {
     fn sync_data(&self) -> io::Result<()>;
 }
 
-/// The real thing.
+/// A directory in the real file system.
 pub(super) struct RealDisk {
     dir: PathBuf,
-    /// The open directory, for its sync and its free space.
+    /// The open directory, used to sync it and to query the free space.
     handle: File,
 }
 
@@ -113,8 +113,8 @@ impl DiskFile for File {
         FileExt::write_at(self, buf, offset)
     }
 
-    /// Writes zeroes: blocks that `fallocate` only reserves must be converted at the first write, which
-    /// makes every fdatasync commit the file system's own journal too.
+    /// Writes zeroes instead of calling `fallocate`, which only reserves blocks. The first write must convert such blocks, so
+    /// every fdatasync would also commit the file system's own journal.
     fn allocate(&self, len: u64) -> io::Result<()> {
         let zeroes = vec![0; ZERO_CHUNK];
         let mut offset = 0;

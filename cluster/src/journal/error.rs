@@ -1,5 +1,4 @@
-//! What can go wrong in the journal, told apart by what the caller can do about it.
-//! It never holds an entry's content.
+//! Errors of the journal, grouped by how the caller can react. An error never contains the data of an entry.
 
 use std::io;
 
@@ -15,31 +14,29 @@ pub enum JournalError {
         value: u64,
         allowed: &'static str,
     },
-    /// The disk failed. Final: whether what was under way is durable is unknown, and every later call fails
-    /// the same way. Also when a full disk has used up what each segment keeps for votes, truncations and purges.
-    /// The process must end.
+    /// The disk failed, or the disk is full and the segment's reserve for votes, truncations and purges is used up. This error is
+    /// fatal: pending requests may or may not be durable, and every later call fails the same way. The process must exit.
     #[error("journal: the disk failed: {cause}")]
     Dead { cause: String },
-    /// No room for this request. It was refused whole; purge frees room, and later requests may succeed.
+    /// The disk is full, so the whole request was rejected. A purge frees space, and later requests may succeed.
     #[error(
         "journal: no room on the disk: {needed} bytes wanted, {free} free, {kept} of them kept back"
     )]
     Full { needed: u64, free: u64, kept: u64 },
-    /// Too many requests wait. Nothing was done; ask again when there is room.
+    /// The queue is full. Nothing was done. Retry when the queue has room.
     #[error("journal: {waiting} requests wait already")]
     Busy { waiting: usize },
-    /// The caller's bug: the log of a group has no holes. Nothing was done.
+    /// The request would leave a gap in the group's log, which is a bug in the caller. Nothing was done.
     #[error("journal: group {group} expects index {expected}, not {index}", group = group.0)]
     Gap {
         group: GroupId,
         expected: u64,
         index: u64,
     },
-    /// One record can not be longer than what a segment holds. Nothing was done.
+    /// The record does not fit into a segment. Nothing was done.
     #[error("journal: a record of {len} bytes is longer than {max}")]
     TooLarge { len: usize, max: usize },
-    /// Something that was durable is no longer what was written. Group and index are named where the record
-    /// still says them.
+    /// Durable data is damaged or missing. `group` and `index` are set if they are still known.
     #[error("journal: segment {segment:016x}.seg is corrupt at byte {offset} ({}): {reason}", named(*.group, *.index))]
     Corrupt {
         segment: u64,
@@ -48,7 +45,7 @@ pub enum JournalError {
         index: Option<u64>,
         reason: &'static str,
     },
-    /// Written by a program with another format.
+    /// The segment has a different format version.
     #[error(
         "journal: segment {segment:016x}.seg has format {found}, this program reads format {known}"
     )]
@@ -69,14 +66,14 @@ pub enum JournalError {
 }
 
 impl JournalError {
-    /// The final error for a failure of the disk.
+    /// Builds the fatal error for a disk failure.
     pub(super) fn dead(doing: &str, error: &io::Error) -> Self {
         Self::Dead {
             cause: format!("{doing}: {error}"),
         }
     }
 
-    /// A failure of the disk while opening.
+    /// Builds the error for a disk failure during open.
     pub(super) fn open(doing: &str, error: &io::Error) -> Self {
         Self::Open {
             cause: format!("{doing}: {error}"),
@@ -84,7 +81,7 @@ impl JournalError {
     }
 }
 
-/// Whether the disk says that it has no room, as opposed to being broken.
+/// Tells whether the error means that the disk is full, not broken.
 pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -1,15 +1,13 @@
-//! The bytes of a segment: its header and its records. Pure; it never touches a file.
+//! The binary format of a segment: its header and its records. This module never touches a file.
 //!
-//! A segment is `header (64)` then records, each `header (48) | data | zeroes to a multiple of 8`, all
-//! numbers little endian. The checksum of a record's header starts from the segment's seed, which is fresh
-//! for each use of a file, so a record left over from an earlier use never passes; the header covers the
-//! checksum of the data.
+//! A segment is `header (64)` followed by records. A record is `header (48) | data | zeroes to a multiple of 8`. All numbers are
+//! little endian. The checksum of a record header starts from the segment's seed. The seed is new for each use of a file, so
+//! records left over from an earlier use fail the check. The header checksum also covers the checksum of the data.
 //!
-//! Every record carries two numbers that make a torn tail and corruption different things:
-//! `sequence` counts records over the life of the journal, without holes, and `synced` is the sequence up to
-//! which everything was durable when the record was written. So when record n is bad, and any good record
-//! with `synced >= n` exists, n had been durable: that is corruption. If none exists, n was part of the last
-//! batch, whose fdatasync never returned: that is a torn tail.
+//! Every record carries two numbers that distinguish a torn tail from corruption. `sequence` counts records over the life of the
+//! journal, without gaps. `synced` is the highest sequence that was durable when the record was written. Suppose record n is
+//! invalid. If a valid record with `synced >= n` exists, n was durable, so the journal is corrupt. Otherwise n belongs to the
+//! last batch, whose fdatasync never returned: the tail is torn.
 
 use super::GroupId;
 
@@ -23,18 +21,17 @@ pub(super) const VERSION: u32 = 1;
 const MAGIC: [u8; 8] = *b"FLOTTEJL";
 const ALIGN: usize = 8;
 
-/// What stands at the start of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
-    /// Place of the segment in the journal; also its file name.
+    /// Number of the segment in the journal. It is also the file name.
     pub(super) segment: u64,
-    /// Fresh for each use of the file.
+    /// A new random value for each use of the file.
     pub(super) salt: u64,
-    /// The rest of the file was zeroes when this use began.
+    /// The rest of the file held only zeroes when this header was written.
     pub(super) zeroed: bool,
 }
 
-/// Why a segment's header is not one.
+/// Why a segment header is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BadHeader {
     Unreadable,
@@ -72,7 +69,7 @@ impl SegmentHeader {
         })
     }
 
-    /// Where the checksums of this segment's records start from.
+    /// The initial value for the checksums of this segment's records.
     pub(super) fn seed(&self) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(&self.segment.to_le_bytes());
@@ -81,21 +78,21 @@ impl SegmentHeader {
     }
 }
 
-/// What a record is.
+/// The type of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub(super) enum Kind {
-    /// First record of every segment that holds any: the segments before it end below its sequence.
+    /// The first record of every non-empty segment. All records in earlier segments have a lower sequence.
     Start = 1,
     /// An entry of a group's log.
     Entry = 2,
     /// The latest vote of a group; its bytes are the data.
     Vote = 3,
-    /// All entries of the group from `index` on are gone.
+    /// Removes all entries of the group from `index` on.
     Truncate = 4,
-    /// All entries of the group up to `index` are gone; `term` is that of `index`.
+    /// Removes all entries of the group up to `index`. `term` is the term of that entry.
     Purge = 5,
-    /// Says that all before it is durable; the next batch overwrites it.
+    /// Marks all earlier records as durable. The next batch overwrites the seal.
     Seal = 6,
 }
 
@@ -127,7 +124,7 @@ pub(super) struct RecordHeader {
     data_crc: u32,
 }
 
-/// What the writer decides about a record; the rest follows from the data.
+/// The header fields that identify a record.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Label {
     pub(super) kind: Kind,
@@ -167,7 +164,7 @@ pub(super) fn encode(
     out.extend_from_slice(&[0; ALIGN][..padding]);
 }
 
-/// The record header at the start of `bytes`, if it was written in this use of the segment and is intact.
+/// Decodes the record header at the start of `bytes`. Returns `None` if it is damaged or from an earlier use of the file.
 pub(super) fn decode_header(bytes: &[u8], seed: u32) -> Option<RecordHeader> {
     let bytes = bytes.get(..RECORD_HEADER)?;
     let sequence = u64_at(bytes, 8);
@@ -192,7 +189,7 @@ pub(super) fn decode_header(bytes: &[u8], seed: u32) -> Option<RecordHeader> {
 }
 
 impl RecordHeader {
-    /// The record's data, which follows its header in `bytes`, if it is intact.
+    /// Returns the data that follows this header in `bytes`, or `None` if the data is damaged.
     pub(super) fn data<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
         let data = bytes.get(RECORD_HEADER..RECORD_HEADER + self.len as usize)?;
         (crc32fast::hash(data) == self.data_crc).then_some(data)

@@ -1,8 +1,7 @@
-//! An entry as a read of the index finds it: in memory, or where on disk.
+//! The result of an index lookup: a cached entry, or the location of the entry on disk.
 
 use super::Record;
 
-/// An entry as a read finds it.
 #[derive(Debug)]
 pub(super) enum Found {
     Cached(Record),

@@ -1,9 +1,8 @@
-//! What the journal knows in memory: for each group its log's places on disk, purge mark, vote, and the most
-//! recent entries. Pure: it never touches a file and has no lock of its own.
+//! The in-memory state of the journal. For each group it holds the locations of the entries on disk, the purge mark, the vote and
+//! the most recent entries. The index never touches a file and has no lock of its own.
 //!
-//! Requests take effect here when they are admitted, before they are durable, so that reads see what was
-//! appended. The writer tells later where the entries went (`place`) or that they could not be written
-//! (`refuse`).
+//! A request changes the index when it is admitted, before it is durable, so reads see appended entries at once. Later the writer
+//! reports the locations of the entries (`place`), or that it could not write them (`refuse`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -13,7 +12,7 @@ use bytes::Bytes;
 use super::found::{Found, OnDisk};
 use super::{GroupId, JournalError, Mark, Record};
 
-/// What a cached entry costs beside its data.
+/// Bytes that a cached entry uses in addition to its data.
 const CACHED_OVERHEAD: usize = 64;
 /// Logs shorter than this are not worth shrinking.
 const SHRINK_MIN: usize = 1024;
@@ -21,9 +20,9 @@ const SHRINK_MIN: usize = 1024;
 /// Where an entry is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
-    /// In the cache only; the ticket is that of the request which carries it.
+    /// Only in the cache. The ticket identifies the request that carries the entry.
     Queued { ticket: u64 },
-    /// Its record starts at `offset` of the segment.
+    /// The record starts at `offset` of the segment.
     Written { segment: u64, offset: u32 },
 }
 
@@ -39,16 +38,16 @@ struct Slot {
 struct Group {
     /// Index of the first slot; meaningless while there are none.
     first: u64,
-    /// The log, without holes. Those still queued are at the end.
+    /// The log, without gaps. Entries that are still queued are at the end.
     slots: VecDeque<Slot>,
-    /// Data of the last entries, at least of all queued ones.
+    /// Data of the most recent entries. Always includes all queued entries.
     cached: VecDeque<Bytes>,
     cached_bytes: usize,
     purged: Option<Mark>,
     vote: Option<Bytes>,
     /// Truncations and purges that took effect here and are not durable yet.
     removals: usize,
-    /// The segment of the first entry before the first of these removals: until they are durable it stays.
+    /// The segment of the first entry before these removals began. It is kept until the removals are durable.
     held: Option<u64>,
 }
 
@@ -77,7 +76,7 @@ impl Group {
         })
     }
 
-    /// The index that an append must begin with, if there is only one.
+    /// The index that the next append must start with, or `None` if any index is allowed.
     fn expected(&self) -> Option<u64> {
         if self.slots.is_empty() {
             self.purged.map(|mark| mark.index + 1)
@@ -162,7 +161,7 @@ impl Group {
 
     fn hold(&mut self) {
         if self.held.is_none() && !self.slots.is_empty() {
-            // Not written yet: any segment may be the one, so all stay.
+            // If the first entry is not written yet, its segment is unknown, so keep all segments.
             self.held = Some(self.front_segment().unwrap_or(0));
         }
         self.removals += 1;
@@ -178,7 +177,7 @@ impl Index {
         }
     }
 
-    // Admission: a request takes effect, or is found to be the caller's bug and nothing happens.
+    // Admission: a valid request takes effect. An invalid request is a bug in the caller and changes nothing.
 
     pub(super) fn append(
         &mut self,
@@ -233,7 +232,7 @@ impl Index {
         Ok(())
     }
 
-    /// Returns the mark that holds now: a mark that is not higher than the present one changes nothing.
+    /// Returns the resulting purge mark. A mark at or below the current mark changes nothing.
     pub(super) fn purge(&mut self, id: GroupId, upto: Mark) -> Result<Mark, JournalError> {
         let group = self.groups.entry(id).or_default();
         let hole = !group.slots.is_empty() && upto.index.saturating_add(1) < group.first;
@@ -260,10 +259,9 @@ impl Index {
         self.groups.entry(id).or_default().vote = Some(vote);
     }
 
-    // What the writer reports.
+    // Reports from the writer.
 
-    /// The entries from `first` on, of the request with this ticket, are at these places. Those that were
-    /// removed meanwhile are passed over.
+    /// Stores the locations of the entries of request `ticket`, starting at index `first`. Skips entries removed in the meantime.
     pub(super) fn place(&mut self, id: GroupId, first: u64, ticket: u64, places: &[(u64, u32)]) {
         let Some(group) = self.groups.get_mut(&id) else {
             return;
@@ -280,7 +278,7 @@ impl Index {
         }
     }
 
-    /// All entries of the group that are still queued are gone.
+    /// Removes all entries of the group that are still queued.
     pub(super) fn refuse(&mut self, id: GroupId) {
         let Some(group) = self.groups.get_mut(&id) else {
             return;
@@ -292,7 +290,7 @@ impl Index {
         self.cached_bytes -= before - group.cached_bytes;
     }
 
-    /// A truncation or purge of the group is durable.
+    /// Notes that a truncation or purge of the group has become durable.
     pub(super) fn settle(&mut self, id: GroupId) {
         if let Some(group) = self.groups.get_mut(&id) {
             group.removals = group.removals.saturating_sub(1);
@@ -302,12 +300,12 @@ impl Index {
         }
     }
 
-    /// Brings the cache back under its limit, taking from the group that holds most.
+    /// Shrinks the cache to below its limit. Evicts from the group with the most cached bytes first.
     pub(super) fn evict(&mut self) {
         if self.cached_bytes <= self.cache_max {
             return;
         }
-        // A little below the limit, so that the search is not made for every entry.
+        // Go a little below the limit, so that the search does not run for every entry.
         let target = self.cache_max - self.cache_max / 8;
         for _ in 0..self.groups.len() {
             let Some(group) = self
@@ -326,9 +324,9 @@ impl Index {
         }
     }
 
-    // Replay at open: the records of the journal in their order, which may begin in the middle of its life.
+    // Replay at open. Records arrive in journal order, but the oldest ones may have been dropped.
 
-    /// An entry that was read; false when it does not follow the one before it.
+    /// Adds an entry read from disk. Returns false if it does not follow the previous entry.
     pub(super) fn replay_entry(&mut self, id: GroupId, found: OnDisk) -> bool {
         let group = self.groups.entry(id).or_default();
         if found.index == u64::MAX || (!group.slots.is_empty() && found.index != group.end()) {
@@ -360,8 +358,8 @@ impl Index {
         }
     }
 
-    /// After all was replayed: the first group whose log does not begin right after its purge mark, with the
-    /// index that is missing and the place of the entry that is there instead.
+    /// After replay, finds the first group whose log does not start right after its purge mark. Returns the group, the missing
+    /// index and the location of the group's first entry.
     pub(super) fn hole(&self) -> Option<(GroupId, u64, Place)> {
         self.groups.iter().find_map(|(id, group)| {
             let (mark, slot) = (group.purged?, group.slots.front()?);
@@ -388,7 +386,7 @@ impl Index {
         self.groups.get(&id)?.last()
     }
 
-    /// Bytes of the entries of a log, the last one first.
+    /// The sizes of a log's entries in bytes, newest first.
     pub(super) fn sizes(&self, id: GroupId) -> impl Iterator<Item = u64> {
         let slots = self.groups.get(&id).into_iter();
         let slots = slots.flat_map(|group| group.slots.iter().rev());
@@ -425,7 +423,7 @@ impl Index {
         self.groups.values().filter_map(Group::floor).min()
     }
 
-    /// The groups with entries in segments before `keep`, each with the last one there.
+    /// The groups with entries in segments before `keep`, each with the index of its last such entry.
     pub(super) fn pinning(&self, keep: u64) -> Vec<(GroupId, u64)> {
         let is_old =
             |slot: &Slot| matches!(slot.place, Place::Written { segment, .. } if segment < keep);
@@ -472,7 +470,6 @@ impl Index {
         found
     }
 
-    /// Panics when what must always hold does not.
     #[cfg(test)]
     pub(super) fn check_invariants(&self) {
         let mut total = 0;

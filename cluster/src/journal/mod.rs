@@ -1,8 +1,7 @@
 //! The journal: the logs of all consensus groups of a node, in shared segments on disk.
 //!
-//! It knows nothing of the consensus library: entries and votes are opaque bytes. It never reports a write as
-//! done before fdatasync returned, never skips a record that it can not read, and never keeps an entry in
-//! memory for longer than its cache allows.
+//! The journal does not depend on the consensus library: entries and votes are opaque bytes. It never reports a write as done
+//! before fdatasync returns, never skips an unreadable record, and never keeps an entry in memory longer than its cache allows.
 //!
 //! ```text
 //! callers --admit--> index (memory) --queue--> writer thread: stage, write, fdatasync, done --> segments
@@ -10,13 +9,13 @@
 //! ```
 //! - All groups share one queue, one writer and one fdatasync per batch of waiting requests (group commit).
 //! - A request takes effect in the index at once, so reads see it; `done` is called when it is durable.
-//! - Segments are preallocated. The next one is prepared while the present one is written.
-//! - A segment is dropped when no live entry is in it or in an older one; votes and purge marks that were
-//!   last written there are written again first.
-//! - The name of one empty file (`*.floor`) says up to which record all was durable at the last open or drop of
-//!   segments, so that a lost end of the journal is noticed.
-//! - A part of each segment is kept for votes, truncations and purges, so that a full disk refuses appends but
-//!   can still be purged.
+//! - Segments are preallocated. The next segment is prepared while the active segment is written.
+//! - A segment is dropped when neither it nor an older segment holds a live entry. Its current votes and purge marks are first
+//!   copied to the active segment.
+//! - The name of an empty file (`*.floor`) stores the last record that was durable when the journal was last opened or dropped
+//!   segments. Recovery uses it to detect that the end of the journal is lost.
+//! - Part of each segment is reserved for votes, truncations and purges. On a full disk appends are rejected, but purges still
+//!   work.
 
 mod disk;
 mod error;
@@ -56,8 +55,7 @@ pub struct Mark {
     pub term: u64,
 }
 
-/// An entry of a group's log. `data` is kept in the cache as it is: it should not be a small part of a large
-/// buffer.
+/// An entry of a group's log. The cache holds `data` without copying it, so it should not be a small slice of a large buffer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     pub index: u64,
@@ -65,8 +63,8 @@ pub struct Record {
     pub data: Bytes,
 }
 
-/// Called once: with Ok after the fdatasync that made the request durable, or with why it was refused. It runs on the
-/// writer thread, or on the caller's when the request is refused at once, so it must be short and never block.
+/// A callback that is called once: with `Ok` after the fdatasync that made the request durable, or with the error. It must be
+/// short and never block, because it runs on the writer thread (on the caller's thread if the request is rejected at once).
 pub type Done = Box<dyn FnOnce(Result<(), JournalError>) + Send>;
 
 /// Sizes and limits of the journal.
@@ -74,13 +72,13 @@ pub type Done = Box<dyn FnOnce(Result<(), JournalError>) + Send>;
 pub struct JournalConfig {
     /// Length of a segment; also bounds a single record. 4 KiB to 1 GiB.
     pub segment_bytes: u64,
-    /// Recent entries kept in memory over all groups. Entries still waiting to be written come on top.
+    /// Bytes of recent entries cached for all groups together. Entries that wait to be written may exceed this limit.
     pub cache_bytes: usize,
     /// Requests that may wait for the writer.
     pub queue_max: usize,
-    /// Bytes of data that may wait for the writer; one request is let in whatever its size.
+    /// Bytes of data that may wait for the writer. An empty queue accepts a request of any size.
     pub queue_bytes_max: usize,
-    /// No new segment is allocated that would leave less than this free on the disk.
+    /// A new segment is allocated only if this many bytes stay free on the disk.
     pub min_free_bytes: u64,
 }
 
@@ -123,12 +121,12 @@ impl JournalConfig {
     }
 }
 
-/// Counters of the journal since it was opened, and its present size.
+/// Counters of the journal since it was opened, and its current size.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JournalStats {
-    /// Segments that hold records, the present one included.
+    /// Segments that hold records, including the active segment.
     pub segments: u64,
-    /// Bytes of the disk that these segments take; a spare one and one to be recycled come on top.
+    /// Disk space of these segments in bytes. Excludes the spare segment and the file that waits to be recycled.
     pub bytes: u64,
     /// Live entries of all groups.
     pub entries: u64,
@@ -137,7 +135,7 @@ pub struct JournalStats {
     /// Requests waiting for the writer now, and their bytes.
     pub waiting: u64,
     pub waiting_bytes: u64,
-    /// Times the writer synced a segment, and how long that took: the last time, the longest, all together.
+    /// Number of segment syncs by the writer, and their last, longest and total duration.
     pub fsyncs: u64,
     pub last_fsync_ns: u64,
     pub max_fsync_ns: u64,
@@ -154,7 +152,7 @@ pub struct JournalStats {
     pub disk_reads: u64,
 }
 
-/// The handle to the journal: cheap to clone. The last one to go flushes and stops the writer.
+/// A handle to the journal, cheap to clone. Dropping the last handle flushes the queue and stops the writer.
 #[derive(Clone)]
 pub struct Journal {
     inner: Arc<Inner>,
@@ -167,9 +165,9 @@ struct Inner {
 }
 
 impl Journal {
-    /// Opens the journal in `dir`, which must belong to it alone and to one process at a time; creates it when
-    /// it is missing. A torn tail is cut off (`stats().torn_bytes` and a warning say how much); corruption is
-    /// refused by name.
+    /// Opens the journal in `dir`, and creates it if it is missing. Only this journal and one process at a time may use the
+    /// directory. A torn tail is cut off; `stats().torn_bytes` and a warning report its size. Corruption causes an error that
+    /// names the location.
     pub fn open(dir: &Path, config: JournalConfig) -> Result<Self, JournalError> {
         config.check()?;
         let disk = RealDisk::open(dir)
@@ -195,20 +193,20 @@ impl Journal {
         })
     }
 
-    /// Adds entries at the end of a group's log. The first must follow the last entry, or the purge mark of an
-    /// empty log; an empty log without purge mark begins anywhere. No records: `done` waits for all of its group before it.
+    /// Appends entries to a group's log. The first must follow the last entry, or the purge mark if the log is empty. An empty
+    /// log without a purge mark can start at any index. With no records, `done` waits for all earlier requests of the group.
     pub fn append(&self, group: GroupId, records: Vec<Record>, done: Done) {
         self.request(group, Op::Append { records, ticket: 0 }, done);
     }
 
-    /// Removes all entries after `last_kept`; all there are for `None`.
+    /// Removes all entries after `last_kept`. `None` removes every entry.
     pub fn truncate_after(&self, group: GroupId, last_kept: impl Into<Option<u64>>, done: Done) {
         let from = last_kept.into().map_or(0, |index| index.saturating_add(1));
         self.request(group, Op::Truncate { from }, done);
     }
 
-    /// Removes all entries up to `upto`, which may lie behind the end of the log: the log is then empty and
-    /// goes on after it. A mark before the present one changes nothing.
+    /// Removes all entries up to `upto`. If `upto` is past the end, the log becomes empty and continues after `upto`. A mark
+    /// below the current purge mark changes nothing.
     pub fn purge(&self, group: GroupId, upto: Mark, done: Done) {
         self.request(group, Op::Purge(upto), done);
     }
@@ -264,7 +262,7 @@ impl Journal {
     async fn request_durably(&self, group: GroupId, op: Op) -> Result<(), JournalError> {
         let (tx, rx) = tokio::sync::oneshot::channel();
         let done: Done = Box::new(move |result| {
-            // The receiver is gone when the caller lost interest; the request stands all the same.
+            // The caller may have dropped the receiver. The request still takes effect.
             let _ = tx.send(result);
         });
         self.request_when_room(group, op, done).await;
@@ -277,7 +275,7 @@ impl Journal {
         loop {
             let room = shared.room();
             tokio::pin!(room);
-            // Enabled before the attempt, so that room made in between is not missed.
+            // Register before the attempt, so that a notification in between is not missed.
             room.as_mut().enable();
             match shared.admit(request) {
                 Ok(()) => return,
@@ -288,9 +286,8 @@ impl Journal {
         }
     }
 
-    /// The entries in `range` that exist, in order: what was purged, truncated or never written is left out. At
-    /// most `max_bytes` of data, but at least one entry if there is any. Sees entries that are not durable
-    /// yet. May read the disk: not for a thread that must not wait.
+    /// Returns the entries in `range` in order, including those not yet durable. Entries that were purged, truncated or never
+    /// written are left out. Returns at most `max_bytes` of data, but at least one entry if any exists. May block on the disk.
     pub fn read(
         &self,
         group: GroupId,
@@ -305,13 +302,13 @@ impl Journal {
         self.inner.shared.with_index(|index| index.first(group))
     }
 
-    /// The last entry in the log: index and term. None when the log is empty, also when it was purged.
+    /// Index and term of the last entry. Returns `None` if the log is empty, also after a purge.
     pub fn last(&self, group: GroupId) -> Option<(u64, u64)> {
         let last = self.inner.shared.with_index(|index| index.last(group));
         last.map(|mark| (mark.index, mark.term))
     }
 
-    /// Index of the last entry before those that hold the last so many bytes of a log. None = the log holds no more.
+    /// Index of the newest entry that does not fit into the last `bytes` bytes of the log. Returns `None` if the whole log fits.
     pub fn index_before_last(&self, group: GroupId, bytes: u64) -> Option<u64> {
         self.inner.shared.with_index(|index| {
             let mut left = bytes;
@@ -343,32 +340,32 @@ impl Journal {
         self.inner.shared.with_index(|index| index.vote(group))
     }
 
-    /// The groups of which anything is kept, in order.
+    /// The groups that have entries, a purge mark or a vote, in order.
     pub fn groups(&self) -> Vec<GroupId> {
         self.inner.shared.with_index(index::Index::groups)
     }
 
-    /// The groups whose logs keep the journal longer than about so many bytes, each with its last entry that has to go for
-    /// that. The segment that is being written always stays.
+    /// Returns the groups that must purge to shrink the journal to about `keep_bytes`, each with the last index to purge. The
+    /// active segment is always kept.
     pub fn pinning(&self, keep_bytes: u64) -> Vec<(GroupId, u64)> {
         self.inner.shared.pinning(keep_bytes)
     }
 
-    /// Whether there is room for entries of so many bytes, in prepared segments or on the disk. Who appends without may have to end
-    /// the process: an append that is refused for want of room cannot be taken back everywhere.
+    /// Tells whether `bytes` of entries fit into the prepared segments or on the disk. A caller that appends without room may
+    /// have to end the process, because not every caller can undo a rejected append.
     pub fn has_room(&self, bytes: usize) -> bool {
         let disk = &self.inner.disk;
-        // A disk that does not answer fails the next write, which says why.
+        // If this query fails, the next write fails too and reports the cause.
         let free = || disk.free_bytes().unwrap_or(u64::MAX);
         let has_room = self.inner.shared.has_room(bytes as u64, free);
         if !has_room {
-            // The writer looks again whether a segment can be prepared: an old one may serve again.
+            // An empty append makes the writer retry preparing a segment: an old segment may be recyclable by now.
             self.append(GroupId::META, Vec::new(), Box::new(|_| ()));
         }
         has_room
     }
 
-    /// The error after which nothing works any more, if there was one.
+    /// The fatal error that stopped the journal, if any.
     pub fn dead(&self) -> Option<JournalError> {
         self.inner.shared.dead()
     }
@@ -378,8 +375,8 @@ impl Journal {
         self.inner.shared.stats()
     }
 
-    /// Writes what waits, then stops the writer and waits for it: blocks for that long, as does dropping the
-    /// last handle. Later requests are refused; reads go on.
+    /// Writes all queued requests and blocks until the writer has stopped. Dropping the last handle does the same. Later requests
+    /// are rejected, but reads still work.
     pub fn shutdown(&self) {
         self.inner.stop();
     }
@@ -397,7 +394,7 @@ impl Inner {
     fn stop(&self) {
         self.shared.close();
         let mut thread = self.thread.lock();
-        // The last handle may go inside a `done`, on the writer thread itself, which then ends by itself.
+        // A `done` callback may drop the last handle on the writer thread. That thread cannot join itself, and exits on its own.
         if thread
             .as_ref()
             .is_some_and(|handle| handle.thread().id() == std::thread::current().id())

@@ -1,5 +1,5 @@
-//! What callers, readers and the writer share: the index, the queue of requests and the open segments, behind
-//! one short lock. It never touches a file while the lock is held.
+//! The state shared by callers, readers and the writer: the index, the request queue and the open segments. One short lock guards
+//! all three. No file is accessed while the lock is held.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::{format, spare};
 /// The writer takes about this many bytes at once.
 const BATCH_BYTES: usize = 2 << 20;
 
-/// What a caller wants.
+/// The operation of a request.
 pub(super) enum Op {
     Append {
         records: Vec<Record>,
@@ -26,7 +26,7 @@ pub(super) enum Op {
         ticket: u64,
     },
     Truncate {
-        /// First entry to go.
+        /// The first entry to remove.
         from: u64,
     },
     Purge(Mark),
@@ -50,13 +50,13 @@ pub(super) struct Finished {
 /// An open segment.
 pub(super) struct Segment {
     pub(super) number: u64,
-    /// Where the checksums of its records start from.
+    /// The initial value for the checksums of its records.
     pub(super) seed: u32,
     pub(super) len: u64,
     pub(super) file: Arc<dyn DiskFile>,
 }
 
-/// Counters that the writer and readers raise without the lock.
+/// Counters that the writer and readers update without the lock.
 #[derive(Default)]
 pub(super) struct Counters {
     pub(super) fsyncs: AtomicU64,
@@ -69,7 +69,7 @@ pub(super) struct Counters {
     pub(super) refused_busy: AtomicU64,
     pub(super) torn_bytes: AtomicU64,
     pub(super) disk_reads: AtomicU64,
-    /// Bytes of entries for which there is room in prepared segments.
+    /// Bytes available for entries in the active and the spare segment.
     pub(super) room: AtomicU64,
 }
 
@@ -78,7 +78,7 @@ pub(super) struct Shared {
     state: Mutex<State>,
     /// Wakes the writer.
     work: Condvar,
-    /// Wakes those who wait for room in the queue.
+    /// Wakes callers that wait for room in the queue.
     room: Notify,
     pub(super) counters: Counters,
     config: JournalConfig,
@@ -90,7 +90,7 @@ struct State {
     queue: VecDeque<Request>,
     queue_bytes: usize,
     next_ticket: u64,
-    /// Every segment that may be read, by number; the last is the one that is written.
+    /// All readable segments, by number. The last is the active segment.
     segments: BTreeMap<u64, Arc<Segment>>,
     dead: Option<JournalError>,
     closing: bool,
@@ -149,7 +149,7 @@ impl Shared {
 
     // For callers.
 
-    /// Lets a request take effect in the index and queues it, or gives it back with the reason why not.
+    /// Applies a request to the index and queues it. A rejected request is returned with the error.
     pub(super) fn admit(&self, mut request: Request) -> Result<(), (Request, JournalError)> {
         let bytes = request.op.bytes();
         if let Err(error) = request.op.check(self.config.segment_bytes) {
@@ -191,7 +191,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Resolves after the writer next took requests from the queue, or when there will be no more.
+    /// Resolves when the writer next takes requests from the queue, or when the journal closes or dies.
     pub(super) fn room(&self) -> Notified<'_> {
         self.room.notified()
     }
@@ -225,8 +225,8 @@ impl Shared {
         state.index.pinning(keep.copied().unwrap_or(0))
     }
 
-    /// Whether what waits and `bytes` more fit into what is prepared, or else into what `free` says there is. Others who ask at
-    /// the same moment find room, too.
+    /// Tells whether the queued requests plus `bytes` fit into the prepared segments, or else into the disk space reported by
+    /// `free`. The check includes a margin for concurrent callers.
     pub(super) fn has_room(&self, bytes: u64, free: impl FnOnce() -> u64) -> bool {
         let segment = self.config.segment_bytes;
         let waiting = self.state.lock().queue_bytes as u64;
@@ -263,7 +263,7 @@ impl Shared {
         }
     }
 
-    /// No more requests are admitted; the writer ends once the queue is empty.
+    /// Stops admitting requests. The writer exits once the queue is empty.
     pub(super) fn close(&self) {
         self.state.lock().closing = true;
         self.work.notify_one();
@@ -272,7 +272,7 @@ impl Shared {
 
     // For the writer.
 
-    /// Waits for requests; none when the journal is closing and the queue is empty.
+    /// Waits for the next batch. Returns an empty batch if the journal is closing and the queue is empty.
     pub(super) fn wait(&self) -> Vec<Request> {
         let mut state = self.state.lock();
         while state.queue.is_empty() && !state.closing {
@@ -282,7 +282,7 @@ impl Shared {
         self.take()
     }
 
-    /// The next batch of what waits. The meta group goes first if not all fits: leases depend on it.
+    /// Takes the next batch. If the queue exceeds one batch, the meta group goes first, because leases depend on it.
     pub(super) fn take(&self) -> Vec<Request> {
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -309,8 +309,8 @@ impl Shared {
         self.state.lock().queue.is_empty()
     }
 
-    /// Enters what became of a batch, then tells the callers. When an append of a group was refused, those
-    /// waiting behind it are too, since they follow an entry that is not there.
+    /// Records the results of a batch in the index, then notifies the callers. If an append was rejected, the queued appends of
+    /// its group are rejected too, because they would leave a gap.
     pub(super) fn finish(&self, mut finished: Vec<Finished>) {
         let mut state = self.state.lock();
         let mut refused: BTreeMap<GroupId, JournalError> = BTreeMap::new();
@@ -359,7 +359,7 @@ impl Shared {
         }
     }
 
-    /// Nothing works any more: fails these requests and all that wait.
+    /// Marks the journal as dead, and fails `requests` and all queued requests.
     pub(super) fn die(&self, error: &JournalError, requests: Vec<Request>) {
         let mut state = self.state.lock();
         state.dead = Some(error.clone());
@@ -419,7 +419,7 @@ impl State {
         }
     }
 
-    /// Takes back the entries of a group that are not written, and the requests that carry them.
+    /// Removes the unwritten entries of a group and rejects its queued appends.
     fn refuse(&mut self, group: GroupId, error: &JournalError, finished: &mut Vec<Finished>) {
         self.index.refuse(group);
         let mut kept = VecDeque::with_capacity(self.queue.len());

@@ -1,5 +1,4 @@
-//! Reads entries: from the cache, or from their segments without the lock. It never returns data whose
-//! checksum does not fit.
+//! Reads entries from the cache, or from segments without holding the lock. Never returns data with a wrong checksum.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use super::{GroupId, JournalError, Record};
 
 /// Entries that are close to each other are read together, up to this many bytes.
 const READ_BYTES: usize = 1 << 20;
-/// What may lie between two entries that are read together.
+/// The largest gap between two entries that are read together.
 const GAP_BYTES: usize = 32 * 1024;
 
 /// Entries of one segment that are read together.
@@ -83,7 +82,7 @@ impl Run {
         }
     }
 
-    /// Takes one more entry in, if it is close behind.
+    /// Adds the entry to the run if it follows closely. Returns whether it was added.
     fn take(&mut self, entry: &OnDisk) -> bool {
         let near = entry.segment == self.segment.number
             && (self.end..=self.end + GAP_BYTES).contains(&(entry.offset as usize))

@@ -1,7 +1,7 @@
-//! Lets old segments go. It never drops a segment before what it alone still says is durable elsewhere.
+//! Drops old segments. A segment is never dropped while it holds the only durable copy of live data.
 //!
-//! Segments go from the oldest on, so that what remains is always an unbroken end of the journal. Entries
-//! keep their segment; votes and purge marks last written in a segment that goes are written again first.
+//! Segments are dropped oldest first, so the rest of the journal has no gaps. Entries are never moved. Current votes and purge
+//! marks are copied to the active segment before their old segment is dropped.
 
 use std::sync::atomic::Ordering;
 
@@ -33,7 +33,7 @@ impl Writer {
             }
             Err(error) => return Err(error),
         };
-        // A write without room took back what was written again: only the old segments have it.
+        // The disk was full and the copies were discarded, so only the old segments hold these votes and purge marks.
         if self.full.is_some() {
             self.kept = before;
             return Ok(());
@@ -47,7 +47,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Notes for how many bytes of entries there is room in what is prepared; asks again for a segment that could not be had.
+    /// Updates the number of bytes available for entries. Also requests the spare segment again if it is missing.
     pub(super) fn note_room(&mut self) {
         self.spares.prepare(self.active.number + 1);
         let left = |len: u64, end| len.saturating_sub(spare::reserve(len) + end);
@@ -57,7 +57,7 @@ impl Writer {
     }
 
     fn rehome(&mut self, keep: u64) -> Result<(), JournalError> {
-        // The present segment must say where it begins before it becomes the oldest.
+        // The active segment needs its Start record before it becomes the oldest segment.
         self.start();
         let mut votes = Vec::new();
         let mut marks: Vec<(_, Mark)> = Vec::new();

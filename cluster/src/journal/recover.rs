@@ -1,6 +1,6 @@
-//! Opens the journal: reads all segments in order, cuts off a torn tail, refuses corruption by name, and says
-//! where to go on. It never skips a record, and never goes on in a segment of an earlier life: what a crash
-//! left behind the end of one can then never be taken for something new.
+//! Opens the journal: replays all segments in order, cuts off a torn tail, and finds the position for the writer. Corruption
+//! causes an error that names the location; a record is never skipped. Writing always continues in a new segment, so data that a
+//! crash left at the end of an old segment is never mistaken for new records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ struct Found {
     start: Option<u64>,
 }
 
-/// What reading the records in order builds up.
+/// The state built by replaying the records in order.
 struct Replay {
     index: Index,
     kept: BTreeMap<GroupId, Kept>,
@@ -47,11 +47,10 @@ struct Replay {
 struct Leftovers {
     /// There is a file to recycle.
     recycled: bool,
-    /// What the floor's name says, if there is one.
+    /// The sequence in the name of the floor file, if that file exists.
     floor: Option<u64>,
 }
 
-/// Opens the journal on this disk.
 pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened, JournalError> {
     let tidied = tidy(&*disk, config.segment_bytes);
     let leftovers = tidied.map_err(|error| JournalError::open("tidy", &error))?;
@@ -110,7 +109,7 @@ pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened,
     Ok(Opened { shared, writer })
 }
 
-/// Removes files that were being made; says what else there is.
+/// Removes unfinished temporary files, and looks for the recyclable file and the floor file.
 fn tidy(disk: &dyn Disk, segment_bytes: u64) -> std::io::Result<Leftovers> {
     let mut leftovers = Leftovers {
         recycled: false,
@@ -177,7 +176,7 @@ fn find_one(disk: &dyn Disk, number: u64) -> Result<Found, JournalError> {
     })
 }
 
-/// Splits off the segments at the end that hold nothing yet, and checks that all others begin properly.
+/// Splits off the unused segments at the end, and checks that all other segments have a Start record.
 fn split_blanks(found: &mut Vec<Found>) -> Result<Vec<Found>, JournalError> {
     let used = found
         .iter()
@@ -189,7 +188,7 @@ fn split_blanks(found: &mut Vec<Found>) -> Result<Vec<Found>, JournalError> {
         .iter()
         .find(|segment| segment.start.is_none())
         .map(|segment| segment.number);
-    // Older segments go only after a later one has its Start record.
+    // Older segments are dropped only after a later segment has its Start record.
     let lost = first.filter(|number| found.is_empty() && *number != 1);
     match bad.or(lost) {
         Some(number) => Err(damaged(
@@ -209,8 +208,7 @@ impl Found {
         Ok(bytes)
     }
 
-    /// Makes `end` the end of the segment, and all before it durable: what was read may still be in the page
-    /// cache only.
+    /// Truncates the segment at `end` and syncs it, because the replayed data may exist only in the page cache.
     fn cut(&mut self, end: u64) -> std::io::Result<()> {
         self.file.set_len(end)?;
         self.file.sync_data()?;
@@ -227,7 +225,7 @@ impl Found {
         }
     }
 
-    /// The error for the record that should be at `offset`; names what its header still says.
+    /// Builds the error for the record expected at `offset`, with group and index if the header is readable.
     fn corrupt(&self, bytes: &[u8], offset: usize, reason: &'static str) -> JournalError {
         let header = format::decode_header(bytes.get(offset..).unwrap_or(&[]), self.header.seed());
         JournalError::Corrupt {
@@ -243,7 +241,7 @@ impl Found {
 }
 
 impl Replay {
-    /// A segment that another one follows: it must be whole up to where that one begins.
+    /// Replays a segment other than the last. It must hold all records before `next`, the first sequence of the next segment.
     fn sealed(&mut self, segment: &Found, next: u64) -> Result<(), JournalError> {
         let bytes = segment.read()?;
         let end = self.records(segment, &bytes, next)?;
@@ -253,8 +251,7 @@ impl Replay {
         Ok(())
     }
 
-    /// The last segment with records: they end at a torn tail or where nothing was written. Says where, and
-    /// how many bytes were torn.
+    /// Replays the last segment with records, up to a torn tail or unwritten space. Returns the end offset and the torn bytes.
     fn last(&mut self, segment: &Found) -> Result<(u64, u64), JournalError> {
         let bytes = segment.read()?;
         let end = self.records(segment, &bytes, u64::MAX)?;
@@ -268,7 +265,7 @@ impl Replay {
         Ok((end as u64, torn_bytes(&bytes, end, &segment.header)))
     }
 
-    /// A segment that holds no Start record: nothing in it may have been durable.
+    /// Checks that a segment without a Start record never held durable records. Returns the number of torn bytes.
     fn blank(&self, segment: &Found) -> Result<u64, JournalError> {
         let bytes = segment.read()?;
         if self.outlived(&bytes, SEGMENT_HEADER, segment.header.seed()) {
@@ -281,13 +278,12 @@ impl Replay {
         Ok(torn_bytes(&bytes, SEGMENT_HEADER, &segment.header))
     }
 
-    /// Whether a record from `from` on says that the expected one had been durable.
+    /// Tells whether a record at or after offset `from` proves that the expected record was durable.
     fn outlived(&self, bytes: &[u8], from: usize, seed: u32) -> bool {
         records_after(bytes, from, seed).any(|(_, header)| header.synced >= self.expected)
     }
 
-    /// Replays the records of a segment up to the sequence `until`, or as long as they are good; says where
-    /// they end.
+    /// Replays a segment up to the sequence `until` or the first invalid record. Returns the offset where the replay stopped.
     fn records(
         &mut self,
         segment: &Found,
@@ -364,7 +360,7 @@ impl Replay {
         true
     }
 
-    /// What was durable, and all entries after a purge mark, must be there.
+    /// Checks that all records up to the floor, and all entries after a purge mark, were found.
     fn check(&self) -> Result<(), JournalError> {
         if self.expected <= self.floor {
             return Err(damaged(1, 0, "all segments are missing"));
@@ -382,7 +378,7 @@ impl Replay {
     }
 }
 
-/// Headers of this use of the segment from `from` on, wherever they are.
+/// Scans every aligned offset from `from` on for record headers written in the current use of the file.
 fn records_after(
     bytes: &[u8],
     from: usize,
@@ -392,8 +388,8 @@ fn records_after(
     offsets.filter_map(move |at| Some((at, format::decode_header(&bytes[at..], seed)?)))
 }
 
-/// How far torn records reach beyond the end of the good ones. In a recycled file only their headers can be
-/// told from what was there before.
+/// Returns how many bytes torn records extend past the last valid record. In a recycled file, only their headers can be
+/// distinguished from old data.
 fn torn_bytes(bytes: &[u8], end: usize, header: &SegmentHeader) -> u64 {
     let mut from = end;
     let mut torn = end;

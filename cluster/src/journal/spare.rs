@@ -1,8 +1,8 @@
-//! Segments before and after their use: prepares the next one ahead of time and recycles or removes the old
-//! ones, on a thread of its own. It never touches a segment that holds live records.
+//! Prepares the next segment ahead of time, and recycles or removes old segments, on a separate thread. Never touches a segment
+//! that holds live records.
 //!
-//! A file gets its segment name only when it is whole and durable: blocks, header, name, directory. So a named
-//! segment with a bad header is corrupt and not merely new.
+//! A file gets its segment name only when it is complete and durable. The order is: allocate, write the header, rename, sync the
+//! directory. So a named segment with a bad header is corrupt, not merely new.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -16,7 +16,7 @@ use super::{JournalConfig, JournalError};
 
 /// A file that is being filled with zeroes; worthless after a crash.
 pub(super) const FRESH: &str = "fresh.tmp";
-/// A former segment whose blocks serve again.
+/// A dropped segment whose file waits to be reused.
 pub(super) const RECYCLED: &str = "recycled.tmp";
 
 /// When the disk is full at open, a segment may be smaller by this factor.
@@ -24,18 +24,18 @@ const SMALLER: u64 = 256;
 /// Tasks that may wait for the thread.
 const TASKS: usize = 8;
 
-/// Bytes at the end of a segment that appends leave to votes, truncations and purges.
+/// Bytes reserved at the end of a segment for votes, truncations and purges.
 pub(super) fn reserve(segment_len: u64) -> u64 {
     (segment_len / 16).max(1024)
 }
 
-/// Longest data of an entry.
+/// Maximum length of an entry's data.
 pub(super) fn entry_max(segment_len: u64) -> usize {
     let taken = (SEGMENT_HEADER + 2 * RECORD_HEADER) as u64 + reserve(segment_len);
     (segment_len.saturating_sub(taken) & !7) as usize
 }
 
-/// Longest vote.
+/// Maximum length of a vote.
 pub(super) fn vote_max(segment_len: u64) -> usize {
     (reserve(segment_len) / 4).min(4096) as usize
 }
@@ -53,7 +53,7 @@ pub(super) fn segment_number(name: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-/// File name that says: all records up to this sequence were durable once.
+/// Name of the floor file, which records that all records up to `sequence` were durable.
 pub(super) fn floor_name(sequence: u64) -> String {
     format!("{sequence:016x}.floor")
 }
@@ -66,16 +66,16 @@ pub(super) fn floor_sequence(name: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-/// Makes and unmakes segments.
+/// Creates, recycles and removes segment files.
 pub(super) struct Maker {
     disk: Arc<dyn Disk>,
     segment_bytes: u64,
     min_free_bytes: u64,
     /// `RECYCLED` exists and has the length of a segment.
     recycled: bool,
-    /// What the name of the floor's file says; None when there is none yet.
+    /// The sequence in the name of the floor file. `None` if the file does not exist yet.
     floor: Option<u64>,
-    /// A failure to put away a segment, told at the next `make`.
+    /// An error from discarding a segment. The next `make` returns it.
     failed: Option<JournalError>,
 }
 
@@ -96,13 +96,13 @@ impl Maker {
         }
     }
 
-    /// The first segment after open: what was kept back is used, and on a full disk a small one does, so that
-    /// the journal can at least be purged.
+    /// Creates the first segment after open. It ignores `min_free_bytes` and falls back to a smaller segment on a full disk, so
+    /// that the journal can at least be purged.
     pub(super) fn make_first(&mut self, number: u64) -> Result<Segment, JournalError> {
         let smallest = (self.segment_bytes / SMALLER).max(1024);
         let mut len = self.segment_bytes;
         loop {
-            // A larger one leaves room for what else a start writes.
+            // Except at the smallest size, leave space for the other files that a node writes at startup.
             let kept = if len > smallest { len / 4 } else { 0 };
             match self.make_sized(number, len, kept) {
                 Err(JournalError::Full { .. }) if len / 2 >= smallest => len /= 2,
@@ -182,8 +182,8 @@ impl Maker {
         }
     }
 
-    /// Notes that all records up to this sequence are durable. Without the note, records missing at the end
-    /// after older segments went would look like records that never were.
+    /// Stores that all records up to `sequence` are durable. Without the floor, records lost from the end after older segments
+    /// were dropped would look as if they had never been written.
     pub(super) fn raise_floor(&mut self, sequence: u64) -> std::io::Result<()> {
         match self.floor {
             Some(floor) if floor >= sequence => return Ok(()),
@@ -196,7 +196,7 @@ impl Maker {
         self.disk.sync_dir()
     }
 
-    /// Puts away segments of which nothing is needed any more, now that all up to `floor` is durable.
+    /// Raises the floor to the durable sequence `floor`, then discards the unused segments.
     fn discard_all(&mut self, segments: Vec<Arc<Segment>>, floor: u64) {
         if let Err(error) = self.raise_floor(floor) {
             self.failed = Some(JournalError::dead("raise the floor", &error));
@@ -206,8 +206,8 @@ impl Maker {
         }
     }
 
-    /// Puts away a segment that nothing needs any more: its file serves again, unless one waits for that
-    /// already, it has another length, or a reader still holds it.
+    /// Recycles the file of an unused segment. Removes the file instead if another file already waits to be reused, if it has a
+    /// different length, or if a reader still holds it.
     pub(super) fn discard(&mut self, segment: Arc<Segment>) {
         if self.failed.is_some() {
             return;
@@ -222,7 +222,7 @@ impl Maker {
             self.disk.remove(&name)
         };
         self.recycled |= recycle;
-        // Synced one by one: segments may only ever be missing from the front.
+        // Sync after each segment, so that a crash cannot leave a gap between segments.
         if let Err(error) = put_away.and_then(|()| self.disk.sync_dir()) {
             self.failed = Some(JournalError::dead("put away a segment", &error));
         }
@@ -237,26 +237,26 @@ enum Task {
     },
 }
 
-/// Where the work is done.
+/// The thread on which the `Maker` runs.
 enum Workshop {
-    /// On the writer's own thread, until another is started.
+    /// The writer's own thread, until `spawn` is called.
     Here(Maker),
     Thread {
         tasks: SyncSender<Task>,
         made: Receiver<Result<Segment, JournalError>>,
         handle: JoinHandle<()>,
     },
-    /// No longer anywhere.
+    /// The `Maker` has stopped.
     Closed,
 }
 
-/// The writer's end: one segment ahead.
+/// The writer's handle to the `Maker`. Keeps one spare segment ready.
 pub(super) struct Spares {
     workshop: Workshop,
-    /// A segment was asked for and not fetched yet.
+    /// A segment was requested but not fetched yet.
     asked: bool,
     ready: Option<Segment>,
-    /// Why there never will be one again.
+    /// A fatal error: no more segments can be prepared.
     failed: Option<JournalError>,
 }
 
@@ -322,7 +322,7 @@ impl Spares {
         let earlier = self.asked;
         let mut made = self.fetch(number);
         if earlier && matches!(made, Err(JournalError::Full { .. })) {
-            // That was the state of the disk some time ago.
+            // The result of the earlier request may be stale, so retry.
             made = self.fetch(number);
         }
         self.ready = Some(made?);
@@ -339,7 +339,7 @@ impl Spares {
         }
     }
 
-    /// Bytes of the next segment, 0 while there is none. Never waits.
+    /// Length of the spare segment in bytes, or 0 if it is not ready. Never waits.
     pub(super) fn prepared(&mut self) -> u64 {
         if self.asked
             && let Workshop::Thread { made, .. } = &self.workshop
@@ -348,7 +348,7 @@ impl Spares {
             self.asked = false;
             match segment {
                 Ok(segment) => self.ready = Some(segment),
-                // It is asked for again when it is needed.
+                // The segment is requested again when it is needed.
                 Err(JournalError::Full { .. }) => {}
                 Err(error) => self.failed = Some(error),
             }
@@ -356,16 +356,15 @@ impl Spares {
         self.ready.as_ref().map_or(0, |segment| segment.len)
     }
 
-    /// The segment that is ready.
     pub(super) fn take(&mut self) -> Option<Segment> {
         self.ready.take()
     }
 
-    /// Puts away segments of which nothing is needed any more, now that all up to `floor` is durable.
+    /// Discards unused segments. All records up to `floor` must be durable.
     pub(super) fn discard(&mut self, segments: Vec<Arc<Segment>>, floor: u64) {
         match &mut self.workshop {
             Workshop::Here(maker) => maker.discard_all(segments, floor),
-            // When the thread is gone the next `ensure` says so.
+            // If the thread has exited, the next `ensure` reports the error.
             Workshop::Thread { tasks, .. } => drop(tasks.send(Task::Discard { segments, floor })),
             Workshop::Closed => {}
         }

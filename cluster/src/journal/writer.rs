@@ -1,5 +1,5 @@
-//! The one writer: takes what waits, stages it in one buffer, writes, syncs, reports. It never reports before
-//! the sync returned, and after the disk failed once it never writes again.
+//! The single writer: it takes queued requests, stages them in one buffer, writes, syncs and reports the results. It never
+//! reports success before the sync returns, and never writes again after a disk failure.
 //!
 //! ```text
 //! batch --stage--> buffer --flush: write, fdatasync--> segment --finish--> index, done
@@ -21,15 +21,15 @@ use super::queue::{Finished, Op, Request, Segment, Shared};
 use super::spare::{self, Spares};
 use super::{GroupId, JournalError, Mark};
 
-/// The buffer keeps this much between batches.
+/// Capacity that the buffer keeps between batches.
 const BUFFER_KEPT: usize = 1 << 20;
 
 /// Which part of a segment a record may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Room {
-    /// All but what is kept for the others.
+    /// Entries may not use the reserve at the end.
     Append,
-    /// Votes, truncations, purges: all of it.
+    /// Votes, truncations and purges may use the whole segment.
     Control,
 }
 
@@ -37,11 +37,11 @@ pub(super) enum Room {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Flushed {
     Whole,
-    /// The disk had no room after all: appends in the buffer were refused, the rest is durable.
+    /// The write hit a full disk. The appends in the buffer were rejected, and the other requests are durable.
     WithoutAppends,
 }
 
-/// Small state of a group, which must outlive the segment it stands in.
+/// The vote and purge mark of a group. They must outlive the segments that hold them.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Kept {
     /// The latest written vote and its segment.
@@ -53,9 +53,9 @@ pub(super) struct Kept {
 pub(super) struct Writer {
     pub(super) shared: Arc<Shared>,
     pub(super) spares: Spares,
-    /// The segment that is written.
+    /// The segment that is being written.
     pub(super) active: Arc<Segment>,
-    /// Where its written part ends.
+    /// The offset where the written part of the active segment ends.
     pub(super) end: u64,
     /// The segment has its Start record, on disk or in the buffer.
     pub(super) started: bool,
@@ -65,7 +65,7 @@ pub(super) struct Writer {
     sequence: u64,
     /// All records up to this sequence are durable.
     pub(super) synced: u64,
-    /// Raised whenever the buffer is emptied.
+    /// Incremented whenever the buffer is emptied.
     emptied: u64,
     /// Requests of the batch that are not staged yet.
     todo: VecDeque<Request>,
@@ -73,13 +73,13 @@ pub(super) struct Writer {
     staged: Vec<Finished>,
     /// Requests that are durable or refused.
     finished: Vec<Finished>,
-    /// Groups of which an append of this batch was refused, and why the first one was.
+    /// Groups with a rejected append in this batch. `full` holds the first error.
     refused: BTreeSet<GroupId>,
     pub(super) full: Option<JournalError>,
     pub(super) kept: BTreeMap<GroupId, Kept>,
 }
 
-/// Where the journal goes on after open.
+/// The position where the writer continues after open.
 pub(super) struct Position {
     pub(super) active: Arc<Segment>,
     /// Sequence of the next record; all before it are durable.
@@ -87,7 +87,7 @@ pub(super) struct Position {
     pub(super) kept: BTreeMap<GroupId, Kept>,
 }
 
-/// Where the buffer stood before a request was staged.
+/// The state of the buffer before a request was staged.
 struct Before {
     segment: u64,
     emptied: u64,
@@ -117,14 +117,14 @@ impl Writer {
         }
     }
 
-    /// From now on the next segment is prepared by a thread while this one is written.
+    /// Starts the thread that prepares the next segment while the active segment is written.
     pub(super) fn prepare_ahead(&mut self) -> std::io::Result<()> {
         self.spares.spawn()?;
         self.spares.prepare(self.active.number + 1);
         Ok(())
     }
 
-    /// Works until the journal is closed and nothing waits, or the disk fails.
+    /// Runs until the journal is closed and the queue is empty, or until the disk fails.
     pub(super) fn run(mut self) {
         let _guard = DeadOnPanic(Arc::clone(&self.shared));
         loop {
@@ -135,7 +135,7 @@ impl Writer {
         }
     }
 
-    /// One batch. An error is final and has been told to everyone who waits.
+    /// Processes one batch. A returned error is fatal, and all waiting callers have already received it.
     pub(super) fn turn(&mut self, batch: Vec<Request>) -> Result<(), JournalError> {
         let removes = |request: &Request| matches!(request.op, Op::Truncate { .. } | Op::Purge(_));
         let removal = batch.iter().any(removes);
@@ -264,7 +264,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Puts a record into the buffer, going on to the next segment when this one has no room; says where.
+    /// Adds a record to the buffer, and returns its segment and offset. Rolls to the next segment if the record does not fit.
     fn put(&mut self, label: Label, data: &[u8], room: Room) -> Result<(u64, u32), JournalError> {
         if !self.fits(data.len(), room) {
             self.roll(room)?;
@@ -284,7 +284,7 @@ impl Writer {
         }
     }
 
-    /// Begins the segment, if it is not begun yet.
+    /// Adds the Start record if the active segment has none yet.
     pub(super) fn start(&mut self) {
         if !self.started {
             self.started = true;
@@ -304,8 +304,8 @@ impl Writer {
         self.sequence += 1;
     }
 
-    /// Goes on to the next segment. Fails with Full, and nothing changed, when there is none, or when the
-    /// append that is being staged fell out of the buffer.
+    /// Switches to the next segment. Fails with `Full` and stays in the active segment if no next segment is available, or if the
+    /// flush discarded the append that is being staged.
     fn roll(&mut self, room: Room) -> Result<(), JournalError> {
         if let (Room::Append, Some(full)) = (room, &self.full) {
             return Err(full.clone());
@@ -338,7 +338,7 @@ impl Writer {
                 if matches!(one.request.op, Op::Append { .. }) {
                     self.refuse(one.request);
                 } else {
-                    // It was in this buffer before, so it fits.
+                    // The request was in this buffer before, so it fits.
                     restaged = restaged.and_then(|()| self.stage_op(&one.request, &mut Vec::new()));
                     self.staged.push(one);
                 }
@@ -349,8 +349,7 @@ impl Writer {
         Ok(flushed)
     }
 
-    /// Writes and syncs the buffer. The inner error is Full, with nothing of the buffer left on the disk; the
-    /// outer one is final.
+    /// Writes and syncs the buffer. The inner error is `Full`: no part of the buffer stays on disk. The outer error is fatal.
     fn write(&mut self) -> Result<Result<(), JournalError>, JournalError> {
         if self.buffer.is_empty() {
             return Ok(Ok(()));
@@ -378,7 +377,7 @@ impl Writer {
         Ok(Ok(()))
     }
 
-    /// Overwrites what a failed write left behind: the same sequences are used again in the same place.
+    /// Zeroes the bytes of a failed write. They could look valid later, because the same sequences are reused at this offset.
     fn scrub(&self, written: usize) -> Result<(), JournalError> {
         if written == 0 {
             return Ok(());
@@ -415,14 +414,14 @@ impl Writer {
         });
     }
 
-    /// Takes the records of a refused append out again.
+    /// Removes the records of a rejected append.
     fn retract(&mut self, group: GroupId, first: u64, before: &Before) -> Result<(), JournalError> {
         if self.active.number != before.segment {
-            // Some of its records are in an earlier segment; what is in the buffer is of this request alone.
+            // Some of its records are in an earlier segment. The buffer holds only records of this request.
             self.rewind();
             return self.put_truncate(group, first).map_err(exhausted);
         }
-        // Otherwise none is on the disk: they are in the buffer, or were dropped with it.
+        // Otherwise none of its records is on disk: they are in the buffer, or were dropped with the buffer.
         if self.emptied == before.emptied {
             self.buffer.truncate(before.len);
             self.sequence = before.sequence;
@@ -439,8 +438,8 @@ impl Writer {
         self.started = self.end > SEGMENT_HEADER as u64;
     }
 
-    /// When nothing waits, writes that all is durable, so that damage to the last batch is told from a torn
-    /// tail. Not synced: it need not survive a power cut, and the next batch overwrites it.
+    /// Writes a seal if the queue is empty, so that recovery can distinguish damage to the last batch from a torn tail. The seal
+    /// is not synced: it need not survive a power cut, and the next batch overwrites it.
     fn seal(&mut self) -> Result<(), JournalError> {
         let room = self.end + RECORD_HEADER as u64 <= self.active.len;
         if self.end == SEGMENT_HEADER as u64 || !room || !self.shared.idle() {
@@ -467,8 +466,7 @@ impl Writer {
     }
 }
 
-/// What is kept in each segment for votes, truncations and purges is used up. They took effect already, so
-/// this is final.
+/// Makes `Full` fatal when the reserve for votes, truncations and purges is used up, because they have already taken effect.
 fn exhausted(error: JournalError) -> JournalError {
     match error {
         JournalError::Full { .. } => JournalError::Dead {
@@ -478,7 +476,7 @@ fn exhausted(error: JournalError) -> JournalError {
     }
 }
 
-/// Tells everyone who waits when the writer panics.
+/// Fails all queued requests if the writer panics.
 struct DeadOnPanic(Arc<Shared>);
 
 impl Drop for DeadOnPanic {

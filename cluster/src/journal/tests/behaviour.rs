@@ -1,4 +1,4 @@
-//! What callers may rely on, on a real disk and through the public handle.
+//! The guarantees for callers, mostly tested on a real disk through the public handle.
 
 use std::sync::mpsc;
 
@@ -13,7 +13,7 @@ fn open(dir: &tempfile::TempDir, config: JournalConfig) -> Journal {
     Journal::open(dir.path(), config).unwrap()
 }
 
-/// A `done` and where it reports.
+/// A `done` callback and the channel that receives its result.
 fn report() -> (Done, mpsc::Receiver<Result<(), JournalError>>) {
     let (tx, rx) = mpsc::channel();
     (Box::new(move |result| tx.send(result).unwrap()), rx)
@@ -115,7 +115,7 @@ fn one_batch_is_one_sync() {
     assert_eq!(rig.shared.stats().appended, 10);
 }
 
-/// Group commit over all groups: what comes while a flush is under way is in the next one, however many groups it is of.
+/// Group commit: all requests that arrive during a flush share the next flush, whatever their groups.
 #[test]
 fn groups_that_wait_for_a_flush_share_the_next_one() {
     let disk = SimDisk::new();
@@ -134,7 +134,7 @@ fn groups_that_wait_for_a_flush_share_the_next_one() {
     let second = disk.hold_sync();
     first.go_on();
     second.wait();
-    // All are written, at once, and only the one of the first flush has an answer.
+    // One write holds all eight requests. Only the request of the first flush is acknowledged so far.
     let written = disk.last_write(&segment_name(1));
     assert_eq!(written, 8 * format::record_size(50));
     assert_eq!(told.try_iter().collect::<Vec<_>>(), [(0, Ok(()))]);
@@ -344,7 +344,7 @@ fn groups_that_keep_the_journal_long_are_named_with_what_has_to_go() {
     );
     assert_eq!(journal.pinning(long / 2), [(GroupId(5), 1)]);
     purge(&journal, GroupId(5), 1).unwrap();
-    // Old segments go before the next request is taken.
+    // The writer drops old segments before it takes the next request.
     vote(&journal, GroupId(5), b"vote").unwrap();
     assert!(journal.stats().bytes <= long / 2);
     assert_eq!(journal.pinning(long / 2), []);
@@ -356,7 +356,7 @@ fn groups_that_keep_the_journal_long_are_named_with_what_has_to_go() {
 
 #[test]
 fn purged_segment_is_read_to_the_end_by_who_holds_it() {
-    // The entries are found, then purged and their segment dropped and used again, then read.
+    // A reader holds a segment while its entries are purged and it is dropped. The file must not be reused.
     let mut rig = Rig::open(&SimDisk::new(), small()).unwrap();
     rig.submit(1, Step::Append(records(1, 5, 400)));
     rig.turn().unwrap();

@@ -1,4 +1,4 @@
-//! Damage to what was durable: named and refused, never skipped.
+//! Damage to durable data causes an error that names the location. It is never skipped.
 
 use super::super::format::{
     self, Kind, RECORD_HEADER, RecordHeader, SEGMENT_HEADER, SegmentHeader,
@@ -18,7 +18,7 @@ fn prepared() -> (SimDisk, World) {
     (disk, rig.world().clone())
 }
 
-/// The records of a segment, with where they begin.
+/// The records of a segment, with their offsets.
 fn records_of(bytes: &[u8]) -> Vec<(usize, RecordHeader)> {
     let seed = SegmentHeader::decode(bytes).unwrap().seed();
     let mut found = Vec::new();
@@ -50,7 +50,7 @@ fn any_flipped_bit_is_refused_by_name_or_changes_nothing() {
             let what = format!("{name}, byte {byte}, record {hit:?}");
             match (Rig::open(&bad, small()), hit) {
                 (Ok(rig), None) => assert_eq!(*rig.world(), world, "{what}"),
-                // The seal is not needed, only useful.
+                // The journal also opens without a valid seal.
                 (Ok(rig), Some((_, header))) if header.kind == Kind::Seal => {
                     assert_eq!(*rig.world(), world, "{what}")
                 }
@@ -62,7 +62,7 @@ fn any_flipped_bit_is_refused_by_name_or_changes_nothing() {
                     );
                 }
                 (Err(error), Some((at, header))) => {
-                    // A damaged header can not name its group.
+                    // The group is unknown if the header is damaged.
                     let named = byte >= at + RECORD_HEADER;
                     let entry = named && header.kind == Kind::Entry;
                     let JournalError::Corrupt {
@@ -87,7 +87,7 @@ fn any_flipped_bit_is_refused_by_name_or_changes_nothing() {
 #[test]
 fn damage_to_the_last_batch_is_refused_after_kill_and_reopen() {
     let (disk, _) = prepared();
-    // Opened and left alone: what was there is known to be durable, though nothing was written since.
+    // Opening alone marks the existing records as durable, even if nothing is written afterwards.
     drop(Rig::open(&disk, small()).unwrap());
     let segments = disk
         .names()

@@ -14,7 +14,7 @@ const FATES: [Fate; 5] = [
     Fate::Random(3),
 ];
 
-/// What `rig` came up with must be a state between the last that was acknowledged and the last submitted.
+/// Checks that `after` recovered a state between the last acknowledged and the last submitted request of `before`.
 fn kept(before: &Rig, after: &Rig, what: &str) {
     let allowed = &before.history[before.acked()..];
     assert!(
@@ -24,7 +24,7 @@ fn kept(before: &Rig, after: &Rig, what: &str) {
     );
 }
 
-/// Works on, closes, and opens again: nothing of the crash may come back.
+/// Writes more and reopens the journal. Records lost in the crash must not reappear.
 fn goes_on(mut rig: Rig, seed: u64, what: &str) {
     rig.work(&mut Dice(seed), 3).unwrap();
     for disk in [rig.disk.clone(), rig.disk.reboot(Fate::AllLost)] {
@@ -87,7 +87,7 @@ fn crash_while_opening_after_a_crash_keeps_what_was_acknowledged() {
                 let what = format!("{first:?}, crash at {at} while opening, {second:?}");
                 let disk = disk.reboot(first);
                 disk.crash_at(at);
-                // The last operation may be one whose failure open need not notice.
+                // Open may succeed, because it need not notice a failure of its last operation.
                 drop(Rig::open(&disk, small()));
                 let disk = disk.reboot(second);
                 let after =
@@ -105,7 +105,7 @@ fn torn_tail_at_every_byte_is_cut_and_measured() {
     let mut rig = Rig::open(&disk, small()).unwrap();
     rig.submit(1, Step::Append(records(1, 3, 100)));
     rig.turn().unwrap();
-    // The write is done and the sync is not.
+    // Crash after the write, before the sync completes.
     disk.crash_at(disk.ops() + 2);
     rig.submit(1, Step::Append(records(4, 2, 90)));
     rig.submit(2, Step::Append(records(7, 1, 33)));
@@ -123,7 +123,7 @@ fn torn_tail_at_every_byte_is_cut_and_measured() {
     for cut in 0..=len {
         let what = format!("cut at {cut}");
         let after = Rig::open(&disk.reboot(Fate::LastCut(cut)), small()).unwrap();
-        // A record is whole without the zeroes that fill it up.
+        // A record is complete even without its padding.
         let (mut whole, mut count) = (0, 0);
         for (size, data) in sizes.iter().zip([90, 90, 33]) {
             if cut < whole + format::RECORD_HEADER + data {
@@ -150,7 +150,7 @@ fn torn_tail_at_every_byte_is_cut_and_measured() {
 
 #[test]
 fn record_that_outlives_a_torn_one_never_comes_back() {
-    // First of the batch is lost, second is kept: the same first record written again must not revive it.
+    // The first record of the batch is lost and the second survives. Rewriting the first must not revive the second.
     let disk = SimDisk::new();
     let mut rig = Rig::open(&disk, small()).unwrap();
     rig.submit(1, Step::Append(records(1, 1, 464)));
@@ -190,7 +190,7 @@ fn record_behind_a_lost_start_never_comes_back() {
         let mut rig = Rig::open(&disk, small()).unwrap();
         if *rig.world() == World::default() {
             empty += 1;
-            // Another request waits, so the writer does not seal what might be revived.
+            // Another request is queued, so the writer puts no seal over the stale record.
             rig.submit(1, Step::Append(records(1, 1, 464)));
             let batch = rig.shared.take();
             let world = rig.world().clone();
@@ -205,7 +205,7 @@ fn record_behind_a_lost_start_never_comes_back() {
 
 #[test]
 fn segment_stays_until_the_purge_of_its_entries_is_durable() {
-    // A purge of group 2 lets segments go while one of group 1 took effect in memory only.
+    // A purge of group 2 frees segments while a purge of group 1 is not durable yet.
     for (queued, purges) in [(false, 1), (true, 1), (false, 2), (true, 2)] {
         let disk = SimDisk::new();
         let mut rig = Rig::open(&disk, small()).unwrap();

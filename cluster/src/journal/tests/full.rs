@@ -1,4 +1,4 @@
-//! A full disk refuses appends whole and can be purged; a broken one ends everything.
+//! On a full disk, appends are rejected as a whole and purges still work. A disk failure is fatal.
 
 use super::sim::{Fate, Fault, SimDisk};
 use super::*;
@@ -15,7 +15,7 @@ fn reopened(rig: &Rig) -> World {
         .clone()
 }
 
-/// A disk with room for `segments`, filled until an append is refused; the state of the journal then.
+/// Fills a disk with room for `segments` until an append is rejected. Also returns the expected state of the journal.
 fn filled(segments: u64) -> (Rig, World) {
     let disk = SimDisk::new();
     disk.limit(segments * 4096);
@@ -177,7 +177,7 @@ fn a_vote_that_could_not_be_written_again_keeps_its_segment() {
         rig.submit(2, Step::Vote(Bytes::from_static(b"kept")));
         rig.submit(1, Step::Append(records(1, 30, 500)));
         rig.turn().unwrap();
-        // In the first purge, or as the vote is written again behind it.
+        // The fault hits the first purge, or the copying of the vote after that purge.
         disk.fail(Fault::NoRoomLater(writes));
         for index in [20, 30] {
             rig.submit(1, Step::Purge(Mark { index, term: 1 }));
@@ -193,7 +193,7 @@ fn append_refused_by_a_write_without_room_never_comes_back() {
     let mut rig = Rig::open(&disk, small()).unwrap();
     rig.submit(1, Step::Append(records(1, 1, 20)));
     rig.turn().unwrap();
-    // Another request waits each time, so the writer does not seal what might come back.
+    // Another request is queued each time, so the writer puts no seal over the rejected records.
     for (step, fault) in [
         (records(2, 2, 104), Some(Fault::NoRoom(304))),
         (records(2, 1, 104), None),

@@ -1,5 +1,5 @@
-//! The suite that the journal must pass: crash at every write, torn tail at every byte, full disk, corrupt
-//! record, lying sync, and random work against a model. Every failure says its seed and step.
+//! Tests of the journal: a crash at every write, a torn tail at every byte, a full disk, corrupt records, a lying sync, and
+//! random requests against a model. Every failure prints its seed and step.
 #![allow(clippy::unwrap_used)]
 
 mod behaviour;
@@ -34,7 +34,7 @@ fn small() -> JournalConfig {
     }
 }
 
-/// Seeded, so that a failure can be repeated.
+/// A seeded random generator, so that a failure can be reproduced.
 #[derive(Clone)]
 struct Dice(u64);
 
@@ -53,17 +53,17 @@ impl Dice {
     }
 }
 
-/// What became of the requests, in the order in which they were reported.
+/// The results of the requests, in the order in which they were reported.
 type Reports = Arc<Mutex<Vec<(usize, Result<(), JournalError>)>>>;
 
-/// A journal whose writer runs when the test says so, beside a model of what it must hold.
+/// A journal whose writer is stepped by the test, and a model of its expected content.
 struct Rig {
     disk: SimDisk,
     shared: Arc<Shared>,
     writer: Writer,
     /// The model after every record that was submitted; the first is the state at open.
     history: Vec<World>,
-    /// For each request, the place in `history` when all of it is done.
+    /// For each request, the index in `history` of the state after the whole request.
     ends: Vec<usize>,
     reports: Reports,
 }
@@ -109,12 +109,12 @@ impl Rig {
         }
     }
 
-    /// Lets the writer take what waits.
+    /// Lets the writer process one batch.
     fn turn(&mut self) -> Result<(), JournalError> {
         self.writer.turn(self.shared.take())
     }
 
-    /// The place in `history` up to which everything was reported durable.
+    /// The index in `history` of the last state that was reported as durable.
     fn acked(&self) -> usize {
         let reports = self.reports.lock();
         let good = reports.iter().filter(|(_, result)| result.is_ok());
@@ -130,7 +130,7 @@ impl Rig {
         reports.into_iter().map(|(_, result)| result).collect()
     }
 
-    /// Random work in batches; ends early when the disk fails.
+    /// Runs batches of random requests. Stops early if the disk fails.
     fn work(&mut self, dice: &mut Dice, batches: usize) -> Result<(), JournalError> {
         for _ in 0..batches {
             for _ in 0..=dice.below(4) {

@@ -1,4 +1,4 @@
-//! What a journal must hold, kept in plain vectors.
+//! A model of the journal's expected content, in plain vectors.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub(super) struct Log {
     pub(super) vote: Option<Bytes>,
 }
 
-/// All groups of which anything is kept.
+/// All groups that have entries, a purge mark or a vote.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct World(pub(super) BTreeMap<u32, Log>);
 
@@ -37,7 +37,7 @@ impl Step {
         }
     }
 
-    /// The parts that a crash can tear apart.
+    /// Splits the request into single records, because a crash can happen between any two.
     pub(super) fn each(&self, mut take: impl FnMut(&Self)) {
         match self {
             Self::Append(records) => records
@@ -74,7 +74,7 @@ impl Log {
 }
 
 impl World {
-    /// What the journal says.
+    /// Reads the actual content of the journal.
     pub(super) fn of(shared: &Shared) -> Result<Self, JournalError> {
         let mut world = Self::default();
         for group in shared.with_index(|index| index.groups()) {
@@ -110,7 +110,7 @@ impl World {
         }
     }
 
-    /// Something that the journal must accept now: mostly appends, and purges enough to let segments go.
+    /// Returns a random valid request: mostly appends, with enough purges to drop segments.
     pub(super) fn random_step(&self, group: u32, dice: &mut Dice) -> Step {
         let log = self.log(group);
         let next = log.next();
@@ -120,7 +120,7 @@ impl World {
             1 => Step::Truncate {
                 from: first.max(next.saturating_sub(dice.below(4))),
             },
-            // Up to everything, and now and then beyond.
+            // Purge a part or all of the log, and sometimes past its end.
             2 | 3 if next > 0 => {
                 let index =
                     (first + dice.below(next - first + 1)).saturating_sub(1) + dice.below(8) / 7;

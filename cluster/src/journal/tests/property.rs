@@ -33,7 +33,7 @@ proptest! {
                 let tx = tx.clone();
                 let done: Done = Box::new(move |result| tx.send(result).unwrap());
                 journal.request(GroupId(group), random.op(), done);
-                // Not always: most of the time several wait.
+                // Compare only sometimes, so that several requests are usually queued.
                 if dice.below(8) == 0 {
                     prop_assert_eq!(&world(&journal), &model, "step {}", step);
                 }

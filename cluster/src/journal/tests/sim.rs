@@ -1,5 +1,5 @@
-//! A disk that breaks on command. What is not synced may be lost at a crash: any subset of the writes, each
-//! whole, in part, or cut at any byte; names only from the last one back, as a journaling file system does.
+//! A simulated disk with fault injection. A crash may lose any subset of the unsynced writes: entirely, in part, or from any byte
+//! on. Unsynced directory changes are lost newest first, as in a journaling file system.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +12,7 @@ use super::super::disk::{Disk, DiskFile};
 use super::Dice;
 
 const SECTOR: usize = 512;
-/// How long a thread may take to get somewhere.
+/// Timeout for waiting on another thread.
 pub(super) const LIMIT: Duration = Duration::from_secs(30);
 
 /// What a crash does to writes that are not synced.
@@ -20,13 +20,13 @@ pub(super) const LIMIT: Duration = Duration::from_secs(30);
 pub(super) enum Fate {
     AllLost,
     AllKept,
-    /// Each on its own: lost, kept, some of its sectors, or cut at any byte.
+    /// Each write is independently lost, kept, reduced to some of its sectors, or cut at any byte.
     Random(u64),
-    /// All kept, but of the last one this many bytes.
+    /// All writes are kept, but the last is cut to this many bytes.
     LastCut(usize),
 }
 
-/// A failure to come.
+/// A failure to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     /// The next sync fails.
@@ -35,7 +35,7 @@ pub(super) enum Fault {
     Write,
     /// The next write stops for lack of room after this many bytes.
     NoRoom(usize),
-    /// So many writes work, and the one behind them finds no room.
+    /// This many writes succeed, then one write fails for lack of room.
     NoRoomLater(usize),
 }
 
@@ -65,7 +65,7 @@ struct State {
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
     pending_names: Vec<Naming>,
-    /// Operations that change anything, so far.
+    /// Number of modifying operations so far.
     ops: u64,
     crash_at: Option<u64>,
     crashed: bool,
@@ -79,20 +79,20 @@ struct State {
     gate: Option<Gate>,
 }
 
-/// Where a sync says that it has begun, and is let go on.
+/// The disk's side of a held sync: it reports that the sync has begun and waits for the release.
 struct Gate {
     begun: mpsc::Sender<()>,
     go_on: mpsc::Receiver<()>,
 }
 
-/// A sync to come, which takes until it is let go on.
+/// The test's side of a held sync. The sync blocks until the test calls `go_on`.
 pub(super) struct Held {
     begun: mpsc::Receiver<()>,
     go_on: mpsc::Sender<()>,
 }
 
 impl Held {
-    /// Waits until it is under way.
+    /// Waits until the sync has begun.
     pub(super) fn wait(&self) {
         self.begun.recv_timeout(LIMIT).expect("a sync begins");
     }
@@ -201,7 +201,7 @@ fn torn(bytes: &mut Vec<u8>, offset: usize, data: &[u8], dice: &mut Dice) {
 }
 
 impl State {
-    /// Counts an operation; false when the power goes off at it.
+    /// Counts an operation. Returns false if the power fails during this operation.
     fn op(&mut self) -> io::Result<bool> {
         if self.crashed {
             return Err(io::Error::other("the power is off"));
@@ -250,7 +250,7 @@ impl SimDisk {
         })))
     }
 
-    /// The disk after the power came back. Names are lost from a random one on, or as the fate says.
+    /// Returns the disk after a power cut. `fate` decides which unsynced writes and directory changes survive.
     pub(super) fn reboot(&self, fate: Fate) -> Self {
         let state = self.0.lock();
         let mut dice = Dice(if let Fate::Random(seed) = fate {
