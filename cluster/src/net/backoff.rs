@@ -19,13 +19,13 @@ impl Backoff {
         Self { next: FIRST }
     }
 
-    /// After a connection that worked.
+    /// Returns to the shortest delay. Call this after a connection has worked.
     pub fn reset(&mut self) {
         self.next = FIRST;
     }
 
-    /// The next delay: between half and all of the current step, so that nodes which lost each
-    /// other at one moment do not return at one moment.
+    /// Returns the next delay: a random 50% to 100% of the current step, so that nodes that were disconnected at the same time do
+    /// not all reconnect at the same time.
     pub fn delay(&mut self) -> Duration {
         let step = self.next;
         self.next = (step * 2).min(LAST);

@@ -1,4 +1,4 @@
-//! Calls under way on one outbound control stream: each waits for the answer that repeats its number.
+//! Calls in flight on one outbound control stream. Each call waits for the response with the same call number.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,38 +13,38 @@ use tokio_util::sync::CancellationToken;
 use super::outbox::{Outbox, PushError};
 use super::{CallError, Haste, PeerIdentity, UNKNOWN_REQUEST};
 
-/// Bytes of bulk requests without an answer: 42 ms on a link of 100 Mbit/s. A larger request goes alone.
+/// Limit for the bytes of bulk requests in flight: 42 ms on a 100 Mbit/s link. A larger request is sent alone.
 const BULK_BYTES_MAX: usize = 512 << 10;
-/// A smaller request delays nobody and is not counted: a CONNECT in an idle group does not wait for the payloads of other groups.
+/// Smaller requests cause no delay and are not counted, so a CONNECT in an idle group does not wait for other groups' payloads.
 const BULK_BYTES_MIN: usize = 2 << 10;
 
-/// A call without an answer.
+/// A call in flight.
 #[derive(Debug)]
 struct Call {
     caller: oneshot::Sender<Body>,
-    /// Given back when the answer arrives, whenever the caller reads it.
+    /// Released when the response arrives, even if the caller reads the response later.
     _bulk: Option<OwnedSemaphorePermit>,
 }
 
 /// One established outbound stream, shared by its reader and all callers.
 #[derive(Debug)]
 pub struct Session {
-    /// Who answers.
+    /// The node at the other end.
     pub peer: PeerIdentity,
     outbox: Outbox,
     /// Number of the last call.
     last: AtomicU64,
-    /// Calls without an answer; `None` once the stream has ended. Bounded by `permits`.
+    /// Calls in flight, or `None` once the stream has ended. Bounded by `permits`.
     waiting: Mutex<Option<HashMap<u64, Call>>>,
     permits: Arc<Semaphore>,
     /// Free bytes for bulk requests.
     bulk: Arc<Semaphore>,
-    /// Cancelled when the peer is known to be another process by now.
+    /// Cancelled when the peer is known to have a newer incarnation.
     expired: CancellationToken,
 }
 
 impl Session {
-    /// A stream with nothing under way, that takes up to `calls_max` calls at a time.
+    /// Creates a session that allows up to `calls_max` calls in flight.
     pub fn new(peer: PeerIdentity, outbox: Outbox, calls_max: usize) -> Self {
         Self {
             peer,
@@ -73,7 +73,7 @@ impl Session {
             Some(waiting) => waiting.insert(call, Call { caller, _bulk }),
             None => return Err(CallError::Unreachable),
         };
-        // From here on the answer's drop takes the call off the list, whatever happens.
+        // From here on, dropping `answer` removes the call from `waiting`, also on errors and cancellation.
         let answer = Answer {
             session: Arc::clone(self),
             call,
@@ -100,14 +100,14 @@ impl Session {
         room.await.map(Some).map_err(|_| CallError::Unreachable)
     }
 
-    /// Hands an answer to its caller. Late answers, and those nobody asked for, are dropped.
+    /// Passes a response to its caller. Late and unexpected responses are dropped.
     pub fn answered(&self, envelope: Envelope) {
         let call = match self.waiting.lock().as_mut() {
             Some(waiting) => waiting.remove(&envelope.call),
             None => None,
         };
         if let (Some(call), Some(body)) = (call, envelope.body) {
-            // A caller that gave up in this moment does not mind.
+            // The caller may have just given up, which is harmless.
             let _ = call.caller.send(body);
         }
     }
@@ -119,12 +119,12 @@ impl Session {
         self.bulk.close();
     }
 
-    /// Asks for the stream to be made anew.
+    /// Requests a reconnect.
     pub fn expire(&self) {
         self.expired.cancel();
     }
 
-    /// Resolves once the stream has to be made anew.
+    /// Resolves once a reconnect was requested.
     pub async fn expired(&self) {
         self.expired.cancelled().await;
     }
@@ -135,7 +135,7 @@ impl Session {
     }
 }
 
-/// A request that was sent; resolves with its answer. Dropped, it forgets the call.
+/// The pending response to a request. Dropping it abandons the call.
 #[derive(Debug)]
 pub struct Answer {
     session: Arc<Session>,
@@ -145,7 +145,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// The answer, or why there will be none. The caller sets the time limit.
+    /// Waits for the response. The caller must apply a timeout.
     pub async fn wait(mut self) -> Result<Body, CallError> {
         match (&mut self.receiver).await {
             Ok(Body::Error(text)) if text == UNKNOWN_REQUEST => Err(CallError::Unknown),

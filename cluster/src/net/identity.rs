@@ -1,5 +1,4 @@
-//! Who a node is to others: its id, its cluster, its incarnation, and the check of a handshake.
-//! It opens no connection.
+//! The identity of a node (id, cluster and incarnation) and the handshake checks. This module opens no connections.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,11 +9,11 @@ use tokio::sync::watch;
 use crate::id::NodeId;
 use crate::level::FeatureLevel;
 
-/// Version of the protocol between nodes. A peer with another one is refused.
+/// Version of the protocol between nodes. A peer with a different version is rejected.
 pub const PROTOCOL: u32 = 4;
 
-/// What this node says of itself. The cluster and the incarnation may change while it runs; each
-/// change is made known to all peers by a new handshake.
+/// The identity that this node sends in handshakes. The cluster id and the incarnation may change at run time. Each change causes
+/// a new handshake with all peers.
 #[derive(Debug)]
 pub struct Identity {
     node_id: NodeId,
@@ -22,11 +21,11 @@ pub struct Identity {
     /// `host:port` of the cluster port, as others reach it.
     advertise: String,
     claims: watch::Sender<Claims>,
-    /// The highest that this node knows.
+    /// The highest feature level that this node supports.
     known: FeatureLevel,
-    /// Drawn at random by this process.
+    /// A random number that identifies this process.
     process: u64,
-    /// That of the cluster, as far as it has been heard; 0 before. Told in handshakes to come: all who are members now know it.
+    /// The cluster's feature level, or 0 if unknown. A change needs no new handshake, because all current members support it.
     cluster_level: AtomicU32,
 }
 
@@ -35,12 +34,12 @@ pub struct Identity {
 pub struct Claims {
     /// 0 until the node belongs to a cluster.
     pub cluster_id: u64,
-    /// Number of the current life of the node, higher at every start.
+    /// The incarnation of the node. It increases at every start.
     pub incarnation: u64,
 }
 
 impl Identity {
-    /// An identity whose name and address stay as they are.
+    /// Creates an identity. Its name and address never change.
     pub fn new(node_id: NodeId, name: &str, advertise: &str, claims: Claims) -> Self {
         Self {
             node_id,
@@ -53,22 +52,22 @@ impl Identity {
         }
     }
 
-    /// The same, of a node that knows another feature level.
+    /// Sets the highest feature level that this node supports.
     pub fn knowing(self, known: FeatureLevel) -> Self {
         Self { known, ..self }
     }
 
-    /// The same, of a process that drew this number.
+    /// Sets the random number that identifies this process.
     pub fn of_process(self, process: u64) -> Self {
         Self { process, ..self }
     }
 
-    /// What this process drew.
+    /// The random number that identifies this process.
     pub fn process(&self) -> u64 {
         self.process
     }
 
-    /// The cluster's feature level is known here.
+    /// Stores the cluster's feature level for future handshakes.
     pub fn set_cluster_level(&self, level: FeatureLevel) {
         self.cluster_level.store(level.number(), Ordering::Relaxed);
     }
@@ -106,12 +105,12 @@ impl Identity {
         });
     }
 
-    /// Follows the claims; the current ones count as seen.
+    /// Subscribes to changes of the claims. The current value counts as seen.
     pub fn watch(&self) -> watch::Receiver<Claims> {
         self.claims.subscribe()
     }
 
-    /// The handshake of this node as of now.
+    /// The current handshake of this node.
     pub fn hello(&self) -> Hello {
         let claims = *self.claims.borrow();
         Hello {
@@ -128,7 +127,7 @@ impl Identity {
         }
     }
 
-    /// The same, for this node and no other that may be at its address by now.
+    /// A handshake addressed to `callee`. Any other node that has taken over the address rejects it.
     pub fn hello_to(&self, callee: NodeId) -> Hello {
         Hello {
             meant_for: callee.0,
@@ -137,7 +136,7 @@ impl Identity {
     }
 }
 
-/// A peer, as it introduced itself on the stream a request came by.
+/// The identity that a peer sent in the handshake of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerIdentity {
     pub node_id: NodeId,
@@ -160,8 +159,8 @@ impl From<Hello> for PeerIdentity {
     }
 }
 
-/// Whether two nodes may talk at all: the same protocol, not one node with itself, not members
-/// of different clusters, and each knows the feature level of the other's cluster. The error names both sides and is fit to be sent to the other one.
+/// Checks that two nodes may communicate. They need the same protocol and different ids, and must not belong to different
+/// clusters. Each must support the feature level of the other's cluster. The error names both nodes and can be sent to the peer.
 pub fn check(ours: &Hello, theirs: &Hello) -> Result<(), String> {
     let (us, them) = (Named(ours), Named(theirs));
     if theirs.protocol != ours.protocol {
@@ -186,7 +185,7 @@ pub fn check(ours: &Hello, theirs: &Hello) -> Result<(), String> {
     check_level((&us, ours), (&them, theirs))
 }
 
-/// Whether a node knows the level that the other's cluster uses.
+/// Checks that the first node supports the feature level of the second node's cluster.
 fn check_level(
     (one, hello): (&Named<'_>, &Hello),
     (other, of): (&Named<'_>, &Hello),
@@ -201,8 +200,8 @@ fn check_level(
     Ok(())
 }
 
-/// Whether a node that calls may do so, as only members of a cluster may, and means this one: a stream that is meant for a former node at this address would
-/// end that of the same caller which is meant for this one.
+/// Checks an inbound handshake: the caller must belong to a cluster and must address this node. Otherwise a stream meant for a
+/// previous node at this address would replace the caller's valid stream to this node.
 pub fn check_caller(ours: &Hello, theirs: &Hello) -> Result<(), String> {
     check(ours, theirs)?;
     if theirs.cluster_id == 0 {
@@ -218,7 +217,7 @@ pub fn check_caller(ours: &Hello, theirs: &Hello) -> Result<(), String> {
     }
 }
 
-/// Whether the node that answered at an address is the one that was meant.
+/// Checks the reply to an outbound handshake. It must come from the `expected` node.
 pub fn check_callee(ours: &Hello, theirs: &Hello, expected: NodeId) -> Result<(), String> {
     check(ours, theirs)?;
     check_met(ours, theirs, expected)
@@ -235,12 +234,12 @@ fn check_met(caller: &Hello, callee: &Hello, expected: NodeId) -> Result<(), Str
     Ok(())
 }
 
-/// Names a node for people.
+/// Formats a node for error messages.
 struct Named<'a>(&'a Hello);
 
 impl fmt::Display for Named<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Names come from the network: escaped and cut, as they end up in logs.
+        // The name comes from the network and ends up in logs, so escape and truncate it.
         let name: String = self.0.name.chars().take(64).collect();
         write!(f, "node {} ({name:?})", NodeId(self.0.node_id))
     }

@@ -28,7 +28,7 @@ pub struct OutboundLink {
 /// A link from a peer, after the handshake.
 #[derive(Debug)]
 pub struct InboundLink {
-    /// Frames of the peer, beginning with what came beside its handshake.
+    /// Frames from the peer, starting with any messages in its handshake frame.
     pub frames: InboundFrames,
     /// Acknowledgements to the peer. The link ends when this is dropped.
     pub replies: mpsc::Sender<LinkReply>,
@@ -46,8 +46,7 @@ impl InboundFrames {
         Self { first, rest }
     }
 
-    /// The next frame; `None` once the peer has ended the link, an error text when it broke.
-    /// Cancel safe.
+    /// Returns the next frame, `None` if the peer ended the link, or an error text if the link broke. Cancel safe.
     pub async fn next(&mut self) -> Result<Option<LinkFrame>, String> {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
@@ -68,7 +67,7 @@ impl<T> Stream for Queue<T> {
     }
 }
 
-/// Connects and shakes hands. The caller limits the time.
+/// Connects and performs the handshake. The caller must apply a timeout.
 pub(super) async fn open(
     shared: &Shared,
     to: NodeId,

@@ -1,5 +1,6 @@
-//! The cluster port: accepts connections and runs the gRPC server on them. Those with a stream of a member stay, and a member has one stream
-//! of each kind. All others are strangers: they are few, and may have to make room for the next one.
+//! The cluster port: accepts connections and runs the gRPC server. A connection with a member's stream is never evicted, and a
+//! member has one stream of each kind. All other connections are *strangers*: their number is limited, and new ones evict old
+//! ones.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,15 +30,15 @@ use crate::descriptors;
 use crate::line::{Place, Places};
 use crate::log_limit::LogLimit;
 
-/// A connection on which no node has a stream for so long is closed.
+/// A connection is closed after this time without an accepted stream.
 const STRANGER_MAX: Duration = Duration::from_secs(10);
-/// Connections without a stream of a member: all of a large cluster may come at once.
+/// Limit for connections without a member's stream. It lets all nodes of a large cluster connect at once.
 const STRANGERS_MAX: usize = 256;
-/// Requests that one connection may have under way. Nodes make a connection for each.
+/// Limit for concurrent gRPC requests on one connection. Nodes open a separate connection for each.
 const STREAMS_MAX: u32 = 8;
-/// Headers of one request; those of nodes take less than 1 KiB.
+/// Limit for the headers of one request. Nodes send less than 1 KiB.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
-/// After a failed accept (out of file descriptors), so that the loop does not spin.
+/// Pause after a failed accept (out of file descriptors), so that the loop does not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Binds the cluster port.
@@ -71,7 +72,7 @@ pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
     }
 }
 
-/// The accepted connections: strangers, who make room for each other.
+/// Accepts connections. Each starts as a stranger, and evicts an older stranger if the limit is reached.
 fn incoming(
     listener: TcpListener,
     strangers: Places,
@@ -97,30 +98,30 @@ fn incoming(
     })
 }
 
-/// Who is at the other end of a connection: the service tells when it knows.
+/// The status of a connection's remote end. The service updates it after the handshake.
 #[derive(Clone, Debug)]
 pub(super) struct Caller {
     strangers: Places,
     standing: Arc<Mutex<Standing>>,
-    /// Wakes the connection when it has to look at its standing.
+    /// Wakes the connection so that it checks `standing` again.
     changed: Arc<AtomicWaker>,
 }
 
 #[derive(Debug)]
 enum Standing {
-    /// It has a stream of a member.
+    /// The connection carries a member's stream.
     Member,
     Stranger(Stranger),
-    /// Its stream is over, and there is no room for another stranger.
+    /// The stream has ended and no stranger slot is free, so the connection must close.
     Over,
 }
 
 #[derive(Debug)]
 struct Stranger {
     place: Place,
-    /// None while it has a stream: this node may know too little to tell that it is a member.
+    /// The timeout. `None` while the connection has a stream, because the peer may be a member that this node does not know yet.
     patience: Option<Pin<Box<Sleep>>>,
-    /// Its place among the strangers.
+    /// The stranger slot that this connection occupies.
     _free: OwnedSemaphorePermit,
 }
 
@@ -139,22 +140,22 @@ impl Caller {
         request.extensions().get()
     }
 
-    /// It has a stream of a member, and stays.
+    /// Marks the connection as carrying a member's stream, so it is never evicted.
     pub(super) fn is_member(&self) {
         *self.standing.lock() = Standing::Member;
     }
 
-    /// It has a stream of a node that is not known as a member, and stays while there is room.
+    /// Marks the connection as carrying the stream of a node not known as a member. It has no timeout, but can be evicted.
     pub(super) fn is_node(&self) {
         if let Standing::Stranger(stranger) = &mut *self.standing.lock() {
             stranger.patience = None;
         }
     }
 
-    /// Its stream is over. Nodes make a connection for each, and close it now.
+    /// Makes the connection a stranger again after its stream has ended. A real node closes it now: it has one for each stream.
     pub(super) fn is_done(&self) {
         let mut standing = self.standing.lock();
-        // A place that it has is free first.
+        // First release any slot that the connection holds.
         *standing = Standing::Over;
         if let Some(free) = self.strangers.try_take() {
             *standing = Standing::Stranger(Stranger::new(&self.strangers, free));
@@ -163,8 +164,8 @@ impl Caller {
         self.changed.wake();
     }
 
-    /// An error when the connection has to go. Asked before each read, as one that sends a byte now and then has to go, too, and before
-    /// each write: where the other end reads nothing, HTTP/2 waits for that and reads nothing either.
+    /// Fails if the connection must close. Called before each read, so a peer cannot stay by sending a byte now and then. Also
+    /// called before each write: if the peer reads nothing, HTTP/2 blocks on the write and stops reading.
     fn check(&self, cx: &mut Context<'_>) -> io::Result<()> {
         self.changed.register(cx.waker());
         let is_over = match &mut *self.standing.lock() {

@@ -1,12 +1,11 @@
 //! The transport between nodes: one control stream and one link stream for each ordered pair.
 //!
-//! A *control stream* (caller -> callee) carries the requests of the caller and the answers of the
-//! callee, of all groups and kinds, multiplexed by call number; it is kept open by one task for
-//! each peer, which reconnects with backoff. A *link stream* is handed raw to the link module and
-//! has a connection of its own, so that a full link never holds up consensus.
-//! Both begin with a handshake in which each side checks who the other one is.
+//! A *control stream* (caller -> callee) carries the caller's requests and the callee's responses for all groups, multiplexed by
+//! call number. One task for each peer keeps it open and reconnects with backoff. A *link stream* is passed directly to the link
+//! module. It has its own connection, so a full link never delays consensus. Both streams begin with a handshake in which each
+//! side checks the identity of the other.
 //!
-//! It knows nothing of what the requests mean: a [`Handler`] answers them.
+//! The transport does not interpret requests: a [`Handler`] answers them.
 
 mod backoff;
 mod calls;
@@ -41,18 +40,18 @@ pub use network::{Bound, Network};
 use outbox::OutboxLimits;
 pub use stranger::Stranger;
 
-/// Bounds and times of the transport.
+/// Limits and timeouts of the transport.
 #[derive(Clone, Debug)]
 pub struct NetConfig {
     /// Where the cluster port listens.
     pub bind: SocketAddr,
-    /// Who is asked for the names of nodes.
+    /// The resolver for the host names of nodes.
     pub names: Names,
-    /// To resolve a name, connect and shake hands.
+    /// Timeout for name resolution, connect and handshake together.
     pub connect_timeout: Duration,
-    /// An idle connection is probed this often...
+    /// Interval between pings on an idle connection.
     pub keep_alive_interval: Duration,
-    /// ...and given up when the probe is not answered for this long.
+    /// A connection is closed if a ping is not answered within this time.
     pub keep_alive_timeout: Duration,
     /// Envelopes that may wait on one stream.
     pub queue_envelopes_max: usize,
@@ -62,18 +61,18 @@ pub struct NetConfig {
     pub frame_bytes: usize,
     /// Largest single request or answer.
     pub message_bytes_max: usize,
-    /// Calls under way to one peer.
+    /// Limit for calls in flight to one peer.
     pub calls_max: usize,
-    /// Consensus requests of one peer under way here.
+    /// Limit for concurrent consensus requests from one peer.
     pub raft_requests_max: usize,
-    /// Renewals of leases of one peer under way here.
+    /// Limit for concurrent lease renewals from one peer.
     pub renewals_max: usize,
-    /// All other requests of one peer under way here.
+    /// Limit for all other concurrent requests from one peer.
     pub requests_max: usize,
 }
 
 impl NetConfig {
-    /// The defaults, with a place to listen.
+    /// The default configuration with the given listen address.
     pub fn new(bind: SocketAddr) -> Self {
         Self {
             bind,
@@ -101,58 +100,57 @@ impl NetConfig {
         }
     }
 
-    /// The largest frame a peer can send: a nearly full one, and one large message after it.
+    /// The largest frame a peer can send: a nearly full frame plus one message of maximum size.
     fn frame_bytes_max(&self) -> usize {
         self.message_bytes_max + self.frame_bytes + 1_024
     }
 }
 
-/// What a node answers to a request that came with a later version. Those of all versions say it in these words.
+/// The error text for a request that was added in a later version. All versions must use exactly this text.
 const UNKNOWN_REQUEST: &str = "this is no request that the node knows";
 
-/// Members of a cluster at most: each has a control stream to each.
+/// Maximum number of members. Each member has a control stream to every other member.
 pub const MEMBERS_MAX: usize = 256;
 
-/// How a refusal ends that is over once a node has been taken in: no cause for a warning.
+/// The suffix of a temporary rejection, which ends once the node has joined. It is not logged as a warning.
 pub const NO_MEMBER_YET: &str = "is no member of this cluster yet";
 
 /// Whether a request may wait for others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Haste {
-    /// It goes at once, and so does its answer.
+    /// The request and its response are sent at once.
     Now,
-    /// Both may wait for a moment, to share a frame with others.
+    /// The request and its response may wait briefly to share a frame with other messages.
     MayWait,
-    /// It carries payloads. Only a few such bytes are under way to a peer, so that other requests find a short queue on a slow link.
+    /// The request carries payloads. Bulk bytes in flight to a peer are limited, so other requests wait little on a slow link.
     Bulk,
 }
 
-/// What answers the requests of peers.
+/// Handles the requests of peers.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers a request. These calls come in the order of arrival on a stream and must not block;
-    /// the futures they return run concurrently. So what a request is to do in order, it does
-    /// before it returns.
+    /// Answers a request. It is called in the order of arrival on a stream and must not block. The returned futures run
+    /// concurrently, so work that depends on the order must be done before this method returns.
     fn handle(&self, from: &PeerIdentity, request: Body) -> BoxFuture<'static, Body>;
 
-    /// Whether a node may talk to this one, after protocol, id and cluster have been checked. The
-    /// error is sent to it. Asked again for open streams whenever this node's own claims change.
+    /// Decides whether to accept a peer whose protocol, id and cluster have been checked. The error is sent to the peer. Called
+    /// again for open control streams whenever this node's own claims change.
     fn accept(&self, hello: &Hello) -> Result<(), String>;
 
-    /// Whether this start of a node may talk to this one, whoever called: one with an older copy of its disk may not, as it lacks
-    /// what it once acknowledged.
+    /// Decides whether to accept this incarnation of a peer, whichever side connected. A peer that runs on an older copy of its
+    /// disk must be rejected, because it has lost data that it acknowledged.
     fn judge_start(&self, _hello: &Hello) -> Result<(), String> {
         Ok(())
     }
 
-    /// Whether a node belongs to this one's cluster, as far as is known here: its connections never have to make room for others.
+    /// Tells whether a node is a known member of this cluster. The connections of members are never evicted.
     fn is_member(&self, _id: NodeId) -> bool {
         true
     }
 
-    /// Takes the messages of a link. The stream ends with the future.
+    /// Receives the messages of a link. The stream ends when the future completes.
     fn link(&self, from: PeerIdentity, link: InboundLink) -> BoxFuture<'static, ()>;
 
-    /// Answers a node that looks for a cluster. It need not be a member of anything.
+    /// Answers a node that looks for a cluster. The caller need not be a member.
     fn probe(&self, request: ProbeRequest) -> BoxFuture<'static, ProbeResponse>;
 }
 
@@ -163,7 +161,7 @@ pub enum NetError {
     Bind { bind: SocketAddr, source: io::Error },
 }
 
-/// Why a call has no answer.
+/// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// There is no stream to the peer, or it ended: the request may or may not have been handled.
@@ -172,7 +170,7 @@ pub enum CallError {
     /// No answer in time: the request may or may not have been handled.
     #[error("no answer in time")]
     Timeout,
-    /// One side does not accept the other one.
+    /// One side rejected the other side's handshake.
     #[error("refused: {0}")]
     Refused(String),
     /// The peer's version does not know the request.

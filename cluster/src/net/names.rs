@@ -1,4 +1,4 @@
-//! From the names of nodes to their addresses. Nothing is remembered here: each connection and each question asks anew.
+//! Resolves host names of nodes to addresses. Nothing is cached: every connection and every lookup sends a new query.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,46 +16,46 @@ use hickory_resolver::proto::rr::RData;
 use hickory_resolver::{ResolverBuilder, TokioResolver};
 use hyper_util::client::legacy::connect::dns::Name;
 
-/// One question to one server; it is repeated once.
+/// Timeout for one query to one server. The query is retried once.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Records of one name that are looked at: more nodes than a cluster has.
+/// Limit for the records used from one lookup. No cluster has more nodes.
 const RECORDS_MAX: usize = 256;
 
-/// Why a name leads nowhere.
+/// Why a name could not be resolved.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Nobody knows it.
+    /// The name does not exist.
     #[error("no such name")]
     NoSuchName,
-    /// It is known, and has no records of the kind that was asked for.
+    /// The name exists but has no records of the requested type.
     #[error("no records")]
     NoRecords,
-    /// Nobody could be asked.
+    /// The lookup failed, for example because no server answered.
     #[error("{0}")]
     Failed(String),
 }
 
-/// What a name stands for.
+/// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Records<T> {
     pub found: BTreeSet<T>,
-    /// How long that holds, where it was said.
+    /// How long the records stay valid, if the resolver reports that.
     pub ttl: Option<Duration>,
 }
 
-/// Who is asked for names: the system, or a DNS server of the configuration first.
+/// A resolver. It uses the configured DNS server if there is one, and otherwise the system resolver.
 #[derive(Clone)]
 pub struct Names {
     server: Option<TokioResolver>,
 }
 
 impl Names {
-    /// What the system knows.
+    /// Uses the system resolver.
     pub fn system() -> Self {
         Self { server: None }
     }
 
-    /// This DNS server; where it does not know a node, the system.
+    /// Uses this DNS server. Connections to nodes fall back to the system resolver if the lookup fails.
     pub fn of_server(server: SocketAddr) -> Result<Self, NameError> {
         let mut config = NameServerConfig::udp_and_tcp(server.ip());
         for connection in &mut config.connections {
@@ -85,7 +85,7 @@ impl Names {
     pub async fn services(&self, name: &str) -> Result<Records<(String, u16)>, NameError> {
         let found = match &self.server {
             Some(server) => server.srv_lookup(name).await,
-            // The system's configuration may have changed since.
+            // Build a new resolver each time, because the system configuration may have changed.
             None => {
                 let builder = TokioResolver::builder_tokio().map_err(failed)?;
                 build(builder)?.srv_lookup(name).await
@@ -93,7 +93,7 @@ impl Names {
         };
         let found: Lookup = found.map_err(failed)?;
         let target = |data: &RData| match data {
-            // RFC 2782: the root says that there is no such service.
+            // RFC 2782: a target of "." means that the service is not available.
             RData::SRV(srv) if !srv.target.is_root() && srv.port != 0 => {
                 let host = srv.target.to_utf8();
                 Some((host.trim_end_matches('.').to_owned(), srv.port))
@@ -105,7 +105,7 @@ impl Names {
         some(targets, Some(time_left(found.valid_until())))
     }
 
-    /// Where a node may be connected to.
+    /// Resolves the host name of a node. The returned addresses have port 0.
     pub(super) async fn node(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
         if self.server.is_some()
             && let Ok(records) = self.hosts(name).await
@@ -157,7 +157,7 @@ impl fmt::Debug for Names {
     }
 }
 
-/// As the connector asks it.
+/// The resolver interface of the HTTP connector.
 impl tower_service::Service<Name> for Names {
     type Response = std::vec::IntoIter<SocketAddr>;
     type Error = io::Error;

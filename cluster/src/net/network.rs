@@ -24,7 +24,7 @@ use super::{
     Stranger, link, listener,
 };
 
-/// All peers of this node, and the port they come in by. Clones share one transport.
+/// The connections to all peers, and the cluster port. Clones share one transport.
 ///
 /// Its tasks run on the runtime it was started on; calls may come from any runtime.
 #[derive(Clone)]
@@ -46,23 +46,23 @@ impl Bound {
     }
 }
 
-/// What the tasks of the transport share.
+/// State shared by the tasks of the transport.
 pub(super) struct Shared {
     pub(super) config: NetConfig,
     pub(super) identity: Arc<Identity>,
     pub(super) handler: Arc<dyn Handler>,
-    /// Ends everything.
+    /// Stops all tasks.
     pub(super) shutdown: CancellationToken,
     pub(super) tasks: TaskTracker,
-    /// Where all tasks of the transport run, whoever asks for them.
+    /// Runs all tasks of the transport, even if another runtime starts them.
     runtime: Handle,
-    /// Peers to call, set by the owner of the membership; as many as there are members.
+    /// Peers to call, set by the membership code. Bounded by the number of members.
     pub(super) peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
-    /// Counts the streams that came up or went down.
+    /// Incremented when an outbound control stream connects or disconnects.
     pub(super) changes: watch::Sender<u64>,
-    /// The streams of other nodes to this one, one of each kind: as many as there are members, and connections of strangers.
+    /// Inbound streams, at most one of each kind for each node. Bounded by the number of members and stranger connections.
     pub(super) callers: Mutex<HashMap<(NodeId, Kind), CancellationToken>>,
-    /// Counts those that came or went.
+    /// Incremented when an inbound stream opens or closes.
     caller_changes: watch::Sender<u64>,
 }
 
@@ -74,7 +74,7 @@ pub(super) enum Kind {
 }
 
 impl Network {
-    /// Binds the cluster port: an identity names its address.
+    /// Binds the cluster port. This is a separate step because the node's identity needs the address.
     pub async fn bind(bind: SocketAddr) -> Result<Bound, NetError> {
         let (listener, local) = listener::bind(bind).await?;
         Ok(Bound { listener, local })
@@ -104,14 +104,14 @@ impl Network {
         Self { shared }
     }
 
-    /// Who this node is.
+    /// The identity of this node.
     pub fn identity(&self) -> &Arc<Identity> {
         &self.shared.identity
     }
 
-    /// Keeps a control stream open to a node, at the `host:port` of one of its starts: one of an older start changes nothing,
-    /// one of the same start only where there is no stream, one of a newer start ends the current stream. The name is resolved
-    /// anew for each connection.
+    /// Keeps a control stream open to a node. `address` is the `host:port` of the given incarnation, and is resolved again for
+    /// each connection. An address of an older incarnation is ignored. An address of the same incarnation is used only while
+    /// there is no stream. A different address of a newer incarnation causes a reconnect.
     pub fn set_peer(&self, id: NodeId, address: &str, incarnation: u64) {
         if id == self.shared.identity.node_id() || self.shared.shutdown.is_cancelled() {
             return;
@@ -127,7 +127,7 @@ impl Network {
         }
     }
 
-    /// Ends the control stream to a node for good.
+    /// Closes the control stream to a node and stops reconnecting.
     pub fn remove_peer(&self, id: NodeId) {
         if let Some(peer) = self.shared.peers.write().remove(&id) {
             peer.stop();
@@ -143,12 +143,12 @@ impl Network {
             .collect()
     }
 
-    /// Whether the control stream to a node stands.
+    /// Tells whether the control stream to a node is established.
     pub fn connected(&self, id: NodeId) -> bool {
         self.session_of(id).is_ok()
     }
 
-    /// The incarnation of a peer, as the standing control stream to it knows it.
+    /// The incarnation of a peer, from the handshake of the established control stream.
     pub fn incarnation_of(&self, id: NodeId) -> Option<u64> {
         let session = self.session_of(id).ok()?;
         Some(session.peer.incarnation)
@@ -165,12 +165,12 @@ impl Network {
         streams.contains_key(&(id, Kind::Control))
     }
 
-    /// Changes whenever a stream from a peer comes or goes.
+    /// Changes whenever a stream from a peer opens or closes.
     pub fn caller_changes(&self) -> watch::Receiver<u64> {
         self.shared.caller_changes.subscribe()
     }
 
-    /// Asks a peer, and waits for the answer. Fails at once where there is no stream.
+    /// Sends a request and waits for the response. Fails at once if there is no stream.
     pub async fn call(
         &self,
         to: NodeId,
@@ -184,8 +184,7 @@ impl Network {
             .unwrap_or(Err(CallError::Timeout))
     }
 
-    /// Sends a request, and leaves the wait for its answer to the caller. One task's requests to
-    /// one peer go out in the order of these calls.
+    /// Sends a request without waiting for the response. Requests from one task to one peer are sent in call order.
     pub async fn send(
         &self,
         to: NodeId,
@@ -199,7 +198,7 @@ impl Network {
             .unwrap_or(Err(CallError::Timeout))
     }
 
-    /// Asks whoever listens at `host:port` who it is.
+    /// Asks the node at `host:port` for its identity.
     pub async fn probe(
         &self,
         address: &str,
@@ -222,7 +221,7 @@ impl Network {
             .unwrap_or(Err(CallError::Timeout))
     }
 
-    /// What is at `host:port`, where no node answers.
+    /// Diagnoses why no node answers at `host:port`.
     pub async fn stranger_at(&self, address: &str) -> Stranger {
         Stranger::at(address, &self.shared.config.names).await
     }
@@ -259,7 +258,7 @@ impl Network {
 }
 
 impl Shared {
-    /// A new connection to `host:port`. The error is text for people.
+    /// Opens a new connection to `host:port`. The error is a human-readable text.
     pub(super) async fn connect(&self, address: &str) -> Result<Channel, String> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| format!("{address:?} is no address: {}", chain(&error)))?
@@ -281,20 +280,20 @@ impl Shared {
         self.tasks.spawn_on(task, &self.runtime);
     }
 
-    /// Says that a stream of a peer came or went.
+    /// Signals that an inbound stream opened or closed.
     pub(super) fn callers_changed(&self) {
         self.caller_changes
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// Says that a stream came up or went down.
+    /// Signals that an outbound control stream connected or disconnected.
     pub(super) fn changed(&self) {
         self.changes
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 }
 
-/// HTTP/2 flow control: what may be on its way to a reader that has not taken it.
+/// HTTP/2 flow control: the bytes that may be sent before the receiver reads them.
 pub(super) const STREAM_WINDOW: u32 = 4 << 20;
 pub(super) const CONNECTION_WINDOW: u32 = 8 << 20;
 

@@ -1,5 +1,5 @@
-//! The first message of each request is a handshake or a probe: a few hundred bytes. So nobody has the node gather more than that before
-//! it knows who calls.
+//! Limits the size of the first message of each gRPC request, which is a handshake or a probe of a few hundred bytes. So an
+//! unidentified caller cannot make the node buffer a large message.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -11,12 +11,12 @@ use tonic::body::Body;
 use tonic::codegen::{Bytes, Service, http};
 use tonic::server::NamedService;
 
-/// Beyond any name, address and list in a handshake.
+/// More than enough for the names, addresses and lists in a handshake.
 const FIRST_BYTES_MAX: u32 = 64 << 10;
-/// Of a gRPC message: whether it is compressed, and its length.
+/// The prefix of a gRPC message: the compression flag and the length.
 const HEAD_BYTES: usize = 5;
 
-/// A gRPC service that is asked with a small first message or not at all.
+/// Wraps a gRPC service and rejects requests whose first message is too large.
 #[derive(Debug, Clone)]
 pub struct Opened<S>(pub S);
 
@@ -46,23 +46,23 @@ impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for Opened<S>
     }
 }
 
-/// How many bytes may come in a request; none where it is a stream. A probe is one message, but tonic gathers others that come behind it.
+/// The byte limit for a whole request, or `None` for a stream. A probe is one message, but tonic also buffers any that follow.
 fn room(path: &str) -> Option<usize> {
     let is_probe = path.ends_with("/Probe");
     is_probe.then_some(HEAD_BYTES + FIRST_BYTES_MAX as usize)
 }
 
-/// The messages of a request.
+/// A request body with the size checks.
 struct Opening {
     body: Body,
-    /// That of the first message, as far as it has come; never more than [`HEAD_BYTES`].
+    /// The prefix of the first message, as far as received. At most [`HEAD_BYTES`].
     head: Vec<u8>,
-    /// As [`room`] says, of what is still to come.
+    /// The bytes that remain of the limit from [`room`].
     room: Option<usize>,
 }
 
 impl Opening {
-    /// Looks at what comes: at its bytes until the length of the first message is known.
+    /// Checks a received chunk against the total limit, and checks the length of the first message once it is known.
     fn check(&mut self, data: &[u8]) -> Result<(), Status> {
         if let Some(room) = &mut self.room {
             *room = room.checked_sub(data.len()).ok_or_else(oversized)?;
@@ -106,7 +106,7 @@ fn oversized() -> Status {
     Status::resource_exhausted(why)
 }
 
-/// Counts what the port turned away.
+/// Counts a request that the cluster port rejected.
 pub fn turned_away(reason: &'static str) {
     counter!("flotte_cluster_port_refused_total", "reason" => reason).increment(1);
 }

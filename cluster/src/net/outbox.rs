@@ -1,8 +1,8 @@
 //! The outbound half of a control stream: a queue of envelopes, bounded in number and in bytes, and
 //! the stream of frames made from it.
 //!
-//! A frame takes all envelopes that wait, up to a size, and goes out at once. Only those that may wait do, for a moment, for
-//! others: so the heartbeats of all groups on one beat make one frame, and so do their answers.
+//! A frame takes all queued envelopes, up to a size limit, and is sent at once. Only envelopes marked `may_wait` are held back
+//! briefly. So the heartbeats of all groups on one beat share a frame, and so do their responses.
 
 use std::fmt;
 use std::pin::Pin;
@@ -24,11 +24,11 @@ pub struct OutboxLimits {
     pub bytes_max: usize,
     /// A frame is full once it is this large, in bytes.
     pub frame_bytes: usize,
-    /// Larger envelopes are refused, as the peer would drop the whole stream over them.
+    /// Larger envelopes are rejected, because they would make the peer drop the whole stream.
     pub envelope_bytes_max: usize,
 }
 
-/// Why an envelope was not taken.
+/// Why an envelope was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PushError {
     #[error("the stream has ended")]
@@ -37,15 +37,15 @@ pub enum PushError {
     TooLarge { size: usize, max: usize },
 }
 
-/// How often all other tasks that are ready have a turn before an envelope that may wait goes with nothing else to take it along. What
-/// wakes several groups at once, a beat or a frame, has made all of them say what they have to say by then; no timer is needed for it.
+/// How many times the stream yields to other ready tasks before it sends held envelopes. By then, all groups woken by the same
+/// beat or frame have queued their messages, so no timer is needed.
 const TURNS: u8 = 4;
 
-/// Where envelopes are put; clones share one queue.
+/// The sending end of the queue. Clones share one queue.
 #[derive(Clone, Debug)]
 pub struct Outbox {
     queue: mpsc::Sender<Queued>,
-    /// Free bytes. Envelopes take them in order, so that none overtakes a larger one.
+    /// Free bytes. Envelopes acquire them in order, so a small envelope cannot overtake a large one.
     room: Arc<Semaphore>,
     limits: OutboxLimits,
 }
@@ -63,15 +63,15 @@ struct Queued {
 pub struct Frames {
     queue: mpsc::Receiver<Queued>,
     frame_bytes: usize,
-    /// Those that wait for others; less than a frame.
+    /// Envelopes held back to share a frame. Together they are smaller than a full frame.
     held: Vec<Queued>,
     held_bytes: usize,
-    /// Turns that others have had since the first of them came.
+    /// Number of yields since the first held envelope arrived.
     turns: u8,
     sent: Sent,
 }
 
-/// What the metrics page shows of control streams, of all together.
+/// Metrics, summed over all control streams.
 struct Sent {
     frames: Counter,
     envelopes: Counter,
@@ -135,7 +135,7 @@ impl Outbox {
         self.queue.send(queued).await.map_err(|_| PushError::Closed)
     }
 
-    /// Resolves once nobody takes frames any more.
+    /// Resolves once the stream of frames has been dropped.
     pub async fn closed(&self) {
         self.queue.closed().await;
         self.room.close();
@@ -151,7 +151,7 @@ impl Frames {
         self.held.push(queued);
     }
 
-    /// All that is held and all that waits, up to the size of a frame.
+    /// Builds a frame from the held and queued envelopes, up to the frame size.
     fn frame(&mut self) -> Option<ControlFrame> {
         while self.held_bytes < self.frame_bytes {
             let Ok(next) = self.queue.try_recv() else {
@@ -188,7 +188,7 @@ impl Stream for Frames {
                 Poll::Pending if self.held.is_empty() => return Poll::Pending,
                 Poll::Pending if self.turns < TURNS => {
                     self.turns += 1;
-                    // To the end of the line of those that are ready.
+                    // Yield, so that all other ready tasks run first.
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }

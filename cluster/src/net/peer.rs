@@ -30,18 +30,18 @@ use crate::log_limit::{LOG_EVERY, LogLimit};
 /// A node that this one calls.
 pub(super) struct Peer {
     id: NodeId,
-    /// As its last handshake had it, for people.
+    /// The name from the peer's last handshake, for logs.
     name: Mutex<Option<String>>,
-    /// Where it is, and which start of it was there.
+    /// The peer's newest known incarnation and its address.
     address: watch::Sender<(u64, String)>,
     /// Written by the task alone, read by all callers.
     standing: RwLock<Standing>,
     /// Ends the wait before the next attempt.
     wake: Notify,
     cancel: CancellationToken,
-    /// What was logged last, so that a lasting trouble is logged once.
+    /// The last logged error, so that a persistent error is logged only once.
     complaint: Mutex<Option<String>>,
-    /// Of troubles that take turns each is logged once a minute.
+    /// Limits alternating errors to one log line a minute each.
     lines: Mutex<LogLimit<String>>,
 }
 
@@ -106,7 +106,7 @@ impl Peer {
         });
     }
 
-    /// What a start older than the newest one known lacks, it once acknowledged: consensus must not speak to it.
+    /// Rejects an incarnation older than the newest known. It has lost acknowledged data, so it must not take part in consensus.
     pub(super) fn judge_start(&self, theirs: &Hello) -> Result<(), String> {
         let newest = self.address.borrow().0;
         if theirs.incarnation >= newest {
@@ -131,14 +131,14 @@ impl Peer {
         }
     }
 
-    /// Its name; its id as long as it has never been heard of.
+    /// The peer's name, or its id before the first handshake.
     fn name(&self) -> String {
         let name = self.name.lock().clone();
         name.unwrap_or_else(|| self.id.to_string())
     }
 
-    /// The peer has shown itself, by this name, in this incarnation and with this address: there is no need to wait before the next
-    /// attempt, and a stream to an older incarnation leads nowhere.
+    /// Handles an inbound handshake from the peer. Skips the current backoff delay, and replaces a stream to an older
+    /// incarnation.
     pub(super) fn seen(&self, name: &str, incarnation: u64, advertise: &str) {
         *self.name.lock() = Some(name.to_owned());
         if !advertise.is_empty() {
@@ -170,10 +170,10 @@ impl Peer {
         let mut backoff = Backoff::new();
         let mut address = self.address.subscribe();
         loop {
-            // Before the handshake is made, so that no change is missed.
+            // Subscribe before the handshake, so that no change is missed.
             let mut claims = shared.identity.watch();
             if claims.borrow().cluster_id == 0 {
-                // Without a cluster it has nothing to say but in probes, and nobody gives it a stream.
+                // A node without a cluster only sends probes. Peers would reject its stream.
                 let _ = claims.changed().await;
                 continue;
             }
@@ -189,7 +189,7 @@ impl Peer {
                     let again = self
                         .serve(shared, established, &mut claims, &mut address)
                         .await;
-                    // A stream that falls at once keeps the delays growing.
+                    // If the stream fails quickly, the delays keep growing.
                     if since.elapsed() > limit {
                         backoff.reset();
                     }
@@ -211,7 +211,7 @@ impl Peer {
         }
     }
 
-    /// Connects and shakes hands.
+    /// Connects and performs the handshake.
     async fn establish(&self, shared: &Shared, address: &str) -> Result<Established, Failure> {
         let channel = shared
             .connect(address)
@@ -248,7 +248,7 @@ impl Peer {
         })
     }
 
-    /// Hands answers to their callers until the stream ends or has to be made anew.
+    /// Passes responses to their callers until the stream ends or a reconnect is needed.
     async fn serve(
         &self,
         shared: &Shared,
@@ -261,7 +261,7 @@ impl Peer {
             mut answers,
             first,
         } = established;
-        // Also when this future is dropped, no call may be left waiting.
+        // No call may be left waiting, even if this future is dropped.
         let _closer = CloseOnDrop(&session);
         let peer = &session.peer;
         *self.name.lock() = Some(peer.name.clone());
@@ -272,7 +272,7 @@ impl Peer {
                 "connected to peer"
             );
         };
-        // A link that comes and goes is told once a minute, and once it stays.
+        // A flapping connection is logged once a minute, and again when it has become stable.
         let mut is_told = self.is_news(&format!("{} is there", peer.incarnation));
         if is_told {
             connected();
@@ -308,7 +308,7 @@ impl Peer {
             }
         };
         self.set_standing(shared, Standing::Down);
-        // One that is made anew at once is no news.
+        // A deliberate reconnect is not logged.
         let is_lost = matches!(again, Again::AfterBackoff);
         if is_lost && self.is_news(&format!("{} is gone", peer.incarnation)) {
             tracing::info!(peer = self.name(), reason = why, "connection to peer ended");
@@ -316,7 +316,7 @@ impl Peer {
         again
     }
 
-    /// Whether there was no line about this for a minute.
+    /// Tells whether `cause` has not been logged in the last minute.
     fn is_news(&self, cause: &str) -> bool {
         let mut lines = self.lines.lock();
         lines.handle(cause.to_owned(), Instant::now()).is_some()
@@ -382,7 +382,7 @@ async fn first_answer(
     }
 }
 
-/// Ends the calls of a session with the task that served it.
+/// Fails the calls of a session when the task stops serving it.
 struct CloseOnDrop<'a>(&'a Session);
 
 impl Drop for CloseOnDrop<'_> {

@@ -31,16 +31,16 @@ type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 /// Refusals that are remembered so that each is logged once.
 const COMPLAINTS_MAX: usize = 256;
 
-/// Probes under way at once. Those that ask to join wait for a commit; a node that gets no answer asks again.
+/// Limit for concurrent probes. A probe that asks to join waits for a commit. A node that gets no answer retries.
 const PROBES_MAX: usize = 256;
 
 /// The callee's side of all streams.
 pub(super) struct Service {
     shared: Arc<Shared>,
-    /// What was logged last about a node, by node id.
+    /// The last reason for rejecting each node, by node id.
     complaints: Mutex<HashMap<u64, String>>,
     lines: Mutex<LogLimit<(u64, String)>>,
-    /// Places for probes under way.
+    /// Limits concurrent probes.
     probes: Semaphore,
 }
 
@@ -54,7 +54,7 @@ impl Service {
         }
     }
 
-    /// Whether a node may open a stream; the error is for it to read.
+    /// Checks whether a node may open a stream. The error is sent to that node.
     fn admit(&self, theirs: &Hello) -> Result<(), String> {
         let admitted = admit(&self.shared, theirs);
         let mut complaints = self.complaints.lock();
@@ -68,7 +68,7 @@ impl Service {
                     complaints.clear();
                 }
                 let known = complaints.insert(theirs.node_id, why.clone());
-                // Callers choose their ids: without a limit of lines they could fill the log.
+                // Callers choose their own ids, so they could flood the log without a rate limit.
                 let cause = (theirs.node_id, why.clone());
                 let is_news = known.as_ref() != Some(why)
                     && self.lines.lock().handle(cause, Instant::now()).is_some();
@@ -82,7 +82,7 @@ impl Service {
         admitted
     }
 
-    /// Lets a node have a stream; an older one of its kind ends.
+    /// Admits and registers a stream. Cancels the node's previous stream of the same kind.
     fn register(
         &self,
         theirs: &Hello,
@@ -259,7 +259,7 @@ fn refuse_link(why: String) -> Replies<LinkReply> {
     futures::stream::iter([Ok(refusal)]).boxed()
 }
 
-/// A stream of another node, and what its connection may do for it; given up with the stream.
+/// The registration of an inbound stream. It sets the status of the connection, and is dropped when the stream ends.
 struct Registration {
     shared: Arc<Shared>,
     stream: (NodeId, Kind),
@@ -270,7 +270,7 @@ struct Registration {
 }
 
 impl Registration {
-    /// Has the connection stay for a member. A node may become known as one while it has a stream.
+    /// Protects the connection from eviction if the peer is a member. This may become known only after the stream has opened.
     fn judge(&mut self) {
         if self.is_member {
             return;
@@ -288,7 +288,7 @@ impl Drop for Registration {
     fn drop(&mut self) {
         {
             let mut streams = self.shared.callers.lock();
-            // A newer stream of the same peer has cancelled this one, under the lock, and keeps the place.
+            // If a newer stream of the peer cancelled the token (under this lock), the map entry belongs to that stream.
             if !self.token.is_cancelled() {
                 streams.remove(&self.stream);
             }
@@ -304,12 +304,12 @@ struct Inbound {
     peer: PeerIdentity,
     theirs: Hello,
     queue: Outbox,
-    /// Places for consensus requests. They are apart from the others, which may wait for consensus.
+    /// Limits consensus requests. They have their own limit because other requests may wait for consensus.
     raft_room: Arc<Semaphore>,
-    /// Places for renewals: no storm of other requests may cost the peer its lease.
+    /// Limits lease renewals separately, so that a flood of other requests cannot cost the peer its lease.
     renewal_room: Arc<Semaphore>,
     room: Arc<Semaphore>,
-    /// Requests under way, ended with the stream.
+    /// Requests in progress. They are aborted when the stream ends.
     tasks: JoinSet<()>,
 }
 
@@ -386,7 +386,7 @@ impl Inbound {
             let text = "busy: too many requests of this node are under way";
             return self.answer(call, Body::Error(text.to_owned())).await;
         };
-        // The handler does here, in order, what has to be done in order.
+        // The handler does its order-dependent work in this call, before the task is spawned.
         let answering = self.shared.handler.handle(&self.peer, request);
         let queue = self.queue.clone();
         self.tasks.spawn(async move {
@@ -419,7 +419,6 @@ async fn answer(queue: &Outbox, call: u64, body: Body, haste: Haste) {
     }
 }
 
-/// Whether a body asks for something.
 fn is_request(body: &Body) -> bool {
     match body {
         Body::RaftRequest(_)

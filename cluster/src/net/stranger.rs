@@ -1,4 +1,4 @@
-//! What is at an address where no node answers, so that people read what to mend. It is asked now and then, by a node that waits.
+//! Diagnoses an address where no node answers, so that the operator knows what to fix. A waiting node runs this now and then.
 
 use std::io;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use tokio::time::timeout;
 
 use super::Names;
 
-/// For each of the steps.
+/// Timeout for each step.
 const STEP_MAX: Duration = Duration::from_secs(1);
-/// A CONNECT with a version that there is not: it opens no session, and is answered all the same [MQTT-3.1.2-2].
+/// A CONNECT with an invalid protocol version. It opens no session, but a broker still answers it [MQTT-3.1.2-2].
 const CONNECT: [u8; 14] = *b"\x10\x0c\x00\x04MQTT\x09\x02\x00\x0a\x00\x00";
 /// The first byte of a CONNACK.
 const CONNACK: u8 = 0x20;
@@ -19,27 +19,27 @@ const CONNACK: u8 = 0x20;
 /// Why no node answers at an address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stranger {
-    /// There is no address behind the name.
+    /// The name does not resolve to an address.
     #[error("its name leads to no address: {0}")]
     NoName(String),
     /// Nobody listens there.
     #[error("refused: nobody listens there")]
     Refused,
-    /// It is off, or something in between drops what is sent to it.
+    /// The host is down, or the network drops the packets.
     #[error("no answer")]
     NoAnswer,
-    /// It is a port for clients.
+    /// The port is an MQTT port for clients.
     #[error(
         "speaks MQTT: that is a port for clients; the port for nodes is 7883 where nothing else is set"
     )]
     Mqtt,
-    /// It takes connections, and that is all.
+    /// The port accepts connections, but answers neither as a node nor with MQTT.
     #[error("takes connections, but does not answer as a node")]
     Other,
 }
 
 impl Stranger {
-    /// Looks at what is at `host:port`.
+    /// Diagnoses `host:port`.
     pub async fn at(address: &str, names: &Names) -> Self {
         let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
         let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -88,7 +88,7 @@ mod tests {
         Stranger::at(address, &Names::system()).await
     }
 
-    /// Something that answers what it is sent with these bytes.
+    /// Starts a server that replies with `bytes`, and returns its address.
     async fn answering(bytes: &'static [u8]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

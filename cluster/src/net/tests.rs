@@ -34,7 +34,7 @@ struct Echo {
     arrived: Mutex<Vec<u32>>,
     /// Node ids that are not accepted.
     unwanted: Mutex<Vec<u64>>,
-    /// The lowest id of nodes that are accepted and are no members, as far as is known.
+    /// Nodes with this id or higher are accepted, but not known as members.
     unknown: Mutex<Option<u64>>,
 }
 
@@ -376,13 +376,13 @@ async fn another_node_at_the_address_is_an_error_that_names_both() {
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    // Corrected, it connects.
+    // With the correct address, the connection succeeds.
     let c = TestNode::start(3, 7, 1).await;
     a.knows(&c);
     connected(&a, &c).await;
 }
 
-/// An address at which another node is now: that a former one is looked for there must not cost the new one its stream.
+/// A new node has taken over an address. Attempts to reach the previous node there must not end the stream to the new node.
 #[tokio::test]
 async fn a_handshake_that_is_meant_for_another_node_ends_no_stream() {
     let (a, b) = (
@@ -481,7 +481,7 @@ async fn links_carry_frames_and_acknowledgements() {
             sequence
         );
     }
-    // A wrong cluster finds no link either.
+    // A node of another cluster rejects links too.
     let c = TestNode::start(3, 8, 1).await;
     a.knows(&c);
     assert!(matches!(
@@ -568,7 +568,7 @@ fn calls_may_come_from_another_runtime() {
     other.shutdown_background();
 }
 
-/// In the words of all versions: a request that came later arrives without a body that an older node could read.
+/// An older node cannot decode the body of a newer request. All versions report this with the same text.
 #[tokio::test]
 async fn a_request_of_a_later_version_is_known_to_be_unknown() {
     let (a, b) = (
@@ -583,7 +583,7 @@ async fn a_request_of_a_later_version_is_known_to_be_unknown() {
     assert!(matches!(answer, Err(CallError::Unknown)), "{answer:?}");
 }
 
-/// A node whose connections end by no missing answer to a ping, however fast the time goes.
+/// Starts a node whose pings do not time out when the test advances the clock.
 async fn patient(id: u64) -> TestNode {
     let config = NetConfig {
         keep_alive_timeout: Duration::from_secs(3_600),
@@ -592,7 +592,7 @@ async fn patient(id: u64) -> TestNode {
     TestNode::start_with(id, 7, 1, config).await
 }
 
-/// The replies of a link that a node opens at an address. Its connection is the caller's.
+/// Opens a link as node `id` on the given connection, and returns the replies.
 async fn link_of(id: u64, channel: tonic::transport::Channel) -> Streaming<LinkReply> {
     let claims = Claims {
         cluster_id: 7,
@@ -626,7 +626,7 @@ async fn a_stranger_that_reads_nothing_has_to_go_too() {
         .unwrap();
     deaf.write_all(&SETTINGS).await.unwrap();
     let pings = PING.repeat(10_000);
-    // Until its answers fill all buffers, and the node reads no more.
+    // Send pings until the replies fill all buffers and the node stops reading.
     while let Ok(written) = timeout(Duration::from_millis(500), deaf.write_all(&pings)).await {
         written.unwrap();
     }
