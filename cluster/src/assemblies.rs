@@ -1,6 +1,7 @@
-//! Payloads that come in parts, one command each, so that those of others go between them: of retained messages in the meta group, of
-//! all others in session groups. A pure function of commands: what a node has begun belongs to its present start, and goes with it.
-//! Snapshots hold large payloads in parts of the same size, so that neither side needs one of them twice.
+//! Reassembles large payloads. Each part is a separate command, so other commands can run between the parts. Retained messages
+//! use the meta group, all other messages use session groups. The state is a pure function of the commands. An incomplete payload
+//! is dropped when the incarnation that began it ends.
+//! Snapshots store large payloads in parts of the same size, so neither the writer nor the reader needs a second copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
@@ -12,35 +13,35 @@ use parking_lot::Mutex;
 
 use crate::id::NodeId;
 
-/// Bytes of a part at most; also the largest payload that one command holds.
+/// Maximum size of a part in bytes. This is also the largest payload in a single command.
 pub const PART_BYTES: usize = 512 << 10;
-/// The largest payload: that of the greatest MQTT packet.
+/// Maximum payload size: the size of the largest MQTT packet.
 pub const PAYLOAD_BYTES_MAX: u64 = 256 << 20;
-/// Payloads under way of one node at once. Nodes begin fewer.
+/// Maximum number of incomplete payloads per node. Proposing nodes stay below this limit.
 const UNDER_WAY_MAX: usize = 16;
 
-/// All payloads under way, by the node that proposes them and its number.
+/// All incomplete payloads, by proposing node and payload number.
 #[derive(Debug, Default)]
 pub struct Assemblies {
     open: BTreeMap<(NodeId, u64), Assembly>,
-    /// What their messages will count against the limits.
+    /// Total bytes that the complete messages will count against the limits.
     bytes: u64,
 }
 
-/// A payload that has not come whole yet.
+/// An incomplete payload.
 #[derive(Debug)]
 struct Assembly {
     payload_bytes: u64,
-    /// What its message will count.
+    /// Bytes that the complete message will count against the limits.
     bytes: u64,
     held_bytes: u64,
     data: Arc<Mutex<Data>>,
 }
 
-/// What has come of a payload.
+/// The bytes of a payload received so far.
 #[derive(Debug)]
 enum Data {
-    /// Has its full capacity from the beginning: it becomes the message's payload without a copy.
+    /// Allocated at full size, so the buffer becomes the message's payload without a copy.
     Growing(Vec<u8>),
     Whole(Bytes),
 }
@@ -54,7 +55,7 @@ impl Data {
     }
 }
 
-/// What had come of a payload at some time, read while more comes behind it.
+/// The prefix of a payload that had arrived at one moment. It can be read while more parts are appended.
 #[derive(Debug)]
 pub struct Held {
     data: Arc<Mutex<Data>>,
@@ -62,7 +63,7 @@ pub struct Held {
 }
 
 impl Held {
-    /// In parts, each copied when it is its turn: `append` waits for no more than that.
+    /// Copies the prefix lazily, part by part, so `append` waits for at most one part to be copied.
     pub fn into_parts(self) -> impl Iterator<Item = Bytes> {
         let starts = (0..self.bytes).step_by(PART_BYTES);
         let ranges = starts.map(move |start| start..self.bytes.min(start + PART_BYTES));
@@ -71,7 +72,7 @@ impl Held {
 }
 
 impl Assembly {
-    /// A snapshot that is under way goes on reading the same memory.
+    /// Returns the payload without a copy. A snapshot in progress continues to read the same memory.
     fn into_payload(self) -> Bytes {
         let mut data = self.data.lock();
         let payload = match &mut *data {
@@ -91,7 +92,8 @@ impl Assembly {
 }
 
 impl Assemblies {
-    /// Begins a payload of this size, whose message counts `bytes`. False = there is no room for it.
+    /// Begins a payload whose message counts `bytes` against the limits. Returns `false` if a size is invalid, the number is in
+    /// use, or the node has too many incomplete payloads.
     pub fn begin(&mut self, node: NodeId, number: u64, payload_bytes: u64, bytes: u64) -> bool {
         let under_way = self.open.range((node, 0)..=(node, u64::MAX)).count();
         let key = (node, number);
@@ -111,7 +113,7 @@ impl Assemblies {
         true
     }
 
-    /// Takes the next part. False = it is not that, and what has come so far is dropped.
+    /// Appends the next part. Returns `false` and drops the payload if the offset or the length is wrong.
     pub fn append(&mut self, node: NodeId, number: u64, offset: u64, part: &[u8]) -> bool {
         let Some(assembly) = self.open.get_mut(&(node, number)) else {
             return false;
@@ -128,13 +130,13 @@ impl Assemblies {
         false
     }
 
-    /// Takes a payload out. None = it has not come whole, or is not known; then nothing is left of it.
+    /// Removes a payload and returns it. Returns `None` if it is unknown or incomplete. An incomplete payload is dropped.
     pub fn take(&mut self, node: NodeId, number: u64) -> Option<Bytes> {
         let assembly = self.drop_one(node, number)?;
         (assembly.held_bytes == assembly.payload_bytes).then(|| assembly.into_payload())
     }
 
-    /// The present start of a node is over.
+    /// Drops all payloads of a node whose incarnation has ended.
     pub fn drop_of(&mut self, node: NodeId) {
         let of_node = self.open.range((node, 0)..=(node, u64::MAX));
         let numbers: Vec<u64> = of_node.map(|((_, number), _)| *number).collect();
@@ -149,7 +151,7 @@ impl Assemblies {
         Some(assembly)
     }
 
-    /// Takes one back from a snapshot, with what had come of it.
+    /// Restores an incomplete payload from a snapshot. `held` is the data received so far.
     pub fn restore(&mut self, record: &AssemblyRecord, held: &[u8]) -> Result<(), String> {
         let (node, number) = (NodeId(record.node_id), record.number);
         let begun = self.begin(node, number, record.payload_bytes, record.bytes);
@@ -159,22 +161,22 @@ impl Assemblies {
         }
     }
 
-    /// Nodes that have begun one.
+    /// The nodes that have an incomplete payload.
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.open.keys().map(|(node, _)| *node).collect()
     }
 
-    /// What the messages of all will count against the limits.
+    /// Total bytes that the complete messages will count against the limits.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// How many there are.
+    /// Number of incomplete payloads.
     pub fn len(&self) -> usize {
         self.open.len()
     }
 
-    /// Each as a record and what it holds now.
+    /// Returns a snapshot record for each payload, with the data received so far.
     pub fn records(&self) -> impl Iterator<Item = (AssemblyRecord, Held)> {
         self.open.iter().map(|((node, number), assembly)| {
             let record = AssemblyRecord {
@@ -189,7 +191,7 @@ impl Assemblies {
     }
 }
 
-/// Cuts a payload. The parts share its memory.
+/// Splits a payload into parts that share its memory.
 pub fn cut(mut payload: Bytes) -> impl Iterator<Item = Bytes> {
     iter::from_fn(move || {
         let part = payload.split_to(payload.len().min(PART_BYTES));
@@ -197,16 +199,16 @@ pub fn cut(mut payload: Bytes) -> impl Iterator<Item = Bytes> {
     })
 }
 
-/// A payload of which a snapshot has brought a part.
+/// A payload that is being read from a snapshot, part by part.
 #[derive(Debug)]
 pub struct Restoring {
-    /// Has its full capacity from the beginning.
+    /// Allocated at full size.
     data: Vec<u8>,
     bytes: u64,
 }
 
 impl Restoring {
-    /// So many bytes are to come.
+    /// Begins a payload of `bytes` bytes.
     pub fn begin(bytes: u64) -> Result<Self, String> {
         let capacity = usize::try_from(bytes).ok();
         let capacity = capacity.filter(|_| bytes <= PAYLOAD_BYTES_MAX);
@@ -214,7 +216,7 @@ impl Restoring {
         Ok(Restoring { data, bytes })
     }
 
-    /// Takes the next part. Returns the payload with the last one.
+    /// Appends the next part. Returns the payload after the last part.
     pub fn append(&mut self, part: &[u8]) -> Result<Option<Bytes>, String> {
         let left = self.bytes - self.data.len() as u64;
         if part.is_empty() || part.len() as u64 > left {

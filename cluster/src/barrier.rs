@@ -1,24 +1,24 @@
-//! Waits until every node that matters has applied a route: after it, no publish that any node accepts misses the
-//! subscription. Pure: `handle_*` are inputs, `poll_*` outputs.
+//! Waits until all relevant nodes have applied a route. After that, every publish that any node accepts sees the subscription.
+//! Pure: `handle_*` are inputs, `poll_*` are outputs.
 //!
-//! A waiter needs all nodes that are Up in the replica of its node at its index and not Down since. It learns of them
-//! fast, by asking each over its link, once per batch; or slowly, by the lowest index in lease answers.
+//! A node is relevant if the local replica shows it Up at the awaited index and it has not gone Down since. The fast path queries
+//! each node over its link, once per batch. The slow path uses the lowest applied index from lease replies.
 
 use std::collections::BTreeMap;
 
 use crate::id::NodeRef;
 
-/// Waits of one node; `T` is how to tell a waiter.
+/// The pending waits of one node. `T` is the ticket used to notify a waiter.
 #[derive(Debug)]
 pub struct Barrier<T> {
     me: NodeRef,
-    /// What each Up node is known to have applied.
+    /// The known applied index of every other node that is Up.
     nodes: BTreeMap<NodeRef, Peer>,
     /// Meta index up to which `nodes` holds every node that is Up.
     members_index: u64,
-    /// Every node that was Up at the time had applied this.
+    /// Every node that was Up at the time of a lease reply had applied this index.
     lowest: u64,
-    /// By index; the number keeps those of one index apart.
+    /// Keyed by index and a counter, which separates waiters for the same index.
     waiters: BTreeMap<(u64, u64), T>,
     next_number: u64,
 }
@@ -26,12 +26,12 @@ pub struct Barrier<T> {
 #[derive(Debug, Default, Clone, Copy)]
 struct Peer {
     applied: u64,
-    /// Index of the question under way.
+    /// The index asked for by the query in flight.
     asked: Option<u64>,
 }
 
 impl<T> Barrier<T> {
-    /// A barrier of a node that alone is Up.
+    /// Creates a barrier with no other nodes.
     pub fn new(me: NodeRef) -> Self {
         Barrier {
             me,
@@ -43,20 +43,19 @@ impl<T> Barrier<T> {
         }
     }
 
-    /// The nodes that are Up in this node's replica, which has applied `index`. One that came Up has applied all before its Up:
-    /// it serves only then.
+    /// Sets the nodes that are Up in the local replica at `index`, each with the index of its Up entry.
     pub fn handle_members(&mut self, up: &[(NodeRef, u64)], index: u64) {
         self.members_index = index;
         self.nodes
             .retain(|node, _| up.iter().any(|(other, _)| other == node));
         for (node, since_index) in up.iter().filter(|(node, _)| *node != self.me) {
             let peer = self.nodes.entry(*node).or_default();
-            // It opens its listeners only after applying its Up.
+            // A node opens its listeners only after applying its Up entry, so all earlier entries count as applied.
             peer.applied = peer.applied.max(*since_index);
         }
     }
 
-    /// Someone waits for an index that this node has applied.
+    /// Adds a waiter for an index that this node has already applied.
     pub fn handle_wait(&mut self, index: u64, ticket: T) {
         self.next_number += 1;
         self.waiters.insert((index, self.next_number), ticket);
@@ -70,19 +69,19 @@ impl<T> Barrier<T> {
         }
     }
 
-    /// A question got no answer; it may be asked again.
+    /// Records that a query got no reply, so it can be retried.
     pub fn handle_unanswered(&mut self, node: NodeRef) {
         if let Some(peer) = self.nodes.get_mut(&node) {
             peer.asked = None;
         }
     }
 
-    /// A lease answer: every Up node has applied at least this.
+    /// Records the index from a lease reply: every node that is Up has applied at least this index.
     pub fn handle_lowest(&mut self, index: u64) {
         self.lowest = self.lowest.max(index);
     }
 
-    /// The questions to ask now: at most one under way to each node, for the highest index that is waited for.
+    /// Returns the queries to send now, for the highest awaited index. At most one query per node is in flight.
     pub fn poll_asks(&mut self) -> Vec<(NodeRef, u64)> {
         let Some(highest) = self.waiters.last_key_value().map(|((index, _), _)| *index) else {
             return Vec::new();
@@ -97,7 +96,7 @@ impl<T> Barrier<T> {
         asks
     }
 
-    /// Waiters that are through, in order of their index.
+    /// Removes and returns the waiters that have passed the barrier, in index order.
     pub fn poll_passed(&mut self) -> Vec<T> {
         let slowest = self
             .nodes
@@ -105,7 +104,7 @@ impl<T> Barrier<T> {
             .map(|peer| peer.applied)
             .min()
             .unwrap_or(u64::MAX)
-            // Behind what was read of the members another node may have come Up.
+            // Another node may have come Up after the index at which the members were read.
             .min(self.members_index);
         let through = slowest.max(self.lowest);
         let Some(beyond) = through.checked_add(1) else {
@@ -117,7 +116,7 @@ impl<T> Barrier<T> {
             .collect()
     }
 
-    /// Who is still waited for and for what, for people.
+    /// The nodes that block the first waiter, with their applied indexes. For diagnostics.
     pub fn laggards(&self) -> Vec<(NodeRef, u64)> {
         let Some(((index, _), _)) = self.waiters.first_key_value() else {
             return Vec::new();

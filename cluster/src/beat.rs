@@ -1,12 +1,12 @@
-//! The beat of a node: its periodic timers fall on one grid, those of one period at the same time, so that an idle node wakes
-//! once for all of them, and what they send goes out together.
+//! Aligns the periodic timers of a node to one time grid, the beat. Timers with the same period fire together, so an idle node
+//! wakes only once and their messages are sent together.
 
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-/// Between two beats. Periods of timers should be multiples of it.
+/// Time between two beats. Timer periods should be multiples of it.
 pub const BEAT: Duration = Duration::from_millis(50);
 
 /// The beat at or after an instant.
@@ -14,8 +14,8 @@ pub fn at_or_after(instant: Instant) -> Instant {
     aligned(instant, BEAT)
 }
 
-/// The first multiple of a period at or after an instant, counted from when the first timer of the process was set: the beats of
-/// several nodes are apart, as their elections should be.
+/// The first multiple of `period` at or after `instant`, counted from the first timer of this process. Each node has its own
+/// origin, which keeps the elections of different nodes apart.
 fn aligned(instant: Instant, period: Duration) -> Instant {
     static ORIGIN: OnceLock<Instant> = OnceLock::new();
     let origin = *ORIGIN.get_or_init(Instant::now);
@@ -25,7 +25,7 @@ fn aligned(instant: Instant, period: Duration) -> Instant {
     (origin + period * periods).max(instant)
 }
 
-/// A timer that fires at each multiple of its period, for the first time after up to one. What it misses it skips.
+/// A timer that fires at each multiple of `period`. The first tick comes within one period. Missed ticks are skipped.
 pub fn interval(period: Duration) -> Interval {
     let mut interval = interval_at(aligned(Instant::now(), period), period);
     interval.set_missed_tick_behavior(MissedTickBehavior::Skip);

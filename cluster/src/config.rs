@@ -1,4 +1,4 @@
-//! What the cluster side of a node is told at its start.
+//! Startup configuration of the cluster side of a node.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -21,56 +21,56 @@ pub const META_ELECTION_MS_MAX: u64 = 600;
 pub struct Config {
     /// Unique in the cluster.
     pub node_name: String,
-    /// Where everything durable is.
+    /// Directory for all durable data.
     pub data_dir: PathBuf,
-    /// Where other nodes are listened for.
+    /// Address on which this node listens for other nodes.
     pub bind: SocketAddr,
-    /// host:port under which others reach this node; none = the bound address.
+    /// The host:port at which other nodes reach this node. `None` means the bound address.
     pub advertise: Option<String>,
-    /// Where clients reach this node; other nodes refer theirs to it.
+    /// The client endpoints of this node. Other nodes redirect their clients to them.
     pub endpoints: Vec<Endpoint>,
-    /// host:port of nodes to find the cluster by.
+    /// Seed nodes (host:port) used to find the cluster.
     pub join: Vec<String>,
-    /// A name that leads to nodes to find the cluster by.
+    /// A DNS name that resolves to seed nodes.
     pub discover: Option<Discover>,
-    /// A DNS server that is asked for it, and for the names of nodes before the system is; none = only the system.
+    /// DNS server for `discover`. For node names it is tried before the system resolver. `None` uses only the system resolver.
     pub dns_server: Option<SocketAddr>,
-    /// Nodes that found the cluster together; none with nodes to join or to discover = never found, else 1.
+    /// Number of nodes that found the cluster together. `None` means 1, or "never found a cluster" with `join` or `discover`.
     pub bootstrap_expect: Option<u32>,
-    /// Voters of the meta group at most.
+    /// Maximum number of voters in the meta group.
     pub voters: u32,
-    /// Session groups of a cluster that this node founds.
+    /// Number of session groups, if this node founds the cluster.
     pub session_groups: u32,
-    /// Replicas of a session group.
+    /// Number of replicas per session group.
     pub replication_factor: u32,
-    /// T: after this long without a sign a node is Down.
+    /// T: a node that is silent for this long is declared Down.
     pub node_down_after: Duration,
-    /// Members that are Down for so long are members no more; none = they stay.
+    /// A member that is Down for this long is removed. `None` means never.
     pub forget_after: Option<Duration>,
-    /// What clients of this node may add to.
+    /// Limits on retained messages, applied to the clients of this node.
     pub retained: RetainedLimits,
-    /// The largest payload that they may have retained, in bytes.
+    /// The largest payload that these clients may retain, in bytes.
     pub retained_payload_max: usize,
-    /// What may be kept for the clients of this node.
+    /// Limits on stored sessions, applied to the clients of this node.
     pub kept: KeptLimits,
-    /// What waits in queues is in memory up to so many bytes, about.
+    /// Approximate limit on the bytes of queued messages held in memory.
     pub queue_memory_bytes: u64,
-    /// What its files may take of the disk.
+    /// Limits on the disk usage of this node.
     pub disk: DiskLimits,
-    /// The highest that this node knows: [`FeatureLevel::KNOWN`], but in tests.
+    /// The highest feature level that this node supports: [`FeatureLevel::KNOWN`], except in tests.
     pub feature_level: FeatureLevel,
 }
 
-/// The most that the session groups keep, whether clients are connected or not.
+/// Limits on the data that session groups store for clients, connected or not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeptLimits {
-    /// Of all clients.
+    /// Limit for all clients together.
     pub all: Usage,
-    /// Of the clients of one user; those without a user name count as those of one.
+    /// Limit per user. All clients without a user name count as one user.
     pub user: Usage,
 }
 
-/// How DNS names nodes.
+/// The DNS records used to discover nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Discover {
     /// The A and AAAA records of a name, all with this port.
@@ -89,13 +89,13 @@ impl fmt::Display for Discover {
 }
 
 impl Config {
-    /// How many nodes this one founds a cluster with; 0 = it only joins.
+    /// Number of founders that this node waits for, including itself. 0 means that the node only joins.
     pub fn expect(&self) -> u32 {
         let is_alone = self.join.is_empty() && self.discover.is_none();
         self.bootstrap_expect.unwrap_or(u32::from(is_alone))
     }
 
-    /// An operator had this node join where these are: it looks for its cluster there, too, and founds none.
+    /// Adds the addresses that an operator told this node to join. If there are any, the node never founds a cluster.
     pub fn joins(&mut self, addresses: Vec<String>) {
         if !addresses.is_empty() {
             self.join.extend(addresses);
@@ -108,13 +108,13 @@ impl Config {
         u32::try_from(self.node_down_after.as_millis()).unwrap_or(u32::MAX)
     }
 
-    /// Longest that a barrier takes where nothing is broken: an election and 2 T.
+    /// The longest time that a barrier takes in a working cluster: 2 T plus two election timeouts.
     pub fn barrier_max(&self) -> Duration {
         barrier_max(self.node_down_after)
     }
 }
 
-/// The same with this T.
+/// The longest time that a barrier takes with the given T.
 pub fn barrier_max(node_down_after: Duration) -> Duration {
     node_down_after * 2 + Duration::from_millis(META_ELECTION_MS_MAX * 2)
 }

@@ -1,5 +1,5 @@
-//! The descriptors of this process: how many it may have, and what to do where there is none left. That is no fault of a disk and passes,
-//! so whoever opens a file of the node waits for it.
+//! The file descriptor limit of this process. Running out of descriptors is temporary and not a disk failure, so code that opens
+//! the node's own files waits and retries.
 
 use std::fmt::Display;
 use std::io;
@@ -14,26 +14,26 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::log_limit::LogLimit;
 
-/// The first pause before another attempt; each is twice as long as the one before.
+/// The first pause before a retry. The pause doubles with each retry.
 const PAUSE: Duration = Duration::from_millis(5);
 /// The longest pause.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Some segments, a snapshot of each of nine groups while the next one is written, links to some nodes, and a few callers.
+/// Enough for a few journal segments, links and callers, and for the current and the next snapshot of nine groups.
 const RESERVE_MIN: u64 = 96;
-/// The journal of a node that retains gigabytes has some hundred segments; more than this is never needed.
+/// Always enough: even with gigabytes of retained messages, the journal has only a few hundred segments.
 const RESERVE_MAX: u64 = 4_096;
 
-/// Limits the lines about waits of all threads.
+/// Rate limit for the log line about waiting, shared by all threads.
 static LINES: Mutex<Option<LogLimit<()>>> = Mutex::new(None);
 
-/// The process ends: nobody waits any more.
+/// Set when the process shuts down. No thread waits after that.
 static ENDS: AtomicBool = AtomicBool::new(false);
 
-/// How many wait for one at this moment.
+/// Number of threads that are waiting for a descriptor.
 static WAITING: AtomicUsize = AtomicUsize::new(0);
 
-/// One that waits, until this is dropped.
+/// Counts a thread in `WAITING` until dropped.
 struct Waiting;
 
 impl Waiting {
@@ -49,46 +49,46 @@ impl Drop for Waiting {
     }
 }
 
-/// Whether the node itself waits for a descriptor: the next one that is free is not for a client.
+/// Whether the node itself is waiting for a descriptor. If so, a client must not get the next free one.
 pub fn are_awaited() -> bool {
     WAITING.load(Ordering::Relaxed) > 0
 }
 
-/// Ends all waits for descriptors with their errors, for good: the process is to end, whether or not there are some again.
+/// Makes all current and future waits fail with their error, so the process can exit even without free descriptors.
 pub fn stop_waiting() {
     ENDS.store(true, Ordering::Release);
 }
 
-/// How many descriptors this process may have at this moment: an operator can change it while the process runs.
+/// The current descriptor limit. An operator can change it while the process runs.
 pub fn limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// How many of them are kept from clients, beyond what a node that serves has open: for its journal, its snapshots, its links, and the few
-/// that connect to its other ports. Those together get at most five eighths, see [`share`].
+/// Number of descriptors withheld from clients, in addition to those that a serving node has open. They are for the journal,
+/// snapshots, links, and connections to the other ports. These connections get at most five eighths in total, see [`share`].
 pub fn reserve() -> u64 {
     let limit = limit();
     (limit / 8).clamp(RESERVE_MIN, RESERVE_MAX).min(limit / 3)
 }
 
-/// So many eighths of the reserve, for connections that the node can do without: at least one, at most `max`.
+/// Returns `eighths` eighths of the reserve, clamped to `1..=max`. This is the quota for non-essential connections.
 pub fn share(eighths: u64, max: usize) -> usize {
     let share = usize::try_from(reserve() * eighths / 8).unwrap_or(usize::MAX);
     share.clamp(1, max)
 }
 
-/// Whether the process or the machine has as many open files as it may have.
+/// Whether the error means that the process or the machine has reached its limit of open files.
 pub fn is_shortage(error: &io::Error) -> bool {
     let errno = Errno::from_io_error(error);
     matches!(errno, Some(Errno::MFILE | Errno::NFILE))
 }
 
-/// Opens something. Where there are too many open files it waits until there are fewer: it blocks. All other errors are the caller's.
+/// Calls `open`, and blocks and retries while there are too many open files. Returns all other errors.
 pub fn patiently<T>(open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     patiently_where(is_shortage, open)
 }
 
-/// The same for errors of another type, of which `is_shortage` knows which ones pass. What was begun is begun anew.
+/// Like `patiently`, for any error type. `is_shortage` selects the errors to retry. Each retry runs all of `open` again.
 pub fn patiently_where<T, E: Display>(
     is_shortage: impl Fn(&E) -> bool,
     mut open: impl FnMut() -> Result<T, E>,
@@ -120,7 +120,7 @@ fn tell(error: &impl Display) {
     }
 }
 
-/// Does something while this process can open no file; fails where that waits for one.
+/// Runs `work` while the process cannot open files. Panics if `work` waits for a descriptor.
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 pub(crate) fn without_any<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {

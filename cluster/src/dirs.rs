@@ -1,5 +1,5 @@
-//! Directories of a node. A new one survives a power cut only once the one that it is in has been synced. What clients publish
-//! lies in them, so they are their user's alone.
+//! Creates the directories of a node. A new directory survives a power cut only after its parent has been synced. The directories
+//! hold client messages, so only their owner may access them.
 
 use std::fs::{DirBuilder, File, Permissions, create_dir, set_permissions};
 use std::io;
@@ -8,15 +8,15 @@ use std::path::Path;
 
 use crate::descriptors::patiently;
 
-/// For the user that the node runs as, and nobody else.
+/// Access only for the user that the node runs as.
 const MODE: u32 = 0o700;
 
-/// Makes a directory for this user alone, and those above it that are missing as usual, and syncs each with its parent. One that is
-/// there keeps its mode: its owner may have opened it.
+/// Creates a private directory. Missing ancestors get the default mode. The parent of each new directory is synced. An existing
+/// directory keeps its mode, because its owner may have widened it on purpose.
 pub(crate) fn create(dir: &Path) -> io::Result<()> {
     create_by(dir, &|dir| {
         DirBuilder::new().mode(MODE).create(dir)?;
-        // The umask may have taken something away. Some mounts do not let modes be changed, and need no change.
+        // The umask may have cleared bits. Change the mode only in that case, because some mounts reject mode changes.
         let mode = dir.metadata()?.permissions().mode();
         match mode & MODE == MODE {
             true => Ok(()),

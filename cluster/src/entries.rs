@@ -1,9 +1,9 @@
-//! What replicas do with log entries that they cannot apply. Pure, but for the log line.
+//! Handles log entries that a replica cannot apply. Pure, except for logging.
 //!
-//! An entry says the feature level of its cluster. A replica that knows less stops: a newer version can apply the entry. Otherwise
-//! nobody was entitled to write what cannot be applied, and no version ever will apply it: it is *void*. All replicas leave it out, at
-//! each start again, and so do later versions, as each command has the level that it came with. Leaders check what they are asked to
-//! commit by the same rules, so only a faulty member or an older version brings such a thing into the log.
+//! Each entry records the cluster's feature level. A replica that does not support this level stops, because a newer version can
+//! apply the entry. At a supported level, a command that cannot be applied is *void*: no node was allowed to write it. All
+//! replicas skip it, also after a restart. Later versions skip it too, because each command is tied to the level that introduced
+//! it. Leaders check proposals by the same rules, so only a faulty member or an older version logs a void command.
 
 use std::time::Instant;
 
@@ -21,15 +21,15 @@ use crate::{group, meta};
 /// Why a command is not applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
-    /// No version could apply it.
+    /// No version can apply the command.
     #[error("{0}")]
     Void(String),
-    /// It came with a level that the cluster does not use yet.
+    /// The command needs a feature level that the cluster has not reached.
     #[error("it came with feature level {0}")]
     Early(FeatureLevel),
 }
 
-/// Reads an entry, or says why only a newer version can apply it. One that is no entry at all has no batches, and is noted as void.
+/// Decodes an entry. Fails if only a newer version can apply it. Undecodable data is noted in `void` and gives an empty entry.
 pub fn read(entry: &[u8], void: &mut Vec<String>) -> Result<GroupEntry, String> {
     let entry = GroupEntry::decode(entry).unwrap_or_else(|error| {
         void.push(format!("no entry: {error}"));
@@ -52,7 +52,7 @@ pub fn level_of(entry: &GroupEntry) -> FeatureLevel {
     }
 }
 
-/// Whether all replicas could apply a batch in an entry of this level.
+/// Checks that all replicas can apply the batch in an entry of this level.
 pub fn check(id: GroupId, batch: &Batch, level: FeatureLevel) -> Result<(), Unfit> {
     let mut commands = batch.commands.iter().cloned();
     match id {
@@ -61,7 +61,7 @@ pub fn check(id: GroupId, batch: &Batch, level: FeatureLevel) -> Result<(), Unfi
     }
 }
 
-/// Why a command, encoded as the one field that is set of its message, is none.
+/// Builds the error for an unknown command. A command is a protobuf message with one field set, and the error names its tag.
 pub fn unknown_command(command: &Bytes) -> Unfit {
     let field = prost::encoding::decode_key(&mut command.clone());
     Unfit::Void(field.map_or_else(
@@ -70,12 +70,12 @@ pub fn unknown_command(command: &Bytes) -> Unfit {
     ))
 }
 
-/// Tells people what a group left out, a line a minute at most.
+/// Logs the void batches that a group skipped, at most once a minute.
 #[derive(Debug, Default)]
 pub struct Voids(Mutex<LogLimit<()>>);
 
 impl Voids {
-    /// Takes what is void in one entry.
+    /// Counts and logs the void batches of one entry.
     pub fn tell(&self, group: GroupId, index: u64, void: &[String]) {
         let Some(why) = void.first() else { return };
         counter!("flotte_void_batches_total", "group" => group.to_string())

@@ -1,18 +1,18 @@
-//! Publishers that moved to another node while the former one was not known to be through with what they had sent: what that one still sends
-//! comes too late, and would stand behind newer messages. Pure; part of replicated states and of each node's memory.
+//! Keeps a publisher's messages in order after it moves to another node. The previous node may still forward old messages. They
+//! are rejected, because they would follow newer ones. Pure. Used in replicated state and in each node's local state.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use flotte_proto::FenceRecord;
 
-/// For so long after its last message a publisher is remembered. By then its former node has sent all, or is known to be gone.
+/// How long a fence lasts after its last renewal. By then the previous node has sent everything or is known to be gone.
 pub const FENCED_MS: u64 = 60_000;
 
-/// The latest connections of such publishers.
+/// The latest connection epoch of each publisher that has moved.
 #[derive(Debug, Default)]
 pub struct Fences {
     publishers: BTreeMap<Box<[u8]>, Fence>,
-    /// When to look at whom, in this order. Bounded: one entry for each publisher.
+    /// When to check each fence for expiry, earliest first. Bounded: one entry per publisher.
     ends: VecDeque<(u64, Box<[u8]>)>,
 }
 
@@ -23,8 +23,8 @@ struct Fence {
 }
 
 impl Fences {
-    /// A message of a connection of a publisher comes. False = it is of a former one, and comes too late. `overtakes`: former ones may come
-    /// behind it.
+    /// Returns `false` if a message is from a previous connection of the publisher and arrives too late. `overtakes` means that
+    /// messages of previous connections may still follow this message. It sets or renews the fence.
     pub fn admit(&mut self, publisher: &[u8], epoch: u64, overtakes: bool, now_ms: u64) -> bool {
         if self.publishers.is_empty() && !overtakes {
             return true;
@@ -43,7 +43,7 @@ impl Fences {
         true
     }
 
-    /// Whether no publisher is remembered.
+    /// Whether there are no fences.
     pub fn is_empty(&self) -> bool {
         self.publishers.is_empty()
     }
@@ -57,7 +57,7 @@ impl Fences {
         while let Some((_, publisher)) = self.ends.pop_front_if(|(end, _)| *end <= now_ms) {
             match self.publishers.get(&publisher) {
                 Some(fence) if fence.until_ms > now_ms => {
-                    // It has sent something since.
+                    // A later message has renewed the fence.
                     let again = (fence.until_ms, publisher);
                     let at = self.ends.partition_point(|one| *one < again);
                     self.ends.insert(at, again);
@@ -78,7 +78,7 @@ impl Fences {
             })
     }
 
-    /// Takes a record back from a snapshot.
+    /// Restores a record from a snapshot.
     pub(crate) fn restore(&mut self, record: &FenceRecord) {
         let publisher: Box<[u8]> = (*record.publisher).into();
         let end = (record.until_ms, publisher.clone());

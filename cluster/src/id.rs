@@ -1,8 +1,8 @@
-//! Names of nodes, groups and their starts: newtypes, so that one is never taken for another.
+//! Identifiers of nodes, groups and incarnations. They are newtypes, so they cannot be mixed up.
 
 use std::fmt;
 
-/// A node: random, made together with its data directory, never used again once the directory is lost.
+/// A random node id, created with the data directory. It is never reused after the directory is lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
@@ -15,12 +15,12 @@ impl GroupId {
     pub const META: GroupId = GroupId(0);
 }
 
-/// One start of one node. Whoever names an older incarnation than the current one is refused.
+/// One incarnation (start) of a node. Requests that name an outdated incarnation are rejected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeRef {
     /// The node.
     pub node: NodeId,
-    /// Its start, counted on its own disk from 1.
+    /// Counts the starts of the node, from 1. Stored on the node's own disk.
     pub incarnation: u64,
 }
 

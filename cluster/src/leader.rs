@@ -1,5 +1,4 @@
-//! The leader's side of proposals: merges the batches of all nodes that wait into one log entry, and takes the replies
-//! apart again.
+//! The leader's side of proposals: merges the waiting batches of all nodes into one log entry, and splits the reply by batch.
 
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -23,35 +22,35 @@ use crate::meta::{MetaMachine, MetaState};
 use crate::raft::{Group, GroupConfig, ProposeError, Role, SubmitError};
 use crate::state_time::{LeaderClock, StateTime};
 
-/// Batches that wait for the task; a proposer has at most a window under way, so this bounds nodes, not commands.
+/// Capacity of the task's queue, in batches. A proposer has at most one window in flight, so this limits nodes, not commands.
 const QUEUE: usize = 1_024;
-/// Commands that one entry gathers: all that a replica does waits while it is applied. The last batch may exceed it.
+/// Commands per entry. Limited because a replica does nothing else while it applies an entry. The last batch may exceed it.
 const ENTRY_COMMANDS_MAX: usize = 2_048;
-/// The same for the bytes of batches.
+/// The same limit in bytes.
 const ENTRY_BYTES_MAX: usize = 2 << 20;
-/// The largest batch that still fits where others were gathered before it. What else an entry holds takes less than 1 KiB.
+/// The largest batch that still fits into an entry after other batches. The other fields of an entry take less than 1 KiB.
 const BATCH_BYTES_MAX: usize = GroupConfig::ENTRY_BYTES_MAX - ENTRY_BYTES_MAX - 1_024;
-/// Entries under way at once.
+/// Maximum number of entries in flight.
 const ENTRIES_MAX: usize = 16;
 
 type Answer = oneshot::Sender<ProposeResponse>;
 
-/// What the leader is asked for.
+/// A request to the leader task.
 #[derive(Debug)]
 enum Wanted {
     Batch(Batch, Answer),
-    /// That state time moves on.
+    /// Advance state time.
     Time,
 }
 
-/// Where batches for a group that this node has a replica of are handed in. Cheap to clone.
+/// Accepts batches for a group that has a replica on this node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Leader {
     queue: mpsc::Sender<Wanted>,
 }
 
 impl Leader {
-    /// Starts the task for one group, whose replica here keeps `time`; it ends with `shutdown`.
+    /// Starts the task for one group. `time` is the state time of the local replica. The task ends on `shutdown`.
     pub fn start(
         group: Group,
         time: Arc<StateTime>,
@@ -72,7 +71,7 @@ impl Leader {
         Leader { queue }
     }
 
-    /// Hands a batch in, in order of the calls. None = no answer can come: the node is shutting down or overloaded.
+    /// Submits a batch, in call order. Resolves to `None` if no reply can come, for example on shutdown or overload.
     pub fn propose(&self, batch: Batch) -> BoxFuture<'static, Option<ProposeResponse>> {
         let (answer, response) = oneshot::channel();
         match self.queue.try_send(Wanted::Batch(batch, answer)) {
@@ -81,21 +80,22 @@ impl Leader {
         }
     }
 
-    /// Moves state time on though nobody proposes anything: something is due. Where much is proposed it moves anyway.
+    /// Advances state time without a proposal, because a deadline is due. A full queue is harmless: its batches advance the time.
     pub fn advance(&self) {
         let _ = self.queue.try_send(Wanted::Time);
     }
 }
 
-/// What a batch is answered without being taken. A session group knows the ledger only, not who is Up: what a node that was away sends
-/// again could take over clients that have been elsewhere since. Who is gone stays so, so this is right at whichever replica.
+/// Returns the rejection for a batch whose sender is gone or banned. A session group has only its ledger and does not know which
+/// nodes are Up. Without this check, a retry from a node that was away could take over clients that have moved since. A gone
+/// incarnation never returns, so the rejection is correct on any replica.
 pub fn refusal(group: GroupId, batch: &Batch, meta: &MetaState) -> Option<ProposeResponse> {
     let from = NodeRef {
         node: NodeId(batch.node_id),
         incarnation: batch.incarnation,
     };
     let result = match group {
-        // Of the others meta judges for itself, at the index of the batch.
+        // The meta group checks all other cases itself, at the log index of the batch.
         GroupId::META => meta.ban(from.node),
         _ => meta
             .is_gone(from)
@@ -108,8 +108,8 @@ pub fn refusal(group: GroupId, batch: &Batch, meta: &MetaState) -> Option<Propos
     result.map(|result| reply_response(reply(result)))
 }
 
-/// Whether a batch may come into the log, where all replicas have to apply it. What never may is refused; the proposer ends with that.
-/// The inner none = not yet: this replica does not know the level that the proposer goes by, which is asked again.
+/// Checks that all replicas can apply a batch before it enters the log. `Err(Some(_))` rejects the batch permanently, and the
+/// proposer stops. `Err(None)` makes the proposer retry: this replica has not reached the proposer's feature level yet.
 pub fn check(group: GroupId, batch: &Batch, level: FeatureLevel) -> Result<(), Option<BatchReply>> {
     let bytes = size(batch);
     let checked = match bytes > BATCH_BYTES_MAX {
@@ -146,7 +146,7 @@ pub fn wall_ms() -> u64 {
 struct Service {
     group: Group,
     time: Arc<StateTime>,
-    /// Knows the feature level of the cluster.
+    /// Provides the feature level of the cluster.
     meta: Arc<MetaMachine>,
     clock: LeaderClock,
     waiting: mpsc::Receiver<Wanted>,
@@ -154,12 +154,12 @@ struct Service {
     counters: Arc<Counters>,
 }
 
-/// What is measured of one group's entries.
+/// Metrics for the entries of one group.
 struct Counters {
     committed: Counter,
     not_leader: Counter,
     lost: Counter,
-    /// From the hand-over to the log until it is applied here.
+    /// Time from submitting an entry until this node has applied it.
     commit_seconds: Histogram,
     /// Commands in one entry.
     batch_commands: Histogram,
@@ -217,7 +217,7 @@ impl Service {
         let entry = GroupEntry {
             time_ms,
             batches,
-            // Read after the batches were checked: it never falls.
+            // Read after the batches were checked. The level never falls, so it covers all of them.
             feature_level: self.meta.read().feature_level().number(),
         };
         let entry = entry.encode_to_vec();
@@ -232,10 +232,10 @@ impl Service {
                 }));
             }
             Err(SubmitError::NotLeader(leader)) => not_leader(leader, answers, &self.counters),
-            // Nobody is answered: the proposers try again. Too large never happens: batches were checked.
+            // Send no reply, so the proposers retry. The entry cannot be too large, because the batches were checked.
             Err(error) => {
                 self.counters.lost.increment(answers.len() as u64);
-                // The node ends, or the replica goes: that is no trouble.
+                // `Stopped` is normal: the node is shutting down or the replica is being removed.
                 if error != SubmitError::Stopped {
                     warn!(%error, "entry not taken");
                 }
@@ -243,8 +243,8 @@ impl Service {
         }
     }
 
-    /// State time of the next entry; waits until this process carries it. Out of office the clock is forgotten: others stamp then,
-    /// and no entry is taken.
+    /// Returns the state time for the next entry, after waiting until this process carries the time. If this node is not the
+    /// leader, resets the clock and returns 0: another node stamps the entries, and this entry will be rejected.
     async fn stamp(&mut self) -> u64 {
         let mut status = self.group.watch();
         loop {
@@ -281,7 +281,7 @@ fn settle(reply: Result<bytes::Bytes, ProposeError>, answers: Vec<Answer>, count
             }
         }
         Err(ProposeError::NotLeader(leader)) => not_leader(leader, answers, counters),
-        // It may or may not be committed; a repeat gets the stored reply.
+        // The entry may have been committed. If so, a retry gets the stored reply.
         Err(ProposeError::Lost | ProposeError::Fatal) => {
             counters.lost.increment(answers.len() as u64);
         }
@@ -304,7 +304,7 @@ pub fn reply_response(reply: BatchReply) -> ProposeResponse {
     }
 }
 
-/// What a batch takes of an entry, with its tag and length.
+/// Size of a batch within an entry, including its tag and length.
 fn size(batch: &Batch) -> usize {
     batch.encoded_len() + 8
 }
@@ -313,7 +313,7 @@ fn size(batch: &Batch) -> usize {
 mod tests {
     use super::*;
 
-    /// The largest that is taken, with what an entry holds before it.
+    /// The size limit leaves space for the batches that are already in the entry.
     #[test]
     fn a_batch_that_fits_into_no_entry_is_refused() {
         let up = flotte_proto::MetaCommand {

@@ -1,5 +1,5 @@
-//! Replicated record of what each node has proposed to a group: makes a retried batch neither lost, doubled nor
-//! reordered. Pure state; part of every group's state machine.
+//! Replicated record of the batches that each node has proposed to a group. It ensures that a retried batch is not lost,
+//! duplicated or reordered. Pure; part of every group's state machine.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,21 +8,21 @@ use flotte_proto::{Batch, ProposerRecord};
 
 use crate::id::{NodeId, NodeRef};
 
-/// Most batches that a proposer may have under way, and so the number of replies kept for repeats.
+/// Maximum number of batches in flight per proposer. The same number of replies is stored for retries.
 pub const WINDOW: usize = 8;
 
-/// The batches of a node come in lines, each with sequences of its own, so that no line waits for another.
+/// A stream of batches from one node. Each line has its own sequence numbers, so lines do not block each other.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Line {
-    /// All that is no message.
+    /// All commands other than messages.
     #[default]
     Usual,
-    /// Messages for the sessions that a group keeps.
+    /// Messages for the durable sessions of a group.
     Messages,
 }
 
 impl Line {
-    /// That of a batch.
+    /// The line that a batch belongs to.
     pub fn of(batch: &Batch) -> Line {
         match batch.messages {
             true => Line::Messages,
@@ -31,14 +31,14 @@ impl Line {
     }
 }
 
-/// What is to be done with a batch.
+/// How to handle a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// It is the next one: apply it, then [`Ledger::record`] its reply.
+    /// The batch is next in sequence: apply it, then [`Ledger::record`] its reply.
     Take,
-    /// It was applied before; this was its reply.
+    /// The batch was already applied. Holds the stored reply.
     Repeat(Bytes),
-    /// Something before it is missing: the last sequence that was taken.
+    /// An earlier batch is missing. Holds the last accepted sequence number.
     Gap(u64),
     /// A newer incarnation of the node is current, or this one is Down.
     Stale,
@@ -59,7 +59,7 @@ struct Slot {
 }
 
 impl Ledger {
-    /// Judges a batch. Sequence 1 of a higher incarnation is always the next one; taking it makes that incarnation current.
+    /// Classifies a batch. Sequence 1 of a higher incarnation is always accepted. Recording it makes that incarnation current.
     pub fn admit(&self, from: NodeRef, line: Line, sequence: u64) -> Admission {
         let incarnation = from.incarnation;
         let of_node = (from.node, Line::Usual)..=(from.node, Line::Messages);
@@ -93,12 +93,12 @@ impl Ledger {
             .and_then(|at| slot.replies.get(at))
         {
             Some(reply) => Admission::Repeat(reply.clone()),
-            // The proposer has had this reply: it never has more than a window under way.
+            // The proposer has already received this reply, because it never has more than one window in flight.
             None => Admission::Gap(last),
         }
     }
 
-    /// The newest start of a node that has proposed something; 0 = none has.
+    /// The newest incarnation of `node` that has proposed a batch, or 0 if there is none.
     pub fn incarnation_of(&self, node: NodeId) -> u64 {
         let of_node = (node, Line::Usual)..=(node, Line::Messages);
         let starts = self.lines.range(of_node).map(|(_, slot)| slot.incarnation);
@@ -122,7 +122,7 @@ impl Ledger {
         }
     }
 
-    /// Takes nothing more from a node that left for good.
+    /// Removes the state of a node that has left permanently.
     pub fn forget(&mut self, node: NodeId) {
         self.lines.retain(|(known, _), _| *known != node);
     }
@@ -140,7 +140,7 @@ impl Ledger {
             })
     }
 
-    /// Takes a record back from a snapshot.
+    /// Restores a record from a snapshot.
     pub fn restore(&mut self, record: ProposerRecord) {
         let slot = Slot {
             incarnation: record.incarnation,

@@ -1,43 +1,43 @@
-//! Feature levels: what the nodes of a cluster understand, so that two versions run together while one replaces the other. A node says
-//! the highest level that it knows; the cluster's level is the lowest of all its members, and never falls. What came with a level is used
-//! only once the cluster has it.
+//! Feature levels let two versions run together during a rolling upgrade. Each node reports the highest level that it supports.
+//! The cluster's level is the lowest level of all members, and it never falls. A feature is used only after the cluster has
+//! reached its level.
 
 use std::fmt;
 
-/// One level; the first is 1.
+/// A feature level, starting at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FeatureLevel(u32);
 
 impl FeatureLevel {
-    /// What every node understands.
+    /// The level that every node supports.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
 
-    /// Wills are published before anything that their returned clients publish, and those of clients that were sent away once these
-    /// have stayed away.
+    /// When a client reconnects, its due will is published before its new messages. The will of a client that the broker
+    /// disconnected is published only if the client stays away.
     pub const RETURNED_WILLS: FeatureLevel = FeatureLevel(2);
 
-    /// A member that is not to leave cannot say that it has left.
+    /// A member cannot remove itself unless it is marked as leaving.
     pub const KEPT_MEMBERS: FeatureLevel = FeatureLevel(2);
 
-    /// Clients belong to users, wills are judged when they are published, and operators end sessions.
+    /// Clients belong to users, wills are authorized when they are published, and operators can end sessions.
     pub const OWNED_CLIENTS: FeatureLevel = FeatureLevel(3);
 
-    /// Session groups keep the sessions that outlive their connections, with what waits in them.
+    /// Session groups store durable sessions and their queued messages.
     pub const KEPT_SESSIONS: FeatureLevel = FeatureLevel(4);
 
-    /// That of log entries which do not say theirs: the versions that wrote them knew no more.
+    /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 
-    /// The highest that this version knows. Raised by whoever adds a command, a field that changes what a command does, or a kind
-    /// of snapshot record.
+    /// The highest level that this version supports. Raise it when you add a command, a field that changes the effect of a
+    /// command, or a kind of snapshot record.
     pub const KNOWN: FeatureLevel = FeatureLevel(4);
 
-    /// As it stands in a message; nodes that say nothing know the first.
+    /// Converts the number from a message. 0 (not set) means the first level.
     pub fn said(number: u32) -> FeatureLevel {
         FeatureLevel(number.max(Self::FIRST.0))
     }
 
-    /// For a message, or for people.
+    /// The level as a number, for messages and display.
     pub fn number(self) -> u32 {
         self.0
     }

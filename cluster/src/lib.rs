@@ -1,5 +1,5 @@
 //! Consensus groups, storage, replicated state, membership and links between nodes.
-//! It never names the broker; the broker sees nothing of it but [`handle`].
+//! This crate does not depend on the broker. The broker uses it through [`handle`].
 
 mod assemblies;
 pub mod barrier;

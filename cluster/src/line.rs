@@ -1,5 +1,5 @@
-//! Places for those who have not said yet what they want. Each holds something that is scarce, as a descriptor: where another one needs
-//! it, the one that has waited longest is sent away. An honest one says quickly what it wants.
+//! Limits connections that have not sent their request yet. Each holds a scarce resource, such as a descriptor. When a new
+//! connection needs the resource, the longest waiter is evicted, because a legitimate peer sends its request quickly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,21 +11,21 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
-/// How long a newcomer waits until another one has to make room for it.
+/// How long a new connection waits for a place before it evicts another waiter.
 const AGAIN: Duration = Duration::from_millis(20);
 
-/// A number of places. Where all are taken, a newcomer gets that of the one that has waited longest in the line; who does not wait there
-/// keeps its place.
+/// A fixed number of places. When all are taken, a new connection gets the place of the longest waiter in the line. A connection
+/// that is not in the line keeps its place.
 #[derive(Clone, Debug)]
 pub struct Places {
     free: Arc<Semaphore>,
-    /// So many are made free before they are needed, as it takes a moment until one that is sent away is gone.
+    /// Number of places freed in advance, because an evicted connection takes a moment to close.
     ahead: usize,
     line: Arc<Line>,
 }
 
 impl Places {
-    /// All are free.
+    /// Creates `count` free places.
     pub fn new(count: usize) -> Self {
         Self {
             free: Arc::new(Semaphore::new(count)),
@@ -34,7 +34,7 @@ impl Places {
         }
     }
 
-    /// Where those wait who may have to go.
+    /// The line of connections that may be evicted.
     pub fn line(&self) -> &Arc<Line> {
         &self.line
     }
@@ -44,7 +44,7 @@ impl Places {
         Arc::clone(&self.free).try_acquire_owned().ok()
     }
 
-    /// Takes a place, which is free when the permit is dropped. Calls `made_room` for each that is sent away.
+    /// Waits for a place. Dropping the permit frees the place. Calls `made_room` for each eviction.
     pub async fn take(&self, made_room: impl Fn()) -> Option<OwnedSemaphorePermit> {
         loop {
             if self.free.available_permits() < self.ahead && self.line.make_room(Duration::ZERO) {
@@ -58,7 +58,7 @@ impl Places {
     }
 }
 
-/// Those who wait. As many as have a [`Place`]: whoever gives places bounds them.
+/// The waiters in arrival order, one per [`Place`]. The caller must limit their number.
 #[derive(Debug, Default)]
 pub struct Line {
     state: Mutex<State>,
@@ -76,21 +76,21 @@ struct Waiting {
     summons: Arc<Summons>,
 }
 
-/// Sends one away that may wait in several lines. None = it was sent away, or has left. Locked after the line.
+/// A waiter's eviction signal, shared by all its lines. `None` after it was evicted or has left. Lock order: the line first.
 type Summons = Mutex<Option<oneshot::Sender<()>>>;
 
-/// One that waits, until this is dropped.
+/// A waiter's position in one or more lines. Dropping it leaves the lines.
 #[derive(Debug)]
 pub struct Place {
-    /// With its number in each.
+    /// Each line, with the waiter's number in it.
     lines: Vec<(Arc<Line>, u64)>,
     summons: Arc<Summons>,
-    /// None once it has been told.
+    /// `None` after the eviction signal was received.
     sent_away: Option<oneshot::Receiver<()>>,
 }
 
 impl Line {
-    /// Takes the last place.
+    /// Joins the end of the line.
     pub fn enter(self: &Arc<Self>) -> Place {
         let (sender, sent_away) = oneshot::channel();
         let place = Place {
@@ -101,7 +101,7 @@ impl Line {
         place.also_in(self)
     }
 
-    /// Sends the one away that has waited longest, if that is at least so long. Says whether there was one.
+    /// Evicts the longest waiter if it has waited at least `after`. Returns whether a waiter was evicted.
     pub fn make_room(&self, after: Duration) -> bool {
         let mut state = self.state.lock();
         loop {
@@ -110,16 +110,16 @@ impl Line {
             let Some(waiting) = first.map(|first| first.remove()) else {
                 return false;
             };
-            // Without it another line has sent it away: it makes room only once.
+            // Without a sender, another line has already evicted this waiter. It must not count twice.
             if let Some(sender) = waiting.summons.lock().take() {
-                // One that goes by itself at this moment makes room, too.
+                // Ignore the error: a waiter that is leaving right now also frees its place.
                 let _ = sender.send(());
                 return true;
             }
         }
     }
 
-    /// Whether anybody has waited for so long.
+    /// Whether any waiter has waited at least `after`.
     pub fn has(&self, after: Duration) -> bool {
         let state = self.state.lock();
         let first = state.waiting.first_key_value();
@@ -140,7 +140,7 @@ impl Place {
         self
     }
 
-    /// Ready once it has to go.
+    /// Ready once the waiter is evicted.
     pub fn poll_sent_away(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(sent_away) = &mut self.sent_away {
             let _ = ready!(sent_away.poll_unpin(cx));
@@ -149,7 +149,7 @@ impl Place {
         Poll::Ready(())
     }
 
-    /// Gives the place up. False = it was sent away before.
+    /// Leaves all lines. Returns `false` if the waiter was already evicted.
     pub fn leave(&mut self) -> bool {
         let stayed = self.summons.lock().take().is_some();
         for (line, number) in self.lines.drain(..) {
@@ -158,7 +158,7 @@ impl Place {
         stayed
     }
 
-    /// Resolves once it has to go. Cancel-safe.
+    /// Resolves once the waiter is evicted. Cancel-safe.
     pub async fn sent_away(&mut self) {
         std::future::poll_fn(|cx| self.poll_sent_away(cx)).await;
     }

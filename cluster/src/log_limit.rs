@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// At most one line for each cause in this time.
+/// Minimum time between two lines with the same cause.
 pub const LOG_EVERY: Duration = Duration::from_secs(60);
-/// At most so many causes are kept at the same time, and so no more lines than that are logged in [`LOG_EVERY`].
+/// Maximum number of tracked causes. This also limits the lines logged per [`LOG_EVERY`].
 pub const CAUSES_MAX: usize = 256;
 
-/// What was logged of late, by its cause. A cause is whatever makes two lines the same to their reader: an enum, or an enum with
-/// the name of a node, a client or a group.
+/// Tracks recent log lines by cause. Two lines have the same cause if they mean the same to the reader. A cause is usually an
+/// enum, possibly with the name of a node, a client or a group.
 ///
 /// ```
 /// # use std::time::Instant;
@@ -28,7 +28,7 @@ pub struct LogLimit<C> {
 #[derive(Debug, Clone, Copy)]
 struct Logged {
     at: Instant,
-    /// How often it has happened since.
+    /// Occurrences since the last line.
     since: u64,
 }
 
@@ -47,7 +47,7 @@ impl<C> Default for LogLimit<C> {
 }
 
 impl<C: Ord + Clone> LogLimit<C> {
-    /// It happened now. Returns how often it has since the last line about it, this time included, if a line is due; else None.
+    /// Records an occurrence. If a line is due, returns the number of occurrences since the last line, including this one.
     pub fn handle(&mut self, cause: C, now: Instant) -> Option<u64> {
         if let Some(logged) = self.causes.get_mut(&cause) {
             logged.since += 1;
@@ -68,8 +68,8 @@ impl<C: Ord + Clone> LogLimit<C> {
         Some(1)
     }
 
-    /// The next cause that happened again since its last line, which was long enough ago, and how often. For a caller that looks
-    /// now and then, so that the last repeats are logged, too.
+    /// Returns the next cause that has unlogged occurrences and is due for a line, with their number. Call it periodically, so
+    /// the last occurrences are logged too.
     pub fn poll(&mut self, now: Instant) -> Option<(C, u64)> {
         self.causes
             .retain(|_, logged| logged.since > 0 || !logged.is_over(now));
@@ -80,7 +80,7 @@ impl<C: Ord + Clone> LogLimit<C> {
         Some((cause.clone(), times))
     }
 
-    /// The cause is gone: should it come back, that is logged at once.
+    /// Forgets a resolved cause, so its next occurrence is logged immediately.
     pub fn forget(&mut self, cause: &C) {
         self.causes.remove(cause);
     }

@@ -1,21 +1,21 @@
-//! What the files of a node may take of its disk, and whether there is room for more. Pure: it is told what there is.
+//! The disk limits of a node, and the decision whether its disk is full. Pure: the caller measures the usage.
 //!
 //! ```text
 //!  free bytes:  0 ........ reserve ............ reserve + a quarter .............
-//!               | what needs room is refused    | it is taken again
-//!               | the journal is as short as can be
+//!               | new data is rejected          | new data is accepted again
+//!               | the journal is as short as possible
 //! ```
-//! The reserve is for what gives room back: snapshots, purges, votes, and the few entries of a node that refuses the rest.
+//! The reserve is for writes that free space: snapshots, purges, votes, and the few entries that a full node still accepts.
 
 use crate::journal::JournalConfig;
 
-/// What the files of a node may take of its disk.
+/// Limits on the disk usage of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskLimits {
     pub journal: JournalConfig,
-    /// The journal is cut short once it is longer than this and twice what is live.
+    /// The journal is compacted when it exceeds this size plus twice the live data.
     pub journal_bytes: u64,
-    /// Kept free beside the room for the largest snapshot; on a small volume an eighth of it.
+    /// Kept free in addition to the space for the largest snapshot. Capped at an eighth of the volume.
     pub reserve_bytes: u64,
 }
 
@@ -29,12 +29,12 @@ impl Default for DiskLimits {
     }
 }
 
-/// What there is on the volume of a node's data directory, in bytes.
+/// Usage of the volume that holds the data directory, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// May still be allocated.
+    /// Space that can still be allocated.
     pub free: u64,
-    /// Taken by snapshots that are being written, or were just replaced: the room that is kept for them.
+    /// Used by snapshots that are being written or were just replaced. They occupy the space reserved for snapshots.
     pub staged: u64,
     /// The whole volume.
     pub total: u64,
@@ -42,22 +42,22 @@ pub struct Usage {
     pub journal: u64,
     /// The snapshots of all groups.
     pub snapshots: u64,
-    /// What is live: about as long as they would be now.
+    /// Live data: the approximate size of all snapshots if they were written now.
     pub live: u64,
-    /// The largest one that may be written next, beside the older one.
+    /// The largest snapshot that may be written next. It must fit beside its predecessor.
     pub largest: u64,
 }
 
 impl Usage {
-    /// What is free beside the room that is kept for one snapshot, and that one has taken.
+    /// Free space, plus the part of the snapshot reserve that staged snapshots occupy.
     pub fn kept_free(&self) -> u64 {
         self.free + self.staged.min(self.largest)
     }
 }
 
 impl DiskLimits {
-    /// How long the journal may be. A part of it grows with what is live, so that what is written in snapshots stays in
-    /// proportion to what is written in the log. Where the disk is nearly full every bit counts.
+    /// Maximum size of the journal. It grows with the live data, so snapshot writes stay proportional to log writes. The limit is
+    /// lower on a nearly full disk.
     pub fn journal_max(&self, usage: &Usage) -> u64 {
         let segment = self.journal.segment_bytes;
         if usage.free < 2 * segment {
@@ -69,28 +69,28 @@ impl DiskLimits {
         }
     }
 
-    /// What has to be free for this node to take what needs room.
+    /// Free bytes required for this node to accept new data.
     pub fn reserve(&self, usage: &Usage) -> u64 {
-        // Without that much the journal would not go on either.
+        // The journal itself stops with less free space than this.
         let least = self.journal.segment_bytes + self.journal.min_free_bytes;
         self.reserve_bytes.min(usage.total / 8).max(least) + usage.largest
     }
 
-    /// What has to be free for a node whose disk was full to take it again.
+    /// Free bytes required to accept new data again after the disk was full.
     pub fn enough(&self, usage: &Usage) -> u64 {
         let reserve = self.reserve(usage);
         reserve + reserve / 4
     }
 }
 
-/// Whether there is room on the disk of a node.
+/// Tracks whether the disk of a node is full.
 #[derive(Debug, Default)]
 pub struct Room {
     is_full: bool,
 }
 
 impl Room {
-    /// Takes in what there is. Says whether the answer is another one than before.
+    /// Updates the state from a new measurement. Returns whether `is_full` changed.
     pub fn handle_usage(&mut self, usage: &Usage, limits: &DiskLimits) -> bool {
         let wanted = match self.is_full {
             true => limits.enough(usage),
@@ -100,7 +100,7 @@ impl Room {
         was_full != self.is_full
     }
 
-    /// What needs room is to be refused.
+    /// Whether requests that need disk space must be rejected.
     pub fn is_full(&self) -> bool {
         self.is_full
     }

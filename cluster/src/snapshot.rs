@@ -1,11 +1,10 @@
-//! Snapshots of state machines as a sequence of length-delimited records, so that neither side needs the whole in one
-//! buffer.
+//! Encodes a state machine snapshot as length-delimited records, so neither the writer nor the reader buffers all of it.
 
 use std::io::{self, Read, Write};
 
 use prost::Message;
 
-/// Longest record that is believed: a retained message of the greatest MQTT size and its frame.
+/// The longest accepted record: a retained message of the maximum MQTT size, plus its framing.
 const RECORD_BYTES_MAX: usize = 272 << 20;
 
 /// Why a snapshot could not be read.
@@ -14,17 +13,17 @@ pub enum ReadError {
     /// The file or stream failed or ended within a record.
     #[error("snapshot: {0}")]
     Io(#[from] io::Error),
-    /// A record is not what this version understands.
+    /// This version cannot read a record.
     #[error("snapshot record {number}: {what}")]
     Record {
-        /// Counted from 0.
+        /// Position of the record, counted from 0.
         number: u64,
         /// What is wrong.
         what: String,
     },
 }
 
-/// Records that wait to be written. As bytes they take a tenth of the memory.
+/// Records waiting to be written. Encoded, they need a tenth of the memory.
 #[derive(Debug, Default)]
 pub struct Encoded(Vec<u8>);
 

@@ -1,9 +1,9 @@
-//! State time: what a group's entries say the time is. Its leader gives each entry a time; replicas see it pass between
-//! entries by their own monotonic clocks. Wall clocks that are wrong, or are set, move it by a tenth at most.
+//! State time is the time recorded in a group's log entries. The leader stamps each entry. Between entries, replicas advance the
+//! time with their own monotonic clocks. A wrong or adjusted wall clock changes its speed by at most 10 %.
 //!
-//! A replica *carries* the time once it has it from a process that does, and from then on as long as its own process runs. A leader stamps
-//! nothing before it carries it: one that does not asks the others ([`Survey`]). Only where nobody carries it, as all replicas were down, the
-//! time jumps.
+//! A replica *carries* the time after receiving it from a process that carries it, and until its own process ends. A leader must
+//! carry the time before it stamps an entry, so it asks the other replicas if necessary ([`Survey`]). The time jumps only if no
+//! replica carries it, which means that all replicas were down.
 
 mod survey;
 
@@ -14,23 +14,23 @@ use tokio::sync::watch;
 
 pub use survey::{Survey, Told, Verdict};
 
-/// State time may run this much slower or faster than the leader's monotonic clock, to come nearer to its wall clock.
+/// To approach the leader's wall clock, state time may run this many tenths slower or faster than its monotonic clock.
 const SPEED_TENTHS: u64 = 1;
 
-/// So long the time of entries may be behind what a replica carries until the replica follows them: one that lags applies old entries,
-/// but not for ever; one that was cut off may have run ahead of its group.
+/// How long a replica ignores entry times that are behind its carried time. A lagging replica applies old entries only for a
+/// while. A replica that was cut off may have run ahead, and must eventually follow its group.
 const BEHIND_MAX: Duration = Duration::from_secs(10);
 
-/// What an entry may take from its stamp until it is applied without counting as old.
+/// An entry applied within this time after it was stamped does not count as old.
 const UNDER_WAY_US: u64 = 100_000;
 
-/// State time as one replica sees it pass: that of its last entry, and what its own clock has measured since.
+/// One replica's view of state time: the time of its last entry, plus the time elapsed on its monotonic clock.
 #[derive(Debug)]
 pub struct StateTime {
     last: Mutex<Option<Stamp>>,
-    /// Since when entries have been behind what is carried; none while they are not.
+    /// Since when entry times have been behind the carried time. `None` if they are not behind.
     behind: Mutex<Option<Instant>>,
-    /// Whether this process carries it; never false again.
+    /// Whether this process carries the time. Once true, it stays true.
     carried: watch::Sender<bool>,
 }
 
@@ -44,7 +44,7 @@ impl Default for StateTime {
     }
 }
 
-/// A state time, and when this process came to know it.
+/// A state time, and the instant at which this process learned it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
     us: u64,
@@ -52,7 +52,7 @@ pub struct Stamp {
 }
 
 impl StateTime {
-    /// An entry was applied, or a snapshot installed, that moved the state to this time.
+    /// Records the time of an applied entry or an installed snapshot.
     pub fn moved_to(&self, time_ms: u64) {
         self.moved_at(time_ms, Instant::now());
     }
@@ -68,8 +68,8 @@ impl StateTime {
         }
     }
 
-    /// Another process carries it and said so, or nobody does and this is where it goes on: from now on this one carries it. What the
-    /// entries applied meanwhile said counts where it is later.
+    /// Starts carrying the time. `told` comes from a process that carries the time, or is the new starting point if none does. A
+    /// later time from entries applied in the meantime takes precedence.
     pub fn carry(&self, told: Stamp) {
         {
             let mut last = self.last.lock();
@@ -81,23 +81,23 @@ impl StateTime {
         self.carried.send_replace(true);
     }
 
-    /// Where it is by a clock that has run since it was stamped; none where this process cannot know.
+    /// The last stamp, or `None` if this process does not carry the time.
     pub fn carried(&self) -> Option<Stamp> {
         self.carried.borrow().then(|| self.last()).flatten()
     }
 
-    /// Resolves once this process carries it.
+    /// Resolves once this process carries the time.
     pub async fn wait_carried(&self) {
         // The sender lives as long as `self`.
         let _ = self.carried.subscribe().wait_for(|carried| *carried).await;
     }
 
-    /// The last one; none before the first.
+    /// The last stamp, or `None` if there is none yet.
     pub fn last(&self) -> Option<Stamp> {
         self.last.lock().filter(|stamp| stamp.us > 0)
     }
 
-    /// About now, in ms since the epoch; 0 while the group has no time yet.
+    /// The approximate current state time in ms since the Unix epoch. 0 while the group has no time yet.
     pub fn now_ms(&self) -> u64 {
         self.at_ms(Instant::now())
     }
@@ -108,23 +108,23 @@ impl StateTime {
 }
 
 impl Stamp {
-    /// A time in ms since the epoch, as it is at an instant.
+    /// Creates a stamp: at the instant `at`, the time is `ms` since the Unix epoch.
     pub fn of_ms(ms: u64, at: Instant) -> Stamp {
         let us = ms.saturating_mul(1_000);
         Stamp { us, at }
     }
 
-    /// This time, so much later on a clock that runs at the right speed, in ms.
+    /// The time at `now` in ms, advanced with the monotonic clock.
     pub fn ms_at(self, now: Instant) -> u64 {
         self.us_at(now) / 1_000
     }
 
-    /// Before the instant at which it was known it stands.
+    /// The time at `now` in microseconds. An instant before the stamp gives the stamp's own time.
     fn us_at(self, now: Instant) -> u64 {
         self.us.saturating_add(self.since_us(now))
     }
 
-    /// Whether no clock that went on from the other one can just have said this: it runs a tenth slow at most.
+    /// Whether this stamp is too far behind `other` to be recent, even if the leader's clock runs 10 % slow.
     fn is_older_than(self, other: Stamp) -> bool {
         let since = other.since_us(self.at);
         let slowest = other.us.saturating_add(since - since / 10 * SPEED_TENTHS);
@@ -136,7 +136,7 @@ impl Stamp {
     }
 }
 
-/// The clock by which a leader stamps entries. Pure: both clocks are arguments.
+/// The clock that a leader uses to stamp entries. Pure: wall time and monotonic time are arguments.
 #[derive(Debug, Default)]
 pub struct LeaderClock {
     term: u64,
@@ -144,16 +144,16 @@ pub struct LeaderClock {
 }
 
 impl LeaderClock {
-    /// This node leads in a term. What it stamped in an earlier one counts no more: others have led since, and it may never have
-    /// been committed.
+    /// Sets the term in which this node leads. A stamp from an earlier term is discarded: other nodes may have led since, and the
+    /// stamp may never have been committed.
     pub fn lead(&mut self, term: u64) {
         if self.term != term {
             *self = LeaderClock { term, last: None };
         }
     }
 
-    /// The time of the next entry in ms: the wall clock, never backwards, and within a tenth of the speed of the monotonic
-    /// clock since the latest of the own last stamp and what the replica carries.
+    /// Returns the time for the next entry in ms. It follows the wall clock, but never goes backwards and stays within 10 % of
+    /// the monotonic clock's speed. The base is this clock's last stamp or `carried`, whichever is later.
     pub fn stamp(&mut self, wall_ms: u64, now: Instant, carried: Stamp) -> u64 {
         let wall_us = wall_ms.saturating_mul(1_000);
         let base = match self.last {

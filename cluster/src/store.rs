@@ -1,5 +1,5 @@
-//! The data directory and the small state in it: who this node is, which start this is, whom it granted its bootstrap,
-//! where its peers were last seen. sled holds it; every write is synced before it is relied upon.
+//! The data directory and its small state: node id, incarnation, bootstrap grant and the last known peer addresses. The state is
+//! stored in sled. Every write is synced before the node relies on it.
 
 mod aside;
 mod ballast;
@@ -18,35 +18,35 @@ use crate::id::NodeId;
 use crate::leader::wall_ms;
 use crate::membership::Grant;
 
-/// sled defaults to 1 GiB; what is kept here is a few hundred bytes.
+/// sled defaults to 1 GiB, but this store holds only a few hundred bytes.
 const SLED_CACHE_BYTES: u64 = 1 << 20;
-/// Nothing is written here with less room than this.
+/// Minimum free disk space for a write to this store.
 const WRITE_BYTES: u64 = 2 << 20;
-/// Layout of the directory; another one is refused.
+/// Version of the directory layout. Other versions are rejected.
 const FORMAT: &[u8] = b"flotte-data 1\n";
-/// Where sled keeps all of it.
+/// The file in which sled stores all data.
 const DB: &str = "state/db";
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("data directory {0} is locked: another process uses it")]
     Locked(PathBuf),
-    /// It holds something else, or a layout that this version does not know.
+    /// The directory holds unrelated files, or has a layout that this version does not know.
     #[error("{0} is not a data directory of this version: {1}")]
     Foreign(PathBuf, String),
-    /// Its node has left its cluster, and its id is refused there for ever.
+    /// The node has left its cluster, which rejects its id permanently.
     #[error(
         "the node of data directory {0} has left its cluster: take another directory, or remove this one, to join again"
     )]
     Left(PathBuf),
-    /// Its node is no member of its cluster any more, and its id is refused there for ever.
+    /// The node is no longer a member of its cluster, which rejects its id permanently.
     #[error(
         "the cluster refuses the node of data directory {0}: {1}: take another directory, or remove this one, to join again"
     )]
     Refused(PathBuf, String),
-    /// What it holds is damaged.
+    /// The stored data is damaged.
     #[error("data directory {0} is corrupt: {1}")]
     Corrupt(PathBuf, String),
     /// The disk failed.
@@ -55,12 +55,12 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// There is no room on the disk; nothing was written.
+    /// Whether the disk is full. In that case nothing was written.
     pub fn is_full(&self) -> bool {
         matches!(self, StoreError::Io(_, e) if e.kind() == io::ErrorKind::StorageFull)
     }
 
-    /// There are too many open files: what was begun can be begun anew.
+    /// Whether there are too many open files. In that case the operation can be retried.
     fn is_shortage(&self) -> bool {
         matches!(self, StoreError::Io(_, e) if is_shortage(e))
     }
@@ -71,14 +71,14 @@ impl StoreError {
 pub struct Store {
     dir: PathBuf,
     db: sled::Db,
-    /// The file of `db`, for its sync: some of what is written here is written under a lock, where nobody may wait for a descriptor.
+    /// The file of `db`, kept open for syncing. Some callers write under a lock and must not wait for a descriptor.
     file: File,
-    /// The lock goes with it.
+    /// Closing this file releases the directory lock.
     _lock: File,
 }
 
 impl Store {
-    /// Opens a directory, makes it where there is none, and keeps others out of it.
+    /// Opens and locks a data directory. Creates it if it does not exist.
     pub fn open(dir: &Path) -> Result<Store, StoreError> {
         patiently_where(StoreError::is_shortage, || Store::open_once(dir))
     }
@@ -111,10 +111,10 @@ impl Store {
         if has_journal && !known {
             return Err(lost(dir));
         }
-        // sled would make it for everyone to read.
+        // sled would create this directory world-readable.
         dirs::create(&dir.join("state")).map_err(failed)?;
         let db = config.open().map_err(|e| sled_error(dir, e))?;
-        // sled does not sync the names of its files.
+        // sled does not sync the directory entries of its files.
         dirs::sync(&dir.join("state")).map_err(failed)?;
         dirs::sync(dir).map_err(failed)?;
         let store = Store {
@@ -138,40 +138,40 @@ impl Store {
         }
     }
 
-    /// The node of this directory is no member any more, and never will be again.
+    /// Records that this node has left its cluster permanently.
     pub fn set_left(&self) -> Result<(), StoreError> {
         self.put_number("left", 1)
     }
 
-    /// The cluster refuses the node of this directory, and always will.
+    /// Records that the cluster rejects this node permanently.
     pub fn set_refused(&self, why: &str) -> Result<(), StoreError> {
         self.put("refused", why.as_bytes())
     }
 
-    /// The next start of this node sets all of its data aside, draws a new identity and joins where one of these is.
+    /// Makes the next start move all data aside, generate a new node id and join the cluster at one of `addresses`.
     pub fn mark_join(&self, addresses: &[String]) -> Result<(), StoreError> {
         let now_s = wall_ms() / 1_000;
         let failed = |e| StoreError::Io(self.dir.clone(), e);
         aside::mark(&self.dir, addresses, now_s).map_err(failed)
     }
 
-    /// Where a former start of this node was told to join.
+    /// The addresses that a previous incarnation was told to join.
     pub fn joined(&self) -> Result<Vec<String>, StoreError> {
         let failed = |e| StoreError::Io(self.dir.clone(), e);
         aside::joined(&self.dir).map_err(failed)
     }
 
-    /// Free bytes of the directory's volume, and all of them.
+    /// Free and total bytes of the directory's volume.
     pub fn space(&self) -> io::Result<(u64, u64)> {
         space(&self.dir)
     }
 
-    /// Reserves a little room for when the disk is full, as far as `spare` allows. `space` is as [`Store::space`] says.
+    /// Reserves some space for when the disk is full, as far as `spare` allows. `space` is the result of [`Store::space`].
     pub fn keep_reserve(&self, space: (u64, u64), spare: u64) -> io::Result<()> {
         ballast::keep(&self.dir, space, spare)
     }
 
-    /// Gives so much of the reserved room back. False = there is not as much.
+    /// Releases at least `bytes` of the reserved space. Returns `false` if that is not possible.
     pub fn lend_reserve(&self, bytes: u64) -> bool {
         ballast::lend(&self.dir, bytes).unwrap_or(false)
     }
@@ -181,30 +181,30 @@ impl Store {
         &self.dir
     }
 
-    /// This node's id; drawn at random with the directory.
+    /// This node's id. It is generated randomly on the first call for a directory.
     pub fn node_id(&self) -> Result<NodeId, StoreError> {
         if let Some(id) = self.number("node_id")? {
             return Ok(NodeId(id));
         }
-        // 53 bits: it goes through JSON numbers unharmed.
+        // 53 bits, so a JSON number holds the id exactly.
         let id = rand::random_range(1..1_u64 << 53);
         self.put_number("node_id", id)?;
         Ok(NodeId(id))
     }
 
-    /// A higher number than ever before, on disk before it is returned.
+    /// Increments the incarnation number. The new number is on disk before it is returned.
     pub fn next_incarnation(&self) -> Result<u64, StoreError> {
         let next = self.number("incarnation")?.unwrap_or(0) + 1;
         self.put_number("incarnation", next)?;
         Ok(next)
     }
 
-    /// The cluster that this node belongs to; 0 = none yet.
+    /// The id of this node's cluster, or 0 if it has none yet.
     pub fn cluster_id(&self) -> Result<u64, StoreError> {
         Ok(self.number("cluster_id")?.unwrap_or(0))
     }
 
-    /// Writes down which cluster this node belongs to.
+    /// Stores the id of this node's cluster.
     pub fn set_cluster_id(&self, id: u64) -> Result<(), StoreError> {
         self.put_number("cluster_id", id)
     }
@@ -226,7 +226,7 @@ impl Store {
         grant.map(Some).ok_or_else(wrong)
     }
 
-    /// Writes down the bootstrap grant that this node gives, or that it is free.
+    /// Stores the bootstrap grant that this node gives. `None` releases the grant.
     pub fn set_grant(&self, grant: Option<Grant>) -> Result<(), StoreError> {
         let bytes = grant.map(|grant| [grant.holder.0, grant.attempt].map(u64::to_be_bytes));
         self.put(
@@ -235,17 +235,17 @@ impl Store {
         )
     }
 
-    /// The attempt under which this node asks for grants.
+    /// The attempt number that this node uses to request grants.
     pub fn attempt(&self) -> Result<u64, StoreError> {
         Ok(self.number("attempt")?.unwrap_or(0))
     }
 
-    /// Writes down the attempt under which this node asks for grants from now on.
+    /// Stores the attempt number for future grant requests.
     pub fn set_attempt(&self, attempt: u64) -> Result<(), StoreError> {
         self.put_number("attempt", attempt)
     }
 
-    /// The nodes that were to found the cluster together with this one, if it began to.
+    /// The nodes with which this node began to found the cluster. Empty if it never began.
     pub fn founders(&self) -> Result<Vec<NodeId>, StoreError> {
         let bytes = self.bytes("founders")?.unwrap_or_default();
         Ok(bytes
@@ -254,13 +254,13 @@ impl Store {
             .collect())
     }
 
-    /// Writes down with whom this node founds the cluster.
+    /// Stores the nodes with which this node founds the cluster.
     pub fn set_founders(&self, founders: &[NodeId]) -> Result<(), StoreError> {
         let bytes: Vec<u8> = founders.iter().flat_map(|id| id.0.to_be_bytes()).collect();
         self.put("founders", &bytes)
     }
 
-    /// Where other nodes were last known to be reached.
+    /// The last known addresses of other nodes.
     pub fn addresses(&self) -> Result<Vec<(NodeId, String)>, StoreError> {
         let bytes = self.bytes("addresses")?.unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes).into_owned();
@@ -271,7 +271,7 @@ impl Store {
         Ok(text.lines().filter_map(entry).collect())
     }
 
-    /// Writes down where other nodes are reached.
+    /// Stores the addresses of other nodes.
     pub fn set_addresses(&self, addresses: &[(NodeId, String)]) -> Result<(), StoreError> {
         let lines: Vec<String> = addresses
             .iter()
@@ -301,8 +301,8 @@ impl Store {
             .map(|v| v.to_vec()))
     }
 
-    /// Returns once it is on stable storage. The tasks of the cluster have one thread where there are two cores: they go on in
-    /// another one while this waits for the disk.
+    /// Returns once the value is on stable storage. On two cores all cluster tasks share one thread, so `block_in_place` moves
+    /// them to another thread while this call waits for the disk.
     fn put(&self, key: &str, value: &[u8]) -> Result<(), StoreError> {
         let put = || patiently_where(StoreError::is_shortage, || self.put_blocking(key, value));
         let flavor = Handle::try_current().map(|handle| handle.runtime_flavor());
@@ -330,8 +330,7 @@ fn space(dir: &Path) -> io::Result<(u64, u64)> {
     Ok((bytes(stat.f_bavail), bytes(stat.f_blocks)))
 }
 
-/// On a full disk a start begins with what is worthless: segments that were to be used next, and snapshots that were not finished. Nobody
-/// has them open yet.
+/// Frees a full disk at startup by deleting preallocated segments and unfinished snapshots. These files are not open yet.
 fn clear_unfinished(dir: &Path) -> io::Result<()> {
     if space(dir)?.0 >= WRITE_BYTES {
         return Ok(());
@@ -351,8 +350,8 @@ fn clear_unfinished(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// On a full disk the reserved room is used: without what is written here a node can neither start nor come back. sled must not
-/// find the disk full, as it damages its files then.
+/// Releases the reserved space if the disk is full, because a node cannot start or rejoin without writing to this store. Fails if
+/// there is still too little space: sled corrupts its files on a full disk.
 fn make_room(dir: &Path) -> io::Result<()> {
     if space(dir)?.0 >= WRITE_BYTES {
         return Ok(());
@@ -369,7 +368,7 @@ fn make_room(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether a node has kept its log here: its identity was written before that.
+/// Whether the directory has a journal. If so, it must have a node id, because the id is written first.
 fn has_journal(dir: &Path) -> io::Result<bool> {
     match std::fs::read_dir(dir.join("journal")) {
         Ok(mut files) => Ok(files.next().is_some()),
@@ -378,7 +377,7 @@ fn has_journal(dir: &Path) -> io::Result<bool> {
     }
 }
 
-/// Under a new identity the node would never serve: the members of its groups wait for the old one.
+/// The error for a journal without a node id. With a new id the node would never serve, because its groups wait for the old id.
 fn lost(dir: &Path) -> StoreError {
     let why = format!(
         "its file {DB} is missing, empty or zeroed, and with it the identity of the node whose journal is there; restore that \
@@ -387,7 +386,7 @@ fn lost(dir: &Path) -> StoreError {
     StoreError::Corrupt(dir.to_owned(), why)
 }
 
-/// Marks an empty directory as ours; refuses one that holds something else.
+/// Writes the format file into an empty directory. Rejects a directory with another format or unrelated files.
 fn check_format(dir: &Path) -> Result<(), StoreError> {
     let failed = |e| StoreError::Io(dir.to_owned(), e);
     let path = dir.join("format");
@@ -405,7 +404,7 @@ fn check_format(dir: &Path) -> Result<(), StoreError> {
     }
     for entry in std::fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
-        // `format.new` is what a crash within the lines below leaves behind.
+        // A crash in the code below can leave `format.new` behind.
         if !matches!(name.to_str(), Some("lock" | "format.new" | "lost+found")) {
             return Err(StoreError::Foreign(
                 dir.to_owned(),
@@ -468,7 +467,7 @@ mod tests {
         assert_eq!(second.grant().unwrap(), None);
     }
 
-    /// A node's bootstrap is locked meanwhile.
+    /// The node holds its bootstrap lock during this write, so it must not wait for a descriptor.
     #[test]
     fn a_grant_is_written_down_without_another_descriptor() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,12 +1,12 @@
-//! Keys of wills that were taken already. A will comes again, under the same key, where the leader that published it was
-//! lost before it could say so. Pure.
+//! Deduplicates wills by key. A will arrives again with the same key if the leader that published it failed before recording the
+//! publication. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotte_proto::{WillKey, WillKeysRecord};
 
-/// Which wills were taken, by session group. Bounded: keys below the floor, which every key carries, are done for good
-/// and forgotten; those above it are at most the wills of a group that wait.
+/// The keys of accepted wills, by session group. Every key carries a floor: keys below the floor are finished and are forgotten.
+/// So the size is bounded by the number of pending wills in each group.
 #[derive(Debug, Default)]
 pub struct WillKeys {
     groups: BTreeMap<u32, Keys>,
@@ -19,7 +19,7 @@ struct Keys {
 }
 
 impl WillKeys {
-    /// Takes a key. False = it was taken before.
+    /// Records a key. Returns `false` if it is a duplicate.
     pub fn insert(&mut self, key: &WillKey) -> bool {
         let keys = self.groups.entry(key.group).or_default();
         keys.floor = keys.floor.max(key.floor);
@@ -27,7 +27,7 @@ impl WillKeys {
         key.key >= keys.floor && keys.taken.insert(key.key)
     }
 
-    /// Whether a key was taken.
+    /// Whether a key was already accepted.
     pub fn contains(&self, key: &WillKey) -> bool {
         let keys = self.groups.get(&key.group);
         keys.is_some_and(|keys| key.key < keys.floor || keys.taken.contains(&key.key))
@@ -42,7 +42,7 @@ impl WillKeys {
         })
     }
 
-    /// Takes a record back from a snapshot.
+    /// Restores a record from a snapshot.
     pub(crate) fn restore(&mut self, record: WillKeysRecord) {
         let keys = Keys {
             floor: record.floor,
