@@ -1,4 +1,4 @@
-//! Whatever is committed: replicas take it, agree about it, and can write it down.
+//! Property tests with random commands: replicas must survive any committed entry, agree on the result, and snapshot it.
 
 use flotte_proto::EntryReply;
 use rand::rngs::StdRng;
@@ -11,7 +11,7 @@ use crate::meta::a_founded_machine;
 use crate::raft::Machine;
 
 const TERM: u64 = 4;
-/// Tags of commands, and of some that there are not.
+/// Protobuf tags of existing and of unknown commands.
 const TAGS: [u32; 18] = [
     1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 30, 31, 40, 99,
 ];
@@ -84,7 +84,7 @@ fn command(rng: &mut StdRng) -> Bytes {
     out.into()
 }
 
-/// Applies an entry to all replicas, which answer alike. Says whether its batch was taken.
+/// Applies an entry to all replicas and asserts that their replies match. Returns whether the batch was accepted.
 fn apply(replicas: &[Box<dyn Machine>], index: u64, batch: &Batch) -> bool {
     let entry = GroupEntry {
         time_ms: index,
@@ -119,7 +119,7 @@ fn batch(incarnation: u64, sequence: u64, commands: Vec<Bytes>) -> Batch {
     }
 }
 
-/// Begins a start of node 1.
+/// The command that begins an incarnation of node 1.
 fn up() -> Bytes {
     let up = flotte_proto::MetaCommand {
         command: Some(flotte_proto::meta_command::Command::Up(Default::default())),
@@ -127,7 +127,7 @@ fn up() -> Bytes {
     up.encode_to_vec().into()
 }
 
-/// Applies garbage; returns how many batches of it were taken.
+/// Applies random batches and returns how many were accepted.
 fn survive(seed: u64, id: GroupId, machine: impl Fn() -> Box<dyn Machine>) -> u32 {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut replicas = vec![machine(), machine()];
@@ -137,7 +137,7 @@ fn survive(seed: u64, id: GroupId, machine: impl Fn() -> Box<dyn Machine>) -> u3
             (incarnation, sequence) = (incarnation + 1, 2);
             let is_up = apply(&replicas, index, &batch(incarnation, 1, vec![up()]));
             if !is_up {
-                // It was removed by what it said.
+                // One of the node's own random commands has removed it.
                 break;
             }
             continue;
