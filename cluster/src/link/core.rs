@@ -1,6 +1,6 @@
-//! The sending end of a link, as a pure machine: it numbers QoS 1/2 messages and keeps them until they are acknowledged,
-//! through any number of connections. Who waits for a shared delivery is kept longer, until its member has done it: it has
-//! to go elsewhere if the other node goes before.
+//! The sending end of a link, as a pure state machine. It numbers QoS 1/2 messages and keeps them, across reconnects, until they
+//! are acknowledged. The ticket of a shared delivery is kept longer, until the subscription member has completed (*settled*) the
+//! delivery. If the peer fails before that, the message must go to another member.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -8,97 +8,97 @@ use flotte_proto::{Forward, LinkFrame, Part, Taken};
 
 use super::large::{Item, LargeLane};
 
-/// Bytes that a frame may hold before it is sent; one message may exceed it.
+/// A frame is full at this many bytes. Its last message may exceed the limit.
 const FRAME_BYTES_MAX: usize = 64 << 10;
-/// Messages that a frame may hold.
+/// Maximum number of messages in a frame.
 const FRAME_MESSAGES_MAX: usize = 512;
 
 /// Bounds of a link's queue.
 #[derive(Debug, Clone, Copy)]
 pub struct LinkLimits {
-    /// Publishers of QoS 1/2 are held back from this many messages on; QoS 0 is dropped a little before that.
+    /// QoS 1/2 publishers are paused at this many messages. QoS 0 messages are dropped slightly earlier.
     pub messages: usize,
-    /// The same in bytes.
+    /// The same limit in bytes.
     pub bytes: usize,
-    /// The same in bytes, for large messages and what their publishers send behind them.
+    /// The byte limit for large messages and for later messages of the same publishers.
     pub large_bytes: usize,
-    /// Shared deliveries that are with their members and kept, at most; beyond, one is as good as done once it is placed.
+    /// Maximum number of unsettled shared deliveries to keep. Further deliveries count as settled once they are placed.
     pub kept_messages: usize,
-    /// The same in bytes.
+    /// The same limit in bytes.
     pub kept_bytes: usize,
 }
 
-/// What became of a QoS 1/2 message.
+/// The outcome of sending a QoS 1/2 message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placed {
-    /// It is in the outbound queues of the node.
+    /// The message is in the outbound queues of the peer.
     Queued,
-    /// No member of the shared subscription was there to take it: another node should.
+    /// The peer had no member of the shared subscription. Another node should get the message.
     NoMember,
-    /// The node is no more, and the message was never sent there.
+    /// The peer is gone, and the message was never sent to it.
     NodeGone,
-    /// The node is no more, and did not say what it had done with the message.
+    /// The peer is gone and did not acknowledge the message, which may or may not have been placed.
     Unknown,
-    /// The node is no more; it was queued there for a member that had not acknowledged it.
+    /// The peer is gone. It had queued the message for a member, but the member had not acknowledged it.
     Lost,
 }
 
-/// Whether a message was taken.
+/// Whether a message was accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pushed {
-    /// There is room for more.
+    /// Accepted, and the publisher may continue.
     Room,
-    /// QoS 1/2: it was taken, but no more should come before there is room in this lane.
+    /// QoS 1/2: accepted, but the publisher should wait until this lane has room again.
     Full(Lane),
-    /// QoS 0, and the queue was almost full.
+    /// QoS 0: dropped, because the queue was almost full.
     Dropped,
 }
 
-/// What a sender holds.
+/// The queue sizes of a sender.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Queued {
-    /// Messages that wait or are not acknowledged.
+    /// Messages that are unsent or unacknowledged.
     pub messages: usize,
-    /// What they hold.
+    /// Size of these messages.
     pub bytes: usize,
-    /// Shared deliveries that are with their members.
+    /// Shared deliveries that are placed but not settled.
     pub kept: usize,
-    /// What they hold.
+    /// Size of these deliveries.
     pub kept_bytes: usize,
 }
 
-/// The ways of a link: each holds back its own publishers.
+/// The two queues of a link. A full lane pauses only its own publishers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
-    /// Of all messages that are not large.
+    /// For messages of normal size.
     Main,
-    /// Of large ones, and of what their publishers send behind them.
+    /// For large messages and for later messages of the same publishers.
     Large,
 }
 
-/// The sending end, for one incarnation of the other node. `T` is who waits for a QoS 1/2 message.
+/// The sending end, for one incarnation of the peer. `T` is the ticket of a caller that waits for a QoS 1/2 message.
 #[derive(Debug)]
 pub struct Sender<T> {
     limits: LinkLimits,
     /// Not sent yet.
     queue: VecDeque<Item<T>>,
-    /// Sent and not acknowledged, by sequence. Nobody waits for large ones of QoS 0: they are numbered as the other node
-    /// has to let go of their parts.
+    /// Sent but unacknowledged, in sequence order. Includes large QoS 0 messages, which have no ticket. They are numbered because
+    /// the peer must receive them to release their parts.
     unacked: VecDeque<Item<T>>,
     /// How many of `unacked`, from the front, were sent on this connection.
     resent: usize,
     /// Placed shared deliveries that are not settled, with their bytes, by sequence.
     kept: BTreeMap<u64, (usize, T)>,
     kept_bytes: usize,
-    /// Shared deliveries that there was no room to keep.
+    /// Number of shared deliveries that were not kept because of the limits.
     unkept: u64,
-    /// Placed, or not, up to here.
+    /// The highest sequence that the peer has acknowledged, as placed or as not placed.
     acked: u64,
     next_sequence: u64,
-    /// Of `queue` and `unacked`.
+    /// Total size of `queue` and `unacked`.
     bytes: usize,
     large: LargeLane<T>,
-    /// By lane: somebody found it full and waits.
+    /// For each lane, whether a publisher is waiting for room.
     awaited: [bool; 2],
 }
 
@@ -121,8 +121,8 @@ impl<T: Clone> Sender<T> {
         }
     }
 
-    /// Takes a message; one with a ticket is kept until it is acknowledged. One without holds back nobody: it goes, or is
-    /// dropped while there still is room for those of others.
+    /// Queues a message. A message with a ticket is kept until it is acknowledged. A message without a ticket never pauses its
+    /// publisher. It is dropped when the lane is almost full, to leave room for messages with tickets.
     pub fn push(&mut self, message: Forward, ticket: Option<T>) -> Pushed {
         let lane = if self.large.claims(&message) {
             Lane::Large
@@ -149,20 +149,20 @@ impl<T: Clone> Sender<T> {
         self.queue.push_back(item);
     }
 
-    /// Whether publishers are to be held back.
+    /// Whether the publishers of this lane must wait.
     pub fn is_full(&self, lane: Lane) -> bool {
         let (messages, bytes, bytes_max) = self.fill(lane);
         messages >= self.limits.messages || bytes >= bytes_max
     }
 
-    /// As [`Sender::is_full`], for one who waits if it is: [`Sender::poll_room`] says when it no longer is.
+    /// Like [`Sender::is_full`], for a caller that waits if the lane is full. [`Sender::poll_room`] reports when there is room.
     pub fn handle_waiting(&mut self, lane: Lane) -> bool {
         let is_full = self.is_full(lane);
         self.awaited[lane as usize] |= is_full;
         is_full
     }
 
-    /// Whether a lane that somebody waits for has room again; said once. To be asked after whatever makes room.
+    /// Returns `true` once when an awaited lane has room again. Call it after every operation that can free room.
     pub fn poll_room(&mut self) -> bool {
         let mut has_room = false;
         for lane in [Lane::Main, Lane::Large] {
@@ -174,14 +174,14 @@ impl<T: Clone> Sender<T> {
         has_room
     }
 
-    /// A flood of QoS 0 leaves room for messages that their publishers wait for. One of any size goes alone.
+    /// A QoS 0 flood must leave room for messages with tickets. An empty lane accepts a message of any size.
     fn has_room_without_ticket(&self, lane: Lane, more: usize) -> bool {
         let (messages, bytes, bytes_max) = self.fill(lane);
         let almost = |limit: usize| limit - limit / 8;
         messages == 0 || messages < almost(self.limits.messages) && bytes + more < almost(bytes_max)
     }
 
-    /// Messages and bytes in a lane, and how many bytes may be there.
+    /// Returns the message count, the bytes and the byte limit of a lane.
     fn fill(&self, lane: Lane) -> (usize, usize, usize) {
         match lane {
             Lane::Main => {
@@ -195,12 +195,12 @@ impl<T: Clone> Sender<T> {
         }
     }
 
-    /// Messages that wait or are not acknowledged.
+    /// Number of unsent or unacknowledged messages.
     pub fn len(&self) -> usize {
         self.queue.len() + self.unacked.len() + self.large.len()
     }
 
-    /// What it holds, for metrics.
+    /// The queue sizes, for metrics.
     pub fn queued(&self) -> Queued {
         Queued {
             messages: self.len(),
@@ -210,18 +210,18 @@ impl<T: Clone> Sender<T> {
         }
     }
 
-    /// Whether the other node has more of a large message since the last [`Sender::poll_waiting`].
+    /// Whether the peer has acknowledged more parts since the last [`Sender::poll_waiting`].
     pub fn has_moved(&self) -> bool {
         self.large.has_moved()
     }
 
-    /// Who waits in the lane of large messages, for its own parts or behind those of others: the lane goes on.
+    /// Returns one ticket per publisher in the large lane, to report progress. Includes publishers that wait behind others.
     pub fn poll_waiting(&mut self) -> Vec<T> {
         self.large.handle_told();
         self.large.waiting().cloned().collect()
     }
 
-    /// Whether nothing waits and all is acknowledged.
+    /// Whether all messages are sent and acknowledged.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -244,7 +244,7 @@ impl<T: Clone> Sender<T> {
         frame
     }
 
-    /// The next part of a large message, to go beside the next frame.
+    /// The next part of a large message, to be sent with the next frame.
     pub fn poll_part(&mut self) -> Option<Part> {
         self.large.poll_part()
     }
@@ -262,7 +262,7 @@ impl<T: Clone> Sender<T> {
         message
     }
 
-    /// The other node has more of the parts of some large messages. Returns who waits for these.
+    /// Handles the peer's acknowledgement of parts. Returns the tickets of the large messages that made progress.
     pub fn handle_taken(&mut self, taken: &[Taken]) -> Vec<T> {
         let mut progressed = Vec::new();
         if !taken.is_empty() {
@@ -279,7 +279,8 @@ impl<T: Clone> Sender<T> {
         }
     }
 
-    /// All up to a sequence is placed, but for some; and some need not be kept any longer. Returns who waited, in order.
+    /// Handles an acknowledgement: all messages up to `acked` are placed, except `not_placed`. Releases the `settled` shared
+    /// deliveries. Returns the tickets of the acknowledged messages, in order.
     pub fn handle_ack(
         &mut self,
         acked: u64,
@@ -318,8 +319,8 @@ impl<T: Clone> Sender<T> {
         done
     }
 
-    /// A connection begins: the other node says how far it is, and which shared deliveries are not settled.
-    /// [`Sender::handle_taken_before`] goes with it.
+    /// Handles the peer's state on a new connection. `open` lists the unsettled shared deliveries. Call
+    /// [`Sender::handle_taken_before`] as well.
     pub fn handle_resumed(
         &mut self,
         acked: u64,
@@ -336,7 +337,8 @@ impl<T: Clone> Sender<T> {
         done
     }
 
-    /// A connection begins: the other node says how much it has of all large messages. Returns who waits for these.
+    /// Resumes large messages on a new connection, at the peer's offsets. Returns the tickets of those that the peer has parts
+    /// of.
     pub fn handle_taken_before(&mut self, taken: &[Taken]) -> Vec<T> {
         let mut progressed = Vec::new();
         let note = |ticket: &T| progressed.push(ticket.clone());
@@ -345,12 +347,12 @@ impl<T: Clone> Sender<T> {
         progressed
     }
 
-    /// Placed, or not, up to here: what the other node need not tell again.
+    /// The highest acknowledged sequence. The peer does not need to repeat results up to it.
     pub fn confirmed(&self) -> u64 {
         self.acked
     }
 
-    /// Shared deliveries that are with their members.
+    /// Number of shared deliveries that are placed but not settled.
     pub fn kept(&self) -> usize {
         self.kept.len()
     }
@@ -362,7 +364,7 @@ impl<T: Clone> Sender<T> {
 
     fn keep(&mut self, message: &Forward, ticket: &T) {
         let bytes = whole_size(message);
-        // One of any size is kept, if it is the only one.
+        // A single delivery is kept regardless of its size.
         let is_full = self.kept.len() >= self.limits.kept_messages
             || !self.kept.is_empty() && self.kept_bytes + bytes > self.limits.kept_bytes;
         if is_full {
@@ -379,12 +381,12 @@ impl<T: Clone> Sender<T> {
         }
     }
 
-    /// The connection is gone: what was not acknowledged is sent again on the next one, first.
+    /// Handles a disconnect. The next connection first resends all unacknowledged messages.
     pub fn handle_disconnected(&mut self) {
         self.resent = 0;
     }
 
-    /// The other node's incarnation is no more. Returns all who wait.
+    /// Ends the link because the peer's incarnation is gone. Returns all tickets with their outcomes.
     pub fn end(&mut self) -> Vec<(T, Placed)> {
         (self.bytes, self.kept_bytes, self.resent) = (0, 0, 0);
         let kept = std::mem::take(&mut self.kept).into_values();
@@ -398,14 +400,14 @@ impl<T: Clone> Sender<T> {
     }
 }
 
-/// What a frame holds in bytes, about.
+/// Approximate size of a frame in bytes.
 pub fn bytes_of(frame: &LinkFrame) -> u64 {
     let messages = frame.messages.iter().map(size);
     let parts = frame.parts.iter().map(|part| part.data.len());
     messages.chain(parts).map(|bytes| bytes as u64).sum()
 }
 
-/// With what went ahead of it in parts.
+/// Size of a message, including the parts sent ahead of it.
 fn whole_size(message: &Forward) -> usize {
     let ahead = message.large.as_ref().map_or(0, |large| large.bytes);
     size(message).saturating_add(usize::try_from(ahead).unwrap_or(usize::MAX))

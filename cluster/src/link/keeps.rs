@@ -1,5 +1,5 @@
-//! What another node keeps for this one: shared deliveries that it sent here and that their members have not done yet.
-//! It needs them if this node goes. Here they are only numbers; a guard in each copy tells when it is over.
+//! Tracks shared deliveries from a peer until local members have completed (*settled*) them. The peer keeps these messages in
+//! case this node fails. Only sequence numbers are stored here. A guard in each copy of the message reports the settlement.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,18 +8,17 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Settlements that come with no frame to answer are gathered this long. Nobody waits for them: the other node only keeps
-/// its messages so much longer.
+/// How long settlements are batched when there is no frame to reply to. The delay only makes the peer keep messages longer.
 const GATHER: Duration = Duration::from_millis(10);
 
-/// The duty of another node to keep one shared message. It ends when the last clone is dropped.
+/// A guard that makes the peer keep one shared message. The delivery is settled when the last reference is dropped.
 #[derive(Debug)]
 pub struct Kept {
     keeps: Arc<Keeps>,
     sequence: u64,
 }
 
-/// All that one incarnation of another node keeps for this one.
+/// The shared deliveries that one incarnation of a peer keeps for this node.
 #[derive(Debug, Default)]
 pub(crate) struct Keeps {
     state: Mutex<State>,
@@ -29,23 +28,23 @@ pub(crate) struct Keeps {
 struct State {
     /// Not settled. Bounded by the queues of the members.
     open: BTreeSet<u64>,
-    /// Settled, and not told yet. Bounded by what was open.
+    /// Settled, but not yet reported to the peer. Bounded by the deliveries that were open.
     settled: Vec<u64>,
-    /// Found no member; kept until the other node has confirmed that it knows.
+    /// Deliveries that found no member. Kept until the peer confirms that it has received this result.
     not_placed: BTreeSet<u64>,
-    /// The newest one: what comes on another is not taken, and only this one tells what is settled. None = there is none
-    /// yet, or the other node is no more.
+    /// The newest connection. Only this connection may deliver frames and report settlements. `None` if the peer has not
+    /// connected yet or is gone.
     connection: Option<Connection>,
 }
 
 /// One connection of the other node.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Connection {
-    /// Something is settled, or it is not the newest any more.
+    /// Notified when a delivery is settled or this connection is no longer the newest.
     changed: Arc<Notify>,
 }
 
-/// What a new connection begins with.
+/// The initial state of a new connection.
 #[derive(Debug)]
 pub(crate) struct Resumed {
     pub(crate) connection: Connection,
@@ -54,7 +53,7 @@ pub(crate) struct Resumed {
 }
 
 impl Keeps {
-    /// A shared delivery came.
+    /// Registers a received shared delivery.
     pub(crate) fn keep(self: &Arc<Self>, sequence: u64) -> Kept {
         self.state.lock().open.insert(sequence);
         Kept {
@@ -73,8 +72,8 @@ impl Keeps {
         self.state.lock().not_placed.contains(&sequence)
     }
 
-    /// A frame came; the other node has the answers up to this sequence. Says whether it may be delivered: its connection
-    /// is the newest, and its node there. To be asked under the lock under which connections begin.
+    /// Handles a frame in which the peer confirms the results up to `confirmed`. Returns whether the frame may be delivered: its
+    /// connection is the newest and the peer is not gone. Call it under the same lock as `handle_connected`.
     #[must_use]
     pub(crate) fn handle_frame(&self, connection: &Connection, confirmed: u64) -> bool {
         let mut state = self.state.lock();
@@ -88,12 +87,12 @@ impl Keeps {
         true
     }
 
-    /// A connection begins, and is the only one from now on. To be called while nothing is delivered.
+    /// Registers a new connection, which replaces the previous one. No delivery may run during this call.
     pub(crate) fn handle_connected(&self) -> Resumed {
         let mut state = self.state.lock();
         let connection = Connection::default();
         state.replace(Some(connection.clone()));
-        // What is not open is settled.
+        // The peer treats every delivery that is not in `open` as settled.
         state.settled = Vec::new();
         Resumed {
             connection,
@@ -102,12 +101,12 @@ impl Keeps {
         }
     }
 
-    /// The other node is no more, or was started anew: its connection ends.
+    /// Ends the connection because the peer is gone or has restarted.
     pub(crate) fn handle_gone(&self) {
         self.state.lock().replace(None);
     }
 
-    /// What was settled since the last call. None = this connection is over.
+    /// Returns the deliveries settled since the last call, or `None` if this connection has ended.
     pub(crate) fn poll_settled(&self, connection: &Connection) -> Option<Vec<u64>> {
         let mut state = self.state.lock();
         let is_newest = state.is_newest(connection);
@@ -141,8 +140,7 @@ impl State {
 }
 
 impl Connection {
-    /// Resolves when [`Keeps::poll_settled`] is due, if nothing else asks for it before. Cancel safe for callers that poll
-    /// after every other event, too.
+    /// Resolves when [`Keeps::poll_settled`] is due. Cancel-safe if the caller also polls after every other event.
     pub(crate) async fn due(&self) {
         self.changed.notified().await;
         tokio::time::sleep(GATHER).await;
@@ -224,7 +222,7 @@ mod tests {
         assert!(!keeps.handle_frame(&old, 0) && keeps.handle_frame(&newer, 0));
         old.due().await;
         assert_eq!(keeps.poll_settled(&old), None);
-        // The old one takes no wake-up from the newer.
+        // The old connection must not consume a wake-up of the newer one.
         drop(keeps.keep(1));
         newer.due().await;
         assert_eq!(keeps.poll_settled(&newer).unwrap(), [1]);

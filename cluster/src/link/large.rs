@@ -1,7 +1,7 @@
-//! Large messages at the sending end of a link. What such a message holds goes ahead of it in parts, a few at a time and
-//! those of several messages in turn, with the messages of other publishers between them. Once the other node has it all,
-//! the message itself, empty by then, takes its place in the queue as any other, and gets its sequence there. So nothing
-//! that depends on sequences knows of parts; and what a publisher sends behind a large message waits here for it.
+//! Large messages at the sending end of a link. Their properties and payload are sent ahead in parts, a few at a time. Several
+//! large messages take turns, and messages of other publishers pass between the parts. Once the peer has all parts, the now empty
+//! message enters the main queue and gets its sequence number. So the sequence logic does not know about parts. Later messages of
+//! the same publisher wait here to keep their order.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,21 +10,20 @@ use flotte_proto::{Forward, Large, Part, Taken};
 
 use super::core::size;
 
-/// A message that holds more than this goes in parts.
+/// A message is sent in parts if its properties and payload exceed this size.
 pub(super) const LARGE_BYTES: usize = 256 << 10;
-/// One part.
 const PART_BYTES: usize = 64 << 10;
-/// Parts on their way, of all messages together: so much a small message may find before it.
+/// Limit on the bytes of all parts in flight. A small message waits behind at most this much data.
 const WINDOW_BYTES: usize = 1 << 20;
-/// Large messages that go at once, at most: what the other node has to hold for this one is bounded.
+/// Maximum number of concurrent large messages. Bounds the memory that the peer needs for this node.
 pub(super) const GOING_MAX: usize = 64;
-/// The same in bytes; one of any size goes alone.
+/// The same limit in bytes. A single message may have any size.
 pub(super) const GOING_BYTES_MAX: usize = 512 << 20;
 
-/// A message, and who waits for it.
+/// A message, with a ticket if its publisher waits for the outcome.
 pub(super) type Item<T> = (Forward, Option<T>);
 
-/// The large messages of a link, and what waits for them.
+/// The large messages of a link, and the messages queued behind them.
 ///
 /// - Getters: [`claims`](Self::claims), [`len`](Self::len), [`bytes`](Self::bytes), [`has_moved`](Self::has_moved),
 ///   [`waiting`](Self::waiting).
@@ -33,29 +32,29 @@ pub(super) type Item<T> = (Forward, Option<T>);
 /// - Output: [`poll_part`](Self::poll_part), [`poll_ready`](Self::poll_ready).
 #[derive(Debug)]
 pub(super) struct LargeLane<T> {
-    /// By publisher. Bounded as the lane is, by pushing back.
+    /// By publisher. Bounded by the lane's backpressure.
     lines: BTreeMap<Bytes, Line<T>>,
     /// Publishers whose large message has not begun, in order.
     waiting: VecDeque<Bytes>,
-    /// Publishers of those whose parts go, by id.
+    /// The publisher of each message whose parts are being sent, by message id.
     going: BTreeMap<u64, Bytes>,
-    /// Of those that have parts to send, in turn.
+    /// Ids of the messages with unsent parts, in round-robin order.
     turns: VecDeque<u64>,
-    /// Large messages that the other node holds parts of, until it has placed them.
+    /// Number of large messages that have begun and are not placed yet. The peer holds their parts.
     there: usize,
     there_bytes: usize,
-    /// Bytes of parts that were sent and that the other node has not said to have.
+    /// Bytes of parts that are sent but unacknowledged.
     on_their_way: usize,
     last_id: u64,
-    /// Messages that may go to the queue now, in order.
+    /// Messages that are ready for the main queue, in order.
     ready: VecDeque<Item<T>>,
     messages: usize,
     bytes: usize,
-    /// The other node has more of some than when those who wait were last told.
+    /// Whether the peer has acknowledged more parts since the waiters were last notified.
     moved: bool,
 }
 
-/// A large message, and what its publisher sent behind it.
+/// A large message, and the later messages of its publisher.
 #[derive(Debug)]
 struct Line<T> {
     large: Item<T>,
@@ -83,27 +82,27 @@ impl<T> LargeLane<T> {
         }
     }
 
-    /// Whether a message has to go this way: it is large, or its publisher has sent one that still goes.
+    /// Whether a message must use this lane: it is large, or its publisher still has a large message here.
     pub(super) fn claims(&self, message: &Forward) -> bool {
         is_large(message) || (!self.lines.is_empty() && self.lines.contains_key(&message.publisher))
     }
 
-    /// Messages in it.
+    /// Number of messages in this lane.
     pub(super) fn len(&self) -> usize {
         self.messages
     }
 
-    /// What they hold.
+    /// Total size of the messages in this lane.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether the other node has more of some since the last [`handle_told`](Self::handle_told).
+    /// Whether the peer has acknowledged more parts since the last [`handle_told`](Self::handle_told).
     pub(super) fn has_moved(&self) -> bool {
         self.moved
     }
 
-    /// One for each publisher that waits: its messages are here one behind the other.
+    /// The first ticket of each waiting publisher. One is enough, because a publisher's messages are queued in order.
     pub(super) fn waiting(&self) -> impl Iterator<Item = &T> {
         self.lines.values().filter_map(|line| {
             let mut items = std::iter::once(&line.large).chain(&line.behind);
@@ -111,12 +110,12 @@ impl<T> LargeLane<T> {
         })
     }
 
-    /// All who wait were told that it goes on.
+    /// Records that all waiters were notified of the progress.
     pub(super) fn handle_told(&mut self) {
         self.moved = false;
     }
 
-    /// Takes a message that it [`claims`](Self::claims).
+    /// Queues a message that this lane [`claims`](Self::claims).
     pub(super) fn push(&mut self, item: Item<T>) {
         self.messages += 1;
         self.bytes += size(&item.0);
@@ -127,7 +126,7 @@ impl<T> LargeLane<T> {
         self.begin_waiting();
     }
 
-    /// The next part to be sent, if the other node can take one more.
+    /// The next part to send, if the window has room.
     pub(super) fn poll_part(&mut self) -> Option<Part> {
         if self.on_their_way >= WINDOW_BYTES {
             return None;
@@ -148,12 +147,12 @@ impl<T> LargeLane<T> {
         Some(part)
     }
 
-    /// A message that may go to the queue now.
+    /// The next message that is ready for the main queue.
     pub(super) fn poll_ready(&mut self) -> Option<Item<T>> {
         self.ready.pop_front()
     }
 
-    /// The other node has more of some. Calls `progressed` with who waits for each.
+    /// Handles the peer's acknowledgement of parts. Calls `progressed` with the ticket of each message that made progress.
     pub(super) fn handle_taken(&mut self, taken: &[Taken], mut progressed: impl FnMut(&T)) {
         for news in taken {
             let Some(line) = line_of(&mut self.lines, &self.going, news.id) else {
@@ -177,7 +176,7 @@ impl<T> LargeLane<T> {
         self.begin_waiting();
     }
 
-    /// The other node has placed a large message, or not, and holds no part of it any more.
+    /// Handles the acknowledgement of a large message, placed or not. The peer has released its parts.
     pub(super) fn handle_placed(&mut self, large: &Large) {
         self.there = self.there.saturating_sub(1);
         let bytes = usize::try_from(large.bytes).unwrap_or(usize::MAX);
@@ -185,7 +184,7 @@ impl<T> LargeLane<T> {
         self.begin_waiting();
     }
 
-    /// A connection begins: all goes on from where the other node says that it is.
+    /// Resumes each message on a new connection, at the offset that the peer reports.
     pub(super) fn handle_resumed(&mut self, taken: &[Taken], progressed: impl FnMut(&T)) {
         self.on_their_way = 0;
         self.turns.clear();
@@ -196,7 +195,7 @@ impl<T> LargeLane<T> {
             };
             let has = known.get(id).copied().unwrap_or(0);
             let has = usize::try_from(has).unwrap_or(usize::MAX).min(line.total);
-            // What is taken is told below, as if it came just now.
+            // Count the received bytes as in flight. `handle_taken` below then acknowledges them.
             (line.taken, line.sent) = (0, has);
             self.on_their_way += has;
             if has < line.total {
@@ -206,7 +205,7 @@ impl<T> LargeLane<T> {
         self.handle_taken(taken, progressed);
     }
 
-    /// Takes out who waits, in no special order.
+    /// Empties the lane and returns all tickets, in no particular order.
     pub(super) fn drain(&mut self) -> Vec<T> {
         let this = std::mem::replace(self, Self::new());
         let lines = this.lines.into_values();
@@ -228,7 +227,7 @@ impl<T> LargeLane<T> {
         self.lines.insert(publisher, line);
     }
 
-    /// Lets those begin for which there is room.
+    /// Starts as many waiting messages as the limits allow.
     fn begin_waiting(&mut self) {
         while let Some(publisher) = self.waiting.front() {
             let bytes = self.lines.get(publisher).map_or(0, |line| line.total);
@@ -246,7 +245,7 @@ impl<T> LargeLane<T> {
         }
     }
 
-    /// The other node has all of a message: it goes on, and what was behind it, up to the next large one.
+    /// Releases a message whose parts have all arrived, and the messages behind it up to the next large one.
     fn finish(&mut self, id: u64) {
         let Some(publisher) = self.going.remove(&id) else {
             return;
@@ -280,7 +279,7 @@ impl<T> LargeLane<T> {
 }
 
 impl<T> Line<T> {
-    /// What is to be sent next: no more than one part, of the properties first.
+    /// The data for the next part. The properties are sent before the payload.
     fn next_piece(&self) -> Bytes {
         let Forward {
             properties,

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::bytes_of;
 use crate::id::NodeId;
 
-/// What is measured of the link to one node.
+/// Metrics of the link to one node.
 pub struct Meter {
     sent_bytes: Counter,
     rtt_seconds: Histogram,
@@ -27,7 +27,7 @@ impl Meter {
         }
     }
 
-    /// A frame goes out.
+    /// Records a sent frame.
     pub fn sent(&self, frame: &LinkFrame) {
         self.sent_bytes.increment(bytes_of(frame));
         // QoS 0 has no sequence and no acknowledgement.
@@ -43,7 +43,7 @@ impl Meter {
         }
     }
 
-    /// All up to a sequence is acknowledged.
+    /// Records that all messages up to `acked` are acknowledged.
     pub fn acknowledged(&self, acked: u64) {
         let done = self.timed.lock().take_if(|(last, _)| *last <= acked);
         if let Some((_, since)) = done {
@@ -51,13 +51,13 @@ impl Meter {
         }
     }
 
-    /// The connection is gone: what is sent again on the next one says nothing of the way.
+    /// Stops timing after a disconnect, because a resent frame would distort the round-trip time.
     pub fn disconnected(&self) {
         *self.timed.lock() = None;
     }
 }
 
-/// Bytes of publishes that come from a node.
+/// The counter for message bytes received from a node.
 pub fn received_bytes(from: NodeId) -> Counter {
     bytes_total(from, "in")
 }

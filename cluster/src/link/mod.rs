@@ -1,4 +1,4 @@
-//! Publishes from node to node.
+//! Forwards published messages between nodes.
 
 mod core;
 mod keeps;

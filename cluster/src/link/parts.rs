@@ -1,5 +1,5 @@
-//! Large messages at the receiving end of a link: the parts of each are put together, until the message that they belong
-//! to takes them. What a peer may have held here is bounded, whatever it sends.
+//! Reassembles large messages at the receiving end of a link. The parts are held until their message arrives. Memory per peer is
+//! bounded, whatever the peer sends.
 
 use std::collections::BTreeMap;
 
@@ -8,31 +8,31 @@ use flotte_proto::{Large, Part, Taken};
 
 use super::large::{GOING_BYTES_MAX, GOING_MAX};
 
-/// Parts of one message hold no more: an MQTT packet cannot.
+/// Maximum total size of a message's parts: the size of the largest MQTT packet.
 const MESSAGE_BYTES_MAX: u64 = 256 << 20;
-/// Room is made in steps of this size at least, and twice as much as there is at most: what is announced need not come.
+/// A buffer grows by this step or doubles. It is not allocated in full, because the announced data may never arrive.
 const STEP_BYTES: usize = 1 << 20;
 
-/// What is wrong with a part. The connection has to end.
+/// Why a part is invalid. The connection must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PartError {
-    /// Something before it is missing.
+    /// An earlier part is missing.
     #[error("a part before this one is missing")]
     Gap,
-    /// It is not as long as its message was said to be, or that is longer than any message.
+    /// The part does not match the announced message size, or that size exceeds the maximum.
     #[error("a part that does not fit into its message")]
     Length,
-    /// Its sender has more messages under way than it may.
+    /// The sender has too many large messages or bytes in flight.
     #[error("too much is under way in parts")]
     TooMuch,
 }
 
-/// What came of one start of another node.
+/// The parts received from one incarnation of a peer.
 #[derive(Debug, Default)]
 pub(super) struct Parts {
-    /// By id; at most [`GOING_MAX`], as their messages are sent before others begin.
+    /// By id. At most [`GOING_MAX`], because at that limit the sender completes a message before it begins another.
     open: BTreeMap<u64, Assembly>,
-    /// All up to this id have begun: one that is not open is done.
+    /// The highest id that has begun. An id up to this one that is not in `open` is finished.
     newest: u64,
 }
 
@@ -43,7 +43,7 @@ struct Assembly {
 }
 
 impl Parts {
-    /// Takes a part. One that is here already changes nothing.
+    /// Adds a part. Duplicates are ignored.
     pub(super) fn handle(&mut self, part: &Part) -> Result<(), PartError> {
         if !self.open.contains_key(&part.id) {
             if part.id <= self.newest {
@@ -57,7 +57,7 @@ impl Parts {
         assembly.add(part)
     }
 
-    /// How much of each there is.
+    /// Bytes received for each open message.
     pub(super) fn taken(&self) -> impl Iterator<Item = Taken> {
         self.open.iter().map(|(id, assembly)| Taken {
             id: *id,
@@ -65,12 +65,12 @@ impl Parts {
         })
     }
 
-    /// How much there is of all of them.
+    /// Total bytes received for all open messages.
     pub(super) fn held_bytes(&self) -> usize {
         self.open.values().map(|assembly| assembly.body.len()).sum()
     }
 
-    /// How much of one there is.
+    /// Bytes received for one open message.
     pub(super) fn taken_of(&self, id: u64) -> Option<Taken> {
         let bytes = self.open.get(&id)?.body.len() as u64;
         Some(Taken { id, bytes })
@@ -86,18 +86,18 @@ impl Parts {
         })
     }
 
-    /// Takes out the properties and the payload of a message that is here.
+    /// Removes a complete message and returns its properties and payload.
     pub(super) fn take(&mut self, large: &Large) -> Option<(Bytes, Bytes)> {
         if !self.has(large) {
             return None;
         }
         let mut payload = self.open.remove(&large.id)?.body.freeze();
         let properties = payload.split_to(usize::try_from(large.properties_bytes).ok()?);
-        // A slice would hold all of the payload for as long as any property lives.
+        // Copy the properties: a slice would keep the whole payload in memory as long as any property lives.
         Some((Bytes::copy_from_slice(&properties), payload))
     }
 
-    /// Forgets what is open: its sender is gone.
+    /// Drops all open messages, because their sender is gone.
     pub(super) fn clear(&mut self) {
         self.open.clear();
     }

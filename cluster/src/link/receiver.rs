@@ -1,5 +1,5 @@
-//! The receiving ends of links, as a pure machine: each numbered message is taken once, in order, from the newest start of
-//! its node and as long as that is there.
+//! The receiving ends of links, as a pure state machine. Each numbered message is accepted once and in order. Only the newest
+//! incarnation of a node may send, and only until it is gone.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,13 @@ use crate::id::{NodeId, NodeRef};
 /// What to do with a numbered message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arrival {
-    /// It is the next one.
+    /// The message is next in sequence.
     New,
-    /// It was placed before.
+    /// The message was already placed.
     Repeat,
-    /// Something before it is missing: the connection has to be made anew.
+    /// An earlier message or a part is missing. The sender must reconnect.
     Gap,
-    /// Its sender is no more, or was started anew: nothing of it is taken.
+    /// The sender is gone or has restarted. All its messages are rejected.
     Gone,
 }
 
@@ -27,19 +27,19 @@ pub struct Receiver {
     senders: BTreeMap<NodeId, Incoming>,
 }
 
-/// Of the newest incarnation of a node.
+/// The receive state for the newest incarnation of a node.
 #[derive(Debug, Default)]
 struct Incoming {
     incarnation: u64,
     /// Last sequence placed.
     last: u64,
     parts: Parts,
-    /// That incarnation is no more.
+    /// Whether this incarnation has ended.
     is_gone: bool,
 }
 
 impl Receiver {
-    /// Judges a message by its sequence and takes note of a new one. One whose parts came ahead gets them back.
+    /// Classifies a message by its sequence and records a new one. Fills a large message with its reassembled parts.
     pub fn handle(&mut self, from: NodeRef, message: &mut Forward) -> Arrival {
         let Some(incoming) = self.incoming(from) else {
             return Arrival::Gone;
@@ -60,12 +60,12 @@ impl Receiver {
         Arrival::New
     }
 
-    /// Whether anything is taken of a node: it is its newest start, and that is not known to be no more.
+    /// Whether messages from `from` are accepted: it is the node's newest incarnation and is not known to be gone.
     pub fn takes_from(&mut self, from: NodeRef) -> bool {
         self.incoming(from).is_some()
     }
 
-    /// Takes a part of a large message. Returns what is here of that.
+    /// Adds a part of a large message. Returns how much of the message has arrived.
     pub fn handle_part(&mut self, from: NodeRef, part: &Part) -> Result<Option<Taken>, PartError> {
         let Some(incoming) = self.incoming(from) else {
             return Ok(None);
@@ -74,25 +74,25 @@ impl Receiver {
         Ok(incoming.parts.taken_of(part.id))
     }
 
-    /// Last sequence placed of a node.
+    /// The sequence of the last placed message from a node.
     pub fn last(&self, from: NodeRef) -> u64 {
         self.known(from).map_or(0, |incoming| incoming.last)
     }
 
-    /// What is here in parts, for their sender to go on from there.
+    /// How much of each large message has arrived, so the sender can resume there.
     pub fn taken(&self, from: NodeRef) -> Vec<Taken> {
         let incoming = self.known(from);
         incoming.map_or_else(Vec::new, |incoming| incoming.parts.taken().collect())
     }
 
-    /// Bytes that are held for other nodes, of large messages that are not whole.
+    /// Bytes held for incomplete large messages, by sender.
     pub fn held_in_parts(&self) -> Vec<(NodeId, usize)> {
         let senders = self.senders.iter();
         let held = senders.map(|(node, incoming)| (*node, incoming.parts.held_bytes()));
         held.collect()
     }
 
-    /// All who sent something.
+    /// The newest incarnation of every known sender.
     pub fn senders(&self) -> Vec<NodeRef> {
         let of = |(node, incoming): (&NodeId, &Incoming)| NodeRef {
             node: *node,
@@ -101,7 +101,7 @@ impl Receiver {
         self.senders.iter().map(of).collect()
     }
 
-    /// A node is no more: nobody is going to send the rest of what came in parts.
+    /// Marks an incarnation as gone. Drops its incomplete messages, because the remaining parts will never arrive.
     pub fn handle_gone(&mut self, from: NodeRef) {
         if let Some(incoming) = self.incoming(from) {
             incoming.is_gone = true;
@@ -114,7 +114,7 @@ impl Receiver {
         incoming.filter(|incoming| incoming.incarnation == from.incarnation)
     }
 
-    /// None = it is no more, or there was a newer incarnation.
+    /// Returns `None` if the incarnation is gone or superseded.
     fn incoming(&mut self, from: NodeRef) -> Option<&mut Incoming> {
         let incoming = self.senders.entry(from.node).or_default();
         if from.incarnation > incoming.incarnation {

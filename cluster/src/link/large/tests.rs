@@ -1,4 +1,4 @@
-//! Both ends of a link, with frames and replies on their way between them, under every loss that a link can have.
+//! Tests both ends of a link together, with frames and replies in flight, under every kind of loss.
 
 use super::super::core::{Lane, LinkLimits, Placed, Pushed, Sender};
 use super::super::parts::PartError;
@@ -33,7 +33,7 @@ struct Reply {
     taken: Vec<Taken>,
 }
 
-/// Two ends; what is on its way is lost by [`Bench::cut`].
+/// Both ends of a link. [`Bench::cut`] drops everything in flight.
 struct Bench {
     from: NodeRef,
     sender: Sender<u32>,
@@ -61,7 +61,7 @@ impl Bench {
         }
     }
 
-    /// Puts one frame on its way. False = there is nothing to send.
+    /// Sends one frame. Returns `false` if there is nothing to send.
     fn send(&mut self) -> bool {
         let frame = Frame {
             messages: self.sender.poll_frame(),
@@ -74,7 +74,7 @@ impl Bench {
         sent
     }
 
-    /// The other node takes one frame. False = none is on its way.
+    /// The peer receives one frame. Returns `false` if none is in flight.
     fn receive(&mut self) -> bool {
         let Some(frame) = self.frames.pop_front() else {
             return false;
@@ -102,7 +102,7 @@ impl Bench {
         true
     }
 
-    /// This node takes one reply. False = none is on its way.
+    /// The sender receives one reply. Returns `false` if none is in flight.
     fn settle(&mut self) -> bool {
         let Some(reply) = self.replies.pop_front() else {
             return false;
@@ -113,13 +113,13 @@ impl Bench {
         true
     }
 
-    /// The connection is lost with all that was on its way, and made anew.
+    /// Drops everything in flight and reconnects.
     fn cut(&mut self) {
         self.frames.clear();
         self.resume();
     }
 
-    /// The connection is made anew, while frames of the old one have still to be taken.
+    /// Reconnects while frames of the old connection are still in flight.
     fn resume(&mut self) {
         self.replies.clear();
         self.sender.handle_disconnected();
@@ -131,7 +131,7 @@ impl Bench {
         self.sender.handle_taken_before(&taken);
     }
 
-    /// Until something is delivered, and its answer is on its way.
+    /// Runs until a message is delivered and its acknowledgement is in flight.
     fn run_to_delivery(&mut self) {
         loop {
             self.send();
@@ -143,7 +143,7 @@ impl Bench {
         }
     }
 
-    /// Until all is sent and answered.
+    /// Runs until everything is sent and acknowledged.
     fn run(&mut self) {
         while self.send() | self.receive() | self.settle() {}
     }
@@ -153,7 +153,7 @@ impl Bench {
     }
 }
 
-/// `publisher:number`, where the payload begins with the number, and is whole.
+/// Returns `publisher:number`. Asserts that every payload byte equals the number.
 fn name(message: &Forward) -> String {
     let publisher = String::from_utf8_lossy(&message.publisher);
     let number = message.payload[0];
@@ -269,7 +269,7 @@ fn large_messages_of_qos_0_arrive_once_and_leave_nothing() {
     let mut bench = Bench::new();
     bench.sender.push(large("p", 1), None);
     bench.run_to_delivery();
-    // The answer is lost: it is not delivered again.
+    // The acknowledgement is lost, but the message must not be delivered again.
     bench.cut();
     bench.run();
     assert_eq!(bench.names(), ["p:1"]);
@@ -345,7 +345,7 @@ fn frames_of_the_old_connection_that_come_late_change_nothing() {
         for _ in 0..late {
             bench.send();
         }
-        // The new connection begins with what was here before the late ones came.
+        // The new connection resumes at the offsets from before the late frames arrived.
         bench.replies.clear();
         bench.sender.handle_disconnected();
         bench.sender.handle_resumed(0, &[], &[]);
@@ -522,7 +522,7 @@ fn who_waits_behind_others_hears_that_they_go_on() {
         payload: payload.clone(),
         ..Forward::default()
     };
-    // The first is QoS 0: nobody waits for it, but for what is behind it. The last does not begin.
+    // The first message is QoS 0 and has no ticket, but the message behind it has one. The last message cannot begin.
     sender.push(message(0), None);
     let behind = Forward {
         payload: Bytes::new(),
@@ -545,7 +545,7 @@ fn who_waits_behind_others_hears_that_they_go_on() {
     assert!(!sender.has_moved(), "told once");
 }
 
-/// Small and fast, and the same for ever.
+/// A small, fast random generator (xorshift) whose sequence never changes.
 struct Dice(u64);
 
 impl Dice {
@@ -575,7 +575,7 @@ fn any_mix_of_messages_and_losses_keeps_each_publisher_in_order() {
                 8..=11 => drop(bench.receive()),
                 12 | 13 => drop(bench.settle()),
                 14 => bench.cut(),
-                // What is on its way comes late, on the old connection.
+                // The frames in flight arrive late, on the old connection.
                 15 => bench.resume(),
                 _ => {}
             }
