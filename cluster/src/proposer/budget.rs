@@ -1,4 +1,4 @@
-//! The bytes of messages that one node may have on their way into the logs, over all groups.
+//! Limits the message bytes that one node has in flight to the logs of all groups.
 //!
 //! A log has one order, so a CONNECT waits for all entries before it: on the wire, in the journal and in apply. The budget keeps these
 //! queues short. The other messages wait in their proposers, where they delay nothing else.
@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A larger batch goes alone.
+/// Size of the budget. A larger batch takes the whole budget and is sent alone.
 const BYTES: usize = 512 << 10;
-/// A batch without an answer gives its share back after this time: a group whose leader hangs must not stop the others.
+/// A batch without a reply releases its share after this time, so a hanging leader does not block other groups.
 const HELD_MAX: Duration = Duration::from_millis(500);
 
-/// Shared by the proposers of messages. They are served in the order in which they ask.
+/// The budget shared by all message proposers of a node. Requests are served in FIFO order.
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<Semaphore>);
 
-/// The part of the budget that one batch has. The default is none.
+/// The part of the budget held by one batch. The default share is empty.
 #[derive(Debug, Default)]
 pub(super) struct Share(Option<OwnedSemaphorePermit>);
 
@@ -28,7 +28,7 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// Waits until a batch of this size may go.
+    /// Waits until a batch of this size may be sent.
     pub(super) async fn take(self, bytes: usize) -> Share {
         Share(
             self.0
@@ -40,7 +40,7 @@ impl Budget {
 }
 
 impl Share {
-    /// Waits for the answer to the batch, and gives the share back.
+    /// Waits for the reply to the batch. Releases the share on the reply, or after `HELD_MAX`.
     pub(super) async fn hold_during<T>(self, mut call: impl Future<Output = T> + Unpin) -> T {
         if let Some(_held) = self.0
             && let Ok(answer) = tokio::time::timeout(HELD_MAX, &mut call).await

@@ -1,4 +1,4 @@
-//! What one node wants of one group: gathers commands into numbered batches and keeps them until they are answered.
+//! Collects one node's commands for one group into numbered batches, and keeps each batch until its reply arrives.
 //! Pure: `push`, `handle_*` are inputs, `poll_send` is the output. It reads no clock and does no IO.
 
 use std::collections::VecDeque;
@@ -15,10 +15,10 @@ const BATCH_COMMANDS_MAX: usize = 1_024;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Batches of messages are smaller, so that groups take turns in the node's budget.
 const MESSAGE_BATCH_BYTES_MAX: usize = 128 << 10;
-/// Fewer of them are under way: each entry costs every replica, and messages that wait share the next one.
+/// Fewer message batches are in flight. Each entry costs work on every replica, and waiting messages share the next entry.
 const MESSAGE_WINDOW: usize = 2;
 
-/// A command and who waits for its reply.
+/// A command with the ticket of its caller.
 #[derive(Debug)]
 pub struct Waiting<T> {
     /// Encoded command.
@@ -27,26 +27,26 @@ pub struct Waiting<T> {
     pub ticket: T,
 }
 
-/// What became of a batch.
+/// The outcome of a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome<T> {
-    /// It was applied at this log index: the tickets with their replies.
+    /// The batch was applied at this log index. Holds the tickets with their replies.
     Applied(u64, Vec<(T, Bytes)>),
-    /// Nothing to tell anyone: it will be sent again, or was answered already.
+    /// Nothing to report: the batch will be resent, or its reply was already handled.
     Nothing,
-    /// This incarnation may propose no more: it is Down or superseded.
+    /// This incarnation may no longer propose: it is Down or superseded.
     Stale,
     /// The group refuses this node.
     Refused(Refusal),
 }
 
-/// Why a group takes nothing of a node.
+/// Why a group rejects the proposals of a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// As it is now.
+    /// The node is rejected in its current state, for example because its version is too old.
     #[error("{0}")]
     Now(String),
-    /// Its identity is void.
+    /// The node's id is banned permanently.
     #[error("{0}")]
     ForEver(String),
 }
@@ -61,14 +61,14 @@ pub struct Core<T> {
     /// Sent or to be sent, in order of sequence; at most [`WINDOW`].
     under_way: VecDeque<Flight<T>>,
     next_sequence: u64,
-    /// Of `queue` and `under_way`.
+    /// Totals of `queue` and `under_way`.
     pending: Pending,
 }
 
 #[derive(Debug)]
 struct Flight<T> {
     sequence: u64,
-    /// What its commands hold.
+    /// Total size of the commands.
     bytes: usize,
     commands: Vec<Bytes>,
     tickets: Vec<T>,
@@ -88,14 +88,14 @@ impl<T> Core<T> {
         }
     }
 
-    /// Takes a command; order is kept.
+    /// Queues a command. Commands keep their order.
     pub fn push(&mut self, waiting: Waiting<T>) {
         self.pending.commands += 1;
         self.pending.bytes += waiting.command.len();
         self.queue.push_back(waiting);
     }
 
-    /// Takes the answer to a batch.
+    /// Handles the reply to a batch.
     pub fn handle_reply(&mut self, sequence: u64, reply: BatchReply) -> Outcome<T> {
         match reply.result {
             Some(batch_reply::Result::Replies(replies)) => {
@@ -115,7 +115,7 @@ impl<T> Core<T> {
         }
     }
 
-    /// A batch got no answer: it, and all after it, is sent again. The stored replies make that harmless.
+    /// Resends a batch that got no reply, and all later batches. This is safe, because duplicates get the stored reply.
     pub fn handle_lost(&mut self, sequence: u64) {
         self.resend_after(sequence.saturating_sub(1));
     }
@@ -140,7 +140,7 @@ impl<T> Core<T> {
         self.pending
     }
 
-    /// The window is a distance between sequences: the reply of the oldest that is under way must still be stored.
+    /// The window is a range of sequences, not a count: the ledger must still hold the reply to the oldest batch in flight.
     fn is_window_full(&self) -> bool {
         let oldest = self
             .under_way
@@ -328,7 +328,7 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Whatever is lost, repeated or overtaken on the way: every command is applied once, in order.
+        /// Every command is applied once and in order, even if batches are lost, duplicated or reordered.
         #[test]
         fn each_command_is_applied_once_in_order(fates in proptest::collection::vec(0_u8..5, 1..200)) {
             let (mut core, mut ledger, mut log, mut answered) = (core(), Ledger::default(), Vec::new(), Vec::new());

@@ -1,4 +1,4 @@
-//! What one node wants of one group, on its way to the group's leader.
+//! Sends one node's commands for one group to the group's leader.
 
 mod budget;
 mod core;

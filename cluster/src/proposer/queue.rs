@@ -1,4 +1,4 @@
-//! Commands on their way to the task of a proposer, in the order in which they were proposed, whoever waits for which.
+//! The command queue of a proposer task. Commands keep their proposal order, regardless of how callers await the replies.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,24 +11,24 @@ use tokio::time::Instant;
 use super::core::{Core, Waiting};
 use super::service::Reply;
 
-/// Commands that wait, at most. Their callers stay far below that, as each of them waits for what it proposed before: so
-/// this is reached where callers go and others come while the group has no leader. Those beyond are refused.
+/// Maximum number of queued commands. Further commands are rejected. Each caller waits for its earlier proposals, so the limit is
+/// reached only if callers keep coming and going while the group has no leader.
 const COMMANDS_MAX: usize = 1 << 18;
-/// The same in bytes.
+/// The same limit in bytes.
 const BYTES_MAX: usize = 256 << 20;
-/// Commands that the core holds before it takes no more.
+/// Maximum number of commands in the core.
 const PENDING_MAX: usize = 65_536;
-/// The same in bytes; one may go beyond.
+/// The same limit in bytes. The last command may exceed it.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
-/// What waits for a group before those who ask are told to wait, too; and how little that has to become before they go on.
+/// Backpressure thresholds for one group. Callers wait at either threshold, and resume at half of both.
 const FULL_BYTES: usize = 2 << 20;
 const FULL_COMMANDS: usize = 1 << 17;
-/// A backlog is at least this large, and it moves if the last answer is no older than this.
+/// A backlog counts as moving if it has at least `BACKLOG_BYTES` and the last reply is newer than `MOVING`.
 const BACKLOG_BYTES: usize = 256 << 10;
 const MOVING: Duration = Duration::from_secs(3);
 
-/// Gets the reply to a command. Dropped, it will never come.
+/// Receives the reply to a command. Dropping the ticket means that no reply will come.
 pub(super) enum Ticket {
     Task(oneshot::Sender<Reply>),
     Call(Box<dyn FnOnce(Reply) + Send>),
@@ -37,7 +37,7 @@ pub(super) enum Ticket {
 impl Ticket {
     pub fn settle(self, reply: Reply) {
         match self {
-            // Whoever stopped waiting does not want to know.
+            // Ignore the error: the caller has stopped waiting.
             Ticket::Task(task) => drop(task.send(reply)),
             Ticket::Call(call) => call(reply),
         }
@@ -50,20 +50,20 @@ impl std::fmt::Debug for Ticket {
     }
 }
 
-/// Between the callers and the task.
+/// The queue between the callers and the proposer task.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     state: Mutex<State>,
-    /// There is something, where there was nothing.
+    /// Notified when the queue becomes non-empty.
     news: Notify,
-    /// It is no longer full.
+    /// Notified when the queue is no longer full.
     room: Notify,
 }
 
-/// Commands, and what they hold.
+/// The number and size of pending commands.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Pending {
-    /// How many.
+    /// Number of commands.
     pub commands: usize,
     /// Their encoded size.
     pub bytes: usize,
@@ -83,13 +83,13 @@ impl std::ops::Add for Pending {
 #[derive(Debug, Default)]
 struct State {
     waiting: VecDeque<Waiting<Ticket>>,
-    /// What `waiting` holds.
+    /// Total size of `waiting`.
     bytes: usize,
-    /// What the core holds: sent, or soon to be.
+    /// The commands in the core: sent, or about to be sent.
     taken: Pending,
-    /// Somebody was told that it is full.
+    /// Whether a caller found the queue full and may be waiting for room.
     was_full: bool,
-    /// When the group last took a batch.
+    /// When the group last applied a batch.
     answered_at: Option<Instant>,
     closed: bool,
 }
@@ -104,7 +104,7 @@ impl State {
 }
 
 impl Queue {
-    /// Takes a command; whoever calls first is first. Where it is refused its ticket is dropped.
+    /// Queues a command, in call order. If the command is rejected, its ticket is dropped.
     pub(super) fn push(&self, waiting: Waiting<Ticket>) {
         let mut state = self.state.lock();
         if state.closed {
@@ -124,7 +124,7 @@ impl Queue {
         }
     }
 
-    /// Gives the core what it has room for.
+    /// Moves commands into the core while it has room.
     pub(super) fn drain_into(&self, core: &mut Core<Ticket>) {
         let mut state = self.state.lock();
         while has_room(core)
@@ -141,7 +141,7 @@ impl Queue {
         }
     }
 
-    /// Whether those who ask should wait for [`Queue::room`] before they ask for more.
+    /// Whether callers should wait for [`Queue::room`] before proposing more.
     pub(super) fn is_full(&self) -> bool {
         let mut state = self.state.lock();
         let Pending { commands, bytes } = state.pending();
@@ -160,7 +160,7 @@ impl Queue {
             && state.answered_at.is_some_and(|at| at.elapsed() < MOVING)
     }
 
-    /// Resolves when half of it is free, or nothing is taken any more.
+    /// Resolves when a full queue has drained to half, or is closed.
     pub(super) async fn room(&self) {
         loop {
             let changed = self.room.notified();
@@ -171,12 +171,12 @@ impl Queue {
         }
     }
 
-    /// Resolves when there may be something to drain. Cancel safe: nothing is lost for who drains before each call.
+    /// Resolves when there may be commands to drain. Cancel-safe if the caller drains before each call.
     pub(super) async fn news(&self) {
         self.news.notified().await;
     }
 
-    /// Takes nothing any more. Whoever waits here is told, by the end of its ticket.
+    /// Rejects all further commands. Drops the queued tickets, which notifies their callers.
     pub(super) fn close(&self) {
         let mut state = self.state.lock();
         let state = std::mem::replace(
@@ -190,7 +190,7 @@ impl Queue {
         drop(state);
     }
 
-    /// Commands that are not answered.
+    /// The commands that have no reply yet.
     pub(super) fn pending(&self) -> Pending {
         self.state.lock().pending()
     }
@@ -219,7 +219,7 @@ mod tests {
         Core::new(node, Line::Usual)
     }
 
-    /// Pushes so many that share their memory. Returns how many were taken.
+    /// Pushes `count` commands that share one buffer. Returns how many were accepted.
     fn push(queue: &Queue, count: usize, command: &Bytes) -> usize {
         let taken = (0..count).filter(|_| {
             let (ticket, mut reply) = oneshot::channel();

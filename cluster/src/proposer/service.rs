@@ -24,11 +24,11 @@ const RETRY: Duration = Duration::from_millis(20);
 /// Index of the entry and the command's reply.
 pub type Reply = (u64, Bytes);
 
-/// Gets a batch to the leader of its group, wherever that is.
+/// Sends a batch to the current leader of its group.
 pub trait Route: Send + Sync + 'static {
-    /// None = no answer: no leader known, not reachable, or it lost its office under way.
+    /// Resolves to `None` if there is no reply: the leader is unknown, is unreachable, or lost its leadership meanwhile.
     fn send(&self, batch: Batch) -> BoxFuture<'static, Option<BatchReply>>;
-    /// The group takes nothing more from this incarnation.
+    /// Called when the group accepts no more batches from this incarnation.
     fn ended(&self, refusal: Option<Refusal>);
 }
 
@@ -36,12 +36,12 @@ pub trait Route: Send + Sync + 'static {
 #[derive(Debug, Clone)]
 pub struct Proposer {
     queue: Arc<Queue>,
-    /// Ends the task with the last of its proposers.
+    /// Stops the task when the last clone is dropped.
     _end: Arc<DropGuard>,
 }
 
 impl Proposer {
-    /// Starts the task; it ends with `shutdown`, and whoever still waits is told [`Refused::NotServing`].
+    /// Starts the task. It ends on `shutdown`, and callers that are still waiting get [`Refused::NotServing`].
     pub fn start(
         node: NodeRef,
         line: Line,
@@ -67,8 +67,7 @@ impl Proposer {
         }
     }
 
-    /// Proposes a command, in order of the calls: it is proposed when this returns, whether the future is polled or not.
-    /// Resolves to its reply.
+    /// Proposes a command and resolves to its reply. The command is queued in call order, even if the future is never polled.
     pub fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<Reply, Refused>> {
         let (ticket, reply) = oneshot::channel();
         let ticket = Ticket::Task(ticket);
@@ -76,20 +75,20 @@ impl Proposer {
         Box::pin(async move { reply.await.map_err(|_| Refused::NotServing) })
     }
 
-    /// The same for whoever does not wait: `done` is called with the reply, or never. Says whether so much is proposed that nobody should
-    /// ask for more before [`Proposer::room`].
+    /// Proposes a command with a callback. `done` gets the reply, and is never called if no reply comes. Returns whether callers
+    /// should wait for [`Proposer::room`] before proposing more.
     pub fn propose_then(&self, command: Bytes, done: impl FnOnce(Reply) + Send + 'static) -> bool {
         let ticket = Ticket::Call(Box::new(done));
         self.queue.push(Waiting { command, ticket });
         self.queue.is_full()
     }
 
-    /// Whether nobody should ask for more before [`Proposer::room`].
+    /// Whether callers should wait for [`Proposer::room`] before proposing more.
     pub fn is_full(&self) -> bool {
         self.queue.is_full()
     }
 
-    /// Whether much waits here and the group goes on taking it: the group is slow, and not broken.
+    /// Whether there is a backlog and the group is still working on it. Such a group is slow, not broken.
     pub fn has_moving_backlog(&self) -> bool {
         self.queue.has_moving_backlog()
     }
@@ -99,7 +98,7 @@ impl Proposer {
         self.queue.room().await;
     }
 
-    /// What is proposed and not answered.
+    /// The proposed commands that have no reply yet.
     pub fn pending(&self) -> Pending {
         self.queue.pending()
     }
@@ -164,7 +163,7 @@ impl Service {
             .push(Box::pin(async move { (sequence, call.await) }));
     }
 
-    /// Says whether to go on.
+    /// Passes an outcome to the callers. Returns `false` if the task must stop.
     fn settle(&self, outcome: Outcome<Ticket>) -> bool {
         match outcome {
             Outcome::Applied(index, replies) => {
@@ -188,7 +187,7 @@ impl Service {
 }
 
 impl Drop for Service {
-    /// Whatever ended it: nobody waits for what cannot come.
+    /// Closes the queue however the task ended, so no caller waits forever.
     fn drop(&mut self) {
         self.queue.close();
     }
@@ -324,7 +323,7 @@ mod tests {
         let commands: Vec<Bytes> = numbers.map(|n| Bytes::from(n.to_string())).collect();
         let (early, late) = commands.split_at(9_000);
         let mut kept = Vec::new();
-        // The task has no turn meanwhile.
+        // The proposer task does not run during this loop.
         for (number, command) in early.iter().enumerate() {
             let reply = proposer.propose(command.clone());
             if number % 2 == 0 {
