@@ -1,5 +1,5 @@
-//! What a leader that does not carry its group's time asks the other replicas, and what follows from their answers. Pure: it sends nothing
-//! and reads no clock.
+//! A leader that does not carry its group's time asks the other replicas for it. This module evaluates their replies. Pure: it
+//! sends nothing and reads no clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -7,45 +7,45 @@ use std::time::{Duration, Instant};
 use super::Stamp;
 use crate::id::NodeId;
 
-/// What a replica says of the time.
+/// A replica's reply to the survey.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Told {
-    /// The group's time, where the replica carries it.
+    /// The group's time, if the replica carries it.
     pub carried_ms: Option<u64>,
-    /// The wall clock of its node.
+    /// The wall clock of the replica's node.
     pub wall_ms: u64,
 }
 
-/// Where the group's time goes on.
+/// The point from which the group's time continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// A replica has carried it since before.
+    /// A replica still carries the time.
     Carried(Stamp),
-    /// Nobody has: all replicas were down. This is the median of the voters' wall clocks; never backwards is left to whoever goes by it.
+    /// All replicas were down. Holds the median of the voters' wall clocks. The caller must keep the time from going backwards.
     Jump(Stamp),
 }
 
-/// The questions of one leader in one term.
+/// The survey of one leader in one term.
 ///
-/// All replicas are asked, learners too, as any of them may carry the time. As soon as a quorum of the voters has answered and one
-/// of all carries it, the latest of these counts. Where none does, a silent one might: it is given as long as it takes to count as
-/// down, and only then the clocks of a quorum are enough. Of an even number the lower one of the two in the middle counts: of two clocks one that is
-/// ahead moves nothing.
+/// The leader asks all replicas, including learners, because any of them may carry the time. Once a quorum of voters has replied
+/// and any reply carries the time, the latest carried time wins. Otherwise a silent replica might still carry it, so the leader
+/// waits until that replica counts as down. Only then does it use the median wall clock of a quorum. With an even number of
+/// clocks it takes the lower median, so one fast clock out of two has no effect.
 #[derive(Debug)]
 pub struct Survey {
     voters: BTreeSet<NodeId>,
-    /// Asked and without an answer.
+    /// Replicas that have not replied yet.
     silent: BTreeSet<NodeId>,
-    /// Clocks of voters that answered; that of the leader itself among them.
+    /// Wall clocks of the leader and of the voters that replied.
     clocks: BTreeMap<NodeId, Stamp>,
-    /// The latest that was said.
+    /// The latest carried time in any reply.
     carried: Option<Stamp>,
-    /// No longer is waited for the silent ones.
+    /// Deadline for the silent replicas.
     until: Instant,
 }
 
 impl Survey {
-    /// Of a leader with a clock, in a group of these voters and learners; it may be one of either.
+    /// Starts a survey for the leader `me` with its wall clock. The leader may be listed as a voter or as a learner.
     pub fn new(
         (me, wall): (NodeId, Stamp),
         voters: impl IntoIterator<Item = NodeId>,
@@ -63,18 +63,18 @@ impl Survey {
         }
     }
 
-    /// Whom to ask, and to ask again.
+    /// The replicas that have not replied and must be asked (again).
     pub fn silent(&self) -> impl Iterator<Item = NodeId> {
         self.silent.iter().copied()
     }
 
-    /// How long it is waited for those who say nothing, from `now`; none = no longer.
+    /// The remaining time to wait for silent replicas, or `None` after the deadline.
     pub fn patience(&self, now: Instant) -> Option<Duration> {
         let left = self.until.saturating_duration_since(now);
         (!left.is_zero()).then_some(left)
     }
 
-    /// An answer came, at `at`.
+    /// Records a reply received at `at`.
     pub fn handle_told(&mut self, from: NodeId, told: Told, at: Instant) {
         if !self.silent.remove(&from) {
             return;
@@ -91,7 +91,7 @@ impl Survey {
         }
     }
 
-    /// None = more answers are needed.
+    /// Returns the result, or `None` if more replies are needed.
     pub fn verdict(&self, now: Instant) -> Option<Verdict> {
         let has_quorum = self.clocks.len() * 2 > self.voters.len();
         let is_over = self.silent.is_empty() || self.patience(now).is_none();
@@ -105,7 +105,7 @@ impl Survey {
     fn median(&self, now: Instant) -> Stamp {
         let mut clocks: Vec<u64> = self.clocks.values().map(|clock| clock.us_at(now)).collect();
         clocks.sort_unstable();
-        // The leader's own is there.
+        // Never empty: the leader's own clock is included.
         let us = clocks[(clocks.len() - 1) / 2];
         Stamp { us, at: now }
     }
@@ -122,7 +122,7 @@ mod tests {
         Duration::from_millis(count)
     }
 
-    /// Node 1 leads; it is waited for two seconds.
+    /// Node 1 leads and waits up to two seconds for replies.
     fn survey(voters: u64, learners: &[u64], begin: Instant) -> Survey {
         let voters = (1..=voters).map(NodeId);
         let learners = learners.iter().map(|id| NodeId(*id));
