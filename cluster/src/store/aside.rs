@@ -1,10 +1,10 @@
-//! Data that is set aside: of a node that joins another cluster. It is moved, not deleted, and a crash at any moment leaves
-//! either the old node as it was, or a start that goes on with it.
+//! Moves a node's data aside when the node joins another cluster. Nothing is deleted. After a crash at any point, either the old
+//! node is unchanged or the next start completes the move.
 //!
 //! ```text
 //!   mark: `joining` (a name for the old data, where to join) -- from here on there is no way back
-//!   next start: each of the rooms -> `left-SECONDS/`, then `joining` becomes `join`
-//!   until it is a member, and to find its cluster again: `join`
+//!   next start: each data subdirectory -> `left-SECONDS/`, then `joining` becomes `join`
+//!   afterwards: the node reads `join` to become a member, and to find its cluster again
 //! ```
 
 use std::fs::{File, rename};
@@ -13,14 +13,14 @@ use std::path::Path;
 
 use crate::dirs::{create, sync};
 
-/// What a start has still to do: the name of the directory for the old data, then addresses, one a line.
+/// Marker file of a pending move. It holds the directory name for the old data, then the join addresses, one per line.
 const JOINING: &str = "joining";
-/// The same once it is done.
+/// Name of the marker file after the move.
 const JOINED: &str = "join";
-/// What belongs to the identity that is given up.
+/// The subdirectories that belong to the old identity.
 const ROOMS: [&str; 3] = ["state", "journal", "snapshots"];
 
-/// Writes down where the next start is to join.
+/// Writes the marker file with the addresses that the next start must join.
 pub(super) fn mark(dir: &Path, addresses: &[String], now_s: u64) -> io::Result<()> {
     let mut text = format!("left-{now_s}\n");
     for address in addresses {
@@ -35,7 +35,7 @@ pub(super) fn mark(dir: &Path, addresses: &[String], now_s: u64) -> io::Result<(
     sync(dir)
 }
 
-/// Does what is written down, if anything is. Nobody may use the data meanwhile.
+/// Completes the pending move, if there is one. The data must not be in use.
 pub(super) fn finish(dir: &Path) -> io::Result<()> {
     let text = match std::fs::read_to_string(dir.join(JOINING)) {
         Ok(text) => text,
@@ -51,7 +51,7 @@ pub(super) fn finish(dir: &Path) -> io::Result<()> {
     create(&aside)?;
     for room in ROOMS {
         let from = dir.join(room);
-        // Else it was moved before a crash, or never there.
+        // A missing directory was moved before a crash, or never existed.
         if from.exists() {
             rename(from, aside.join(room))?;
         }
@@ -62,7 +62,7 @@ pub(super) fn finish(dir: &Path) -> io::Result<()> {
     sync(dir)
 }
 
-/// Where this node joined, and may find its cluster again.
+/// The addresses that this node joined. It also uses them to find its cluster again.
 pub(super) fn joined(dir: &Path) -> io::Result<Vec<String>> {
     match std::fs::read_to_string(dir.join(JOINED)) {
         Ok(text) => Ok(text.lines().skip(1).map(str::to_owned).collect()),
@@ -113,7 +113,7 @@ mod tests {
         assert!(kept.join("state").exists() && kept.join("journal").exists());
     }
 
-    /// After each step of the job, as a crash would leave it.
+    /// Simulates a crash after each step of the move.
     #[test]
     fn a_job_that_was_cut_short_is_finished() {
         for moved in 0..=ROOMS.len() {

@@ -1,5 +1,5 @@
-//! A file that holds nothing but room: others may fill the volume of a node to the last byte, and it needs a little of it to start. What
-//! it holds beyond that is lent to the snapshots that give room back.
+//! A file that only reserves disk space. Other programs may fill the volume completely, but a node needs some space to start. The
+//! rest of the reserve is lent to snapshots, which then free more space.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -7,21 +7,21 @@ use std::path::Path;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-/// Its name in the data directory.
+/// File name in the data directory.
 const NAME: &str = "reserve";
-/// Its length; on a small volume a sixteenth of that.
+/// Full size of the file. Capped at a sixteenth of the volume.
 const BYTES: u64 = 16 << 20;
-/// What a start needs; a shorter one is of no use.
+/// The space that a node needs to start. A smaller file is useless.
 const BYTES_MIN: u64 = 4 << 20;
 
-/// Makes the file as long as it should be on a volume of `total` bytes, or as `spare` allows; what a start needs goes before all else.
-/// File systems that cannot reserve room go without.
+/// Grows the file towards its full size for a volume of `total` bytes, by at most `spare`. The space needed for a start takes
+/// priority over `spare`. On file systems without `fallocate`, no space is reserved.
 pub(super) fn keep(dir: &Path, (free, total): (u64, u64), spare: u64) -> io::Result<()> {
     let path = dir.join(NAME);
     let present = std::fs::metadata(&path).map_or(0, |file| file.len());
     let least = if free >= 2 * BYTES_MIN { BYTES_MIN } else { 0 };
     let wanted = BYTES.min(total / 16).min(least.max(present + spare));
-    // What is missing by little is not worth a write.
+    // Growing by less than a quarter is not worth a write.
     if wanted < BYTES_MIN || wanted < present + present / 4 {
         return Ok(());
     }
@@ -33,7 +33,7 @@ pub(super) fn keep(dir: &Path, (free, total): (u64, u64), spare: u64) -> io::Res
         .open(&path)?;
     match fallocate(&file, FallocateFlags::empty(), 0, wanted) {
         Ok(()) => Ok(()),
-        // Its length says that nothing more is to be done.
+        // Set the length anyway, so later calls do not retry.
         Err(rustix::io::Errno::OPNOTSUPP) => file.set_len(wanted),
         Err(error) => {
             std::fs::remove_file(&path)?;
@@ -42,7 +42,7 @@ pub(super) fn keep(dir: &Path, (free, total): (u64, u64), spare: u64) -> io::Res
     }
 }
 
-/// Gives so many bytes back where there are as many beyond what a start needs. Says whether that is so.
+/// Shrinks the file to the size needed for a start, if that frees at least `bytes`. Returns whether it did.
 pub(super) fn lend(dir: &Path, bytes: u64) -> io::Result<bool> {
     let path = dir.join(NAME);
     let present = std::fs::metadata(&path).map_or(0, |file| file.len());
@@ -54,7 +54,7 @@ pub(super) fn lend(dir: &Path, bytes: u64) -> io::Result<bool> {
     Ok(is_enough)
 }
 
-/// Gives all of its room back. Says whether there was any.
+/// Deletes the file to free all its space. Returns whether the file existed.
 pub(super) fn spend(dir: &Path) -> io::Result<bool> {
     match std::fs::remove_file(dir.join(NAME)) {
         Ok(()) => Ok(true),
