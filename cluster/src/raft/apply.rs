@@ -1,4 +1,4 @@
-//! Runs the committed entries through a group's [`Machine`], and its snapshots with it.
+//! Applies committed entries to a group's [`Machine`], and builds and installs its snapshots.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,28 +18,28 @@ use super::snapshot::{GroupSnapshots, SnapshotError, SnapshotFile, Stored};
 use super::types::{CommittedLeaderId, LogId, NodeInfo, SnapshotMeta, StoredMembership, Types};
 use crate::net::NodeId;
 
-/// What an entry costs in the log beyond its data, about.
+/// Approximate bytes that an entry uses in the log in addition to its data.
 const ENTRY_OVERHEAD: u64 = 64;
-/// How much less urgent than the rest of the node a snapshot is, as `nice` counts.
+/// The `nice` value of the thread that writes a snapshot.
 const BACKGROUND_NICE: i32 = 10;
-/// Waiters are told of progress at least this often within one batch.
+/// Within a batch, waiters are notified of progress after at most this many entries.
 const TELL_EVERY: u64 = 256;
-/// The same in time.
+/// Waiters are also notified after this much time.
 const TELL_AFTER: Duration = Duration::from_millis(20);
 
 type LibrarySnapshot = Snapshot<CommittedLeaderId, NodeId, NodeInfo, SnapshotFile>;
 
-/// How far a replica is, shared with those who wait for it.
+/// The progress of a replica, shared with the tasks that wait for it.
 #[derive(Debug)]
 pub struct Progress {
     /// Index of the last applied entry.
     applied: AtomicU64,
-    /// The same for those who wait, told in steps.
+    /// A copy of `applied` for waiters, updated less often.
     watch: watch::Sender<u64>,
-    /// Log since the last snapshot was begun or installed.
+    /// Entries and bytes applied since the last snapshot was started or installed.
     log_entries: AtomicU64,
     log_bytes: AtomicU64,
-    /// What it met that means nothing to it.
+    /// The error of a committed entry that could not be applied.
     unreadable: OnceLock<String>,
 }
 
@@ -138,7 +138,7 @@ impl Applier {
         };
         self.last = Some(id);
         self.progress.count(bytes);
-        // Before the reply: who gets it may read the state at once.
+        // Update before the reply, because its receiver may read the state at once.
         self.progress.applied.store(id.index, Ordering::Release);
         if let Some(responder) = responder {
             responder.send(reply);
@@ -165,9 +165,9 @@ impl RaftStateMachine<Types> for Applier {
             untold += 1;
             if untold == TELL_EVERY || began.elapsed() > TELL_AFTER {
                 self.progress.tell();
-                // A long way to go must not keep this thread from others.
+                // A long backlog must not starve the other tasks on this thread.
                 tokio::task::yield_now().await;
-                // The time of others does not count: on a busy thread each turn would apply only one entry.
+                // Restart the clock after the yield. Otherwise a busy thread would apply only one entry in each turn.
                 (untold, began) = (0, Instant::now());
             }
         }
@@ -176,7 +176,7 @@ impl RaftStateMachine<Types> for Applier {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
-        // What is written in vain would take the last room from others.
+        // A snapshot that cannot fit would only take the last free space from other writers.
         let bytes = self.snapshots.next_bytes(self.machine.live_bytes());
         if !force && !self.snapshots.has_room(bytes) {
             self.snapshots.note_refused();
@@ -189,7 +189,7 @@ impl RaftStateMachine<Types> for Applier {
         self.progress.snapshot_begun();
         let machine = Arc::clone(&self.machine);
         let live = machine.live_bytes();
-        // Nothing is applied meanwhile. Of a large state even this takes a while.
+        // No entries are applied meanwhile. Even freezing takes a while if the state is large.
         let frozen = blocking(move || Ok(machine.freeze())).await;
         Builder {
             state: Mutex::new(frozen.ok()),
@@ -212,8 +212,8 @@ impl RaftStateMachine<Types> for Applier {
         let snapshots = Arc::clone(&self.snapshots);
         let wanted = meta.last_log_id;
         blocking(move || {
-            // At a start it is the one that is kept. A received one gets its name only now, after
-            // the log entries that contradict it have gone.
+            // At startup this is the stored snapshot. A received snapshot gets its final name only now, after the conflicting log
+            // entries have been removed.
             let known = snapshots.current();
             let known = known.is_some_and(|stored| stored.meta.last_log_id == wanted);
             if !known {
@@ -239,12 +239,12 @@ impl RaftStateMachine<Types> for Applier {
     }
 }
 
-/// Writes a frozen state while the group goes on.
+/// Writes a frozen state while the group keeps running.
 pub struct Builder {
-    /// Taken by the one build; none if the state could not be had. The lock is for the trait's sake alone.
+    /// Taken by the only build. `None` if freezing failed. The lock only satisfies the trait's bounds.
     state: Mutex<Option<Box<dyn FrozenState>>>,
     meta: SnapshotMeta,
-    /// What it holds for users.
+    /// Bytes of user data in the state.
     live: u64,
     snapshots: Arc<GroupSnapshots>,
 }
@@ -271,7 +271,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
-/// Without room for a new snapshot the older one does, or none: the log only stays longer.
+/// On a full disk, falls back to the previous snapshot or an empty one. The only cost is a longer log.
 fn older_one(snapshots: &GroupSnapshots, error: SnapshotError) -> io::Result<Stored> {
     let full = matches!(
         &error,
@@ -296,13 +296,13 @@ fn library_snapshot(stored: Stored) -> LibrarySnapshot {
     }
 }
 
-/// Runs what takes long and is not urgent, in a thread that leaves the processors to others.
+/// Runs slow, non-urgent work on a low-priority thread.
 async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let (sender, done) = oneshot::channel();
     let run = move || {
-        // Where it may not be changed it is as urgent as others.
+        // If this is not permitted, the thread keeps its normal priority.
         let _ = setpriority_process(Some(gettid()), BACKGROUND_NICE);
         let _ = sender.send(work());
     };
@@ -312,7 +312,7 @@ async fn in_background<T: Send + 'static>(
     done.await.map_err(stopped)?
 }
 
-/// Runs what takes long off the async threads.
+/// Runs blocking work outside the async threads.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -1,6 +1,6 @@
-//! Between the consensus library's types and the messages of `raft.proto`.
+//! Converts between the consensus library's types and the messages of `raft.proto`.
 //!
-//! What comes from the network or the disk may be anything: it decodes, or fails with [`Malformed`].
+//! Input from the network or the disk is untrusted: it either decodes or fails with [`Malformed`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,7 +21,7 @@ use super::types::{
 };
 use crate::net::NodeId;
 
-/// A message that this node cannot make sense of.
+/// An invalid consensus message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed consensus message: {0}")]
 pub struct Malformed(pub &'static str);
@@ -50,7 +50,7 @@ pub fn vote_in(vote: Option<proto::RaftVote>) -> Result<Vote, Malformed> {
     })
 }
 
-/// A vote as the journal keeps it, with the last entry that was there when the log was removed.
+/// Encodes a vote for the journal. `seen` is the last entry that the log had when it was removed.
 pub fn encode_vote(vote: &Vote, seen: Option<LogId>) -> Bytes {
     let stored = proto::StoredVote {
         term: vote.leader_id.term,
@@ -120,7 +120,7 @@ pub fn membership_in(membership: proto::RaftMembership) -> Result<Membership, Ma
         })
         .collect();
     if voters.is_empty() && nodes.is_empty() {
-        // Of a group that has no members yet; the checked way refuses it.
+        // The group has no members yet. `Membership::new` would reject that.
         return Ok(Membership::default());
     }
     Membership::new(voters, nodes).map_err(|_| Malformed("impossible membership"))
@@ -149,7 +149,7 @@ fn payload_in(payload: proto::LogPayload) -> Result<Payload, Malformed> {
     }
 }
 
-/// A payload as a journal record holds it.
+/// Encodes a payload as the data of a journal record.
 pub fn encode_payload(payload: Payload) -> Bytes {
     payload_out(payload).encode_to_vec().into()
 }

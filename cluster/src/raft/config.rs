@@ -1,4 +1,4 @@
-//! Times and limits of a group.
+//! Timeouts and limits of a group.
 
 use openraft::SnapshotPolicy;
 
@@ -6,34 +6,34 @@ use crate::journal::GroupId;
 
 /// How long a follower may take to restore a snapshot that it has received, in ms.
 const INSTALL_SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
-/// Retries of a member that cannot be reached: the transport fails them at once.
+/// Delays between retries to an unreachable member. They are needed because the transport fails such calls at once.
 const BACKOFF: &str = "50ms 100ms 200ms ...400ms";
-/// The library, which does not send the heartbeats here, looks at its deadlines a few times in what it takes for the time
-/// between two of them. As that is it waits for the answer to one, too.
+/// The library's heartbeat interval is ours times this factor. The library does not schedule heartbeats here. But it checks its
+/// deadlines a few times in each interval, and uses the interval as the timeout for a heartbeat response.
 const TIMER_STRETCH: u64 = 2;
-/// Entries in one append request; its bytes are bounded by what is read from the log at a time.
+/// Limit for the entries in one append request. The size of one log read limits its bytes.
 const APPEND_ENTRIES_MAX: u64 = 1_024;
 
-/// Times and limits of a group, the same on all its members.
+/// Timeouts and limits of a group, the same on all its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupConfig {
-    /// Between two heartbeats of a leader; a multiple of the node's beat.
+    /// Interval between a leader's heartbeats. A multiple of the node's beat.
     pub heartbeat_ms: u64,
-    /// A follower that has heard no leader for a random time between these two asks for votes.
+    /// The election timeout is a random time between this value and `election_max_ms`.
     pub election_min_ms: u64,
     pub election_max_ms: u64,
-    /// A snapshot is due after this many entries, or...
+    /// A snapshot is due after this many entries, or after `snapshot_bytes`.
     pub snapshot_entries: u64,
-    /// ...this many bytes of log, and in any case not before the log is as large as the last
-    /// snapshot: so the cost of snapshots stays in proportion to what is written.
+    /// A snapshot is due after this many bytes of log. It is never due before the log is as large as the last snapshot, so the
+    /// cost of snapshots stays proportional to the data written.
     pub snapshot_bytes: u64,
     /// Entries that stay in the log after a snapshot, for followers that are a little behind.
     pub log_tail_entries: u64,
-    /// Bytes of them at most.
+    /// Limit for the total bytes of those entries.
     pub log_tail_bytes: u64,
     /// Largest entry.
     pub entry_bytes_max: usize,
-    /// Requests that wait for the group's task, and entries without a result.
+    /// Limit for requests queued for the group's task, and for pending entries.
     pub queue_max: u64,
 }
 
@@ -75,18 +75,18 @@ impl GroupConfig {
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
             enable_pre_vote: Some(true),
-            // A restarted leader must not lead without an election: its state machine is behind, and it remembers none of the
-            // decisions of its term that are not committed yet (a node that it declared Down would get leases).
+            // A restarted leader must win a new election. Its state machine is behind, and it has forgotten the uncommitted
+            // decisions of its term. For example, it would grant leases to a node that it has declared Down.
             enable_leader_restore: Some(false),
-            // Without it a leader that is heard but hears nobody blocks elections for ever.
+            // Without this, a leader that can send but not receive would block elections forever.
             quorum_loss_probe_interval: Some(2 * self.election_max_ms + self.heartbeat_ms),
             install_snapshot_timeout: INSTALL_SNAPSHOT_TIMEOUT_MS,
             max_payload_entries: APPEND_ENTRIES_MAX,
             // Snapshots are triggered by the group's watcher, which also looks at bytes.
             snapshot_policy: SnapshotPolicy::Never,
-            // So are heartbeats, those of all groups at once.
+            // The watcher also triggers heartbeats, so that all groups send them at the same time.
             enable_heartbeat: false,
-            // And so is the log cut behind them: the library knows neither bytes nor what else the journal holds.
+            // The watcher also purges the log, because the library knows neither entry sizes nor the rest of the journal.
             max_in_snapshot_log_to_keep: u64::MAX,
             api_channel_size: Some(self.queue_max),
             backoff: BACKOFF.to_owned(),

@@ -1,4 +1,4 @@
-//! What a replica leaves behind when its group has moved to other nodes.
+//! Cleans up a replica after its group has moved to other nodes.
 
 use std::io;
 
@@ -8,9 +8,9 @@ use super::log::LogStore;
 use crate::journal::{GroupId, Mark};
 
 impl Host {
-    /// Removes the log of a group that has no replica here, and of which this node is no member. What stays is a snapshot and a
-    /// vote, with the last entry that there was: should the group come back, this node goes on from there as a member that was
-    /// away, elects nobody who knows less, and does not stand for election before it knows more.
+    /// Removes the log of a group that this node no longer runs or belongs to. Keeps the snapshot, the vote and the id of the
+    /// last entry. If the group returns, this node continues like a member that was offline. It votes for no candidate whose log
+    /// ends before that entry, and does not stand for election until its own log is past that entry.
     pub async fn clear(&self, group: GroupId) -> io::Result<()> {
         let snapshots = self.snapshots.clone();
         let newest = blocking(move || Ok(snapshots.group(group)?.current())).await?;

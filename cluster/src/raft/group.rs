@@ -41,7 +41,7 @@ use super::watcher::Watcher;
 use crate::journal::{GroupId, Journal};
 use crate::net::{Haste, Network, NodeId};
 
-/// What all groups of a node share.
+/// The resources that all groups of a node share.
 #[derive(Clone)]
 pub struct Host {
     pub node_id: NodeId,
@@ -68,7 +68,7 @@ struct Inner {
     snapshots: Arc<GroupSnapshots>,
     progress: Arc<Progress>,
     status: watch::Receiver<GroupStatus>,
-    /// Reads under way that may not wait.
+    /// Number of pending reads with `Haste::Now`.
     urgent: Arc<AtomicUsize>,
     rounds: Rounds,
     /// Cancelled once the group has stopped.
@@ -76,9 +76,8 @@ struct Inner {
 }
 
 impl Group {
-    /// Restores the replica from its snapshot and log, and lets it take part. Its tasks run on the
-    /// current runtime. The members' addresses are set on the network
-    /// by its owner.
+    /// Restores the replica from its snapshot and log, and starts its tasks on the current runtime. The owner of the network must
+    /// set the members' addresses.
     pub async fn start(
         id: GroupId,
         config: GroupConfig,
@@ -163,7 +162,7 @@ impl Group {
         self.inner.id
     }
 
-    /// Makes the group, with these voters. Every one of them may do so, with the same list.
+    /// Creates the group with these voters. Every voter may call this, with the same list.
     pub async fn initialize(
         &self,
         members: BTreeMap<NodeId, NodeInfo>,
@@ -178,13 +177,12 @@ impl Group {
         })
     }
 
-    /// Whether this replica has anything of the group: a log, or a vote.
+    /// Tells whether this replica has a log or a vote.
     pub async fn is_initialized(&self) -> Result<bool, Stopped> {
         self.inner.raft.is_initialized().await.map_err(|_| Stopped)
     }
 
-    /// Puts an entry in the log, if this node leads. Entries of one task have the order of these
-    /// calls. Waits only while the group's queue is full.
+    /// Appends an entry if this node is the leader. Entries from one task keep their order. Waits only if the queue is full.
     pub async fn submit(&self, entry: Bytes) -> Result<Pending, SubmitError> {
         let max = self.inner.config.entry_bytes_max;
         if entry.len() > max {
@@ -204,7 +202,7 @@ impl Group {
                 return Err(SubmitError::NotLeader(leader));
             }
         }
-        // The library cannot take it back once the journal has refused it: the process would have to end.
+        // The library cannot undo an append that the journal rejects: the process would have to exit.
         if !self.inner.host.journal.has_room(entry.len()) {
             return Err(SubmitError::NotLeader(None));
         }
@@ -217,8 +215,8 @@ impl Group {
         Ok(Pending { receiver })
     }
 
-    /// An index that a quorum confirmed, in a round begun after this call: who has applied it sees
-    /// everything that was committed before the call. Leader only.
+    /// Returns an index that a quorum confirmed in a round started after this call. A replica that has applied this index sees
+    /// everything committed before the call. Leader only.
     pub async fn read_index(&self, haste: Haste) -> Result<u64, ReadError> {
         let _urgent = (haste == Haste::Now).then(|| Urgent::new(&self.inner.urgent));
         let began = Instant::now();
@@ -238,12 +236,12 @@ impl Group {
         }
     }
 
-    /// The group as it is now.
+    /// The current status of the group.
     pub fn status(&self) -> GroupStatus {
         self.inner.status.borrow().clone()
     }
 
-    /// Follows the group.
+    /// Subscribes to changes of the status.
     pub fn watch(&self) -> watch::Receiver<GroupStatus> {
         self.inner.status.clone()
     }
@@ -269,8 +267,8 @@ impl Group {
         self.inner.progress.applied()
     }
 
-    /// Follows the index of the last applied entry. May run a few hundred entries behind
-    /// [`Self::applied`] during a long batch.
+    /// Subscribes to the index of the last applied entry. During a long batch it may lag a few hundred entries behind
+    /// [`Self::applied`].
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
         self.inner.progress.watch()
     }
@@ -287,7 +285,7 @@ impl Group {
         }
     }
 
-    /// The name of a member, as its group has it; its id where that knows no such member.
+    /// The name of a member, or its id if the group knows no name for it.
     pub fn name_of(&self, id: NodeId) -> String {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -297,7 +295,7 @@ impl Group {
             .unwrap_or_else(|| id.to_string())
     }
 
-    /// The members whose logs lack at most so many of this leader's entries.
+    /// The members that are at most `lag_max` entries behind this leader.
     pub fn caught_up(&self, lag_max: u64) -> BTreeSet<NodeId> {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -308,7 +306,7 @@ impl Group {
         near.map(|(id, _)| *id).collect()
     }
 
-    /// The members that lack more than so many of this leader's entries, and how many they lack; nobody where it does not lead.
+    /// The members that are more than `lag_max` entries behind, each with its lag. Empty if this node is not the leader.
     pub fn lagging(&self, lag_max: u64) -> Vec<(NodeId, u64)> {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -328,9 +326,9 @@ impl Group {
         added.map(drop).map_err(membership_error)
     }
 
-    /// Changes who votes; all of them are members already. Former voters become learners. It takes two commits, and the second one
-    /// is asked for by whoever polls this: dropped before, the group stays joint ([`GroupStatus::joint`]). From there one commit leads to
-    /// the old voters or the new ones.
+    /// Replaces the voters. The new voters must be members already, and removed voters become learners. The change takes two
+    /// commits, and this future proposes the second. If it is dropped before that, the group stays joint
+    /// ([`GroupStatus::joint`]). One more commit then leads to either the old or the new voters.
     pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), MembershipError> {
         let change = ChangeMembers::ReplaceAllVoters(voters);
         let changed = self.inner.raft.change_membership(change, true).await;
@@ -344,8 +342,8 @@ impl Group {
         changed.map(drop).map_err(membership_error)
     }
 
-    /// Hands leadership to a voter: the named one, or the connected one that has most of the log.
-    /// Returns once this node leads no more. Meanwhile entries are refused.
+    /// Transfers leadership to the voter `to`, or by default to the connected voter with the longest log. Returns once another
+    /// node leads. New entries are rejected during the transfer.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
         let mut status = self.watch();
         if !self.is_leader() {
@@ -371,7 +369,7 @@ impl Group {
         }
     }
 
-    /// The connected voter that is furthest, or the named one if it is connected.
+    /// The named voter if it is connected. Without a name, the connected voter with the longest log.
     fn successor(&self, named: Option<NodeId>) -> Option<NodeId> {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -384,13 +382,12 @@ impl Group {
             .max_by_key(|id| matched.get(id).copied().flatten())
     }
 
-    /// Answers a request of another member. Calls come in the order of arrival; what has to be done
-    /// in that order is done when this returns.
+    /// Answers a request of another member. Call it in the order of arrival. Order-dependent work is done before it returns.
     pub fn handle(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'static, RaftResponse> {
         self.inner.inbound.handle(from, request)
     }
 
-    /// Stops the replica. What it has promised is on disk already.
+    /// Stops the replica. Everything that it has acknowledged is already on disk.
     pub async fn shutdown(&self) {
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::error!(group = %self.inner.id, %error, "the group ended badly");
@@ -406,7 +403,7 @@ fn unstored(group: GroupId, error: impl ToString) -> StartError {
     }
 }
 
-/// Counts a read that may not wait, for as long as it lives.
+/// A guard that counts one urgent read until it is dropped.
 struct Urgent<'a>(&'a AtomicUsize);
 
 impl<'a> Urgent<'a> {
@@ -433,8 +430,8 @@ fn membership_error(error: RaftError<Types, ClientWriteError<Types>>) -> Members
     }
 }
 
-/// An entry on its way: resolves with what the machine replied once it is applied here. That may
-/// take as long as there is no quorum. Dropped, the entry goes its way all the same.
+/// A submitted entry. Resolves with the machine's reply once this node has applied the entry. Without a quorum it may wait
+/// indefinitely. Dropping it does not cancel the entry.
 #[derive(Debug)]
 pub struct Pending {
     receiver: oneshot::Receiver<ClientWriteResult<Types>>,

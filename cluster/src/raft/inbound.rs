@@ -27,12 +27,12 @@ use super::writing::passes_sync;
 use crate::journal::{GroupId, Journal};
 use crate::net::NodeId;
 
-/// Larger snapshots are refused before any of it is written.
+/// A larger snapshot is rejected before any data is written.
 const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
 
-/// How long a leader waits for the answer that there is no room for its entries, so that it does not send them again at once.
+/// Delay before a "disk full" response, so that the leader does not retry at once.
 const NO_ROOM_PAUSE: Duration = Duration::from_millis(300);
-/// What has to be free beside a snapshot that is received.
+/// Disk space that must stay free in addition to a received snapshot.
 const SPARE_BYTES: u64 = 4 << 20;
 
 /// The callee's side of a group.
@@ -41,13 +41,13 @@ pub struct Inbound {
     group: GroupId,
     raft: Raft,
     snapshots: Arc<GroupSnapshots>,
-    /// The last entry of a log that was removed here.
+    /// The last entry that this replica had when its log was removed.
     seen: Option<LogId>,
-    /// The snapshot that comes in, one at a time: a newer transfer replaces an older one.
+    /// The snapshot being received. A newer transfer replaces an older one.
     transfer: Mutex<Option<Transfer>>,
 }
 
-/// A snapshot of which a part has come.
+/// A partly received snapshot.
 struct Transfer {
     from: NodeId,
     last: Option<LogId>,
@@ -75,7 +75,7 @@ impl Inbound {
         }
     }
 
-    /// Answers a request. Append requests have their place in the group's queue when this returns.
+    /// Answers a request. An append request already has its position in the group's queue when this method returns.
     pub fn handle(
         self: &Arc<Self>,
         from: NodeId,
@@ -123,7 +123,7 @@ impl Inbound {
         Ok(Response::Append(codec::appended_out(result)))
     }
 
-    /// Whoever asks for a vote has to know all that this replica had before its log was removed.
+    /// Decodes a vote request. Rejects a candidate whose log is behind the log that was removed from this replica.
     fn asked(&self, request: proto::VoteRequest) -> Result<VoteRequest<Types>, String> {
         let request = codec::ask_vote_in(request).map_err(text)?;
         match request.last_log_id < self.seen {
@@ -154,7 +154,7 @@ impl Inbound {
         Ok(Response::Transfer(proto::TransferResponse { rejected }))
     }
 
-    /// Takes a piece of a snapshot; installs the snapshot with the last one.
+    /// Stores a chunk of a snapshot. Installs the snapshot after the last chunk.
     async fn chunk(&self, from: NodeId, chunk: proto::SnapshotChunk) -> Result<Response, String> {
         let vote = codec::vote_in(chunk.vote).map_err(text)?;
         let ours = self.raft.metrics().borrow_watched().vote;
@@ -168,13 +168,13 @@ impl Inbound {
         }
         let mut slot = self.transfer.lock().await;
         let same = |t: &Transfer| t.from == from && t.last == last && t.size == size;
-        // Another one gives its room back first.
+        // Drop a different transfer first, to free its disk space.
         let transfer = match slot.take().filter(same) {
             Some(transfer) => transfer,
             None => self.begin(from, last, size).await?,
         };
         if chunk.offset != transfer.offset {
-            // Repeated or from an earlier attempt: the sender goes on from where this side is.
+            // The chunk is a duplicate or from another attempt. Tell the sender where to continue.
             let offset = transfer.offset;
             *slot = Some(transfer);
             return Ok(received(&ours, offset));
@@ -211,7 +211,7 @@ impl Inbound {
         last: Option<LogId>,
         size: u64,
     ) -> Result<Transfer, String> {
-        // The node itself has to write a little all the time.
+        // Leave some space, because the node needs to make small writes all the time.
         if !self.snapshots.has_room(size.saturating_add(SPARE_BYTES)) {
             tokio::time::sleep(NO_ROOM_PAUSE).await;
             return Err("there is no room for a snapshot on the disk of this node".to_owned());
@@ -257,8 +257,8 @@ fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// Polls a future once, so that what it does first is done in the order of these calls, whatever
-/// order the rest is polled in. Outside the cooperative budget, which would put off the first step.
+/// Polls a future once, so that its first step runs in call order, however it is polled later. The future is exempt from tokio's
+/// cooperative budget, which could postpone that first step.
 fn started<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> BoxFuture<'static, T> {

@@ -1,8 +1,8 @@
 //! The consensus log of one group, in the journal.
 //!
-//! An entry is a journal record with the same index and term; what the record holds is its encoded
-//! payload. The commit index is not stored: after a restart a group learns it from its leader or by
-//! an election, and a node serves no one before its replica has caught up (design, section 4).
+//! An entry is a journal record with the same index and term. The record's data is the encoded payload. The commit index is not
+//! stored: after a restart, a replica learns it from the leader or through an election. A node serves no clients before its
+//! replica has caught up.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -17,8 +17,7 @@ use super::codec;
 use super::types::{Entry, LogId, Types, Vote};
 use crate::journal::{GroupId, Journal, JournalError, Mark, Record};
 
-/// Bytes read from the journal at a time, so also about what one append request carries. At least
-/// one entry is read whatever its size.
+/// Bytes in one journal read, and so roughly in one append request. A read returns at least one entry, whatever its size.
 const READ_BYTES: usize = 256 << 10;
 
 /// A group's log. Clones share it; the library reads through several.
@@ -38,14 +37,14 @@ impl LogStore {
         Ok(vote.map(codec::decode_vote).transpose()?)
     }
 
-    /// The last entry that was there when the log was removed, as the group had moved away. Whoever knows less must not be
-    /// elected by this replica: what it had acknowledged may be committed.
+    /// The last entry that the log had when it was removed because the group moved away. This replica must not vote for a
+    /// candidate that is behind this entry, because the entries that it acknowledged may be committed.
     pub fn seen(&self) -> io::Result<Option<LogId>> {
         Ok(self.stored_vote()?.and_then(|(_, seen)| seen))
     }
 
-    /// Whether the log was removed, and is not further yet than it was then. Its voters may be those of long ago, this node alone
-    /// perhaps: so it must not stand for election.
+    /// Tells whether the log was removed and has not yet grown past its previous end. The replica must not stand for election
+    /// then, because its voter set may be outdated and may even contain only this node.
     pub fn is_behind(&self) -> io::Result<bool> {
         let seen = self.seen()?;
         Ok(seen.is_some() && self.last_id() <= seen)
@@ -58,10 +57,10 @@ impl LogStore {
         last.map(|(index, term)| codec::log_id(term, index))
     }
 
-    /// Notes the last entry, before the log is removed.
+    /// Saves the id of the last entry with the vote. Call this before the log is removed.
     pub async fn note_seen(&self) -> io::Result<()> {
         let last = self.last_id();
-        // Without a vote it has acknowledged nothing.
+        // A replica without a vote has acknowledged nothing.
         let Some((vote, seen)) = self.stored_vote()?.filter(|(_, seen)| *seen < last) else {
             return Ok(());
         };
@@ -73,9 +72,8 @@ impl LogStore {
 
     /// The entries of a range that exist, up to about `max_bytes` of them.
     ///
-    /// May read the disk, on the thread that asks: what replication and apply read is recent and
-    /// comes from the journal's cache; a replica that is far behind costs page cache reads of at
-    /// most [`READ_BYTES`] at a time.
+    /// May read the disk on the calling thread. Replication and apply normally read recent entries from the journal's cache. A
+    /// replica that is far behind causes page cache reads of at most [`READ_BYTES`] at a time.
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let records = self
             .journal
@@ -137,7 +135,7 @@ impl RaftLogReader<Types> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // Piece by piece: a replica may have a very long way to go in one step.
+        // Read in chunks, because the range can be very long.
         let state = (self.clone(), bounds(&range), VecDeque::new());
         futures::stream::unfold(state, |(log, mut rest, mut piece)| async move {
             if piece.is_empty() && !rest.is_empty() {

@@ -1,8 +1,8 @@
 //! Consensus groups: replicated logs that run state machines.
 //!
-//! Only this module knows the consensus library, openraft. It lends it the journal as log store,
-//! snapshot files, and the control streams to the other members; what it gives to the rest is a
-//! [`Group`] that takes entries and a [`Machine`] that applies them. It never looks into an entry.
+//! Only this module knows the consensus library, openraft. It provides the library with the journal as log store, snapshot files,
+//! and the control streams to the other members. The rest of the node sees a [`Group`] that accepts entries and a [`Machine`]
+//! that applies them. This module never interprets an entry.
 //!
 //! ```text
 //!  Group::submit --> openraft --> log (journal) --> peers (net) --> inbound of the others

@@ -1,7 +1,7 @@
-//! The runtime as the consensus library sees it: tokio's, with timers that fall on the node's common beat.
+//! The async runtime for the consensus library: tokio, with timers aligned to the node's common beat.
 //!
-//! Each group has a timer that looks at its deadlines, several times between two heartbeats. By themselves those of nine
-//! groups wake an idle node three hundred times a second, each for itself; on the beat they wake it twenty times.
+//! Each group has a timer that checks its deadlines several times between two heartbeats. Unaligned, the timers of nine groups
+//! wake an idle node 300 times a second. Aligned, they wake it 20 times.
 
 use std::future::Future;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use openraft_rt_tokio::{
 
 use crate::beat;
 
-/// Waits that are shorter than this are no timers, but batch what is under way.
+/// Waits up to this length serve to batch pending work, so they are not aligned.
 const TIMER_MIN: Duration = Duration::from_millis(2);
 
-/// Tokio's runtime, but for deadlines that are no nearer than [`TIMER_MIN`]: those are late by up to a beat.
+/// Tokio's runtime, except that `sleep_until` delays deadlines more than [`TIMER_MIN`] away to the next beat.
 #[derive(Debug)]
 pub struct Paced(TokioRuntime);
 

@@ -1,4 +1,4 @@
-//! The consensus library's way to the other members: its messages as calls on the control streams.
+//! The network layer for the consensus library: sends its messages to other members as calls on the control streams.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -29,18 +29,18 @@ use super::types::{CommittedLeaderId, NodeInfo, Types, Vote};
 use crate::journal::GroupId;
 use crate::net::{CallError, Haste, Network, NodeId};
 
-/// Append requests under way to one member.
+/// Limit for append requests in flight to one member.
 const PIPELINE: usize = 32;
-/// Bytes of a snapshot in one request: few enough that heartbeats pass in between on a slow wire.
+/// Bytes of a snapshot in one request. Small enough for heartbeats to pass between chunks on a slow link.
 const CHUNK_BYTES: usize = 256 << 10;
-/// How long entries of a session group, or a piece of a snapshot, may take. On a slow link a repeat would only make the queue longer.
+/// Timeout for entries of a session group and for snapshot chunks. On a slow link, an early retry only lengthens the queue.
 const BULK_TIMEOUT: Duration = Duration::from_secs(10);
-/// A receiver that does not move on for this many pieces will not.
+/// A transfer fails if the receiver makes no progress for more than this many chunks.
 const CHUNK_STALLS_MAX: u32 = 8;
 
 type LibrarySnapshot = Snapshot<CommittedLeaderId, NodeId, NodeInfo, SnapshotFile>;
 type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
-/// An append request is on its way: the future resolves to its answer.
+/// A queued append request. The future resolves to its response.
 type Queued = Result<BoxFuture<'static, AppendResult>, RPCError<Types>>;
 
 /// Makes a client for each member of a group.
@@ -48,10 +48,10 @@ type Queued = Result<BoxFuture<'static, AppendResult>, RPCError<Types>>;
 pub struct Peers {
     pub group: GroupId,
     pub network: Network,
-    /// How long an append request may go without an answer. The library's own limit, a part of the
-    /// heartbeat interval, is meant for a round trip, not for a slow disk.
+    /// Timeout for an append request. The library's own timeout is a fraction of the heartbeat interval: enough for a round trip,
+    /// but not for a slow disk.
     pub append_timeout: Duration,
-    /// Reads that wait for a round of heartbeats which may not wait for others.
+    /// Number of pending urgent reads. While there are any, heartbeats are sent at once.
     pub urgent: Arc<AtomicUsize>,
 }
 
@@ -83,18 +83,18 @@ pub struct Client {
     kind: Kind,
 }
 
-/// What a client carries.
+/// The kind of traffic that a client sends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Log,
-    /// They may wait for those of other groups, if nobody waits for them.
+    /// Heartbeats may wait to share a frame with other groups, unless an urgent read needs them.
     Heartbeats,
 }
 
 impl Client {
     async fn call(&self, request: Request, limit: Duration) -> Result<Response, CallError> {
         let haste = match &request {
-            // The answer to the last piece comes only when the snapshot is installed: other groups must not wait for that.
+            // The last chunk is not bulk: it is answered only after the installation, and other groups must not wait for that.
             Request::Snapshot(chunk) if chunk.offset + (chunk.data.len() as u64) < chunk.size => {
                 self.haste_of_data()
             }
@@ -123,7 +123,7 @@ impl Client {
         })
     }
 
-    /// Queues an append request, and returns what waits for its answer.
+    /// Queues an append request and returns a future for its response.
     async fn begin_append(self, request: AppendEntriesRequest<Types>) -> Queued {
         let body = self.envelope(Request::Append(codec::append_out(request)));
         let haste = match self.kind {
@@ -182,7 +182,7 @@ impl Client {
         }
     }
 
-    /// Sends a snapshot piece by piece. A receiver that has a part of it already says so.
+    /// Sends a snapshot in chunks. The receiver reports its offset, so an interrupted transfer can resume.
     async fn send_snapshot(
         &self,
         vote: &Vote,
@@ -337,11 +337,11 @@ impl RaftNetworkV2<Types> for Client {
     }
 }
 
-/// Append requests of one stream of the library: sent without waiting for the ones before, their
-/// answers given in order. Ends at the first answer that is no success, as the library wants it.
+/// Sends the append requests of one library stream without waiting for earlier responses, and returns the responses in order.
+/// Stops at the first failure, as the library requires.
 struct Pipeline<S> {
     client: Client,
-    /// `None` once it has ended.
+    /// `None` once the input has ended or a request has failed.
     input: Option<S>,
     /// The request that waits for room on the stream. Answers to earlier ones are passed on meanwhile.
     queuing: Fuse<BoxFuture<'static, Queued>>,

@@ -1,6 +1,6 @@
-//! Asks the consensus library to drop a part of the log that a snapshot covers. A leader puts that off while it still sends a member
-//! what lies before the target. So there is one target at a time: if each look set a further one, a slow member would never reach it,
-//! and nothing would ever go.
+//! Asks the consensus library to purge log entries that a snapshot covers. A leader postpones a purge while it still sends
+//! entries before the target to a member. So only one target is pending at a time. If the target kept moving, a slow member would
+//! never reach it and nothing would be purged.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,7 +27,7 @@ impl Purges {
         }
     }
 
-    /// Lets the log go up to an entry, as far as a snapshot covers it; not while the last target is still ahead.
+    /// Purges the log up to `upto`, as far as a snapshot covers it. On a leader, does nothing while the last purge is pending.
     pub async fn ask(&self, upto: u64) -> Result<(), Fatal<Types>> {
         let (leads, covered, purged) = {
             let metrics = self.raft.metrics();

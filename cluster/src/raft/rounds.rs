@@ -1,4 +1,4 @@
-//! Rounds of reads that serve as heartbeats, too.
+//! Tracks read-index rounds, because they also serve as heartbeats.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,17 +6,17 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// When the last round of all members began that a quorum answered: it was a heartbeat, too.
+/// The start time of the last read-index round that a quorum confirmed.
 #[derive(Clone, Default)]
 pub struct Rounds(Arc<Mutex<Option<Instant>>>);
 
 impl Rounds {
-    /// One that began then was answered by a quorum.
+    /// Records that a quorum confirmed the round started at `began`.
     pub fn note(&self, began: Instant) {
         *self.0.lock() = Some(began);
     }
 
-    /// Whether one began no longer ago than this.
+    /// Tells whether a confirmed round started at most `time` ago.
     pub fn began_within(&self, time: Duration) -> bool {
         self.0.lock().is_some_and(|began| began.elapsed() <= time)
     }

@@ -1,6 +1,6 @@
-//! The snapshots of all groups: written whole, checked whole, replaced by rename. Only the newest of a group is kept, as
-//! `<group number>-<index>.snap`. A file under its final name was synced before it got it, so one that fails its check is a fault of
-//! the disk: it is refused by name, never skipped. It knows nothing of what the state means.
+//! The snapshot files of all groups. Each is written and verified as a whole, and replaced by rename. A group keeps only its
+//! newest, as `<group number>-<index>.snap`. A file is synced before it gets this name, so a failed check means a disk fault.
+//! Such a file causes an error that names it, and is never skipped. This module does not interpret the state.
 
 mod file;
 
@@ -26,7 +26,7 @@ use crate::descriptors::patiently;
 use crate::dirs;
 use crate::journal::GroupId;
 
-/// After the disk had no room for a snapshot none is begun for so long.
+/// After a snapshot did not fit on the disk, the group starts no snapshot for this long.
 const REFUSED: Duration = Duration::from_secs(5);
 
 /// Why a snapshot cannot be written or used.
@@ -34,7 +34,7 @@ const REFUSED: Duration = Duration::from_secs(5);
 pub enum SnapshotError {
     #[error("snapshot {path}: {source}")]
     Io { path: PathBuf, source: io::Error },
-    /// What was written is not what is read.
+    /// The file failed verification.
     #[error("snapshot {path} is corrupt: {reason}")]
     Corrupt { path: PathBuf, reason: &'static str },
 }
@@ -58,14 +58,14 @@ pub struct SnapshotStore {
 #[derive(Debug)]
 struct Dir {
     path: PathBuf,
-    /// The open directory, for its sync: that happens under a lock, where nobody may wait for a descriptor.
+    /// Kept open for syncing. The sync runs under a lock, so it must not wait for a free file descriptor.
     handle: File,
-    /// Whose snapshot is being written: one group at a time.
+    /// Lets only one group at a time write a snapshot.
     turn: tokio::sync::Mutex<()>,
 }
 
 impl SnapshotStore {
-    /// Makes the directory if it is missing, and removes what an earlier life left half-written.
+    /// Creates the directory if it is missing, and removes the temporary files of a previous run.
     pub fn open(dir: &Path) -> Result<Self, SnapshotError> {
         let failed = |source| SnapshotError::Io {
             path: dir.to_owned(),
@@ -86,7 +86,7 @@ impl SnapshotStore {
         Ok(Self { dir: Arc::new(dir) })
     }
 
-    /// What all files of these groups take, those that are being written or received, or were just replaced, too.
+    /// Total bytes of the selected groups' files, including files that are being written or received, or were just replaced.
     pub fn bytes_of(&self, is_one: impl Fn(GroupId) -> bool) -> u64 {
         let entries = fs::read_dir(&self.dir.path).into_iter().flatten().flatten();
         let theirs = entries.filter(|entry| {
@@ -95,7 +95,7 @@ impl SnapshotStore {
             let number = number.and_then(|(number, _)| number.parse().ok());
             number.is_some_and(|number| is_one(GroupId(number)))
         });
-        // One that is gone by now takes nothing.
+        // A file that was deleted in the meantime counts as 0.
         let bytes = theirs.map(|entry| entry.metadata().map_or(0, |file| file.len()));
         bytes.sum()
     }
@@ -121,7 +121,7 @@ impl SnapshotStore {
         Ok(snapshots)
     }
 
-    /// Removes all that is kept of a group that this node no longer has a replica of.
+    /// Removes all snapshots of a group that no longer has a replica on this node.
     pub fn forget(&self, group: GroupId) -> Result<(), SnapshotError> {
         let snapshots = GroupSnapshots::new(&self.dir, group);
         for index in snapshots.indices()? {
@@ -131,7 +131,7 @@ impl SnapshotStore {
     }
 }
 
-/// A snapshot and what it covers.
+/// A snapshot file and its metadata.
 #[derive(Clone, Debug)]
 pub struct Stored {
     pub meta: SnapshotMeta,
@@ -157,17 +157,17 @@ impl Stored {
 pub struct GroupSnapshots {
     dir: Arc<Dir>,
     group: GroupId,
-    /// The newest one. Changed together with the directory, under this lock.
+    /// The newest snapshot. It changes together with the directory, under this lock.
     current: Mutex<Option<Stored>>,
-    /// Its size, for readers that must not wait for the disk.
+    /// The size of `current`, for readers that must not wait for the disk.
     bytes: AtomicU64,
-    /// Those that were replaced, with their sizes: they take room until nobody reads them any more.
+    /// Replaced snapshots and their sizes. They use disk space until the last reader closes them.
     former: Mutex<Vec<(Weak<File>, u64)>>,
-    /// When the disk had no room for one although it looked so.
+    /// When a snapshot last did not fit on the disk.
     refused: Mutex<Option<Instant>>,
-    /// Counts the temporary files, so that no two have one name.
+    /// Numbers the temporary files, so that their names are unique.
     staged: AtomicU64,
-    /// What the machine held for users when the newest one was made.
+    /// Bytes of user data in the machine at the time of the newest snapshot.
     live: AtomicU64,
 }
 
@@ -185,7 +185,7 @@ impl GroupSnapshots {
         }
     }
 
-    /// Waits for the turn to write one. Groups get it in order, so that a busy one keeps no quiet one from giving up its log.
+    /// Waits for this group's turn to write a snapshot. Turns are fair, so a busy group cannot keep a quiet group from purging.
     pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.dir.turn.lock().await
     }
@@ -200,26 +200,25 @@ impl GroupSnapshots {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes of those that were replaced, and are still read.
+    /// Bytes of replaced snapshots that are still being read.
     pub fn former_bytes(&self) -> u64 {
         let mut former = self.former.lock();
         former.retain(|(file, _)| file.strong_count() > 0);
         former.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// The newest one is of a machine that held so much for users.
+    /// Records the bytes of user data in the newest snapshot.
     pub fn set_live(&self, bytes: u64) {
         self.live.store(bytes, Ordering::Relaxed);
     }
 
-    /// About how long the next one is, now that the machine holds so much.
+    /// Estimates the size of the next snapshot from `live`, the current bytes of user data.
     pub fn next_bytes(&self, live: u64) -> u64 {
         let was = self.live.load(Ordering::Relaxed);
         (self.current_bytes() + live).saturating_sub(was)
     }
 
-    /// Whether another one of so many bytes fits beside the newest, as far as the disk says. For a while after it was wrong it
-    /// is not asked.
+    /// Tells whether the disk has room for another snapshot of this size. Always false for a while after `note_refused`.
     pub fn has_room(&self, bytes: u64) -> bool {
         if self.refused.lock().is_some_and(|at| at.elapsed() < REFUSED) {
             return false;
@@ -229,7 +228,7 @@ impl GroupSnapshots {
         free.is_ok_and(|free| free > bytes)
     }
 
-    /// There was no room for one. Those that are refused while the disk is not asked do not count: they would put that off for ever.
+    /// Pauses snapshots because one did not fit. Calls during the pause are ignored, or they could extend it forever.
     pub fn note_refused(&self) {
         let mut refused = self.refused.lock();
         if refused.is_none_or(|at| at.elapsed() >= REFUSED) {
@@ -237,8 +236,7 @@ impl GroupSnapshots {
         }
     }
 
-    /// Writes a state and makes it the newest snapshot, unless there is a newer one: that one is
-    /// returned then. Blocks.
+    /// Writes a state as the newest snapshot. If a newer snapshot exists, keeps and returns that one instead. Blocks.
     pub fn write(
         &self,
         meta: &SnapshotMeta,
@@ -292,8 +290,7 @@ impl GroupSnapshots {
         Ok(Staged { file, path })
     }
 
-    /// Checks a file that was received in full. It is not the newest snapshot until it is adopted.
-    /// Blocks.
+    /// Verifies a fully received file. It becomes the newest snapshot only when it is adopted. Blocks.
     pub fn check(&self, staged: Staged) -> Result<Stored, SnapshotError> {
         let failed = |source| SnapshotError::Io {
             path: staged.path.clone(),
@@ -306,8 +303,7 @@ impl GroupSnapshots {
         Ok(Stored { meta, file })
     }
 
-    /// Makes a snapshot that did not begin here the newest one; a newer one is kept and returned
-    /// instead. Blocks.
+    /// Makes a received snapshot the newest. If a newer snapshot exists, keeps and returns that one instead. Blocks.
     pub fn adopt(&self, file: &SnapshotFile) -> Result<Stored, SnapshotError> {
         if let Some(staged) = &file.staged
             && staged.path.parent() == Some(&*self.dir.path)
@@ -337,7 +333,7 @@ impl GroupSnapshots {
         self.adopt(&stored.file)
     }
 
-    /// Gives a synced file its final name, and removes the older ones.
+    /// Gives a synced file its final name, and removes the previous snapshot.
     fn commit(&self, temporary: &Path, stored: Stored) -> Result<Stored, SnapshotError> {
         let mut current = self.current.lock();
         let index = index_of(&stored.meta);
@@ -361,7 +357,7 @@ impl GroupSnapshots {
         Ok(stored)
     }
 
-    /// An old file that stays costs room only, and goes with the next start.
+    /// Removes an old snapshot. A failure only wastes space, and the next start tries again.
     fn remove(&self, index: u64) {
         let path = self.path(index);
         if let Err(error) = fs::remove_file(&path) {
@@ -511,7 +507,7 @@ mod tests {
         assert_eq!(group.former_bytes(), 0);
     }
 
-    /// Whoever asks for the newest one waits for this.
+    /// `commit` must not wait for a file descriptor, because it blocks all readers of the newest snapshot.
     #[test]
     fn a_file_gets_its_name_without_another_descriptor() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! What others may know of a group, and why it did not do what it was asked to.
+//! The public status of a group, and the errors of its operations.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::types::Types;
 use crate::journal::GroupId;
 use crate::net::NodeId;
 
-/// What this replica is in its group.
+/// The role of this replica in its group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     /// Not a voter, or not a member yet.
@@ -26,30 +26,29 @@ pub enum Role {
     Stopped,
 }
 
-/// A group as this replica sees it. Indices begin with 0, the entry that made the group; they are
-/// also 0 while there is none.
+/// A group as this replica sees it. Index 0 is the entry that created the group. An index is also 0 if there is no such entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupStatus {
     pub role: Role,
     pub term: u64,
-    /// Who leads this term, as far as is known here.
+    /// The leader of this term, if this replica knows it.
     pub leader: Option<NodeId>,
     pub last_log: u64,
     pub committed: u64,
     pub applied: u64,
     /// Last entry in the newest snapshot.
     pub snapshot: u64,
-    /// Voters of the current configuration, of both while it changes, in order.
+    /// The voters, sorted. In a joint configuration this includes both sets.
     pub voters: Arc<[NodeId]>,
-    /// The two sets of voters while they change. It stays so where whoever changed them was cut off in the middle.
+    /// The old and new voters during a change. The group stays joint if the change was interrupted.
     pub joint: Option<Arc<Joint>>,
     pub learners: Arc<[NodeId]>,
-    /// The last change of the members is not committed, as far as is known here: there is no other one before it is.
+    /// No membership change may start: the last is not known to be committed, or this leader has no commit in its term yet.
     pub is_changing: bool,
 }
 
-/// A joint configuration: while the voters change, the old and the new ones decide, each by their own majority. The loss of one node
-/// can be too much then, though most of all voters are left.
+/// A joint configuration: while the voters change, a decision needs a majority of both the old and the new voters. So the loss of
+/// one node can break the quorum, even if most voters remain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joint {
     pub old: BTreeSet<NodeId>,
@@ -57,7 +56,7 @@ pub struct Joint {
 }
 
 impl Joint {
-    /// The voters that the change should end with: the new ones, or the old ones where only these have a majority.
+    /// The voters that the change should end with: the new set, unless only the old set has a majority available.
     pub fn way_out(&self, is_there: impl Fn(&NodeId) -> bool) -> &BTreeSet<NodeId> {
         match !has_majority(&self.new, &is_there) && has_majority(&self.old, &is_there) {
             true => &self.old,
@@ -65,7 +64,7 @@ impl Joint {
         }
     }
 
-    /// Whether the group can decide anything.
+    /// Tells whether both sets have a majority available.
     pub fn has_quorum(&self, is_there: impl Fn(&NodeId) -> bool) -> bool {
         has_majority(&self.old, &is_there) && has_majority(&self.new, &is_there)
     }
@@ -76,7 +75,7 @@ fn has_majority(voters: &BTreeSet<NodeId>, is_there: impl Fn(&NodeId) -> bool) -
 }
 
 impl GroupStatus {
-    /// Follows the library's metrics; says whether anything differs.
+    /// Updates the status from the library's metrics. Returns whether it changed.
     pub(super) fn update(&mut self, metrics: &RaftMetrics<Types>) -> bool {
         let membership = metrics.membership_config.membership();
         let index = |id: Option<super::types::LogId>| id.map_or(0, |id| id.index);
@@ -113,15 +112,15 @@ impl GroupStatus {
     }
 }
 
-/// Whether a leader has committed something of its term. Before, what a former leader appended last may still win over it: it changes
-/// no members.
+/// Returns false for a leader that has not committed an entry of its term yet. Such a leader must not change the membership,
+/// because the last entries of a previous leader could still replace its own.
 fn has_led(metrics: &RaftMetrics<Types>) -> bool {
     let committed = metrics.local_committed.as_ref();
     let term = committed.map_or(0, |id| *id.leader_id);
     metrics.state != ServerState::Leader || term == metrics.current_term
 }
 
-/// The known list where it is still right, so that following metrics allocates nothing.
+/// Reuses `known` if the ids are unchanged, so that a status update does not allocate.
 fn kept(known: &Arc<[NodeId]>, ids: impl Iterator<Item = NodeId>) -> Arc<[NodeId]> {
     let ids: smallvec::SmallVec<[NodeId; 8]> = ids.collect();
     if **known == *ids {
@@ -138,15 +137,15 @@ pub enum StartError {
     Config(String),
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The log, the snapshot or the machine does not let the replica come up.
+    /// The replica could not be restored because of an error in the log, the snapshot or the machine.
     #[error("group {group} does not start: {cause}")]
     Storage { group: GroupId, cause: String },
 }
 
-/// Why an entry was not taken. It is not in the log.
+/// Why an entry was rejected. It is not in the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SubmitError {
-    /// Another node leads; `None` while that is not known.
+    /// Another node leads. `None` if the leader is unknown, or if this node leads but its disk is full.
     #[error("this node does not lead the group")]
     NotLeader(Option<NodeId>),
     #[error("an entry of {size} bytes is over the limit of {max}")]
@@ -159,11 +158,11 @@ pub enum SubmitError {
 /// Why an entry has no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Not in the log: another node leads, or this one cannot take entries now (`None`): it has just
-    /// been elected, has lost touch with the others, or hands its leadership over.
+    /// The entry is not in the log. Another node leads, or this node cannot accept entries now (`None`): it was just elected, has
+    /// lost contact with the other members, or is transferring its leadership.
     #[error("this node does not lead the group")]
     NotLeader(Option<NodeId>),
-    /// Leadership went: the entry may or may not become committed.
+    /// Leadership was lost: the entry may or may not become committed.
     #[error("leadership was lost; the entry may or may not be committed")]
     Lost,
     /// The group stopped on this node: the entry may or may not become committed.
@@ -188,10 +187,10 @@ pub enum ReadError {
 pub enum MembershipError {
     #[error("this node does not lead the group")]
     NotLeader(Option<NodeId>),
-    /// Leadership went: the change may or may not become committed.
+    /// Leadership was lost: the change may or may not become committed.
     #[error("leadership was lost; the change may or may not be committed")]
     Lost,
-    /// Another change is under way, or this one is impossible.
+    /// Another change is in progress, or this change is invalid.
     #[error("the members cannot be changed: {0}")]
     Rejected(String),
     #[error("the group has stopped")]
@@ -201,7 +200,7 @@ pub enum MembershipError {
 /// Why a group was not initialised.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitializeError {
-    /// It has a log or has voted already.
+    /// The replica already has a log or a vote.
     #[error("the group has a past already")]
     NotEmpty,
     #[error("this node is not among the first members")]
@@ -232,25 +231,25 @@ pub struct Stopped;
 /// Why the process has to end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Death {
-    /// The disk failed: what was to be written may not be there.
+    /// The disk failed, so pending writes may be lost.
     #[error("{0}")]
     Disk(String),
-    /// What is stored or committed means nothing to this version, or the state built from it cannot be trusted.
+    /// This version cannot interpret stored or committed data, or the state built from that data cannot be trusted.
     #[error("{0}")]
     State(String),
-    /// The cluster takes this node, as it is, for none of its own.
+    /// The cluster does not accept this node as a member.
     #[error("the cluster refuses this node: {0}")]
     Refused(String),
 }
 
-/// Raised once this node cannot go on: the process has to end. Clones share it; the first reason stays.
+/// Raised when the node cannot continue and the process must exit. Clones share the signal. Only the first reason is kept.
 #[derive(Clone, Debug)]
 pub struct FatalSignal {
     reason: Arc<watch::Sender<Option<Death>>>,
 }
 
 impl FatalSignal {
-    /// Not raised.
+    /// Creates a signal that is not raised.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
         Self {
@@ -258,7 +257,7 @@ impl FatalSignal {
         }
     }
 
-    /// Says that the process has to end.
+    /// Signals that the process must exit.
     pub fn raise(&self, death: Death) {
         self.reason.send_if_modified(|reason| {
             if reason.is_some() {
@@ -283,7 +282,7 @@ impl FatalSignal {
         {
             return death;
         }
-        // The sender lives in `self`.
+        // Never reached, because `self` keeps the sender alive.
         std::future::pending().await
     }
 }

@@ -1,4 +1,4 @@
-//! The types that the consensus library is made of here.
+//! The concrete types for the consensus library's type parameters.
 
 use std::fmt;
 
@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 use super::apply::Applier;
 use crate::net::NodeId;
 
-/// How others know a member of a group. The address is a name to resolve, for people and for a
-/// first contact: where a node really is travels in handshakes.
+/// The name and address of a group member. The address is only for operators and for the first contact. Handshakes carry the
+/// current address of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeInfo {
     pub name: String,
@@ -30,7 +30,7 @@ impl From<&flotte_proto::Member> for NodeInfo {
     }
 }
 
-/// An entry of the log as the state machine knows it: opaque here.
+/// A command for the state machine. It is opaque to this module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Command(pub Bytes);
 
@@ -77,7 +77,7 @@ pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, NodeId
 pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, NodeId, NodeInfo>;
 pub type Raft = openraft::Raft<Types, Applier>;
 
-/// Where the result of a write goes. A caller that no longer waits is no fault.
+/// Delivers the result of a write. It is not an error if the caller has stopped waiting.
 #[derive(Debug)]
 pub struct Reply<T>(pub oneshot::Sender<T>);
 

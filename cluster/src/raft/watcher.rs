@@ -1,6 +1,6 @@
-//! One task for each group follows the consensus library: it tells the group's status, has it send
-//! heartbeats on the node's beat, takes snapshots when they are due, goes on with members that are back, and raises the alarm when the
-//! replica cannot go on.
+//! One task for each group watches the consensus library. It publishes the group's status, triggers heartbeats on the node's
+//! beat, triggers snapshots when they are due, and resumes replication to reconnected members. It raises the fatal signal if the
+//! replica cannot continue.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -26,17 +26,17 @@ use crate::beat;
 use crate::journal::{GroupId, Journal};
 use crate::net::{Network, NodeId};
 
-/// Each entry changes the library's metrics several times. They are looked at once in so long.
+/// Each entry changes the library's metrics several times, so changes are checked only once in this interval.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// What the task holds on to.
+/// The state of the task.
 pub struct Watcher {
     pub group: GroupId,
     pub config: GroupConfig,
     pub rounds: Rounds,
     pub raft: Raft,
     pub purges: Purges,
-    /// The log, while it is not as far as it once was.
+    /// Set while a removed log has not grown past its previous end. The replica does not stand for election meanwhile.
     pub behind: Option<LogStore>,
     pub network: Network,
     pub journal: Journal,
@@ -84,7 +84,7 @@ impl Watcher {
                 changed = changed => if changed.is_err() { break },
                 Ok(()) = connections.changed() => self.resume(&mut connected).await,
                 _ = heartbeat.tick(), if leads => if !self.rounds.began_within(between / 2) {
-                    // A stopped group is noticed by its metrics.
+                    // If the group has stopped, the metrics report it.
                     let _ = self.raft.trigger().heartbeat().await;
                 },
             }
@@ -94,7 +94,7 @@ impl Watcher {
         self.stopped.cancel();
     }
 
-    /// A replica that knows more than it ever did may stand for election.
+    /// Lets the replica stand for election once its log has grown past its previous end.
     fn catch_up(&mut self) {
         let has_caught_up = |log: &LogStore| log.is_behind().is_ok_and(|is_behind| !is_behind);
         if self.behind.as_ref().is_some_and(has_caught_up) {
@@ -120,19 +120,19 @@ impl Watcher {
         }
     }
 
-    /// Members that can be reached again get the log at once, not after the present delay.
+    /// Resets the backoff of reconnected members, so that replication resumes at once.
     async fn resume(&self, connected: &mut HashSet<NodeId>) {
         let up = self.network.peers().into_iter().filter(|(_, up)| *up);
         let up: HashSet<NodeId> = up.map(|(id, _)| id).collect();
         let new: Vec<NodeId> = up.difference(connected).copied().collect();
         *connected = up;
         if !new.is_empty() {
-            // A stopped group is noticed by the caller.
+            // The caller notices if the group has stopped.
             let _ = self.raft.trigger().reset_backoff(new).await;
         }
     }
 
-    /// After each snapshot the log goes as far as that covers it, but for a tail of so many entries and bytes.
+    /// After each snapshot, purges the covered entries except for the configured tail.
     async fn trim(&self, trimmed: &mut u64) {
         let snapshot = self.status.borrow().snapshot;
         if snapshot == *trimmed {
@@ -145,7 +145,7 @@ impl Watcher {
             .index_before_last(self.group, config.log_tail_bytes);
         let before_entries = snapshot.checked_sub(config.log_tail_entries);
         if let Some(before) = before_entries.max(before_bytes) {
-            // A stopped group is noticed by the caller.
+            // The caller notices if the group has stopped.
             let _ = self.purges.ask(before.min(snapshot)).await;
         }
     }
@@ -156,17 +156,17 @@ impl Watcher {
         let enough = entries >= config.snapshot_entries || bytes >= config.snapshot_bytes;
         let last_bytes = self.snapshots.current_bytes();
         gauges.snapshot_bytes.set(last_bytes as f64);
-        // Without room none is begun, and it would be asked for again at every change.
+        // Without disk space the snapshot would not start, and every change would trigger it again.
         if !enough || bytes < last_bytes || !self.snapshots.has_room(last_bytes) {
             return;
         }
         tracing::debug!(group = %self.group, entries, bytes, "snapshot is due");
-        // While one is being written this does nothing. A stopped group is noticed by the caller.
+        // Does nothing while a snapshot is being written. The caller notices if the group has stopped.
         let _ = self.raft.trigger().snapshot().await;
     }
 }
 
-/// What the metrics page shows of a group.
+/// The metrics of a group.
 struct Gauges {
     /// 0 learner, 1 follower, 2 candidate, 3 leader, -1 stopped.
     role: Gauge,

@@ -1,25 +1,24 @@
-//! How snapshot files are written: summed up on the way, and to the disk as they grow. It knows nothing of what they hold.
+//! Writers for snapshot files: one computes the checksum, the other syncs the file as it grows. Neither interprets the data.
 
 use std::fs::File;
 use std::io::{self, Write};
 
-/// A growing file is synced each time it has grown by this much: a large one would hold up the journal, which waits for the
-/// same disk.
+/// A file is synced whenever it has grown by this much. One large sync would delay the journal, which uses the same disk.
 const SYNC_BYTES: u64 = 8 << 20;
 
-/// Whether there is something to be synced between two offsets of a file that grows; see [`SYNC_BYTES`].
+/// Tells whether a file that grew from `before` to `after` bytes is due for a sync. See [`SYNC_BYTES`].
 pub fn passes_sync(before: u64, after: u64) -> bool {
     before / SYNC_BYTES != after / SYNC_BYTES
 }
 
-/// Writes a file steadily to the disk, not all of it in the end.
+/// A writer that syncs the file at intervals, not only at the end.
 pub struct Steady<'a> {
     file: &'a File,
     written: u64,
 }
 
 impl<'a> Steady<'a> {
-    /// From the beginning of a file.
+    /// Starts at the beginning of `file`.
     pub fn new(file: &'a File) -> Self {
         Self { file, written: 0 }
     }
@@ -41,7 +40,7 @@ impl Write for Steady<'_> {
     }
 }
 
-/// Sums up what is written.
+/// A writer that computes the CRC-32 of its data.
 pub struct Summed<W> {
     pub inner: W,
     pub crc: crc32fast::Hasher,

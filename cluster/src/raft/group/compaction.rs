@@ -1,4 +1,4 @@
-//! How the log of a group is cut short, and what its snapshots take.
+//! Log compaction and snapshot sizes of a group.
 
 use std::time::Duration;
 
@@ -10,12 +10,11 @@ use crate::raft::status::Stopped;
 /// How long [`Group::compact`] waits for its snapshot.
 const COMPACT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A snapshot that was not begun is asked for again after this.
+/// Retry interval for a snapshot that did not start.
 const AGAIN: Duration = Duration::from_millis(500);
 
 impl Group {
-    /// Writes a snapshot of what is applied now and drops the whole log before it: for a group that
-    /// keeps old segments of the journal from going.
+    /// Snapshots the applied state and purges the whole log before it. Meant for a group that pins old journal segments.
     pub async fn compact(&self) -> Result<(), Stopped> {
         let target = self.applied();
         let mut status = self.watch();
@@ -25,7 +24,7 @@ impl Group {
                 if reached >= target {
                     return Ok(reached);
                 }
-                // Does nothing while one is being written: it is asked for again.
+                // The trigger does nothing while a snapshot is being written, so the loop repeats it.
                 let trigger = self.inner.raft.trigger();
                 trigger.snapshot().await.map_err(|_| Stopped)?;
                 if let Ok(changed) = timeout(AGAIN, status.changed()).await {
@@ -35,21 +34,21 @@ impl Group {
         };
         let reached = match timeout(COMPACT_TIMEOUT, snapshot).await {
             Ok(reached) => reached?,
-            // It goes on by itself; the log goes with the next attempt.
+            // The snapshot continues in the background. The next call purges the log.
             Err(_) => return Ok(()),
         };
         let trigger = self.inner.raft.trigger();
         trigger.purge_log(reached).await.map_err(|_| Stopped)
     }
 
-    /// Begins a snapshot of what is applied now, if none is being written.
+    /// Starts a snapshot of the applied state, unless one is being written.
     pub async fn snapshot(&self) -> Result<(), Stopped> {
         let trigger = self.inner.raft.trigger();
         trigger.snapshot().await.map_err(|_| Stopped)
     }
 
-    /// Lets the log go up to an entry, for a group that keeps old segments of the journal: as far as a snapshot covers it at once;
-    /// for the rest the next snapshot is begun, and the next call finds it.
+    /// Purges the log up to `upto`, for a group that pins old journal segments. Only entries covered by a snapshot are purged
+    /// now. For the rest it starts a snapshot, so that a later call can purge them.
     pub async fn release(&self, upto: u64) -> Result<(), Stopped> {
         self.inner.purges.ask(upto).await.map_err(|_| Stopped)?;
         match self.status().snapshot < upto.min(self.applied()) {
@@ -58,17 +57,17 @@ impl Group {
         }
     }
 
-    /// Bytes of the newest snapshot, about what the state takes; 0 without one.
+    /// Bytes of the newest snapshot, roughly the size of the state. 0 if there is no snapshot.
     pub fn snapshot_bytes(&self) -> u64 {
         self.inner.snapshots.current_bytes()
     }
 
-    /// Bytes of older ones that are still read.
+    /// Bytes of replaced snapshots that are still being read.
     pub fn former_snapshot_bytes(&self) -> u64 {
         self.inner.snapshots.former_bytes()
     }
 
-    /// About how long another one would be, with what came and went since.
+    /// Estimated bytes of the next snapshot, based on the data added and removed since the last snapshot.
     pub fn live_bytes(&self) -> u64 {
         let live = self.inner.machine.live_bytes();
         self.inner.snapshots.next_bytes(live)

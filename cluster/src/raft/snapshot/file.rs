@@ -1,4 +1,4 @@
-//! One snapshot file: checks that it is what was written, and reads it. It holds
+//! Verifies and reads one snapshot file. The format is
 //! ```text
 //! "FLOTSNP1" | length of meta, u32 | meta (raft.proto, SnapshotMeta) | state ... | crc32 of all before, u32
 //! ```
@@ -23,7 +23,7 @@ pub(super) const MAGIC: &[u8; 8] = b"FLOTSNP1";
 /// Magic and length of meta.
 pub(super) const HEAD_LEN: u64 = 12;
 const CRC_LEN: u64 = 4;
-/// Meta names the members: thousands of them fit.
+/// The metadata lists the members. This limit allows thousands of them.
 pub(super) const META_LEN_MAX: u32 = 1 << 20;
 pub(super) const COPY_BYTES: usize = 256 << 10;
 
@@ -36,7 +36,7 @@ pub struct Staged {
 
 impl Drop for Staged {
     fn drop(&mut self) {
-        // Fails once the file has its final name; what else may fail is cleaned up at the next start.
+        // This fails if the file was renamed. After any other failure, the next start removes the file.
         let _ = fs::remove_file(&self.path);
     }
 }
@@ -54,7 +54,7 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Reads a whole file and checks that it is what was written, and of this group.
+    /// Reads the whole file and verifies its checksum, format and group.
     pub(super) fn check(
         file: File,
         path: &Path,
@@ -119,7 +119,7 @@ impl SnapshotFile {
         Ok(piece.into())
     }
 
-    /// The state. Blocks.
+    /// A blocking reader for the state.
     pub fn state(&self) -> impl Read + use<> {
         let state = State {
             file: Arc::clone(&self.file),
@@ -130,7 +130,7 @@ impl SnapshotFile {
     }
 }
 
-/// Reads the state by position: several may read one file.
+/// Uses positional reads, so that several readers can share one file.
 struct State {
     file: Arc<File>,
     at: u64,

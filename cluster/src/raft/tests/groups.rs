@@ -1,4 +1,4 @@
-//! What a group promises, over a group of real nodes.
+//! The guarantees of a group, tested with real nodes.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::raft::{
     Death, GroupConfig, InitializeError, ProposeError, ReadError, Role, SubmitError, TransferError,
 };
 
-/// Entries in one go, in order.
+/// Submits `count` entries without waiting, then checks that they were applied in order.
 async fn fill(cluster: &Cluster, from: usize, count: usize) {
     let leader = cluster.leader().await;
     let mut waiting = Vec::new();
@@ -90,7 +90,7 @@ async fn an_empty_node_gets_a_snapshot_and_the_rest_of_the_log() {
         ..quick()
     };
     let mut cluster = Cluster::founded(config).await;
-    // Large enough for several pieces.
+    // Large enough for a snapshot of several chunks.
     let large = "x".repeat(200_000);
     for _ in 0..20 {
         cluster.propose(&large).await;
@@ -181,7 +181,7 @@ async fn leadership_is_handed_over_to_whom_it_was_meant_for() {
     );
     cluster.propose("after").await;
     cluster.agree(11).await;
-    // Whom nobody has named is found.
+    // Without a named successor, the leader chooses one.
     let leader = cluster.leader().await;
     assert!(leader.group.transfer_leader(None).await.is_ok());
     assert_eq!(
@@ -270,7 +270,7 @@ async fn a_single_node_is_a_group_of_one() {
     let before = cluster.leader().await.group.status().term;
     cluster.kill(1).await;
     cluster.run(1).await;
-    // What a leader decided that nobody remembers must not be committed in a term in which the node leads again.
+    // The node must lead in a new term, because it has forgotten the uncommitted decisions of its previous term.
     assert!(cluster.leader().await.group.status().term > before);
     cluster.propose("after").await;
     cluster.agree(101).await;
@@ -338,7 +338,7 @@ async fn only_the_newest_snapshot_stays_on_disk() {
         node.group.compact().await.unwrap();
         let files = std::fs::read_dir(cluster.dir(node.id.0).join("snapshots")).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
-        // A next one may be under way.
+        // Ignore the temporary file of a snapshot in progress.
         let names: Vec<_> = names.filter(|name| name.ends_with(".snap")).collect();
         assert_eq!(names.len(), 1, "{names:?}");
     }
@@ -362,7 +362,7 @@ async fn of_large_entries_that_a_snapshot_covers_no_more_stay_than_their_bytes_a
     }
     cluster.agree(60).await;
     for node in cluster.nodes.values() {
-        // There are snapshots at 0.2, 0.4 and 0.8 MB; by their number all entries might stay.
+        // Snapshots happen at 0.2, 0.4 and 0.8 MB. The limit on the entry count alone would keep all entries.
         let cut = async {
             while node.journal.index_before_last(GROUP, 700_000).is_some() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -411,7 +411,7 @@ async fn the_log_of_a_former_replica_goes_and_the_replica_comes_back() {
     let others: BTreeSet<NodeId> = others.filter(|id| *id != NodeId(former)).collect();
     let node = &cluster.nodes[&former];
     node.group.compact().await.unwrap();
-    // What comes behind the snapshot is nobody's any more.
+    // No snapshot covers these entries, but `clear` must remove them too.
     for number in 30..40 {
         cluster.propose(&number.to_string()).await;
     }
@@ -430,7 +430,7 @@ async fn the_log_of_a_former_replica_goes_and_the_replica_comes_back() {
     assert_eq!(node.journal.first_index(GROUP), None);
     cluster.kill(former).await;
     cluster.run(former).await;
-    // It may have acknowledged what is committed: whoever does not know that must not be elected by it.
+    // The replica may have acknowledged committed entries, so it must not vote for a candidate that lacks them.
     for (index, grants) in [(last - 1, false), (last, true)] {
         let ask = proto::VoteRequest {
             vote: Some(proto::RaftVote {
@@ -467,7 +467,7 @@ async fn the_log_of_a_former_replica_goes_and_the_replica_comes_back() {
     cluster.stop().await;
 }
 
-/// Its snapshot is of a time when it was the only voter.
+/// The replica's snapshot dates from a time when it was the only voter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_replica_does_not_lead_by_voters_of_long_ago() {
     let mut cluster = Cluster::start(1, quick()).await;

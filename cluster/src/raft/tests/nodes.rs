@@ -145,7 +145,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts on what the directory holds; port 0 for any.
+    /// Starts a node from the data in `dir`. Port 0 picks a free port.
     pub async fn start(id: u64, dir: &Path, config: GroupConfig, port: u16) -> Self {
         Self::start_in(id, dir, config, port, 7).await
     }
@@ -208,7 +208,7 @@ impl Node {
         }
     }
 
-    /// Ends without saying goodbye to anyone. The journal must be closed for the next start.
+    /// Stops the node without notifying its peers. Closes the journal, so that the next start can open it.
     pub async fn kill(self) {
         self.shutdown.cancel();
         self.group.shutdown().await;
@@ -235,7 +235,7 @@ pub struct Cluster {
     addresses: BTreeMap<u64, SocketAddr>,
 }
 
-/// Times that make tests short.
+/// Short timeouts for fast tests.
 pub fn quick() -> GroupConfig {
     GroupConfig {
         heartbeat_ms: 50,
@@ -273,7 +273,7 @@ impl Cluster {
         self.run(id).await;
     }
 
-    /// Starts a node on its directory, on the address it had.
+    /// Starts a node with its directory and its previous address.
     pub async fn run(&mut self, id: u64) {
         let port = self.addresses.get(&id).map_or(0, SocketAddr::port);
         let node = Node::start(id, self.dirs[&id].path(), self.config.clone(), port).await;
@@ -300,7 +300,7 @@ impl Cluster {
             .map(|id| (NodeId(*id), self.info(*id)))
             .collect();
         for id in voters {
-            // All may; the later ones find the group made already.
+            // Every voter may initialize. Later calls can fail because the group already exists.
             let _ = self.nodes[id].group.initialize(members.clone()).await;
         }
     }
@@ -312,7 +312,7 @@ impl Cluster {
         }
     }
 
-    /// The node that leads and has shown that it can: it answers a read.
+    /// Waits for a leader that can answer a read.
     pub async fn leader(&self) -> &Node {
         let start = Instant::now();
         loop {
@@ -333,7 +333,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Proposes at whoever leads, until it is taken. An entry may get in twice if its leader goes.
+    /// Retries at the current leader until the entry is applied. A leader change may duplicate the entry.
     pub async fn propose(&self, entry: &str) -> Bytes {
         let start = Instant::now();
         loop {
@@ -345,7 +345,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until all running nodes hold the same number of entries, and the same ones.
+    /// Waits until all running nodes hold `count` entries, and checks that the entries are equal.
     pub async fn agree(&self, count: usize) {
         let start = Instant::now();
         while self.nodes.values().any(|node| node.machine.len() != count) {

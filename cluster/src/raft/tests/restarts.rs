@@ -1,4 +1,4 @@
-//! Nodes that end and come back at random while entries are proposed.
+//! Restarts nodes at random while entries are proposed.
 //!
 //! `FLOTTE_TEST_SEED` repeats a run that failed; `FLOTTE_TEST_ROUNDS` makes it longer.
 
@@ -13,11 +13,11 @@ use super::nodes::{Cluster, LIMIT, quick};
 use crate::net::Haste;
 use crate::raft::GroupConfig;
 
-/// What is known of the entries so far.
+/// The entries proposed and acknowledged so far.
 struct History {
     random: StdRng,
     proposed: u64,
-    /// These must never go.
+    /// These entries must never be lost.
     acknowledged: Vec<Bytes>,
 }
 
@@ -28,7 +28,7 @@ impl History {
         format!("{} {padding}", self.proposed)
     }
 
-    /// Proposals under way while a node goes.
+    /// Kills a node while proposals are in flight.
     async fn propose_and_kill(&mut self, cluster: &mut Cluster, victim: u64) {
         let leader = cluster.leader().await;
         let mut waiting = Vec::new();
@@ -59,7 +59,7 @@ impl History {
         }
     }
 
-    /// All nodes get to where the leader is, hold the same, and miss nothing.
+    /// Checks that all nodes catch up with the leader, agree, and hold every acknowledged entry.
     async fn check(&self, cluster: &Cluster) {
         let index = cluster.leader().await.group.read_index(Haste::Now).await;
         let index = index.unwrap_or_else(|error| panic!("{error}"));

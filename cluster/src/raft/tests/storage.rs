@@ -16,7 +16,7 @@ use crate::raft::machine::{Fatal, FrozenState, Machine, RestoreError};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::types::Types;
 
-/// Knows no state.
+/// A machine without state.
 struct Nothing;
 
 impl Machine for Nothing {
