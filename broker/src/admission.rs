@@ -1,5 +1,5 @@
-//! What this node takes: how many clients at once and in a second, which of them come too often, how fast each may publish,
-//! and how much memory may be in use. Limits can be changed while the node runs.
+//! Admission control of this node: limits on connections, connect rate, flapping clients, publish rate and memory use. The limits
+//! can be changed while the node runs.
 
 mod arrivals;
 mod descriptors;
@@ -30,30 +30,30 @@ use crate::metrics::resident_bytes;
 use flapping::Flapping;
 use shortage::Shortage;
 
-/// Clients that are being refused in words at once; with any more the one that has waited longest is closed without. Some have descriptors
-/// that are kept for the node.
+/// Maximum number of refused clients that wait for their reason code. Beyond it, the oldest is closed without a reason code. The
+/// limit is needed because some of these clients use file descriptors reserved for the node.
 const TURNED_AWAY_MAX: usize = 256;
-/// How often the memory is looked at.
+/// Interval between checks of memory use.
 const MEMORY_LOOK: Duration = Duration::from_secs(1);
 
-/// Why a client is not taken.
+/// Why a client is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// There are as many connections as there may be.
+    /// The connection limit is reached.
     TooMany,
-    /// The process has as many open files as it may have, but for those that the node needs itself.
+    /// The only file descriptors left are reserved for the node itself.
     Files,
-    /// Too many came in this second.
+    /// The connect rate is exceeded.
     Rate,
     /// There is not enough memory.
     Memory,
-    /// This client connects again and again.
+    /// The client reconnects too often.
     Flapping,
-    /// Another user is connected with its identifier.
+    /// Another user is connected with the same client identifier.
     Foreign,
-    /// As many sessions or bytes of wills are kept as may be, of its user or of all.
+    /// A limit on durable sessions or will bytes is reached, for this user or in total.
     Kept(KeptLimit),
-    /// Its will is larger than one may be.
+    /// The will exceeds the size limit.
     Will,
 }
 
@@ -72,7 +72,7 @@ impl Refusal {
         }
     }
 
-    /// What the client is told.
+    /// The reason code sent to the client.
     pub fn reason(self) -> ReasonCode {
         match self {
             Refusal::TooMany | Refusal::Files | Refusal::Kept(_) | Refusal::Will => {
@@ -85,7 +85,7 @@ impl Refusal {
         }
     }
 
-    /// For the log.
+    /// The explanation for the log.
     pub fn why(self) -> &'static str {
         match self {
             Refusal::Foreign => "another user is connected with the client identifier",
@@ -101,10 +101,10 @@ impl Refusal {
     }
 }
 
-/// A client that is refused, and may hear why: it holds one of few places until it has.
+/// A refused client. It holds one of a few slots until it has been sent the reason.
 #[derive(Debug)]
 pub struct TurnedAway {
-    /// Why.
+    /// Why the client is refused.
     pub refusal: Refusal,
     admission: Arc<Admission>,
 }
@@ -115,7 +115,7 @@ impl Drop for TurnedAway {
     }
 }
 
-/// The limits of this node, and how far they are used.
+/// The limits of this node and their current usage.
 #[derive(Debug)]
 pub struct Admission {
     config: RwLock<Config>,
@@ -123,22 +123,22 @@ pub struct Admission {
     connects: Mutex<Pace>,
     flapping: Mutex<Flapping>,
     turned_away: AtomicUsize,
-    /// Those of them that have not sent their CONNECT yet.
+    /// Refused clients that have not sent their CONNECT yet.
     pub refused: Arc<Line>,
-    /// Clients that are not refused, and have not sent it either.
+    /// Admitted clients that have not sent their CONNECT yet.
     pub arrivals: Arrivals,
-    /// Which are for clients.
+    /// The file descriptors available to clients.
     pub descriptors: Descriptors,
-    /// Whether there were too few of them of late.
+    /// Tracks whether file descriptors ran short recently.
     pub shortage: Shortage,
-    /// Publishes are paced: there are rates, or there is not enough memory.
+    /// Set while publishes are throttled, because a rate limit is configured or memory is short.
     paces: AtomicBool,
-    /// More memory is in use than there should be.
+    /// Set when memory use reaches the high-water mark, cleared below 90 % of the mark.
     short_of_memory: AtomicBool,
 }
 
 impl Admission {
-    /// Nothing is used yet.
+    /// Creates the limits with zero usage.
     pub fn new(config: &Config) -> Arc<Admission> {
         let admission = Admission {
             config: RwLock::new(config.clone()),
@@ -157,19 +157,19 @@ impl Admission {
         Arc::new(admission)
     }
 
-    /// Puts other limits in force.
+    /// Replaces the limits.
     pub fn set(&self, config: &Config) {
         *self.config.write() = config.clone();
         self.decide_paces();
     }
 
-    /// Judges a new connection, the number of those that there are being known. One that has long said nothing may go for it: one of
-    /// `listener`, which is given where that has as many clients as it may have.
+    /// Checks a new connection against the limits, given the current number of `connections`. May evict a client whose CONNECT is
+    /// overdue. Pass `listener` only if that listener is full: the evicted client is then one of its own.
     pub fn judge(&self, connections: usize, listener: Option<&Arrivals>) -> Option<Refusal> {
         let config = self.config.read();
         let max = config.max_connections.map(|max| max as usize);
         let is_full = max.is_some_and(|max| connections >= max);
-        // One that goes from its listener makes room for the whole node, too.
+        // Evicting a client of the listener also frees a slot of the node.
         let full = listener.or(is_full.then_some(&self.arrivals));
         if full.is_some_and(|arrivals| !arrivals.can_make_room()) {
             return Some(Refusal::TooMany);
@@ -186,13 +186,13 @@ impl Admission {
             return Some(Refusal::TooMany);
         }
         if self.descriptors.are_short(connections) {
-            // Ahead of the last ones, as it takes a moment until it is gone.
+            // Evict before the descriptors run out, because closing a connection takes a moment.
             self.arrivals.make_room();
         }
         None
     }
 
-    /// Takes one of the places of clients that hear why they are refused. None = all are taken; the next one finds one.
+    /// Takes a slot for sending a refusal. If none is free, returns `None` and frees a slot for the next client.
     pub fn turn_away(self: &Arc<Self>, refusal: Refusal) -> Option<TurnedAway> {
         let taken = self.turned_away.fetch_add(1, Ordering::AcqRel);
         let turned_away = TurnedAway {
@@ -206,7 +206,7 @@ impl Admission {
         None
     }
 
-    /// A client proved who it is. Whether it comes too often.
+    /// Counts a connect of an authenticated client. Returns whether the client is flapping.
     pub fn flaps(&self, who: &Subject) -> bool {
         let config = self.config.read();
         let Some(max) = config.flapping_max_connects else {
@@ -233,12 +233,12 @@ impl Admission {
         (messages, bytes)
     }
 
-    /// Whether more memory is in use than there should be.
+    /// Whether memory use has reached the high-water mark and has not recovered yet.
     pub fn is_short_of_memory(&self) -> bool {
         self.short_of_memory.load(Ordering::Relaxed)
     }
 
-    /// Looks at the memory, for ever.
+    /// Checks memory use periodically. Never returns.
     pub async fn watch_memory(self: Arc<Self>) {
         let mut tick = tokio::time::interval(MEMORY_LOOK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -251,7 +251,7 @@ impl Admission {
     }
 
     fn note_memory(&self, used: Option<u64>, mark: Option<u64>) {
-        // It ends well below the mark: else it would come and go each second.
+        // The shortage ends well below the mark. Otherwise the state could flip every second.
         let end = |mark| match self.is_short_of_memory() {
             true => mark / 10 * 9,
             false => mark,

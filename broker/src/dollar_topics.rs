@@ -1,5 +1,5 @@
-//! Warns of clients that publish to topics which begin with `$`: the standard leaves those to the server, and has a 3.x client told
-//! that all went well. SDKs of large clouds (`$aws/...`, `$iothub/...`) wait for ever then.
+//! Warns about clients that publish to `$` topics. The standard reserves these topics for the server, but a 3.x client still gets
+//! a normal acknowledgement. Cloud SDKs (`$aws/...`, `$iothub/...`) then wait forever for a reply.
 
 use std::hash::BuildHasher as _;
 use std::time::{Duration, Instant};
@@ -14,13 +14,13 @@ use crate::config::mqtt::DollarTopics;
 use crate::notices::NAME_CHARS_MAX;
 use crate::visible::cut;
 
-/// Characters of a topic that a line shows.
+/// Maximum characters of a topic in a log line.
 const TOPIC_CHARS_MAX: usize = 160;
-/// A client has its warning again when it has not done it for so long.
+/// A client is logged again after this long without such a publish.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(24 * 3_600);
-/// Clients that are remembered, by a hash; with more there are no further warnings.
+/// Maximum number of clients remembered, by hash. Further clients get no warning of their own.
 const CLIENTS_MAX: usize = 16_384;
-/// Warnings in a minute; further clients are told of in one line.
+/// Maximum warnings per minute. Further clients are summarized in one line.
 const LINES_MAX: u32 = 60;
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -31,15 +31,15 @@ pub struct DollarWarnings(Mutex<Warned>);
 #[derive(Debug, Default)]
 struct Warned {
     hasher: RandomState,
-    /// When each did it last.
+    /// The time of each client's last refused publish.
     clients: HashMap<u64, Instant, RandomState>,
-    /// Since when the warnings of this minute are counted, and how many there are.
+    /// The start of the current minute, and the number of warnings since then.
     minute: Option<(Instant, u32)>,
 }
 
 impl DollarWarnings {
-    /// A publish or will to this topic is refused. Only for clients that are logged in: whoever connects could fill the log and
-    /// `clients` otherwise. False = there are too many of them, and this one has no warning.
+    /// Reports a refused publish or will. Call it only for authenticated clients, or anyone could fill the log and `clients`.
+    /// Returns `false` if a limit suppressed the warning for this client.
     pub fn refused(&self, client: &str, topic: &TopicName, allowed: DollarTopics) -> bool {
         match self.0.lock().judge(client, Instant::now()) {
             Warning::Due => {}
@@ -68,9 +68,9 @@ impl DollarWarnings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Warning {
     Due,
-    /// It had one.
+    /// The client has already been logged.
     Told,
-    /// There are too many.
+    /// The limit on warnings or on clients is reached.
     Crowded,
 }
 
@@ -87,7 +87,7 @@ impl Warned {
         let lines = match &mut self.minute {
             Some((since, lines)) if now.saturating_duration_since(*since) < MINUTE => lines,
             minute => {
-                // Once a minute: this goes through all of them, under the lock.
+                // Prune only once a minute, because this scans all clients under the lock.
                 if self.clients.len() >= CLIENTS_MAX {
                     self.clients
                         .retain(|_, last| now.saturating_duration_since(*last) < FORGOTTEN_AFTER);

@@ -1,12 +1,12 @@
-//! A node that sends its clients away: when each is told to go, and where to. A client is told at a set rate, so that thousands
-//! do not arrive at the other nodes at once, and goes once it has what waited for it, as far as the time for all of them
-//! allows. No will is published for that.
+//! Drains the clients of a node: decides when each is disconnected and which node it is referred to. Clients leave at a fixed
+//! rate, so that thousands do not reach the other nodes at once. Each first receives its queued messages, as far as the drain
+//! timeout allows. Draining publishes no wills.
 //!
 //! ```text
-//!  served -- its turn comes --> going -- it has all --> silent -- the cluster knows --> told, closed
+//!  served -- its turn comes --> going -- queue delivered --> silent -- disconnect committed --> notified, closed
 //! ```
-//! From `silent` on nothing is read from it and nothing more sent to it: as soon as the cluster knows that its connection is over another
-//! node may serve it. It is told only then: it may be there at once, and that would be a takeover, with its will.
+//! From `silent` on, the node neither reads from nor writes to the client: once the disconnect is committed, another node may
+//! serve it. The client is notified only after the commit. An earlier reconnect would be a takeover and publish its will.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,47 +25,47 @@ use crate::config::listener::Config as Listener;
 use crate::connection::Shared;
 use crate::session::{Session, Wake};
 
-/// How often it is looked who is next, and who has what waited for him.
+/// Interval between checks of which clients are next and which have received their queued messages.
 const LOOK: Duration = Duration::from_millis(20);
-/// So many clients are told in a second at least.
+/// Minimum drain rate, in clients per second.
 const RATE_MIN: f64 = 100.0;
-/// The last client is told when this part of the time is over; the rest is for what waits for it.
+/// The last client gets its turn after this fraction of the drain time. The rest is for its queued messages.
 const TELLING: f64 = 0.7;
-/// A client with messages always under way is not waited for any longer than for those that stood in its line, once it
-/// had this long for a moment without any.
+/// How long to wait for a moment when a client has no pending messages. After that, the drain waits only for the messages that
+/// were queued when the client's turn came.
 const QUIET: Duration = Duration::from_secs(1);
-/// How long a client that has all may be in the middle of something that came since.
+/// How long a client that has received its queued messages may take to finish a newer exchange.
 const LAST_WORDS: Duration = Duration::from_millis(200);
-/// How much longer than the time for all of them the cluster may take to know. Then they are told nevertheless.
+/// How long after the drain timeout to wait for disconnects to be committed. Then the clients are notified anyway.
 const COMMIT_MAX: Duration = Duration::from_secs(2);
-/// For the ends of the connections to be committed, and for the last words to be read, when the time is over.
+/// Time allowed at the end of a drain to commit the disconnects and to let clients read the final packets.
 const CLOSE_GRACE: Duration = Duration::from_secs(5);
 
-/// Why clients are not taken any more.
+/// Why the node no longer accepts clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Departure {
-    /// For now: the node drains.
+    /// Temporary: the node drains.
     ForNow,
-    /// For good: the node leaves the cluster.
+    /// Permanent: the node leaves the cluster.
     ForGood,
 }
 
-/// Whether clients are sent away, and to whom.
+/// The drain state: whether clients are being disconnected, and which node the next client is referred to.
 #[derive(Debug, Default)]
 pub struct Departures {
     departure: Mutex<Option<Departure>>,
-    /// Raised by every reference, so that they are spread over the other nodes.
+    /// Round-robin counter that spreads server references over the other nodes.
     turn: AtomicUsize,
-    /// Clients that are to be told once the cluster knows of the ends of their connections.
+    /// Clients that will be notified once their disconnect is committed.
     silent: AtomicUsize,
-    /// Those that were told before.
+    /// Clients that were notified before the commit.
     too_early: AtomicUsize,
-    /// Cancelled when it is not waited for that any longer; another one with each departure.
+    /// Cancelled to stop waiting for these commits. Each departure has a new token.
     over: Mutex<CancellationToken>,
 }
 
 impl Departures {
-    /// From now on clients are sent away. One for good stays for good.
+    /// Starts turning clients away. A permanent departure never becomes temporary.
     pub fn begin(&self, departure: Departure) {
         let mut begun = self.departure.lock();
         if *begun != Some(Departure::ForGood) {
@@ -73,20 +73,20 @@ impl Departures {
         }
     }
 
-    /// Clients are taken again.
+    /// Accepts clients again.
     pub fn end(&self) {
         *self.departure.lock() = None;
-        // Those that fell silent are told: nobody would tell them later.
+        // Notify the silent clients now, because nothing would notify them later.
         std::mem::take(&mut *self.over.lock()).cancel();
         gauge!("flotte_drain_clients_left").set(0.0);
     }
 
-    /// A client is served no more, and will be told.
+    /// Counts a client that is no longer served and has not been notified yet.
     pub fn falls_silent(&self) {
         self.silent.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Resolves when one of those may be told: the cluster knows, or there is no time to wait for that.
+    /// Resolves when a silent client may be notified: its disconnect is committed, or the wait was cancelled.
     pub async fn may_be_told(&self, commit: JoinHandle<()>) {
         let over = self.over.lock().clone();
         tokio::select! {
@@ -98,7 +98,7 @@ impl Departures {
         }
     }
 
-    /// It is told.
+    /// Records that a silent client has been notified.
     pub fn told(&self) {
         self.silent.fetch_sub(1, Ordering::AcqRel);
     }
@@ -107,7 +107,7 @@ impl Departures {
         self.silent.load(Ordering::Acquire)
     }
 
-    /// What clients are told that come, or have to go; none while they are taken.
+    /// The reason code for new and drained clients. Returns `None` while the node accepts clients.
     pub fn reason(&self) -> Option<ReasonCode> {
         let departure = *self.departure.lock();
         departure.map(|departure| match departure {
@@ -117,9 +117,9 @@ impl Departures {
     }
 }
 
-/// Where a client of this listener is told to go with this reason, if it is told at all (5.0).
+/// The Server Reference (MQTT 5.0) to send with this reason code to a client of this listener, if any.
 pub fn reference(shared: &Shared, listener: &Listener, reason: ReasonCode) -> Option<ByteStr> {
-    // Of all reasons only these two speak of another server.
+    // Only these two reason codes refer to another server.
     if !matches!(
         reason,
         ReasonCode::UseAnotherServer | ReasonCode::ServerMoved
@@ -141,7 +141,7 @@ pub fn reference(shared: &Shared, listener: &Listener, reason: ReasonCode) -> Op
     ByteStr::try_from(next.as_str()).ok()
 }
 
-/// Sends all clients away and waits until they are gone. Whoever is left then, or when `hurry` comes, is closed at once.
+/// Drains all clients and waits until they are gone. At `until`, or on `hurry`, the rest are closed at once.
 pub async fn send_away(shared: &Arc<Shared>, until: Instant, hurry: &CancellationToken) {
     let time = until.saturating_duration_since(Instant::now());
     let mut round = Round::new(time, connected(shared));
@@ -165,7 +165,7 @@ pub async fn send_away(shared: &Arc<Shared>, until: Instant, hurry: &Cancellatio
                 told.await;
             }
         }
-        // The last words are on their way, and what clients published before.
+        // Wait for the final packets and for the clients' earlier publishes, which are still in flight.
         let left =
             || shared.closing.load(Ordering::Acquire) + shared.lingering.load(Ordering::Acquire);
         while left() > 0 {
@@ -185,8 +185,7 @@ pub async fn send_away(shared: &Arc<Shared>, until: Instant, hurry: &Cancellatio
     gauge!("flotte_drain_clients_left").set(0.0);
 }
 
-/// Sends these clients away, each once it has what waits for it, and waits until they are gone. Whoever is left when the time is over
-/// goes at once.
+/// Drains these clients and waits until they are gone. After `time`, the rest are closed at once.
 pub async fn send_some_away(sessions: Vec<Arc<Session>>, time: Duration) {
     let until = Instant::now() + time;
     let mut round = Round::new(time, sessions);
@@ -205,28 +204,28 @@ fn connected(shared: &Shared) -> Vec<Arc<Session>> {
     all
 }
 
-/// One round through the clients of the node.
+/// One pass of a drain over a set of clients.
 struct Round {
     began: Instant,
     /// Clients per second.
     rate: f64,
     told: usize,
     untold: Vec<Arc<Session>>,
-    /// Their turn has come, and they have not gone.
+    /// Clients whose turn has come and that are still connected.
     going: Vec<Going>,
-    /// There is no time to wait for what they are to get.
+    /// Set when no time is left to deliver queued messages.
     hurries: bool,
 }
 
-/// A client that is to go once it has what waited for it.
+/// A client that will be disconnected once it has received its queued messages.
 struct Going {
     session: Arc<Session>,
-    /// Of its connection: a later one of a session is not meant.
+    /// The epoch of the connection to close. A later connection of the same session is not affected.
     epoch: u64,
     since: Instant,
-    /// The end of its line when its turn came.
+    /// The end of the client's queue when its turn came.
     line_end: u64,
-    /// Since when it has all.
+    /// When the client became ready to be disconnected.
     ready: Option<Instant>,
 }
 
@@ -235,7 +234,7 @@ impl Going {
         self.session.is_connected() && self.session.epoch() == self.epoch
     }
 
-    /// Whether the client has all that it is to get, and was told of all that it sent.
+    /// Whether the client has received its queued messages and, until `QUIET` has passed, all acknowledgements too.
     fn has_all(&self) -> bool {
         let output = self.session.output().lock();
         if self.since.elapsed() >= QUIET {
@@ -246,7 +245,7 @@ impl Going {
         has_all && self.session.inbound().lock().is_settled()
     }
 
-    /// Has its connection end where it can: between two messages, if that comes soon.
+    /// Closes the connection once the client is ready. Waits briefly for a gap between two messages.
     fn advance(&mut self, hurries: bool) {
         if self.ready.is_none() && !hurries && !self.has_all() {
             return;
@@ -274,7 +273,7 @@ impl Round {
         self.untold.len() + self.going.len()
     }
 
-    /// The time is over.
+    /// Logs how many clients remain when the time is up.
     fn say_what_is_left(&self, shared: &Shared) {
         let (served, silent) = (self.left(), shared.departures.silent());
         if served > 0 {
@@ -291,7 +290,7 @@ impl Round {
         }
     }
 
-    /// Resolves when all are told, those included that were being let in meanwhile.
+    /// Resolves when all clients are notified, including clients whose CONNECT was still being processed.
     async fn run(&mut self, shared: &Arc<Shared>) {
         let mut looks = tokio::time::interval(LOOK);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -318,9 +317,9 @@ impl Round {
         }
     }
 
-    /// The turn of some has come.
+    /// Moves the clients whose turn has come to `going`.
     fn tell(&mut self) {
-        // One more: the first goes at once.
+        // Add one, so that the first client leaves at once.
         let due = (self.began.elapsed().as_secs_f64() * self.rate) as usize + 1;
         let now = match self.hurries {
             true => self.untold.len(),

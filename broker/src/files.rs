@@ -1,5 +1,5 @@
-//! The files that a configuration points at: users, rules, certificates, and the place for the data. A node reads them by this
-//! before it opens anything, and `flotte config check` by the same, so that it finds what a node would refuse.
+//! The files named in the configuration: users, rules, certificates and the data directory. A node reads them before it opens any
+//! port. `flotte config check` uses the same code, so it finds the same errors.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,14 +9,14 @@ use crate::auth::{Authenticator, PasswordFileError};
 use crate::config::Config;
 use crate::transport::{Layering, TlsError};
 
-/// What is to be said of such rules.
+/// The warning for rules that name users although no client can authenticate as a user.
 pub const NOBODY: &str = "rules of `acl.file` are for users, and no client is one: without `auth.password-file` or `auth.certificate` nobody proves a user name";
 
-/// What was read, ready for use.
+/// The loaded files, ready for use.
 pub struct Files {
     pub auth: Authenticator,
     pub acl: Acl,
-    /// What each listener puts above its sockets, in their order.
+    /// The TLS and WebSocket setup of each listener, in configuration order.
     pub layerings: Vec<Layering>,
 }
 
@@ -34,16 +34,16 @@ pub enum FileError {
 }
 
 impl Files {
-    /// Whether rules are for users, and no client is one.
+    /// Whether the rules name users although no client can authenticate as a user.
     pub fn rules_name_nobody(&self) -> bool {
         let rules = self.acl.rules();
         !self.auth.proves_users() && rules.is_some_and(|rules| rules.name_users())
     }
 
-    /// Reads all of them; blocks. Every error is found, not only the first.
+    /// Reads all files; blocks. Returns every error, not only the first.
     pub fn read(config: &Config) -> Result<Files, Vec<FileError>> {
         let mut errors = Vec::new();
-        // The other half is for what comes before and after: a turn would be wasted on a client that cannot be answered in time.
+        // Leave half of the timeout for the rest of the handshake. A password check is wasted if CONNACK comes too late.
         let patience = Duration::from_secs(u64::from(config.mqtt.connect_timeout_s)) / 2;
         let auth = kept(Authenticator::new(&config.auth, patience), &mut errors);
         let acl = kept(Acl::new(&config.acl), &mut errors);
@@ -69,7 +69,7 @@ fn kept<T, E: Into<FileError>>(read: Result<T, E>, errors: &mut Vec<FileError>) 
     read.map_err(|error| errors.push(error.into())).ok()
 }
 
-/// Whether the directory is one, or can be made: nothing on the way to it is a file.
+/// Checks that neither the data directory nor any of its ancestors is a file.
 fn data_directory(data_dir: &Path) -> Result<(), FileError> {
     let is_file = |path: &&Path| path.exists() && !path.is_dir();
     match data_dir.ancestors().find(is_file) {

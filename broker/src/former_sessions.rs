@@ -1,5 +1,5 @@
-//! Durable sessions from before feature level 4, which live in the memory of the node that they connected to. They end once the cluster
-//! keeps sessions: their clients begin new ones, which they find at every node.
+//! Durable sessions from before feature level 4, which exist only in the memory of one node. They are ended once the cluster
+//! replicates sessions. Their clients then start new sessions, which are available on every node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +12,14 @@ use crate::connection::Shared;
 use crate::drain;
 use crate::session::Session;
 
-/// How often it is looked whether the cluster keeps sessions.
+/// Interval between checks of the feature level and of the remaining legacy sessions.
 const LOOK: Duration = Duration::from_secs(1);
-/// CONNECTs that were under way when it began to may still be for sessions of the former kind.
+/// How long to keep checking after the upgrade: CONNECTs in flight may still create legacy sessions.
 const LAST_CONNECT: Duration = Duration::from_secs(30);
-/// Within this time the clients of such sessions are sent away, so that not all are back at the same moment.
+/// The disconnects are spread over this time, so that the clients do not all reconnect at once.
 const SENDING_TIME: Duration = Duration::from_secs(10);
 
-/// Ends the sessions of the former kind once the cluster keeps sessions.
+/// Ends the legacy sessions once the cluster replicates sessions.
 pub async fn end_them(shared: Arc<Shared>) {
     let cluster = shared.cluster();
     while cluster.feature_level() < FeatureLevel::KEPT_SESSIONS {
@@ -53,7 +53,7 @@ async fn end(shared: &Shared, sessions: Vec<Arc<Session>>) {
         "durable sessions from before feature level {} end, as this node alone had them: their clients begin new ones",
         FeatureLevel::KEPT_SESSIONS
     );
-    // They end with their connections; their clients come back with sessions that the cluster keeps.
+    // These sessions end with their connections. The clients get replicated sessions when they reconnect.
     connected.iter().for_each(|session| session.doom());
     drain::send_some_away(connected, SENDING_TIME).await;
     for session in away {

@@ -1,5 +1,5 @@
-//! Hosts as HTTP names them: in `Host` of a request, and in `Origin`, where a browser says whose page asks. Any page that a
-//! browser shows may ask this machine, so these names tell what is wanted here from what a stranger's page does. It only reads.
+//! Parses the HTTP headers `Host` and `Origin`. Any web page can make a browser send requests to this machine, and these headers
+//! distinguish intended requests from those of a foreign page. This module enforces nothing itself.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -8,12 +8,12 @@ use std::net::{IpAddr, Ipv6Addr};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Host {
     Ip(IpAddr),
-    /// In small letters, without the dot that may stand at the end.
+    /// Lowercase, without a trailing dot.
     Name(String),
 }
 
 impl Host {
-    /// None = no URL has such a host.
+    /// Returns `None` if the text is not a valid URL host.
     pub fn parse(text: &str) -> Option<Host> {
         if let Some(address) = text.strip_prefix('[') {
             let address: Ipv6Addr = address.strip_suffix(']')?.parse().ok()?;
@@ -28,7 +28,7 @@ impl Host {
         is_name.then(|| Host::Name(name.to_ascii_lowercase()))
     }
 
-    /// Whether it is an address. No name ends with a number (RFC 3696, 2): what does is an old way to write one, as `127.1`.
+    /// Whether the host is an IP address. No name ends in a number (RFC 3696, 2), so old forms like `127.1` count too.
     pub fn is_address(&self) -> bool {
         match self {
             Host::Ip(_) => true,
@@ -39,7 +39,7 @@ impl Host {
         }
     }
 
-    /// Whether it is this machine, whoever answers questions for names (RFC 6761, 6.3).
+    /// Whether the host always means this machine, regardless of DNS (RFC 6761, 6.3).
     pub fn is_loopback(&self) -> bool {
         match self {
             Host::Ip(address) => address.to_canonical().is_loopback(),
@@ -58,7 +58,7 @@ impl fmt::Display for Host {
     }
 }
 
-/// A host, and the port where one is named.
+/// A host with an optional port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Authority {
     pub host: Host,
@@ -66,7 +66,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// The value of `Host`. None = it is malformed.
+    /// Parses the value of `Host`. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Authority> {
         let host_len = match text.starts_with('[') {
             true => text.find(']')? + 1,
@@ -87,7 +87,7 @@ impl Authority {
     }
 }
 
-/// Whose page a browser shows: the value of `Origin`.
+/// The value of `Origin`: the site of the page that sends a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
     scheme: String,
@@ -95,7 +95,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// None = nobody's that has a name: `null`, a file, or what is malformed.
+    /// Returns `None` if the origin has no host: `null`, a file, or malformed text.
     pub fn parse(text: &str) -> Option<Origin> {
         let (scheme, authority) = text.split_once("://")?;
         Some(Origin {
@@ -104,8 +104,8 @@ impl Origin {
         })
     }
 
-    /// Whether a page with this `Origin` is of this machine: served by it, or of a program on it, as `app://.` and `file://`. Browsers
-    /// say `null` for what has no server.
+    /// Whether the origin is a page served by this machine or a local application, such as `app://.` or `file://`. Browsers send
+    /// `null` for pages without a server, which does not count as local.
     pub fn is_local(text: &str) -> bool {
         let scheme = text.split_once("://").map(|(scheme, _)| scheme);
         let is_web = |scheme: &str| {
@@ -122,7 +122,7 @@ impl Origin {
         }
     }
 
-    /// Whether the page came from where the request goes. `Host` has no scheme: behind a proxy that speaks TLS it is the page's.
+    /// Whether the request is same-origin. `Host` has no scheme and a proxy may terminate TLS, so the page's scheme is used.
     pub fn is_of(&self, asked: &Authority) -> bool {
         let usual = match self.scheme.as_str() {
             "http" => 80,
@@ -134,7 +134,7 @@ impl Origin {
     }
 }
 
-/// An address without its brackets, as some MQTT libraries write it: `::1:8083`.
+/// Parses an IPv6 address without brackets, as some MQTT libraries write it: `::1:8083`.
 fn bare_ipv6(text: &str) -> Option<Authority> {
     let (address, port) = text.rsplit_once(':')?;
     let address: Ipv6Addr = address.parse().ok()?;

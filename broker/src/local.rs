@@ -1,4 +1,4 @@
-//! What the cluster asks of this node's clients.
+//! Handles the cluster's requests that concern this node's clients: deliveries, takeovers, wills and queries.
 
 use std::sync::{Arc, OnceLock};
 
@@ -22,14 +22,14 @@ use crate::router::{Outgoing, Round};
 use crate::session::{Wake, flush_dirty, now_ms};
 use crate::wills;
 
-/// Acts on the clients of this node; the cluster has it before there are any.
+/// The cluster's interface to this node's clients. The cluster receives it before any client can connect.
 #[derive(Default)]
 pub struct LocalClients {
     shared: OnceLock<Arc<Shared>>,
 }
 
 impl LocalClients {
-    /// From now on there may be clients.
+    /// Attaches the broker state. Call it before clients are accepted.
     pub fn set(&self, shared: Arc<Shared>) {
         let _ = self.shared.set(shared);
     }
@@ -40,7 +40,7 @@ impl Local for LocalClients {
         let Some(shared) = self.shared.get() else {
             return true;
         };
-        // A share looks itself: its copy may come behind the one for all others, or be refused and come again.
+        // Shared subscriptions detect duplicates separately: their copy may follow the ordinary copy, or be retried.
         let all = publish.all;
         let shares = publish.shares.clone();
         let Some(message) = outgoing_from(publish) else {
@@ -52,7 +52,7 @@ impl Local for LocalClients {
         }
         let keeper = kept.map(|kept| Arc::new(kept) as Keeper);
         shares.iter().all(|pick| {
-            // One that cannot be read has no member either.
+            // An invalid filter cannot have members.
             share_of(pick).is_some_and(|filter| {
                 let round = if pick.last { Round::Last } else { Round::First };
                 let keeper = keeper.clone();
@@ -131,7 +131,7 @@ impl Local for LocalClients {
     }
 }
 
-/// Closes all connections, ends all sessions, and waits until that is so.
+/// Closes all connections, waits until they are closed, and ends all sessions.
 async fn reset(shared: &Arc<Shared>) {
     let sessions = shared.registry.all();
     let mut closing = Vec::new();

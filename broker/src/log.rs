@@ -46,7 +46,7 @@ pub fn init(config: &Config) -> Result<Handle, Error> {
     Ok(Handle { filter: handle })
 }
 
-/// Past the log, whose locks the thread may hold.
+/// Writes a panic directly to stderr, because the panicking thread may hold the logger's locks.
 fn tell_panic(panic: &PanicHookInfo<'_>) {
     let thread = std::thread::current();
     let place = panic.location().map(ToString::to_string);
@@ -64,7 +64,7 @@ fn tell_panic(panic: &PanicHookInfo<'_>) {
     }
 }
 
-/// Writes events to what `out` gives, with colours where `ansi` says so.
+/// Writes events to the writer from `out`, in colour if `ansi` is set.
 fn lines<S, W: Write + 'static>(
     format: Format,
     ansi: bool,
@@ -89,7 +89,7 @@ where
     }
 }
 
-/// Writes each line of JSON so that a terminal can show it. A line comes as a whole.
+/// Escapes unprintable characters in JSON lines, to protect terminals. Each write is one complete line.
 struct JsonLines<W>(W);
 
 impl<W: Write> Write for JsonLines<W> {
@@ -107,7 +107,7 @@ impl<W: Write> Write for JsonLines<W> {
 }
 
 impl Handle {
-    /// Logs from now on at `level`.
+    /// Changes the log level.
     pub fn set_level(&self, level: &Level) -> Result<(), Error> {
         self.filter
             .reload(filter(level)?)
@@ -115,14 +115,14 @@ impl Handle {
     }
 }
 
-/// Whether a level is understood; changes nothing.
+/// Validates a level without applying it.
 pub fn check(level: &Level) -> Result<(), Error> {
     filter(level).map(|_| ())
 }
 
-/// What is logged at `level`: a plain level is that of Flotte's own crates, and libraries only warn; directives stand as
-/// they are. The consensus library warns of every request that a dead peer does not answer, many a second, and calls it an error that
-/// a request comes while the node ends: what of that matters this program says itself, so its lines are for debugging.
+/// Turns `level` into filter directives. A plain level applies to Flotte's crates, and libraries only warn. Explicit directives
+/// are passed unchanged. openraft is silent except for debugging: it warns many times a second about a dead peer, and logs
+/// requests during shutdown as errors. Flotte reports the relevant events itself.
 fn directives(level: &Level) -> String {
     match level.as_str() {
         plain @ "off" => plain.to_owned(),
@@ -156,7 +156,7 @@ mod tests {
         with_default(subscriber, check)
     }
 
-    /// What is logged of a client with such an identifier.
+    /// Returns the log output for a client with this identifier.
     fn logged(format: Format, ansi: bool, client: &str) -> String {
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().to_owned();

@@ -1,4 +1,4 @@
-//! The binary: parses the command line, runs the command, ends with its code.
+//! The binary: parses the command line, runs the command and returns its exit code.
 
 use std::process::ExitCode;
 

@@ -1,6 +1,6 @@
-//! What is counted: the names of the product's metrics, and the counters that sit on hot paths.
+//! The broker's metrics: their names, and the counters on hot paths.
 //!
-//! Labels are bounded enums, never client ids or topics. What can be counted at all is shown from the start, with 0.
+//! Labels are bounded enums, never client ids or topics. Counters are exported from the start, with value 0.
 
 mod counts;
 mod descriptions;
@@ -25,19 +25,19 @@ use tokio::time::MissedTickBehavior;
 
 use descriptions::describe;
 
-/// Seconds: from 10 us to 10 s.
+/// Histogram buckets for durations in seconds: 10 us to 10 s.
 const SECONDS: &[f64] = &[
     0.000_01, 0.000_025, 0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025,
     0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
-/// Commands of a batch: from 1 to 16,384.
+/// Histogram buckets for commands per batch: 1 to 16,384.
 const COMMANDS: &[f64] = &[
     1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 4_096.0, 16_384.0,
 ];
 const QOS: [QoS; 3] = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];
-/// How often what histograms were given is put into their buckets; until then every value is held.
+/// How often histogram samples are folded into buckets. Until then every sample stays in memory.
 const UPKEEP: Duration = Duration::from_secs(5);
-/// One publish in this many is timed by each worker.
+/// Each worker times one publish out of this many.
 pub const SAMPLE: u32 = 64;
 
 /// Results of CONNECTs.
@@ -72,17 +72,17 @@ const DISCONNECT_REASONS: &[&str] = &[
     "reset",
 ];
 
-/// Histograms that are found once and kept.
+/// Cached handles of the histograms on hot paths.
 struct Hot {
     ack_seconds: [Histogram; 3],
     deliver_seconds: [Histogram; 3],
     loop_lag_seconds: Histogram,
 }
 
-/// Set once [`install`] has run; before (in tests of parts) nothing is measured.
+/// Set by [`install`]. Without it, as in unit tests, nothing is measured.
 static HOT: OnceLock<Hot> = OnceLock::new();
 
-/// Installs the recorder of this process. Returns what renders it.
+/// Installs the recorder of this process. Returns the handle that renders the metrics.
 pub fn install() -> Result<PrometheusHandle, BuildError> {
     let handle = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), SECONDS)?
@@ -117,7 +117,7 @@ pub fn install() -> Result<PrometheusHandle, BuildError> {
     Ok(handle)
 }
 
-/// Keeps what histograms hold small while nobody asks for them.
+/// Bounds the memory of histograms while nothing scrapes them.
 pub async fn keep_up(recorder: PrometheusHandle) {
     let mut tick = tokio::time::interval(UPKEEP);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -127,7 +127,7 @@ pub async fn keep_up(recorder: PrometheusHandle) {
     }
 }
 
-/// All metrics as Prometheus reads them; gauges are up to date.
+/// Renders all metrics in the Prometheus text format. The caller updates the gauges first.
 pub fn render(recorder: &PrometheusHandle, led: &[LedSessions]) -> String {
     record_counts();
     let mut text = recorder.render();
@@ -200,7 +200,7 @@ pub fn packets_out(kind: PacketType) -> u64 {
     }
 }
 
-/// Counts what became of copies.
+/// Adds a tally of message copies to the counters.
 pub fn count(tally: &Tally) {
     let add = |count: Count, value: u64| {
         if value > 0 {
@@ -239,7 +239,7 @@ pub fn delivered(qos: QoS, took: Duration) {
     }
 }
 
-/// How late a worker came to a timer.
+/// Records how late a worker handled a timer.
 pub fn loop_lag(lag: Duration) {
     if let Some(hot) = HOT.get() {
         hot.loop_lag_seconds.record(lag);

@@ -1,4 +1,4 @@
-//! One node, put together: storage and cluster, router, workers, listeners, admin port; and taken apart in order.
+//! Assembles a node (storage, cluster, router, workers, listeners, admin port) and shuts it down in order.
 
 mod leaving;
 mod settings;
@@ -34,14 +34,14 @@ use crate::sys::Sys;
 use crate::{log, metrics, ports};
 use settings::{cluster_config, limits};
 
-/// Threads for consensus, links and the admin port where there are cores for more than one; each more costs wake-ups.
+/// Maximum threads for consensus, links and the admin port. Each additional thread costs wake-ups.
 const CLUSTER_THREADS_MAX: usize = 2;
-/// How long a node that is Up waits for its replicas before it takes clients.
+/// How long a node that is Up waits for its replicas to catch up before it accepts clients.
 const CATCH_UP_MAX: Duration = Duration::from_secs(3);
-/// How long the threads of connections may take to end.
+/// How long the worker threads may take to exit.
 const CLOSE_GRACE: Duration = Duration::from_secs(5);
 
-/// Runs a node until it is told to end, and says with what the process ends.
+/// Runs a node until it stops. Returns the exit code of the process.
 pub fn run(loaded: Loaded, sources: Sources, log: log::Handle) -> Exit {
     raise_file_limit();
     let recorder = match metrics::install() {
@@ -74,12 +74,12 @@ pub fn run(loaded: Loaded, sources: Sources, log: log::Handle) -> Exit {
     }
 }
 
-/// The same process begins anew: its number, by which whoever supervises it knows it, stays.
+/// Restarts with `exec`, so that the process keeps the id that its supervisor knows.
 fn start_again() -> Exit {
     use std::os::unix::process::CommandExt as _;
     let mut words = std::env::args_os();
     let name = words.next().unwrap_or_default();
-    // The file may have been replaced, or be gone.
+    // The executable may have been replaced or deleted.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let program = program.unwrap_or_else(|| "/proc/self/exe".into());
     info!("starts again");
@@ -96,7 +96,7 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// As many open files as the system allows: each client is one.
+/// Raises the limit of open files to the hard limit, because each client needs a descriptor.
 fn raise_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
@@ -121,8 +121,8 @@ fn files(config: &Config) -> Result<Files, Exit> {
     Ok(files)
 }
 
-/// While it lives, `stop` ends the process at once: a start may wait for an address, for others, or for a disk that does not
-/// answer. Nothing is lost by that, as whatever a start writes may be cut off at any moment.
+/// While this guard exists, `stop` exits the process at once, because startup can hang on an address, other nodes or the disk. No
+/// data is lost: every write during startup is safe to interrupt.
 struct Starting(tokio::task::JoinHandle<()>);
 
 impl Starting {
@@ -141,14 +141,14 @@ impl Drop for Starting {
     }
 }
 
-/// Starts the node and runs it to its end. Err = it did not start.
+/// Starts the node and runs it until it stops. Returns `Err` if it did not start.
 async fn serve(
     (loaded, sources): (Loaded, Sources),
     log: log::Handle,
     recorder: PrometheusHandle,
     orders: Orders,
 ) -> Result<Exit, Exit> {
-    // First of all: process 1 of a container gets no signal that it has not asked for.
+    // Install the handlers first: process 1 of a container ignores signals that have no handler.
     let hangup = watch_signals(orders.clone()).map_err(|e| {
         error!(error = %e, "no signals");
         Exit::Unreachable
@@ -207,7 +207,7 @@ async fn serve(
     Ok(node.run().await)
 }
 
-/// Starts what looks after the node by itself.
+/// Spawns the node's background tasks.
 fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     tokio::spawn(Arc::clone(&shared.admission).watch_memory());
     tokio::spawn(Arc::clone(&shared.router).follow_shares());
@@ -223,7 +223,7 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     }
 }
 
-/// What all connections share.
+/// Builds the state that all connections share.
 fn share(
     config: Config,
     cluster: Cluster,
@@ -265,11 +265,11 @@ struct Running {
     listeners: Vec<Listener>,
     admin_address: SocketAddr,
     shutdown: CancellationToken,
-    /// Cancelled once all listeners take clients: it is ready from then on.
+    /// Cancelled once all listeners accept clients. The node is not ready before that.
     open: CancellationToken,
-    /// Cancelled when the admin port answers no more. The cluster cancels `shutdown` itself, before it can be told that this node has left.
+    /// Stops the admin port. `shutdown` would be too early: the cluster cancels it before the API can report the leave.
     silent: CancellationToken,
-    /// Cancelled when new clients do not even hear where to go.
+    /// Stops the listeners. After that, new clients are no longer referred to other nodes.
     deaf: CancellationToken,
     orders: Orders,
 }
@@ -277,7 +277,7 @@ struct Running {
 impl Running {
     async fn run(mut self) -> Exit {
         let stop = self.orders.stop.clone();
-        // Clients are taken once this node is Up.
+        // Accept clients only once this node is Up.
         let up = tokio::select! {
             () = self.up() => true,
             () = stop.cancelled() => false,
@@ -292,7 +292,7 @@ impl Running {
             why = self.cluster.fatal() => (died(&why), None),
         };
         self.deaf.cancel();
-        // Its clients are gone: should there still be too many open files, that may never end.
+        // The clients are gone, so a remaining shortage of file descriptors may never end.
         flotte_cluster::descriptors::stop_waiting();
         if let Some(departure) = departure {
             info!("leaving");
@@ -311,8 +311,8 @@ impl Running {
         exit
     }
 
-    /// Resolves when clients can be taken: what they ask for needs the groups of their sessions. Should one of those have no
-    /// quorum, clients of the others are not kept waiting for it.
+    /// Resolves when the node can accept clients, whose requests need the session groups. The wait for the replicas has a
+    /// timeout, so that one group without a quorum does not block the clients of the other groups.
     async fn up(&self) {
         self.cluster.up().await;
         if tokio::time::timeout(CATCH_UP_MAX, self.cluster.caught_up())
@@ -359,7 +359,7 @@ impl Running {
     }
 }
 
-/// Has SIGTERM and SIGINT stop the node from now on. Returns SIGHUP, for [`reload_at`].
+/// Makes SIGTERM and SIGINT stop the node. Returns the SIGHUP stream for [`reload_at`].
 fn watch_signals(orders: Orders) -> std::io::Result<Signal> {
     let mut term = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -384,7 +384,7 @@ async fn reload_at(mut hangup: Signal, reloader: Arc<Reloader>) {
     }
 }
 
-/// The second time it is not to wait for anything any more.
+/// The first signal starts a graceful stop. The second signal cuts the waiting short.
 fn tell_to_stop(orders: &Orders, told: &mut bool) {
     match std::mem::replace(told, true) {
         false => orders.stop.cancel(),

@@ -1,6 +1,6 @@
-//! What operators hear of clients: who was refused, sent away or misunderstood, and why. Each cause has a line at once, and then at most
-//! one a minute, with how often it happened and to whom. What clients say of themselves is cut and escaped: they can fill neither
-//! the log nor the memory.
+//! Rate-limited log lines about clients that were refused, were disconnected or sent invalid data. Each cause is logged at once,
+//! and then at most once a minute with a count and the affected clients. Text from clients is truncated and escaped, so they can
+//! fill neither the log nor the memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
@@ -16,45 +16,45 @@ use tracing::{info, warn};
 
 use crate::visible::cut;
 
-/// Clients that a line names; of more it says that there are others.
+/// Maximum clients named in one line. The rest appear as "and others".
 const NAMED_MAX: usize = 8;
-/// Characters of a client identifier, and of what is said about it.
+/// Maximum characters of a client identifier in a log line.
 pub const NAME_CHARS_MAX: usize = 64;
 const DETAIL_CHARS_MAX: usize = 400;
-/// Of so many times at most the details are looked at, for one line.
+/// Maximum number of details formatted for one line.
 const ASKED_MAX: u8 = 32;
-/// How often it is looked whether lines wait.
+/// Interval between checks for pending lines.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// Why there is a line. There are few of them, whatever clients do: the texts are those of the program.
+/// The cause of a log line. All texts are constants, so clients cannot increase the number of causes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
-    /// Who it is was not proven: by this method, for this reason.
+    /// Authentication failed. Holds the method and the reason.
     Login((&'static str, &'static str)),
-    /// Its CONNECT was refused for another reason.
+    /// The CONNECT was refused for another reason.
     Refused(&'static str),
-    /// No TLS session came about.
+    /// The TLS handshake failed.
     Tls,
-    /// TLS or WebSocket could not go on below its connection.
+    /// The TLS or WebSocket layer of the connection failed.
     Layer,
-    /// It was closed for a packet above `mqtt.max_packet_size`.
+    /// The client was disconnected for a packet above `mqtt.max_packet_size`.
     TooLarge,
-    /// It was closed for what is no MQTT.
+    /// The client was disconnected for invalid MQTT.
     Malformed,
-    /// It speaks what another port is for.
+    /// The client uses the wrong protocol for this port.
     WrongPort(&'static str),
-    /// It publishes to topics that are the server's own, and so many others do that it has no line of its own.
+    /// The client publishes to a `$` topic, and the limit on individual warnings is reached.
     DollarTopics,
-    /// Rules do not let it do this.
+    /// The access rules deny this action.
     Rules(&'static str),
-    /// Its connection was ended for this.
+    /// The connection was closed for this reason.
     Closed(&'static str),
-    /// This node sent it away, as it could not serve it.
+    /// This node disconnected the client because it could not serve it.
     SentAway(&'static str),
 }
 
 impl Cause {
-    /// Of a packet that cannot be read; it is counted, too.
+    /// The cause for a decode error. Also counts oversized packets in their metric.
     pub fn unreadable(error: &DecodeError) -> Cause {
         if error.reason() != ReasonCode::PacketTooLarge {
             return Cause::Malformed;
@@ -72,7 +72,7 @@ pub struct Notices(Mutex<Core>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Line {
     cause: Cause,
-    /// Since the last one.
+    /// Occurrences since the previous line.
     times: u64,
     clients: String,
 }
@@ -81,22 +81,22 @@ struct Line {
 #[derive(Debug, Default)]
 struct Core {
     limit: LogLimit<Cause>,
-    /// Whom it happened to since the last line.
+    /// The clients affected since the previous line.
     clients: BTreeMap<Cause, Clients>,
-    /// Due, and left to whoever looks next.
+    /// Lines that are due and wait for the next poll.
     later: Vec<Line>,
 }
 
 #[derive(Debug, Default)]
 struct Clients {
-    /// At most [`NAMED_MAX`], each with what is said about it: one that did several things stands there several times.
+    /// At most [`NAMED_MAX`] pairs of client and detail. A client appears once for each distinct detail.
     named: BTreeSet<(String, String)>,
     others: bool,
     asked: u8,
 }
 
 impl Notices {
-    /// It happened to this client. `detail` is asked only where it may be logged.
+    /// Reports an event for a client. Calls `detail` only if the result may be logged.
     pub fn tell<D: Display>(&self, cause: Cause, client: &str, detail: impl FnOnce() -> D) {
         let line = self.0.lock().handle(cause, client, detail, Instant::now());
         if let Some(line) = line {
@@ -104,14 +104,14 @@ impl Notices {
         }
     }
 
-    /// The same for callers that hold locks which others wait for: the line comes a few seconds later.
+    /// Like `tell`, for callers that hold a contended lock. The line is written a few seconds later.
     pub fn tell_later<D: Display>(&self, cause: Cause, client: &str, detail: impl FnOnce() -> D) {
         let mut core = self.0.lock();
         let line = core.handle(cause, client, detail, Instant::now());
         core.later.extend(line);
     }
 
-    /// Logs what happened again and had no line yet, for ever.
+    /// Periodically logs the repeated events that were held back. Never returns.
     pub async fn keep_up(&self) {
         let mut looks = tokio::time::interval(LOOK);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -121,14 +121,14 @@ impl Notices {
         }
     }
 
-    /// Logs all that is left, as the node ends.
+    /// Logs all pending lines at shutdown.
     pub fn end(&self) {
         self.log_due(Instant::now() + LOG_EVERY);
     }
 
     fn log_due(&self, now: Instant) {
         loop {
-            // Not held while it is written.
+            // Release the lock before writing the line.
             let line = self.0.lock().poll(now);
             match line {
                 Some(line) => line.log(),

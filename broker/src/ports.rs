@@ -1,4 +1,4 @@
-//! The ports of a node: taken before it joins its cluster, so that whoever finds one taken says so at once, and opened when it serves.
+//! A node binds its ports before it joins the cluster, to report conflicts at once. It listens only when it can serve.
 
 use std::net::SocketAddr;
 
@@ -9,15 +9,15 @@ use crate::config::Config;
 use crate::listener::{Addresses, Listener, Port};
 use crate::transport::Layering;
 
-/// Ports that nobody can connect to yet.
+/// Ports that are bound but not listening yet.
 pub struct Ports {
     pub listeners: Vec<Listener>,
     pub admin: Port,
-    /// Where the cluster port is to be.
+    /// The address for the cluster port.
     pub cluster: SocketAddr,
 }
 
-/// Takes the ports of clients and operators; that of the cluster is bound when the node joins it.
+/// Binds the listeners and the admin port. The cluster port is bound when the node joins the cluster.
 pub async fn take(config: &Config, layerings: Vec<Layering>) -> Result<Ports, Exit> {
     let addresses = Addresses::find(config).await.map_err(|e| {
         error!(error = %e, "an address is missing");

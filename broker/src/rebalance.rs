@@ -1,6 +1,6 @@
-//! Clients are spread evenly over the nodes: the node that an operator asks looks how many each has, and has those with too
-//! many send some to those with too few, as a draining node does. Durable sessions from before feature level 4 stay: what
-//! they hold is on their node.
+//! Spreads clients evenly over the nodes. The node that gets the operator's request collects the client counts. It then tells
+//! nodes with too many clients to drain some to nodes with too few. Durable sessions from before feature level 4 are not moved,
+//! because only their node has their state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,35 +17,35 @@ use crate::connection::Shared;
 use crate::drain;
 use crate::session::Session;
 
-/// Clients of 3.x are not told where to go and may come back: it is looked again so often.
+/// Maximum number of passes. MQTT 3.x clients get no server reference and may return to the same node.
 const PASSES_MAX: u32 = 10;
-/// A pass may take so long.
+/// Timeout of one pass.
 const PASS_MAX: Duration = Duration::from_secs(60);
-/// How often it is looked whether a pass is over.
+/// Interval between checks of whether a pass is finished.
 const LOOK: Duration = Duration::from_millis(250);
-/// And for how long all counts must stand still.
+/// How long all counts must be stable for a pass to finish.
 const QUIET: Duration = Duration::from_secs(1);
-/// Clients that were sent away are waited for so long: some come back only after a pause of their own.
+/// How long to wait for disconnected clients to return. Some clients have a reconnect delay.
 const RETURN_MAX: Duration = Duration::from_secs(20);
-/// The time in which one node sends its surplus away, unless that is small.
+/// A node spreads its disconnects over this time. A small surplus takes less.
 const SHED_TIME: Duration = Duration::from_secs(10);
 
-/// What this node does of it.
+/// This node's part in a rebalance.
 #[derive(Debug, Default)]
 pub struct Rebalancing {
-    /// It was asked to see to the whole.
+    /// Set while this node coordinates a rebalance.
     runs: AtomicBool,
-    /// It sends clients to these.
+    /// The target nodes, while this node sheds clients.
     sheds: Mutex<Option<Vec<NodeId>>>,
 }
 
 impl Rebalancing {
-    /// Whether this node sees to a rebalancing.
+    /// Whether this node coordinates a rebalance.
     pub fn runs(&self) -> bool {
         self.runs.load(Ordering::Acquire)
     }
 
-    /// Where clients that are sent away go; empty = anywhere.
+    /// The nodes that disconnected clients are referred to. Empty means any node.
     pub fn targets(&self) -> Vec<NodeId> {
         self.sheds.lock().clone().unwrap_or_default()
     }
@@ -55,7 +55,7 @@ impl Rebalancing {
     }
 }
 
-/// Begins one, unless one runs.
+/// Starts a rebalance, unless this node already coordinates one.
 pub fn begin(shared: &Arc<Shared>) {
     if shared.rebalancing.runs.swap(true, Ordering::AcqRel) {
         return;
@@ -67,7 +67,7 @@ pub fn begin(shared: &Arc<Shared>) {
     });
 }
 
-/// How each node that serves is doing, with its name. None = it does not answer.
+/// The id, name and load of each serving node. The load is `None` if the node does not answer.
 pub async fn loads(cluster: &Cluster) -> Vec<(NodeId, String, Option<Load>)> {
     let serving = cluster.serving().into_iter().map(|(id, name)| async move {
         let load = cluster.load(id, None).await;
@@ -76,14 +76,14 @@ pub async fn loads(cluster: &Cluster) -> Vec<(NodeId, String, Option<Load>)> {
     futures::future::join_all(serving).await
 }
 
-/// Whether counts differ by less than a tenth, or as little as whole clients can.
+/// Whether the counts differ by less than a tenth, or by at most one client.
 pub fn is_even(counts: &[u64]) -> bool {
     let max = counts.iter().max().copied().unwrap_or(0);
     let min = counts.iter().min().copied().unwrap_or(0);
     max - min <= 1 || (max - min) * 10 < max
 }
 
-/// How this node is doing; with `shed` it begins to send clients away, unless it does so already.
+/// Returns this node's load. With `shed`, also starts shedding clients, unless the node already sheds or drains.
 pub fn handle_load(shared: &Arc<Shared>, shed: Option<Shed>) -> Load {
     let mut sessions = shared.registry.all();
     sessions.retain(|session| session.is_connected());
@@ -120,9 +120,9 @@ fn send(shared: &Arc<Shared>, going: Vec<Arc<Session>>, to: Vec<NodeId>) {
     });
 }
 
-/// Those of 5.0 first, who are told where to.
+/// Picks the clients to move. Prefers MQTT 5.0 clients, because they can be referred to another node.
 fn who_goes(mut sessions: Vec<Arc<Session>>, count: usize) -> Vec<Arc<Session>> {
-    // Others would not find theirs elsewhere.
+    // Skip durable sessions that are not replicated: no other node has them.
     sessions.retain(|session| session.kept().is_some() || !session.is_durable());
     sessions.sort_by_key(|session| session.output().lock().version() != Some(Version::V5));
     sessions.truncate(count);
@@ -169,7 +169,7 @@ async fn answers(cluster: &Cluster) -> Vec<(NodeId, u64)> {
         .collect()
 }
 
-/// How many each node with too many keeps, and who gets the others.
+/// Returns how many clients each overloaded node keeps, and the nodes that receive the surplus.
 fn plan(loads: &[(NodeId, u64)]) -> (Vec<(NodeId, u64)>, Vec<NodeId>) {
     let total: u64 = loads.iter().map(|(_, clients)| clients).sum();
     let nodes = loads.len().max(1) as u64;
@@ -182,12 +182,12 @@ fn plan(loads: &[(NodeId, u64)]) -> (Vec<(NodeId, u64)>, Vec<NodeId>) {
     )
 }
 
-/// Whether as good as all are there again: sending more away would only make them fewer.
+/// Whether at least 95 % of the clients are connected again. If not, another pass would only lose more clients.
 fn are_back(before: u64, after: u64) -> bool {
     before.saturating_sub(after) * 20 <= before
 }
 
-/// Waits until nobody sends clients away any more and they have found their places. Returns how many there are.
+/// Waits until no node sheds clients and the counts are stable. Returns the total number of clients.
 async fn settled(cluster: &Cluster, before: u64) -> u64 {
     let begin = Instant::now();
     let mut last = (Vec::new(), begin);

@@ -1,7 +1,7 @@
-//! Reads again, without dropping a connection, what may change while a node runs: users, rules, certificates, the log level.
+//! Reloads users, rules, certificates, limits and the log level. Clients that are still authorized stay connected.
 //!
-//! Every part is read before any is put in force, and is put in force as a whole or not at all; one that cannot be read stays
-//! as it was, and does not hold up the others. Changes of other keys of the configuration are named: they need a restart.
+//! All parts are read before any is applied, and each is applied atomically. A part that cannot be read keeps its old state and
+//! does not block the others. Changes to other configuration keys are reported as needing a restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,31 +19,31 @@ use crate::connection::Shared;
 use crate::log;
 use crate::session::{Session, Wake};
 
-/// Puts in force what was read. Returns what is to be said of it nevertheless.
+/// Applies a part that has been read. Returns warnings.
 pub type Apply = Box<dyn FnOnce() -> Result<Vec<String>, String> + Send>;
 
-/// Reads a part again and changes nothing yet. It gets the configuration, where that could be read.
+/// Reads a part without applying it. The argument is `None` if the configuration could not be loaded.
 pub type Read = Box<dyn Fn(Option<&Config>) -> Result<Apply, String> + Send + Sync>;
 
-/// Something that can be read again.
+/// A part of the node that can be reloaded.
 pub struct Part {
     name: &'static str,
     read: Read,
 }
 
-/// Reads again all that may change; one for the node.
+/// Reloads all parts. Each node has one reloader.
 pub struct Reloader {
     sources: Sources,
-    /// As the node was started.
+    /// The configuration values at startup.
     effective: Vec<Effective>,
     parts: Vec<Part>,
     log: log::Handle,
-    /// Held by a reload: one at a time.
+    /// Allows only one reload at a time.
     turn: Mutex<()>,
 }
 
 impl Part {
-    /// A part that is read first and put in force by what that gives.
+    /// A part that reloads in two steps: `read` returns the function that applies the result.
     pub fn new(
         name: &'static str,
         read: impl Fn(Option<&Config>) -> Result<Apply, String> + Send + Sync + 'static,
@@ -54,7 +54,7 @@ impl Part {
         }
     }
 
-    /// A part that reads and checks all it needs before it changes anything, in one step; it returns warnings.
+    /// A part that reloads in one step. `reload` must check everything before it changes anything, and returns warnings.
     pub fn in_one_step(
         name: &'static str,
         reload: impl Fn() -> Result<Vec<String>, String> + Send + Sync + 'static,
@@ -68,7 +68,7 @@ impl Part {
 }
 
 impl Reloader {
-    /// What the node itself reads again, and more: `others`.
+    /// Creates a reloader for the built-in parts and `others`.
     pub fn new(
         shared: &Arc<Shared>,
         (sources, effective): (Sources, Vec<Effective>),
@@ -92,7 +92,7 @@ impl Reloader {
         })
     }
 
-    /// Reads all again and says what became of it; blocks.
+    /// Reloads all parts and reports the result of each; blocks.
     pub fn reload(&self) -> Reload {
         let _turn = self.turn.lock();
         let loaded = Config::load(&self.sources);
@@ -123,12 +123,12 @@ impl Reloader {
         report
     }
 
-    /// Logs from now on at this level, until a reload sets that of the configuration.
+    /// Sets the log level. The next reload restores the configured level.
     pub fn set_log_level(&self, level: &Level) -> Result<(), log::Error> {
         self.log.set_level(level)
     }
 
-    /// The keys whose value is not that of the start and stays without effect.
+    /// The keys that have changed since startup and need a restart.
     fn changed(&self, now: &[Effective]) -> Vec<String> {
         let by_key = |values: &'_ [Effective]| -> BTreeMap<String, Option<String>> {
             let pairs = values
@@ -170,7 +170,7 @@ fn limits(shared: Arc<Shared>) -> Part {
     })
 }
 
-/// Users. Clients whose user is gone are closed (0x87); others stay, also when their password changed.
+/// Reloads users. Clients of deleted users are disconnected (0x87). A changed password disconnects nobody.
 fn users(shared: Arc<Shared>) -> Part {
     Part::new("users", move |_| {
         let table = shared
@@ -203,7 +203,7 @@ fn close_unknown(shared: &Shared) {
     }
 }
 
-/// Clients that may not use their identifiers any more are closed (0x87).
+/// Disconnects (0x87) the clients that may no longer use their client identifier.
 fn close_denied(shared: &Shared, sessions: &[Arc<Session>]) {
     let Some(rules) = shared.router.acl().rules() else {
         return;
@@ -217,12 +217,12 @@ fn close_denied(shared: &Shared, sessions: &[Arc<Session>]) {
     }
 }
 
-/// Certificates. Clients whose own was taken back, or whose authority is not trusted any more, are closed as those whose user is gone.
+/// Reloads certificates. Disconnects (0x87) clients whose certificate is revoked or whose CA is no longer trusted.
 pub fn certificates(shared: Arc<Shared>) -> Part {
     Part::in_one_step("certificates", move || {
         let warnings = shared.listeners.reload()?;
         let shared = Arc::clone(&shared);
-        // Judging takes 0.1 ms for each, so a large fleet is done after the answer.
+        // Verification takes 0.1 ms per client, so it runs in the background and may finish after the response.
         let judging = std::thread::Builder::new().name("certificates".to_owned());
         let there = Arc::clone(&shared);
         if judging.spawn(move || close_distrusted(&there)).is_err() {
@@ -240,13 +240,13 @@ fn close_distrusted(shared: &Shared) {
         };
         let since = Duration::from_millis(info.connected_at_ms);
         if !link.socket.is_still_trusted(since) {
-            // Not the session: its client may have come back with another certificate meanwhile.
+            // Close this connection, not the session: the client may have reconnected with another certificate.
             link.signal.raise(Wake::UNAUTHORIZED);
         }
     }
 }
 
-/// Rules. Publishes are judged by the new ones at once, and so is what subscriptions deliver.
+/// Reloads the access rules. They apply at once to publishes and to deliveries on existing subscriptions.
 fn rules(shared: Arc<Shared>) -> Part {
     Part::new("acl", move |_| {
         let acl = shared.router.acl();

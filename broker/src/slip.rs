@@ -1,10 +1,10 @@
-//! What people get wrong in TOML: an error of the syntax in their words, with what to write instead. It reads no file.
+//! Explains common TOML syntax mistakes and suggests what to write instead. Reads no files.
 
 use toml::de::Error;
 
 use crate::text_file::line_of;
 
-/// Words that a line of `mosquitto.conf` begins with and none of ours, where no `=` follows.
+/// Keywords that identify a line without `=` as a line of `mosquitto.conf`.
 const MOSQUITTO: [&str; 12] = [
     "acl_file",
     "allow_anonymous",
@@ -20,7 +20,7 @@ const MOSQUITTO: [&str; 12] = [
     "port",
 ];
 
-/// Each error with its line, from 1, and what it says.
+/// Returns the line number (from 1) and the message of each error.
 pub fn explained<'a>(
     text: &'a str,
     errors: &'a [Error],
@@ -36,7 +36,7 @@ pub fn explained<'a>(
     })
 }
 
-/// What to write instead of a line that is no TOML.
+/// Suggests a fix for a line of invalid TOML.
 fn advice(line: &str) -> Option<String> {
     let line = line.trim();
     if line.contains(['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}', '\u{2019}']) {

@@ -1,19 +1,19 @@
-//! Text files as people, editors and Windows save them: the one place that reads configuration, users, rules and certificates.
-//! What is the same text in another form (a byte order mark, other line ends) is read; what cannot be told for sure is refused
-//! with its cause and what to do. It knows no format.
+//! Reads the text files for configuration, users, rules and certificates, as saved by any editor or platform. Accepts harmless
+//! variations, such as a byte order mark or other line endings. Rejects ambiguous content with the cause and a fix. The callers
+//! parse the content.
 
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-/// Certificates and revocation lists; those of large authorities have a hundred MiB.
+/// Size limit of a PEM file. Revocation lists of large CAs reach 100 MiB.
 const PEM_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// The longest names of what stands in PEM have about half of that.
+/// Maximum length of a PEM label. The longest real labels are about half as long.
 const KIND_BYTES_MAX: usize = 40;
-/// The mark that some editors put before a text; it is no part of it.
+/// The byte order mark. Some editors write it, but it is not part of the text.
 const MARK: char = '\u{feff}';
 
-/// Why a file is not read.
+/// Why a file cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum TextError {
     #[error("{0}")]
@@ -40,13 +40,13 @@ pub enum TextError {
     Damaged(usize),
 }
 
-/// Reads a file of at most `bytes_max` bytes; blocks. Its lines end with `\n`, whatever they end with in the file.
+/// Reads a file of at most `bytes_max` bytes; blocks. Converts all line endings to `\n`.
 pub fn read(path: &Path, bytes_max: u64) -> Result<String, TextError> {
     decode(bytes(path, bytes_max)?)
 }
 
-/// The same for a file whose lines stand for themselves. A letter that is not UTF-8 becomes [`char::REPLACEMENT_CHARACTER`], so
-/// that its line alone can be refused.
+/// Like `read`, for a file of independent lines. Invalid UTF-8 becomes [`char::REPLACEMENT_CHARACTER`], so that the caller can
+/// reject only the affected line.
 pub fn read_lines(path: &Path, bytes_max: u64) -> Result<String, TextError> {
     let bytes = bytes(path, bytes_max)?;
     if let Some(encoding) = wide_encoding(&bytes) {
@@ -57,12 +57,12 @@ pub fn read_lines(path: &Path, bytes_max: u64) -> Result<String, TextError> {
     Ok(plain(text))
 }
 
-/// Reads a PEM file; blocks. Around what counts in it there may be comments, in any encoding.
+/// Reads a PEM file; blocks. Comments outside the blocks may use any encoding.
 pub fn read_pem(path: &Path) -> Result<String, TextError> {
     decode_pem(&bytes(path, PEM_BYTES_MAX)?)
 }
 
-/// The line of a place in a text, from 1.
+/// The line number (from 1) of a byte offset.
 pub fn line_of(text: &str, at: usize) -> usize {
     count_lines(&text.as_bytes()[..at.min(text.len())])
 }
@@ -98,7 +98,7 @@ fn decode_pem(bytes: &[u8]) -> Result<String, TextError> {
     if let Some(encoding) = wide_encoding(bytes) {
         return Err(TextError::Encoding(encoding));
     }
-    // The tag of a sequence, and lengths and tags behind it: no text begins so.
+    // DER starts with a SEQUENCE tag, followed by binary lengths and tags. Text never starts like that.
     if bytes.starts_with(&[0x30]) && bytes.iter().take(16).any(|byte| *byte < b'\t') {
         return Err(TextError::Der);
     }
@@ -110,12 +110,12 @@ fn decode_pem(bytes: &[u8]) -> Result<String, TextError> {
         text.push_str(piece);
         text.push('\n');
     }
-    // An older name.
+    // `X509 CERTIFICATE` is a legacy label.
     Ok(text.replace("X509 CERTIFICATE-----", "CERTIFICATE-----"))
 }
 
-/// What stands on a line of a PEM file, each mark by itself: files are put together without a line end between them, lose all of them
-/// in variables, or get them as `\n`; and they are indented, as copied from YAML.
+/// Splits a PEM line so that each BEGIN or END marker is a separate piece. Real files are concatenated without a newline, lose
+/// their newlines in variables, contain a literal `\n`, or are indented because they come from YAML.
 fn pem_pieces((number, line): (usize, &str)) -> impl Iterator<Item = (usize, &str)> {
     let mut rest = line.trim();
     std::iter::from_fn(move || {
@@ -137,7 +137,7 @@ fn pem_pieces((number, line): (usize, &str)) -> impl Iterator<Item = (usize, &st
     })
 }
 
-/// Whether each block has its end, and holds what belongs into one. Of what is in it nothing is said: it may be secret.
+/// Checks that each block is terminated and holds valid characters. Errors never quote the content: it may be secret.
 fn check_blocks<'a>(pieces: impl Iterator<Item = (usize, &'a str)>) -> Result<(), TextError> {
     let no_end = |(at, kind): (usize, &str)| TextError::NoEnd(at, kind.to_owned());
     let mut block: Option<(usize, &str)> = None;
@@ -146,7 +146,7 @@ fn check_blocks<'a>(pieces: impl Iterator<Item = (usize, &'a str)>) -> Result<()
             if let Some(block) = block {
                 return Err(no_end(block));
             }
-            // Where the mark itself is damaged, what comes behind it may be a key.
+            // Errors quote the label, and the text after a damaged marker may be key material.
             let is_kind = |kind: &&str| {
                 let is_plain =
                     |one: u8| one.is_ascii_uppercase() || one.is_ascii_digit() || one == b' ';
@@ -160,7 +160,7 @@ fn check_blocks<'a>(pieces: impl Iterator<Item = (usize, &'a str)>) -> Result<()
             block = Some((at, kind));
         } else if let Some((_, kind)) = block {
             let end = line.strip_prefix("-----END ");
-            // Older keys have headers, as `Proc-Type: 4,ENCRYPTED`.
+            // Older keys have headers, such as `Proc-Type: 4,ENCRYPTED`.
             let is_data = |byte: u8| byte.is_ascii_alphanumeric() || b"+/= \t".contains(&byte);
             if end.and_then(|end| end.strip_suffix("-----")) == Some(kind) {
                 block = None;
@@ -172,23 +172,23 @@ fn check_blocks<'a>(pieces: impl Iterator<Item = (usize, &'a str)>) -> Result<()
     block.map_or(Ok(()), |block| Err(no_end(block)))
 }
 
-/// The encodings of two and four bytes a letter, with their mark or without.
+/// Detects UTF-32 by its byte order mark, and UTF-16 with or without the mark.
 fn wide_encoding(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Some("UTF-32"),
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Some("UTF-16"),
-        // Of letters as these, one half of each is 0.
+        // In UTF-16, one byte of each ASCII character is 0.
         [a, b, ..] if (*a == 0) != (*b == 0) => Some("UTF-16"),
         _ => None,
     }
 }
 
-/// The same text without marks, and with `\n` as the only line end.
+/// Removes byte order marks and converts all line endings to `\n`.
 fn plain(mut text: String) -> String {
     if text.contains('\r') {
         text = text.replace("\r\n", "\n").replace('\r', "\n");
     }
-    // Files that were put together have marks inside, too.
+    // Concatenated files also have marks in the middle.
     if text.contains(MARK) {
         let lines: Vec<&str> = text
             .split('\n')
@@ -196,14 +196,14 @@ fn plain(mut text: String) -> String {
             .collect();
         text = lines.join("\n");
     }
-    // What DOS ended a text with.
+    // The DOS end-of-file character.
     while text.ends_with('\u{1a}') {
         text.pop();
     }
     text
 }
 
-/// The number of the line that comes after so many bytes, whatever lines end with.
+/// The line number of the position after `before`, for any kind of line ending.
 fn count_lines(before: &[u8]) -> usize {
     let is_end = |(at, byte): &(usize, &u8)| match byte {
         b'\r' => true,

@@ -1,5 +1,5 @@
-//! Unix sockets by their files: made at the start, taken over from a process that is gone, removed at the end. Also where a path
-//! is longer than the address of a socket may be.
+//! Unix socket files: creates them at startup, replaces stale files and removes them at shutdown. Also supports paths that are
+//! too long for a socket address.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,8 +19,8 @@ pub struct SocketFile {
 }
 
 impl SocketFile {
-    /// Binds the path and listens; nobody is accepted yet. Who may write to the file, by `mode`, may connect. A file that a dead
-    /// process has left is replaced.
+    /// Binds the path and listens, without accepting yet. Users with write permission under `mode` may connect. Replaces a socket
+    /// file left by a dead process.
     pub fn bind(path: &Path, mode: u32, backlog: i32) -> io::Result<(Socket, SocketFile)> {
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.set_nonblocking(true)?;
@@ -36,7 +36,7 @@ impl SocketFile {
             path: path.to_owned(),
             id: id_of(path)?,
         };
-        // Nobody can connect before it listens.
+        // There is no race here: nobody can connect before `listen`.
         fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
         socket.listen(backlog)?;
         Ok((socket, file))
@@ -51,8 +51,8 @@ pub fn connect(path: &Path) -> io::Result<UnixStream> {
     Ok(UnixStream::from(OwnedFd::from(socket)))
 }
 
-/// The address of a socket. It has 108 bytes for a path: a longer one is reached through its directory, which has to stay open
-/// while the address is used.
+/// Builds a socket address, which holds only 108 bytes of path. A longer path goes through a descriptor of its directory. The
+/// returned directory must stay open while the address is in use.
 fn address_of(path: &Path) -> io::Result<(SockAddr, Option<File>)> {
     let too_long = match SockAddr::unix(path) {
         Ok(address) => return Ok((address, None)),
@@ -70,13 +70,13 @@ fn address_of(path: &Path) -> io::Result<(SockAddr, Option<File>)> {
 impl Drop for SocketFile {
     fn drop(&mut self) {
         if id_of(&self.path).is_ok_and(|id| id == self.id) {
-            // It will be replaced at the next start, if it has to stay.
+            // If this fails, the next start replaces the file.
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-/// Removes a socket that nobody listens on any more; anything else stays, and is an error.
+/// Removes a socket file that has no listener. Any other file is left in place and causes an error.
 fn remove_stale(path: &Path) -> io::Result<()> {
     if !fs::symlink_metadata(path)?.file_type().is_socket() {
         let what = "there is a file that is no socket";

@@ -1,13 +1,12 @@
-//! Text that others chose, on its way to terminals, logs and pages: client identifiers, user names, topics, reasons, names in
-//! certificates. There it shall be read and never obeyed: what is no printable character is written as an escape (`\n`, `\u{1b}`), so
-//! that nobody begins a line, colours a terminal or turns the direction of writing. A backslash stays one: who needs the exact text
-//! takes JSON.
+//! Escapes untrusted text for terminals, logs and web pages: client identifiers, user names, topics, reasons and names in
+//! certificates. Unprintable characters become escapes (`\n`, `\u{1b}`), so the text cannot start a line, colour a terminal or
+//! change the writing direction. Backslashes are not escaped, so use JSON to get the exact text.
 
 use std::borrow::Cow;
 use std::fmt::{self, Display, Write};
 use std::str::from_utf8;
 
-/// Shows what it holds on one line.
+/// Displays a value on one line, with unprintable characters escaped.
 #[derive(Debug, Clone, Copy)]
 pub struct Visible<T>(pub T);
 
@@ -17,7 +16,7 @@ impl<T: Display> Display for Visible<T> {
     }
 }
 
-/// Passes text on with escapes in it.
+/// A writer that escapes unprintable characters.
 #[derive(Debug)]
 pub struct Escaping<W>(pub W);
 
@@ -37,7 +36,7 @@ impl<W: Write> Write for Escaping<W> {
     }
 }
 
-/// The begin of a text, on one line.
+/// Truncates a text to `chars_max` characters and escapes it.
 pub fn cut(text: &str, chars_max: usize) -> String {
     match text.char_indices().nth(chars_max) {
         None => Visible(text).to_string(),
@@ -45,7 +44,7 @@ pub fn cut(text: &str, chars_max: usize) -> String {
     }
 }
 
-/// What a message holds, for a terminal: its lines stay lines, and bytes that are no text are written as `\xFF`.
+/// Formats a payload for a terminal. Keeps line breaks and tabs, and writes invalid UTF-8 as `\xFF`.
 pub fn payload(bytes: &[u8]) -> String {
     let mut shown = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -64,9 +63,9 @@ pub fn payload(bytes: &[u8]) -> String {
     shown
 }
 
-/// The same JSON, with escapes in its texts for what is hidden.
+/// Returns equivalent JSON in which unprintable characters are escaped.
 pub fn json(text: &str) -> Cow<'_, str> {
-    // JSON itself begins new lines, and has escapes for all other control characters of ASCII but the last one.
+    // Skip ASCII below DEL: JSON strings already escape those controls, and raw newlines are only formatting.
     let is_odd = |char: char| !matches!(char, '\0'..'\u{7f}') && is_hidden(char);
     if !text.contains(is_odd) {
         return text.into();
@@ -84,16 +83,16 @@ pub fn json(text: &str) -> Cow<'_, str> {
     escaped.into()
 }
 
-/// Whether a character is not seen as itself: controls, line ends, marks of direction, blanks other than the usual one.
+/// Whether a character is unprintable: a control, a line ending, a direction mark or an unusual space.
 fn is_hidden(char: char) -> bool {
     if char.is_ascii() {
         return char.is_ascii_control();
     }
-    // They join letters of many languages, and emoji.
+    // Many languages and emoji need the zero-width joiner and non-joiner.
     if matches!(char, '\u{200c}' | '\u{200d}') {
         return false;
     }
-    // The standard library escapes these, and accents only where they have no letter before them.
+    // Let `escape_debug` decide. Put a letter first, because it escapes a combining accent at the start of a string.
     let mut letter = [b'x', 0, 0, 0, 0];
     let len = 1 + char.encode_utf8(&mut letter[1..]).len();
     let escaped = from_utf8(&letter[..len]).map(|text| text.escape_debug().nth(1));

@@ -1,4 +1,4 @@
-//! Wills as they are published, by whichever node does it: judged by the rules in force, retained, and routed once.
+//! Publishes wills, on any node: checks the current access rules, retains the message if requested, and routes it once.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,8 +21,7 @@ use crate::notices::Cause;
 use crate::router::{Notify, Outgoing, Placing};
 use crate::session::{flush_dirty, now_ms};
 
-/// Whether rules let a client have a message published as its will. Asked at its CONNECT, and when it is published: the rules may be
-/// others by then.
+/// Whether the rules allow this will. Checked at CONNECT and again on publishing, because the rules may have changed.
 pub fn may_publish(
     shared: &Shared,
     subject: &Subject,
@@ -44,7 +43,7 @@ pub fn may_publish(
     false
 }
 
-/// Publishes a will, unless it is forbidden or cannot be read. None = this node could not, and it is to come again.
+/// Publishes a will, unless it is denied or invalid. Returns `None` if this node failed and the will must be retried.
 pub(crate) async fn publish(
     shared: Arc<Shared>,
     fired: FiredWill,
@@ -66,7 +65,7 @@ pub(crate) async fn publish(
     route(shared, message, wanted).await
 }
 
-/// Nothing is left to be waited for.
+/// A result that needs no further waiting.
 fn done() -> WillPlaced {
     futures::future::ready(true).boxed()
 }
@@ -91,7 +90,7 @@ async fn route(shared: Arc<Shared>, mut message: Outgoing, wanted: Wanted) -> Op
     }
     let start = shared.cluster().me();
     let (task, placed) = oneshot::channel();
-    // At QoS 0, too: what the client publishes next, through another node perhaps, must find it there.
+    // Wait even at QoS 0: the client's next publish, possibly through another node, must not overtake the will.
     let placing = Placing::new(Notify::Task(Mutex::new(Some(task))));
     if !wanted() {
         return None;
@@ -99,7 +98,7 @@ async fn route(shared: Arc<Shared>, mut message: Outgoing, wanted: Wanted) -> Op
     shared.router.publish_once(&message, Some(&placing));
     flush_dirty(shared.cluster().lease());
     placing.done();
-    // At the end of a start its links end, too, and nobody waits for them any more.
+    // When an incarnation ends, its links close and the wait ends although the will may not be placed.
     let is_same_start = move || start.is_some() && shared.cluster().me() == start;
     Some(async move { placed.await.is_ok() && is_same_start() }.boxed())
 }
