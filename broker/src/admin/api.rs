@@ -1,4 +1,4 @@
-//! The first endpoints of the API: status and nodes. Their shapes are those of `cli::ctl::model`.
+//! The API endpoints for status and nodes. The response types are in `cli::ctl::model`.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,7 +11,7 @@ use flotte_cluster::id::NodeId;
 use super::Context;
 use crate::cli::ctl::model;
 
-/// Items of a page when the request does not say.
+/// The default page size.
 pub(super) const LIMIT: usize = 100;
 pub(super) const LIMIT_MAX: usize = 1_000;
 

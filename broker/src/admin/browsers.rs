@@ -1,7 +1,6 @@
-//! What browsers may ask of the admin port. Any page that its owner looks at can send requests there: across sites, or by a name of
-//! its own that leads to this machine (DNS rebinding), and then it reads the answers, too. So the API takes only names that are
-//! known to be this node's, and no page of another place. A browser reaches the socket only where somebody has forwarded it to a
-//! port, by whatever name: there pages are judged alone.
+//! Protects the admin API from web pages. Any page that an operator visits can send cross-site requests to the admin port. With
+//! DNS rebinding it can also read the responses. So the API accepts only known host names and rejects foreign origins. A browser
+//! reaches the unix socket only through a forwarded port, under any host name, so only the origin is checked there.
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -15,9 +14,9 @@ use crate::config::admin::Exposure;
 use crate::host::{Authority, Host, Origin};
 use crate::visible::cut;
 
-/// Load balancers and Prometheus ask for these by whatever name they have.
+/// Paths without checks: load balancers and Prometheus request them under any host name.
 const MONITORING: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
-/// Characters of a host or an origin that a refusal repeats; no name in DNS is longer.
+/// Maximum characters of a host or origin quoted in an error. No DNS name is longer.
 const SHOWN_CHARS_MAX: usize = 253;
 
 /// The routes of the port. Without the API there is nothing to guard.
@@ -67,17 +66,17 @@ fn is_of_a_node(context: &Context, host: &Host) -> bool {
     names.any(|name| Authority::parse(&name).is_some_and(|known| known.host == *host))
 }
 
-/// Why a request is not answered.
+/// Why a request is rejected.
 #[derive(Debug, PartialEq, Eq)]
 enum Refusal {
     Malformed(&'static str),
-    /// It names a host that is not known to be this node.
+    /// The host is not a known name of this node.
     Host(String),
-    /// A page of another place asks; None = the browser does not say of which.
+    /// The request comes from a foreign page. Holds the origin, if the browser sent it.
     Page(Option<String>),
 }
 
-/// `listed` is `admin.hosts`. `is_of_a_node` takes a while, and is asked last.
+/// Checks the host and origin of a request. `listed` is `admin.hosts`. `is_of_a_node` is slow, so it is the fallback.
 fn judge<B>(
     request: &axum::http::Request<B>,
     listed: &[Host],
@@ -110,14 +109,14 @@ fn judge<B>(
     }
 }
 
-/// The host that is asked. None = none is named, as only programs older than HTTP/1.1 do.
+/// The requested host. Returns `None` if the request names no host, which is allowed only before HTTP/1.1.
 fn asked_host<B>(request: &axum::http::Request<B>) -> Result<Option<Authority>, Refusal> {
     let mut hosts = request.headers().get_all(header::HOST).into_iter();
     let (first, more) = (hosts.next(), hosts.next());
     if more.is_some() {
         return Err(Refusal::Malformed("it has several headers `Host`"));
     }
-    // RFC 9112, 3.2.2: a target with a host goes before the header.
+    // RFC 9112, 3.2.2: a host in the request target overrides the header.
     let target = request.uri().authority().map(|target| target.as_str());
     let text = match (target, first) {
         (Some(target), _) => Some(target),
@@ -132,7 +131,7 @@ fn asked_host<B>(request: &axum::http::Request<B>) -> Result<Option<Authority>, 
     read.transpose()
 }
 
-/// Whether the browser says that another page asks. Links to this port work: what a page opens it cannot read.
+/// Whether the browser marks the request as cross-site. Links are allowed: the linking page cannot read the response.
 fn is_across_sites(method: &Method, headers: &HeaderMap) -> bool {
     let value = |name: &str| headers.get(name).map(|value| value.as_bytes());
     let is_link = method.is_safe() && value("sec-fetch-mode") == Some(b"navigate");

@@ -1,4 +1,4 @@
-//! Clients of the whole cluster: the node that is asked asks all that are up, and each answers for its own.
+//! The API for clients of the whole cluster. The node queries all nodes that are Up, and each reports its own clients.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ use crate::session::{Session, Wake};
 
 /// How long a kicked connection may take to close.
 const KICK_WAIT: Duration = Duration::from_secs(2);
-/// Bytes of one answer to another node, but for its last session: consensus shares the stream with it.
+/// Size limit of a response to another node, as consensus shares the stream. The last item may exceed the limit.
 pub(super) const PAGE_BYTES_MAX: usize = 128 << 10;
 
 pub(super) fn routes() -> axum::Router<Context> {
@@ -38,10 +38,10 @@ pub(super) fn routes() -> axum::Router<Context> {
         .route("/clients/{id}", get(client).delete(kick))
 }
 
-/// What the nodes say, each by its name.
+/// The responses of the nodes, with the node names.
 pub(super) struct Answers {
     pub(super) given: Vec<(String, ClientsResponse)>,
-    /// Who says nothing, and why.
+    /// The nodes that did not respond, each with the reason.
     pub(super) missing: Vec<String>,
 }
 
@@ -79,7 +79,7 @@ async fn client(State(context): State<Context>, Path(id): Path<String>) -> Respo
     }
 }
 
-/// Closes a client's connection; its session stays as its expiry says.
+/// Closes a client's connection. The session remains until it expires.
 async fn kick(State(context): State<Context>, Path(id): Path<String>) -> Response {
     let ask = ClientsAsk::Kick(id.clone().into());
     let answers = ask_all(&context.shared, ask).await;
@@ -110,7 +110,7 @@ pub(super) fn unknown(id: &str, missing: &[String]) -> Response {
     problem(StatusCode::GATEWAY_TIMEOUT, "Client not found", &detail)
 }
 
-/// The session that is connected, of those that nodes say one client has.
+/// Picks the connected session among the sessions that the nodes report for one client.
 pub(super) fn connected(given: Vec<(String, ClientsResponse)>) -> Option<model::Client> {
     let sessions = given.into_iter().flat_map(|(node, answer)| {
         let sessions = answer.sessions.into_iter();
@@ -143,13 +143,13 @@ pub(super) async fn ask_all(shared: &Shared, ask: ClientsAsk) -> Answers {
     Answers { given, missing }
 }
 
-/// One page out of one of each node, and where the next one begins. Of two sessions of a client the connected one counts: the other
-/// one is about to end.
+/// Merges the nodes' pages into one page and the next cursor. If a client has two sessions, the connected session wins, because
+/// the other is about to end.
 fn merge(
     pages: Vec<(String, ClientsResponse)>,
     limit: usize,
 ) -> (Vec<model::Client>, Option<String>) {
-    // What comes behind the end of a node's page is not known yet.
+    // Stop where the earliest truncated page ends: that node's later items are not known yet.
     let unfinished = pages.iter().filter(|(_, page)| page.more);
     let ends = unfinished.filter_map(|(_, page)| Some(page.sessions.last()?.client.clone()));
     let horizon = ends.min();
@@ -204,7 +204,7 @@ pub async fn answer(shared: Arc<Shared>, request: ClientsRequest) -> ClientsResp
     };
     match request.ask {
         Some(ClientsAsk::Page(page)) => {
-            // There may be a million.
+            // There may be a million sessions, so do not block the runtime.
             let found = tokio::task::spawn_blocking(move || page_of(&shared, &page));
             found.await.unwrap_or_default()
         }

@@ -1,4 +1,4 @@
-//! Gauges that are read off the state when someone asks for the metrics.
+//! Gauges that are computed from the current state on each scrape.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +9,7 @@ use crate::connection::Shared;
 use crate::metrics::ShareLags;
 use crate::sys::Census;
 
-/// Sets all gauges that nobody keeps up to date otherwise.
+/// Sets the gauges that are not updated anywhere else.
 pub(super) fn record(shared: &Shared) {
     sessions(shared);
     let kept = shared.cluster().usage();
@@ -66,7 +66,7 @@ pub(super) fn record(shared: &Shared) {
     }
 }
 
-/// Those of each group are told by its leader alone.
+/// Measures the queues of shared subscriptions. Only the leader of a group reports that group's queues.
 pub(super) fn share_queues(shared: &Shared) -> ShareLags {
     let (status, mut lags) = (shared.cluster().status(), ShareLags::default());
     let (mut messages, mut oldest_ms) = (0, 0);

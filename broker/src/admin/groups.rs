@@ -1,5 +1,5 @@
-//! The session groups of the whole cluster, and the queues of shared subscriptions that they keep. A node may have no replica of a group,
-//! so it asks all others.
+//! The API for session groups and their shared subscription queues. A node may have no replica of a group, so it queries all
+//! other nodes.
 
 use std::collections::BTreeMap;
 
@@ -90,9 +90,9 @@ async fn shares(
     })
 }
 
-/// One page out of one of each node, and where the next one begins. Of several replicas the first counts.
+/// Merges the nodes' pages into one page and the next cursor. If several replicas report a queue, the first wins.
 fn merge(pages: Vec<ClientsResponse>, limit: usize) -> (Vec<model::Share>, Option<String>) {
-    // What comes behind the end of a node's page is not known yet.
+    // Stop where the earliest truncated page ends: that node's later items are not known yet.
     let unfinished = pages.iter().filter(|page| page.more);
     let ends = unfinished.filter_map(|page| Some(page.shares.last()?.share.clone()));
     let horizon = ends.min();
@@ -115,7 +115,7 @@ fn merge(pages: Vec<ClientsResponse>, limit: usize) -> (Vec<model::Share>, Optio
     (items.collect(), next)
 }
 
-/// A page of the queues that the replicas on this node have.
+/// A page of the shared subscription queues in this node's replicas.
 pub(super) fn shares_here(shared: &Shared, page: &ClientsPage) -> ClientsResponse {
     let mut queues = shared.cluster().share_queues();
     queues.retain(|(_, queue, _)| *queue.share.as_bytes() > *page.after);

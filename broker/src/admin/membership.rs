@@ -1,4 +1,4 @@
-//! What an operator asks of the cluster by way of a node: that a member leaves or stays, that this node drains.
+//! The API for cluster operations: join, leave, drain and rebalance.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::cli::ctl::model::{Drain, Join, Joining, Leave, NodeLoad, Rebalance};
 use crate::config::HostPort;
 use crate::rebalance;
 
-/// How long a node may take until it takes clients again.
+/// How long to wait for the node to accept clients again after a drain is cancelled.
 const UNDO_MAX: Duration = Duration::from_secs(5);
 const UNDO_LOOK: Duration = Duration::from_millis(20);
 
@@ -31,7 +31,7 @@ pub(super) fn routes() -> axum::Router<Context> {
         .route("/rebalance", get(rebalanced).post(begin_rebalance))
 }
 
-/// 202: the member has been asked, and leaves once its replicas have moved. 200: it is gone, or stays.
+/// 202: the member will leave once its replicas have moved. 200: it was removed by force, or it stays.
 async fn leave(
     State(context): State<Context>,
     asked: Result<Json<Leave>, JsonRejection>,
@@ -43,7 +43,7 @@ async fn leave(
     let cluster = context.shared.cluster().clone();
     let name = asked.node.clone().unwrap_or_else(|| cluster.node_name());
     info!(%name, force = asked.force, stay = asked.stay, "asked to leave");
-    // It goes on should the caller give up.
+    // Spawn a task, so that the operation continues if the caller disconnects.
     let (force, stay) = (asked.force, asked.stay);
     let result = tokio::spawn(async move {
         match stay {
@@ -76,7 +76,7 @@ fn refused(error: &LeaveError) -> Response {
     problem(status, title, &error.to_string())
 }
 
-/// 202: it is written down; the node drains, starts again with a new identity, and is a member of the other cluster then.
+/// 202: the request is saved on disk. The node drains, restarts with a new identity and joins the other cluster.
 async fn join(
     State(context): State<Context>,
     asked: Result<Json<Join>, JsonRejection>,
@@ -139,7 +139,7 @@ fn not_joined(error: &JoinError) -> Response {
     problem(status, title, &error.to_string())
 }
 
-/// 202: its clients are being sent to other nodes, and it takes no new ones. 200: it takes clients again.
+/// 202: the node moves its clients to other nodes and refuses new clients. 200: the node accepts clients again.
 async fn drain(
     State(context): State<Context>,
     asked: Result<Json<Drain>, JsonRejection>,
@@ -167,7 +167,7 @@ async fn undo_drain(context: &Context, asked: Drain) -> Response {
     context.orders.drain.send_replace(false);
     let departures = &context.shared.departures;
     let begin = Instant::now();
-    // One that was to leave, and is to stay, takes clients again by itself.
+    // A node whose leave was cancelled accepts clients again by itself, so keep waiting in that case.
     let leaves = || {
         departures.reason() == Some(ReasonCode::ServerMoved)
             && context.shared.cluster().is_leaving()
@@ -184,7 +184,7 @@ async fn undo_drain(context: &Context, asked: Drain) -> Response {
     }
 }
 
-/// 202: nodes with too many clients send some to those with too few; GET says how far that is.
+/// 202: nodes with too many clients move some to nodes with too few. GET reports the progress.
 async fn begin_rebalance(State(context): State<Context>) -> Response {
     if context.shared.departures.reason().is_some() {
         let detail = "this node drains: ask another one";
@@ -205,7 +205,7 @@ async fn rebalanced(State(context): State<Context>) -> Json<Rebalance> {
 }
 
 async fn rebalance_state(context: &Context) -> Rebalance {
-    // Looked at first: the counts are those of its end, then.
+    // Read the flag first: if the rebalance has finished, the counts below are final.
     let running = context.shared.rebalancing.runs();
     let loads = rebalance::loads(context.shared.cluster()).await;
     let counts: Vec<u64> = loads

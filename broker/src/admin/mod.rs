@@ -1,5 +1,5 @@
-//! The admin port: health, readiness, metrics and the API, over HTTP. Without tokens an address that others reach serves
-//! no API; the socket in the data directory, which only the node's own user may open, always does.
+//! The admin port: health, readiness, metrics and the API, over HTTP. Without tokens, the API is not served on an address that
+//! other hosts can reach. The socket in the data directory always serves it, and only the node's user can open that socket.
 
 mod api;
 mod browsers;
@@ -47,7 +47,7 @@ use serving::CONNECTIONS_MAX;
 
 /// The name of the socket in the data directory.
 pub const SOCKET: &str = "admin.sock";
-/// Only the node's own user connects to it.
+/// Only the node's own user may connect to the socket.
 const SOCKET_MODE: u32 = 0o600;
 const SOCKET_BACKLOG: i32 = 1_024;
 const PORT_BACKLOG: i32 = 4_096;
@@ -58,36 +58,36 @@ pub struct Admin {
     listener: TcpListener,
     address: SocketAddr,
     exposure: Exposure,
-    /// None where the data directory takes no socket.
+    /// `None` if the socket could not be created in the data directory.
     socket: Option<(UnixListener, SocketFile)>,
 }
 
-/// What the handlers need.
+/// The state shared by the request handlers.
 #[derive(Clone)]
 pub(crate) struct Context {
     shared: Arc<Shared>,
     reloader: Arc<Reloader>,
     recorder: PrometheusHandle,
-    /// Cancelled once all listeners take clients.
+    /// Cancelled once all listeners accept clients.
     open: CancellationToken,
     orders: Orders,
 }
 
-/// What the node is told to do by its signals and its operators.
+/// Commands for the node, from signals and operators.
 #[derive(Debug, Clone, Default)]
 pub struct Orders {
-    /// True while it is to have no clients: it sends them away and takes no new ones.
+    /// While true, the node disconnects its clients and refuses new clients.
     pub drain: watch::Sender<bool>,
-    /// Cancelled when it is to end.
+    /// Cancelled to stop the node.
     pub stop: CancellationToken,
-    /// Cancelled when it is not to wait any longer for those who drain.
+    /// Cancelled to stop waiting for the drain.
     pub hurry: CancellationToken,
-    /// Cancelled when its process is to start again then, with the data directory as it is by then.
+    /// Cancelled to restart the process after the stop, with the data directory as it is at that time.
     pub again: CancellationToken,
 }
 
 impl Admin {
-    /// Opens the port, and binds the socket in the data directory, which this process has locked. Without the socket the node runs on.
+    /// Opens the port and binds the socket in the already locked data directory. A failure of the socket is only logged.
     pub fn bind(config: &Config, mut port: Port) -> io::Result<Admin> {
         port.open(PORT_BACKLOG)?;
         let listener = TcpListener::from_std(port.into_socket().into())?;
@@ -171,7 +171,7 @@ async fn healthz() -> &'static str {
     "alive\n"
 }
 
-/// 200 when Up, lease held, taking clients, and not leaving; else 503 with the reasons.
+/// 200 if the node is Up, holds its lease, accepts clients and is not leaving. Otherwise 503 with the reasons.
 async fn readyz(State(context): State<Context>) -> Response {
     let status = context.shared.cluster().status();
     let mut reasons = Vec::new();

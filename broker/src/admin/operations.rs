@@ -1,4 +1,4 @@
-//! What an operator asks of a running node: to read its files again, to log more or less.
+//! The API to reload a node's files and to change its log level.
 
 use axum::Json;
 use axum::extract::State;
@@ -20,10 +20,10 @@ pub(super) fn routes() -> axum::Router<Context> {
         .route("/log", post(log))
 }
 
-/// 200 when all was reloaded; else 422, and the problem document tells of every part.
+/// 200 if all parts were reloaded. Otherwise 422, with the result of every part in the problem document.
 async fn reload(State(context): State<Context>) -> Response {
     let reloader = context.reloader;
-    // It reads files, and goes on should the caller give up.
+    // The reload blocks on files, and must continue if the caller disconnects.
     match tokio::task::spawn_blocking(move || reloader.reload()).await {
         Ok(report) if report.parts.iter().all(|part| part.ok) => Json(report).into_response(),
         Ok(report) => not_all(&report),
@@ -54,7 +54,7 @@ fn not_all(report: &Reload) -> Response {
     (status, kind, body.to_string()).into_response()
 }
 
-/// Until a reload, which sets the level of the configuration.
+/// Sets the log level. The next reload restores the configured level.
 async fn log(
     State(context): State<Context>,
     asked: Result<Json<LogLevel>, JsonRejection>,

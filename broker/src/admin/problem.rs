@@ -15,7 +15,7 @@ pub(super) fn problem(status: StatusCode, title: &str, detail: &str) -> Response
         .into_response()
 }
 
-/// Nothing is there.
+/// The handler for unknown paths.
 pub(super) async fn not_found(uri: Uri) -> Response {
     problem(
         StatusCode::NOT_FOUND,

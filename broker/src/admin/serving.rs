@@ -1,5 +1,5 @@
-//! Serves HTTP on the admin port and its socket, to few connections at once. Those that hold one and ask nothing have to make room for the
-//! next caller, so that monitoring is answered whoever else is there. Only a request that has come in full is handled.
+//! Serves HTTP on the admin port and socket, with a small connection limit. New connections evict idle connections, so that
+//! monitoring always gets through. A request is handled only after it has been received completely.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -29,17 +29,17 @@ use tower_service::Service as _;
 
 use super::problem::problem;
 
-/// Connections at once: some monitoring systems and people. Fewer where the process may have few open files.
+/// Connection limit, enough for a few monitoring systems and operators. It is reduced if the open file limit is low.
 pub(super) const CONNECTIONS_MAX: usize = 64;
-/// From the accepted connection to the end of its first request.
+/// Timeout from accepting a connection to the end of its first request.
 const FIRST_REQUEST_MAX: Duration = Duration::from_secs(10);
-/// From the begin of an answer to the end of the next request: monitoring asks once a minute, on the same connection.
+/// Timeout from the start of a response to the end of the next request. Monitoring reuses its connection once a minute.
 const NEXT_REQUEST_MAX: Duration = Duration::from_secs(90);
-/// No request needs more. It is read before anything is judged, so that a caller hears why it is refused.
+/// Size limit of a request body. The body is read before any check, so that a rejected caller receives the reason.
 const BODY_KIB_MAX: usize = 64;
 
-/// Serves until the shutdown, and until what was asked before is answered. A connection never has to make room while its request is worked
-/// on, but it may while it takes the answer: else one that does not read would keep its place.
+/// Serves until shutdown, then finishes the pending requests. A connection is never evicted while its request is processed. It
+/// can be evicted while the response is sent. Otherwise a client that never reads would keep its slot.
 pub(super) async fn serve<L: Listener>(
     mut listener: L,
     routes: Router,
@@ -49,7 +49,7 @@ pub(super) async fn serve<L: Listener>(
     let tasks = TaskTracker::new();
     let accepting = async {
         loop {
-            // It logs what fails, and waits a moment where there are too many open files.
+            // `accept` logs errors itself, and pauses if there are too many open files.
             let (stream, _) = listener.accept().await;
             let permit = places.take(|| ended("room")).await;
             let seat = Seat::new(Arc::clone(places.line()));
@@ -70,7 +70,7 @@ fn ended(reason: &'static str) {
     counter!("flotte_admin_connections_ended_total", "reason" => reason).increment(1);
 }
 
-/// One connection, to its end.
+/// Serves one connection until it closes.
 async fn converse<S>(
     stream: S,
     routes: Router,
@@ -92,7 +92,7 @@ async fn converse<S>(
             told = true;
             connection.as_mut().graceful_shutdown();
         }
-        // How it ended makes no difference to anybody here.
+        // A connection error needs no handling here.
         if connection.as_mut().poll(cx).is_ready() {
             return Poll::Ready(());
         }
@@ -122,7 +122,7 @@ async fn answer(request: Request, mut routes: Router, seat: &Seat) -> Response {
     }
 }
 
-/// Whether a connection has asked for something. While it has not, and while it takes the answer, its time runs, and it may have to go.
+/// The idle state of a connection. Unless a request is being processed, the connection can time out or be evicted.
 struct Seat {
     line: Arc<Line>,
     idle: Mutex<Option<Idle>>,
@@ -154,7 +154,7 @@ impl Seat {
         });
     }
 
-    /// Ready when the connection has to go.
+    /// Ready when the connection has timed out or was evicted.
     fn poll_over(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut idle = self.idle.lock();
         let Some(idle) = &mut *idle else {

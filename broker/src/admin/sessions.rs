@@ -1,4 +1,4 @@
-//! What the cluster keeps of clients, whether they are connected or not, and its end.
+//! The API to list and purge the sessions stored in the cluster, of both connected and offline clients.
 
 use std::collections::BTreeMap;
 
@@ -64,12 +64,12 @@ async fn session(State(context): State<Context>, Path(id): Path<String>) -> Resp
 
 #[derive(Debug, Deserialize)]
 struct PurgeQuery {
-    /// Only if its client is not connected.
+    /// Purge the session only if its client is offline.
     #[serde(default)]
     away: bool,
 }
 
-/// Ends a session for good, as if its expiry had passed; its client is closed first, if it is connected.
+/// Ends a session as if it had expired. A connected client is disconnected first.
 async fn purge(
     State(context): State<Context>,
     Path(id): Path<String>,
@@ -106,7 +106,7 @@ async fn purge(
     }
 }
 
-/// Closes the connection of a client, whose session may end with it. False = it was not connected.
+/// Disconnects a client, which may also end its session. Returns `false` if the client was not connected.
 async fn closed(shared: &Shared, client: &Bytes) -> bool {
     let answers = ask_all(shared, ClientsAsk::Kick(client.clone())).await;
     let mut kicked = answers.given.iter().map(|(_, response)| response.kicked());
@@ -141,7 +141,7 @@ pub(super) async fn page_of(
     }
 }
 
-/// Only the node of a connected client knows what is in flight to it. `kept` is in the order of the clients' ids.
+/// Fills in the in-flight counts, which only a client's home node knows. `kept` must be sorted by client id.
 async fn ask_owners(shared: &Shared, kept: &mut [KeptClient]) {
     let has_messages = |one: &&KeptClient| one.queue.is_some_and(|queue| queue.messages > 0);
     let connected = kept.iter().filter(|one| one.offline_since_ms.is_none());
@@ -162,14 +162,14 @@ async fn ask_owners(shared: &Shared, kept: &mut [KeptClient]) {
     }
 }
 
-/// Every replica of a group knows all its clients, so most are named by several nodes.
+/// Merges the nodes' pages and removes duplicates: every replica of a group reports all clients of that group.
 fn merge(
     responses: impl Iterator<Item = ClientsResponse>,
     limit: usize,
 ) -> (impl Iterator<Item = KeptClient>, bool) {
     let mut all: BTreeMap<Bytes, KeptClient> = BTreeMap::new();
     let mut more = false;
-    // What comes behind the end of a node's page is not known yet.
+    // Stop where the earliest truncated page ends: that node's later items are not known yet.
     let mut horizon: Option<Bytes> = None;
     for response in responses {
         if response.more
@@ -193,7 +193,7 @@ fn merge(
     (all.into_values().take(limit), more)
 }
 
-/// What nodes are called, and which of them keep a group.
+/// The names of the nodes, and the nodes that hold each group's replicas.
 pub(super) struct Names {
     nodes: BTreeMap<u64, String>,
     replicas: BTreeMap<GroupId, Vec<NodeId>>,

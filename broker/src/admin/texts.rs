@@ -1,4 +1,4 @@
-//! Answers of the API as terminals and browsers can show them: they hold what clients chose. It stays the same JSON.
+//! Makes API responses safe for terminals and browsers, as they contain text from clients. The JSON value is unchanged.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 
 use crate::visible;
 
-/// Writes what is hidden in the texts of an answer as escapes of JSON. An answer is in memory as a whole.
+/// Replaces unprintable characters in a response with JSON escapes. The whole response is already in memory.
 pub(super) async fn shown(answer: Response) -> Response {
     let (head, body) = answer.into_parts();
     let Ok(bytes) = to_bytes(body, usize::MAX).await else {

@@ -1,4 +1,4 @@
-//! Topics for operators: who has subscribed here, where a topic goes, what is retained.
+//! The API for topics: local subscriptions, routes and retained messages.
 
 use std::sync::Arc;
 
@@ -34,13 +34,13 @@ pub(super) fn routes() -> axum::Router<Context> {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SubscriptionsQuery {
-    /// Of this client only.
+    /// List only the subscriptions of this client.
     client: Option<String>,
     limit: Option<usize>,
     cursor: Option<String>,
 }
 
-/// Of the sessions of this node, session by session: a page may end a little beyond its limit.
+/// Lists the subscriptions on this node. A session is never split across pages, so a page may exceed the limit.
 async fn subscriptions(
     State(context): State<Context>,
     Query(query): Query<SubscriptionsQuery>,
@@ -79,7 +79,7 @@ async fn subscriptions(
     Json(model::Page::of_one_node(items, next))
 }
 
-/// Those of a client that is not connected here, where a replica on this node keeps its session.
+/// The subscriptions of a client that is not connected here, if a local replica holds its session.
 fn kept_subscriptions(shared: &Shared, client: &str) -> Vec<model::Subscription> {
     let all = shared.cluster().kept_subscriptions(client.as_bytes());
     let shown = all.into_iter().flatten().filter_map(|one| {
@@ -104,7 +104,7 @@ fn no_topic(error: &impl ToString) -> Response {
     problem(StatusCode::BAD_REQUEST, "No topic", &error.to_string())
 }
 
-/// Where a message to a topic goes, as this node's replica has it.
+/// The routes that match a topic, according to this node's replica.
 async fn destinations(State(context): State<Context>, Query(query): Query<TopicQuery>) -> Response {
     let topic = match TopicName::try_from(query.topic.as_str()) {
         Ok(topic) => topic,
@@ -147,9 +147,9 @@ async fn destinations(State(context): State<Context>, Query(query): Query<TopicQ
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RetainedQuery {
-    /// One message, with its payload.
+    /// Return only the message of this topic, with its payload.
     topic: Option<String>,
-    /// Those that match; unset: all but those of `$`.
+    /// List the messages that match this filter. The default is `#`, which excludes `$` topics.
     filter: Option<String>,
     limit: Option<usize>,
     cursor: Option<String>,
@@ -210,7 +210,7 @@ fn shown(stored: &Stored, left_ms: Option<u64>, whole: bool) -> model::Retained 
     }
 }
 
-/// Removes the retained message of a topic; nobody gets anything for it.
+/// Removes the retained message of a topic. Subscribers are not notified.
 async fn delete(State(context): State<Context>, Query(query): Query<TopicQuery>) -> Response {
     let topic = match TopicName::try_from(query.topic.as_str()) {
         Ok(topic) => topic,

@@ -1,4 +1,4 @@
-//! Why a client gets the messages of a topic, or does not: what its node and the groups know, put into words.
+//! Explains why a client does or does not receive the messages of a topic, using data from its node and session group.
 
 use std::sync::Arc;
 
@@ -63,7 +63,7 @@ async fn why(State(context): State<Context>, Query(query): Query<WhyQuery>) -> R
     Json(facts.explain(query)).into_response()
 }
 
-/// What this node knows.
+/// The client's matching subscriptions, from its session on this node or from a local replica.
 pub(super) fn known(shared: &Shared, ask: &WhyAsk) -> Option<Why> {
     let topic = std::str::from_utf8(&ask.topic).ok()?;
     let topic = TopicName::try_from(topic).ok()?;
@@ -117,7 +117,7 @@ fn kept(shared: &Shared, client: &Bytes, topic: &TopicName) -> Option<Why> {
 
 struct Facts {
     found: Why,
-    /// Of a client that is connected.
+    /// `None` if the client is offline.
     client: Option<model::Client>,
     kept: Option<model::Session>,
 }
