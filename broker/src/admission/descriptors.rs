@@ -1,6 +1,6 @@
-//! Keeps descriptors for the node itself, whatever clients do. Whoever opens something gets the lowest free number; sockets of clients are
-//! moved to numbers from a mark on, so that journal, snapshots and links always find one below it. This holds without any counting, and
-//! also where an operator lowers the limit of a running process.
+//! Reserves file descriptors for the node itself. The kernel always assigns the lowest free number. Client sockets are moved to
+//! numbers above a threshold, so the journal, snapshots and links always find a number below it. This needs no counting, and
+//! still works if an operator lowers the limit of the running process.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::sync::OnceLock;
@@ -11,20 +11,20 @@ use tracing::warn;
 
 use crate::transport::Accepted;
 
-/// What a node is taken to have open where the system does not tell.
+/// The assumed number of open files if `/proc` cannot be read.
 const OPEN_USUALLY: usize = 64;
-/// So many places are made free before they are needed, at most.
+/// Maximum number of descriptors freed before they are needed.
 const AHEAD_MAX: usize = 64;
 
-/// The numbers that are for clients.
+/// The range of descriptor numbers for clients.
 #[derive(Debug, Default)]
 pub struct Descriptors {
-    /// The lowest of them; set when the node has opened what it needs to serve.
+    /// The lowest number of the range. Set once the node has opened its own files.
     first: OnceLock<RawFd>,
 }
 
 impl Descriptors {
-    /// The node has opened all that it needs to serve: what clients get begins above that and above the reserve. `wanted` is
+    /// Starts the client range above the open files and the reserve. Call it once the node has opened its own files. `wanted` is
     /// `limits.max_connections`.
     pub fn begin(&self, wanted: Option<u32>) {
         let open = std::fs::read_dir("/proc/self/fd").map_or(OPEN_USUALLY, Iterator::count);
@@ -44,19 +44,19 @@ impl Descriptors {
         self.first.get().copied().unwrap_or(0)
     }
 
-    /// How many clients there may be at once, as far as the limit of this moment allows.
+    /// How many clients fit under the current limit of open files.
     pub fn clients_max(&self) -> usize {
         let first = u64::try_from(self.first()).unwrap_or(0);
         usize::try_from(limit().saturating_sub(first)).unwrap_or(usize::MAX)
     }
 
-    /// Whether so many clients leave nearly no room for others.
+    /// Whether this many clients nearly exhaust the range.
     pub fn are_short(&self, clients: usize) -> bool {
         let max = self.clients_max();
         clients + (max / 16).clamp(1, AHEAD_MAX) >= max
     }
 
-    /// Gives the socket of a client one of the numbers for clients. Err = none is left; it still has one of the node's.
+    /// Moves a client socket into the client range. If the range is full, `Err` returns it with its reserved number.
     pub fn set_apart(&self, socket: Accepted) -> Result<Accepted, Accepted> {
         let (is_apart, moved) = match &socket {
             Accepted::Tcp(stream) => self.above(stream),
@@ -70,7 +70,7 @@ impl Descriptors {
         }
     }
 
-    /// Whether a socket has such a number already, and else the same socket with one.
+    /// Returns whether the socket is already in the client range and, if not, a duplicate in that range.
     fn above(&self, socket: &(impl AsFd + AsRawFd)) -> (bool, Option<OwnedFd>) {
         let is_apart = socket.as_raw_fd() >= self.first();
         let moved = (!is_apart).then(|| fcntl_dupfd_cloexec(socket, self.first()).ok());

@@ -1,4 +1,4 @@
-//! Clients that connect again and again. Pure; bounded, as it remembers hashes of few clients and forgets the old ones.
+//! Detects clients that reconnect too often. Pure. Stores a bounded number of client hashes and drops expired entries.
 
 use std::hash::BuildHasher;
 
@@ -7,21 +7,21 @@ use hashbrown::HashMap;
 
 use crate::auth::acl::Subject;
 
-/// Clients that are remembered; past it those that came long ago are forgotten, and further ones are not looked at.
+/// Maximum number of tracked clients. At the limit, expired entries are dropped. Clients that do not fit are not checked.
 const CLIENTS_MAX: usize = 65_536;
 
-/// When a client comes too often.
+/// The thresholds for flapping.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// This often within the window is fine.
+    /// Connects allowed within one window.
     pub connects_max: u32,
-    /// Over how long they are counted.
+    /// The length of the window.
     pub window_us: u64,
-    /// How long the client is not taken then.
+    /// How long a flapping client is banned.
     pub ban_us: u64,
 }
 
-/// What is known of the clients that came lately.
+/// The connect counts of recent clients.
 #[derive(Debug, Default)]
 pub struct Flapping {
     hasher: RandomState,
@@ -36,7 +36,7 @@ struct Lately {
 }
 
 impl Flapping {
-    /// A client connects. Whether it may not, as it comes too often. Another user who comes with its identifier does not count.
+    /// Counts a connect and returns whether the client is banned. Each pair of user and client id is counted separately.
     pub fn connects(&mut self, who: &Subject, limits: Limits, now_us: u64) -> bool {
         let name = (who.username.as_deref(), who.client.as_str());
         let key = self.hasher.hash_one(name);

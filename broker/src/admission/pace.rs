@@ -1,16 +1,16 @@
-//! A rate as a moment: until when what has come so far is paid for. Pure, 8 bytes, no timer.
+//! A rate limiter stored as one timestamp: the time until which the budget is spent. Pure, 8 bytes, no timer.
 
-/// What may come at once: that of a second.
+/// The allowed burst: the budget of one second.
 const BURST_US: u64 = 1_000_000;
 
-/// How far a rate is used.
+/// The used budget of one rate limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pace {
     paid_until_us: u64,
 }
 
 impl Pace {
-    /// Takes so much if it is within the rate of so much a second.
+    /// Consumes `amount` and returns `true` if that stays within `rate` per second.
     pub fn take(&mut self, now_us: u64, amount: u64, rate: u64) -> bool {
         let mut next = *self;
         let within = next.add(now_us, amount, rate) == 0;
@@ -20,7 +20,7 @@ impl Pace {
         within
     }
 
-    /// Adds what has come. Returns for how many microseconds nothing more should come; no rate (0) means no limit.
+    /// Always consumes `amount`. Returns how long to pause, in microseconds. A rate of 0 means no limit.
     pub fn add(&mut self, now_us: u64, amount: u64, rate: u64) -> u64 {
         if rate == 0 {
             return 0;
@@ -54,7 +54,7 @@ mod tests {
         let mut pace = Pace::default();
         assert_eq!(pace.add(5, 100, 100), 0);
         assert_eq!(pace.add(5, 50, 100), SECOND / 2);
-        // Waited for as long as that, and no longer.
+        // After exactly that pause, the debt is paid.
         assert_eq!(pace.add(5 + SECOND / 2, 0, 100), 0);
         assert!(pace.add(5 + SECOND / 2, 1, 100) > 0);
     }

@@ -1,26 +1,26 @@
-//! A time in which there are too many open files, for all listeners together: with a few clients that can be accepted between.
+//! Tracks a shortage of file descriptors across all listeners. A few accepted clients in between do not end the shortage.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// It is over when there was none for so long; until then it is one, and told once.
+/// A shortage ends after this long without a new occurrence. Each shortage is logged once.
 const SPELL: Duration = Duration::from_secs(5);
 
-/// When there was no room for a client, or nearly none.
+/// Records when the descriptors for clients last ran out, or nearly ran out.
 #[derive(Debug, Default)]
 pub struct Shortage {
-    /// None once its end was told.
+    /// `None` once the end of the shortage has been reported.
     last: Mutex<Option<Instant>>,
 }
 
 impl Shortage {
-    /// There is no room. Says whether this is the begin.
+    /// Records that descriptors are short. Returns whether this starts a new shortage.
     pub fn begins(&self) -> bool {
         self.last.lock().replace(Instant::now()).is_none()
     }
 
-    /// There is room. Says whether it is over with that.
+    /// Call this when descriptors are available. Returns whether a shortage has just ended.
     pub fn ends(&self) -> bool {
         let mut last = self.last.lock();
         let over = last.is_some_and(|last| last.elapsed() >= SPELL);
@@ -30,7 +30,7 @@ impl Shortage {
         over
     }
 
-    /// Whether it lasts.
+    /// Whether a shortage is in progress.
     pub fn lasts(&self) -> bool {
         let last = self.last.lock();
         last.is_some_and(|last| last.elapsed() < SPELL)
