@@ -1,5 +1,5 @@
-//! The fields of events and spans in the text log, as the library writes them, but each on its line: whatever clients chose
-//! goes through here.
+//! Formats event and span fields for the text log like `tracing_subscriber` does, but escapes line breaks and other unprintable
+//! characters. All logged text from clients passes through here.
 
 use std::fmt::{self, Debug, Write as _};
 
@@ -28,7 +28,6 @@ impl<'writer> FormatFields<'writer> for Fields {
 
 struct Line<'writer> {
     writer: Writer<'writer>,
-    /// What stands before the next field.
     separator: &'static str,
     result: fmt::Result,
 }
@@ -39,7 +38,7 @@ impl Line<'_> {
         self.separator = " ";
         if name != "message" {
             match self.writer.has_ansi_escapes() {
-                // The name in italics, the sign dimmed.
+                // The name in italics, the `=` dimmed.
                 true => write!(self.writer, "\x1b[3m{name}\x1b[0m\x1b[2m=\x1b[0m")?,
                 false => write!(self.writer, "{name}=")?,
             }
@@ -58,7 +57,7 @@ impl Visit for Line<'_> {
 
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let name = field.name();
-        // What comes from the crate `log` has its target and line in fields, too.
+        // Events from the `log` crate repeat their target and line in `log.*` fields. Skip those fields.
         if self.result.is_ok() && !name.starts_with("log.") {
             self.result = self.write(name.trim_start_matches("r#"), value);
         }
