@@ -1,4 +1,4 @@
-//! What is counted on hot paths: each thread adds to counters of its own cache lines, and whoever asks sums them up.
+//! Sharded counters for hot paths. Each thread writes to its own cache lines, and a reader sums the shards.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -17,13 +17,13 @@ const TYPES: usize = 16;
 pub struct Count(usize);
 
 impl Count {
-    /// Copies taken in.
+    /// Copies accepted.
     pub const ACCEPTED: Count = Count(0);
     /// Copies delivered.
     pub const DELIVERED: Count = Count(1);
     /// Copies that expired.
     pub const EXPIRED: Count = Count(2);
-    /// Messages that matched nobody.
+    /// Messages that matched no subscription.
     pub const UNMATCHED: Count = Count(3);
     /// QoS 0 messages that a full link dropped.
     pub const LINK_DROPPED: Count = Count(4);
@@ -35,9 +35,9 @@ impl Count {
     pub const PAYLOAD_IN: Count = Count(7);
     /// Payload bytes of PUBLISHes to clients.
     pub const PAYLOAD_OUT: Count = Count(8);
-    /// Publishes that were not read on at once, as their client is over its rate.
+    /// Publishes after which reading paused because the client exceeded its rate limit.
     pub const HELD_BY_RATE: Count = Count(9);
-    /// The same, as the node is over its memory mark.
+    /// Publishes after which reading paused because memory was short.
     pub const HELD_BY_MEMORY: Count = Count(10);
     /// Sockets that were accepted and given to a worker.
     pub const SOCKETS: Count = Count(11);
@@ -57,7 +57,7 @@ impl Count {
         Count(Self::RECEIVED + qos as usize)
     }
 
-    /// PUBLISHes to clients, repetitions included.
+    /// PUBLISHes to clients, including retransmissions.
     pub const fn sent(qos: QoS) -> Count {
         Count(Self::SENT + qos as usize)
     }
@@ -67,22 +67,22 @@ impl Count {
         Count(Self::DROPPED + reason as usize)
     }
 
-    /// Packets from clients, but for PUBLISH, which is counted by QoS.
+    /// Packets from clients, except PUBLISH, which is counted by QoS.
     pub const fn packets_in(kind: PacketType) -> Count {
         Count(Self::PACKETS_IN + kind as usize)
     }
 
-    /// Packets to clients, but for PUBLISH.
+    /// Packets to clients, except PUBLISH.
     pub const fn packets_out(kind: PacketType) -> Count {
         Count(Self::PACKETS_OUT + kind as usize)
     }
 
-    /// Adds to it.
+    /// Adds to the counter.
     pub fn add(self, more: u64) {
         SHARD.with(|shard| COUNTS[shard.get()].0[self.0].fetch_add(more, Ordering::Relaxed));
     }
 
-    /// Its sum over all threads.
+    /// The sum over all threads.
     pub fn total(self) -> u64 {
         let shards = COUNTS.iter();
         shards

@@ -239,7 +239,7 @@ fn describe_cluster() {
     describe_waiting();
 }
 
-/// What waits for other nodes, or is kept for them.
+/// Describes the metrics of link queues and pending proposals.
 fn describe_waiting() {
     describe_gauge!(
         "flotte_link_queue_messages",

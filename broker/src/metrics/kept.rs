@@ -1,14 +1,14 @@
-//! What became of the copies that session groups keep, as the node tells it that leads a group.
+//! Metrics of the message copies stored in session groups. The leader of each group reports them.
 //!
-//! These numbers are part of the replicated state: they go on over restarts, and move with the leadership. So each group has series of its
-//! own, by a label, beside that of the copies which the node itself holds. A series that ends here and goes on elsewhere is no counter that
-//! was reset, and no jump of another one. The recorder keeps every series for as long as the process runs, so these are written here.
+//! The counts are replicated state: they survive restarts and move with the leadership. So each group has its own labelled
+//! series, next to the node's series. A leader change then causes no counter reset and no jump in another series. The series are
+//! rendered here because the recorder never removes a series.
 
 use std::fmt::Write;
 
 use flotte_cluster::handle::LedSessions;
 
-/// Puts the series of these groups beside the others of the same metrics.
+/// Inserts the series of these groups into the rendered metrics.
 pub fn insert(text: &mut String, led: &[LedSessions]) {
     let families = [
         (
@@ -27,7 +27,7 @@ pub fn insert(text: &mut String, led: &[LedSessions]) {
                 let _ = writeln!(lines, "{name}{{group=\"{}\"{label}}} {copies}", group.group);
             }
         }
-        // All series of a metric stand together, behind the line with its type.
+        // All series of a metric must follow its `# TYPE` line as one block.
         let head = format!("# TYPE {name} ");
         let line = text.find(&head);
         let behind = line.and_then(|at| Some(at + text[at..].find('\n')? + 1));
@@ -35,7 +35,7 @@ pub fn insert(text: &mut String, led: &[LedSessions]) {
     }
 }
 
-/// More labels, and a number of copies.
+/// Pairs of additional labels and a number of copies.
 type Samples = Vec<(String, u64)>;
 
 fn one(copies: u64) -> Samples {

@@ -1,10 +1,10 @@
-//! What the system says of this process, under the names that Prometheus has for it.
+//! Process statistics from the operating system, under the standard Prometheus names.
 
 use std::fmt::Write;
 
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge};
 
-/// What `/proc` says of this process at one moment; what cannot be read is none.
+/// A snapshot of this process from `/proc`. Unreadable values are `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Process {
     /// CPU time in user and system mode.
@@ -15,7 +15,7 @@ pub struct Process {
     pub virtual_bytes: Option<u64>,
     /// Threads.
     pub threads: Option<u64>,
-    /// Since the epoch.
+    /// Start time since the Unix epoch.
     pub start_s: Option<f64>,
 }
 
@@ -31,7 +31,7 @@ fn resident_of(statm: &str, page_bytes: u64) -> Option<u64> {
 }
 
 impl Process {
-    /// As it is now.
+    /// Reads the current values.
     pub fn now() -> Process {
         let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
         let system = std::fs::read_to_string("/proc/stat").unwrap_or_default();
@@ -40,7 +40,7 @@ impl Process {
     }
 }
 
-/// Fields of `/proc/PID/stat` behind the name, which may hold anything, counted from the state.
+/// Parses `/proc/PID/stat`. The process name may contain any character, so fields are indexed from the state after it.
 fn parse(stat: &str, system: &str, ticks: u64, page_bytes: u64) -> Process {
     let Some((_, rest)) = stat.rsplit_once(')') else {
         return Process::default();
@@ -62,7 +62,7 @@ fn parse(stat: &str, system: &str, ticks: u64, page_bytes: u64) -> Process {
     }
 }
 
-/// What is told of the process as a whole, of its open files and of those who hold them.
+/// Describes and initializes the metrics of the process, its open files and evicted connections.
 pub(super) fn describe() {
     describe_histogram!(
         "flotte_event_loop_lag_seconds",
@@ -103,10 +103,10 @@ pub(super) fn describe() {
     }
 }
 
-/// Appends all of it as Prometheus reads it: the recorder knows whole numbers only for counters.
+/// Appends the process metrics in the Prometheus format. Bypasses the recorder, whose counters are integers only.
 pub(super) fn render(text: &mut String) {
     let process = Process::now();
-    // One of them is the directory itself.
+    // Do not count the descriptor that reads the directory.
     let open = std::fs::read_dir("/proc/self/fd").map(|all| all.count().saturating_sub(1) as f64);
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let number = |value: Option<u64>| value.map(|value| value as f64);
@@ -142,7 +142,7 @@ pub(super) fn render(text: &mut String) {
             "gauge"
         };
         if let Some(value) = value {
-            // Writing to a text does not fail.
+            // Writing to a `String` cannot fail.
             let _ = writeln!(
                 text,
                 "# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}\n"

@@ -1,13 +1,13 @@
-//! The lag of each shared subscription whose queue a group keeps, by its name. Clients choose these names, so the number of series is
-//! limited, and a series ends with its queue. The recorder would keep it for ever, so these are written here.
+//! The lag of shared subscriptions queued in session groups, by share name. Clients choose the names, so the number of series is
+//! limited and a series ends with its queue. They are rendered here because the recorder never removes a series.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// Names that a node tells of: those with the most messages.
+/// Maximum share names that a node reports. The longest queues are chosen.
 const NAMES_MAX: usize = 100;
-/// A longer name is cut.
+/// Longer names are truncated.
 const NAME_CHARS_MAX: usize = 64;
 
 /// Messages that no member has acknowledged, and the age of the oldest in ms, by name.
@@ -15,7 +15,7 @@ const NAME_CHARS_MAX: usize = 64;
 pub struct ShareLags(BTreeMap<String, (u64, u64)>);
 
 impl ShareLags {
-    /// Adds the queue of `$share/NAME/FILTER` to the others of its name.
+    /// Adds the queue of `$share/NAME/FILTER` to the totals for `NAME`.
     pub fn add(&mut self, share: &str, messages: u64, age_ms: u64) {
         let name = share.split('/').nth(1).unwrap_or_default();
         let plain = |one: char| match one == '"' || one == '\\' || one.is_control() {
@@ -27,7 +27,7 @@ impl ShareLags {
         *lag = (lag.0 + messages, lag.1.max(age_ms));
     }
 
-    /// Appends the series as Prometheus reads them.
+    /// Appends the series in the Prometheus text format.
     pub fn render(&self, text: &mut String) {
         let mut longest: Vec<_> = self.0.iter().collect();
         longest.sort_by_key(|(_, lag)| Reverse(**lag));
