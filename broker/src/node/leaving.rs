@@ -1,4 +1,4 @@
-//! How a node gets rid of its clients, takes them again where that is taken back, and says its last word in the cluster.
+//! How a node drains its clients, accepts clients again if the drain is cancelled, and finally stops or leaves the cluster.
 
 use std::time::Duration;
 
@@ -10,15 +10,15 @@ use tracing::info;
 use super::Running;
 use crate::drain::{self, Departure};
 
-/// How long a node that has left its cluster says so: whoever waits for that asks several times a second.
+/// How long a node keeps reporting that it has left the cluster. Waiting callers poll several times a second.
 const LEFT_TOLD: Duration = Duration::from_secs(1);
-/// How long clients that no other node would take have for what waits for them.
+/// Time for clients to receive their queued messages when no other node could accept them.
 const ALONE_MAX: Duration = Duration::from_secs(1);
 const ALONE_LOOK: Duration = Duration::from_millis(100);
 
 impl Running {
-    /// Resolves when the node is to end and its clients are gone: it is told to, or leaves its cluster. Only drained, it goes on
-    /// without clients until that is taken back.
+    /// Resolves when the node must exit (it was stopped, or leaves the cluster) and its clients are gone. A node that is only
+    /// drained keeps running without clients until the drain is cancelled.
     pub(super) async fn ordered(&self) -> Departure {
         loop {
             let stop = &self.orders.stop;
@@ -50,7 +50,7 @@ impl Running {
         }
     }
 
-    /// Resolves when nothing is left of what sends the clients away.
+    /// Resolves when every reason for the drain has been cancelled.
     async fn taken_back(&self, departure: Departure) {
         let mut drain = self.orders.drain.subscribe();
         loop {
@@ -76,20 +76,20 @@ impl Running {
         info!("takes clients again");
     }
 
-    /// When the time is over for a drain that begins now.
+    /// The deadline of a drain that starts now.
     fn drained_by(&self) -> Instant {
         let time = u64::from(self.shared.config.cluster.drain_timeout_s);
         Instant::now() + Duration::from_secs(time)
     }
 
-    /// Says until when there was time for that.
+    /// Drains all clients. Returns the deadline of this drain.
     async fn send_clients_away(&self, departure: Departure) -> Instant {
         info!(?departure, "draining");
         let hurry = self.orders.hurry.child_token();
         let until = self.drained_by();
         self.shared.departures.begin(departure);
         let gone = async {
-            // Before the clients, so that what they ask for meanwhile and at the other nodes has a leader that stays.
+            // Hand over leadership first, so that client requests during the drain reach a leader that stays.
             let _ = hurry.run_until_cancelled(self.cluster.drain()).await;
             self.shared.router.leave();
             drain::send_away(&self.shared, until, &hurry).await;
@@ -102,12 +102,11 @@ impl Running {
         until
     }
 
-    /// A node that ends does not wait for what its clients do not acknowledge where no other node would take them: there is nowhere to
-    /// send them.
+    /// Cuts the drain of a stopping node short if no other node serves, as the clients have nowhere to go. Never resolves.
     async fn hurries_alone(&self, hurry: &CancellationToken) {
         self.orders.stop.cancelled().await;
         let me = self.cluster.node_id();
-        // The others may be about to end, too.
+        // Keep checking, because the other nodes may be about to stop too.
         while self.cluster.serving().iter().any(|(id, _)| *id != me) {
             tokio::time::sleep(ALONE_LOOK).await;
         }
@@ -116,15 +115,15 @@ impl Running {
         std::future::pending().await
     }
 
-    /// Where all nodes are stopped at once, those with more clients need the others to commit how their connections end: else the
-    /// next start would publish their wills.
+    /// Waits for other draining nodes. If all nodes stop at once, the slower nodes need this node to commit their disconnects.
+    /// Otherwise the next start would publish the wills of their clients.
     async fn stay_for_others(&self, until: Instant) {
         let others_are_done = async {
             loop {
                 let others = self.cluster.others_leaving().into_iter();
                 let loads = others.map(|id| self.cluster.load(id, None));
                 let loads = futures::future::join_all(loads).await;
-                // One that does not answer is gone soon, or is asked again.
+                // A node that does not respond is asked again until it disappears from the list.
                 let is_done =
                     |load: &Option<Load>| load.is_some_and(|load| load.clients + load.closing == 0);
                 if loads.iter().all(is_done) {
@@ -137,8 +136,8 @@ impl Running {
         let _ = self.orders.hurry.run_until_cancelled(limited).await;
     }
 
-    /// The last word in the cluster. A member that has left goes on answering for a moment, so that whoever waits for that hears it; one
-    /// that is to stay after all, though it was on its way out, starts again.
+    /// Shuts down the cluster side of the node. A member that has left keeps responding briefly, so that waiting callers see the
+    /// result. If the leave was cancelled at the last moment, the node restarts.
     pub(super) async fn say_goodbye(&self, departure: Departure) {
         if self.cluster.shutdown().await {
             tokio::time::sleep(LEFT_TOLD).await;

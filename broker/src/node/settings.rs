@@ -1,4 +1,4 @@
-//! What sessions and the cluster are told of the configuration.
+//! Converts the configuration into the settings for sessions and for the cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::config::{self, Config, DiscoverDns};
 use crate::listener::{Listener, endpoints};
 use crate::session::Limits;
 
-/// So many windows of a client may be sent before the cluster knows that the first of them is done.
+/// How many in-flight windows may be sent to a client before the acknowledgements of the first are committed.
 const WINDOWS: u32 = 4;
-/// Below the number of packet ids, so that none is used again before the cluster knows that it is free.
+/// Less than the number of packet ids, so that no id is reused before the cluster knows that it is free.
 const REACH_MAX: u32 = 32_766;
 
 /// The limits of sessions.
@@ -28,7 +28,7 @@ pub(super) fn limits(config: &Config) -> Limits {
         queue_max_bytes: session.queue_max_bytes.as_usize(),
         overflow: match session.overflow {
             config::session::Overflow::DropOld => Overflow::DropOld,
-            // What a node holds in memory may be published at any other one, which hears only that the message is there.
+            // An in-memory queue cannot refuse: the publisher may be on another node, which learns only of the arrival.
             config::session::Overflow::DropNew | config::session::Overflow::Refuse => {
                 Overflow::DropNew
             }
@@ -49,14 +49,14 @@ pub(super) fn limits(config: &Config) -> Limits {
     }
 }
 
-/// What the cluster keeps for a client of this node.
+/// The limits of a durable session's queue, for clients of this node.
 fn queue_limits(session: &config::session::Config) -> QueueLimits {
     let overflow = match session.overflow {
         config::session::Overflow::DropOld => wire::Overflow::DropOld,
         config::session::Overflow::DropNew => wire::Overflow::DropNew,
         config::session::Overflow::Refuse => wire::Overflow::Refuse,
     };
-    // Acknowledgements are told the cluster a moment later, and the client is to be sent on meanwhile.
+    // Acknowledgements are committed with a short delay, and delivery must continue during that delay.
     let reach = u32::from(session.inflight_max) * WINDOWS;
     QueueLimits {
         messages: session.queue_max_messages,
@@ -80,7 +80,7 @@ fn discover(name: &DiscoverDns) -> Discover {
     }
 }
 
-/// What the cluster's part of the node is told.
+/// Builds the configuration for the cluster side of the node.
 pub(super) fn cluster_config(
     config: &Config,
     bind: SocketAddr,
