@@ -1,31 +1,31 @@
-//! A count of the sessions of this node. It walks over all of them, so it is taken only when somebody asks.
+//! Counts the sessions of this node. This scans all sessions, so it runs only on demand.
 
 use crate::connection::Shared;
 
-/// What there was at one moment.
+/// A snapshot of the counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Census {
-    /// Sessions: live and durable, and of each offline and connected. One that the cluster keeps counts here while its client is
-    /// connected here; without its client, where its group is led.
+    /// Session counts, indexed as `[durable][connected]`. A replicated session counts on the node that its client is connected
+    /// to. While the client is offline, it counts on the leader of its group.
     pub sessions: [[u64; 2]; 2],
     /// Copies that this node holds, in flight included.
     pub copies: u64,
-    /// Those in the queues of the groups that it leads.
+    /// Copies queued in the groups that this node leads.
     pub kept_copies: u64,
     /// Queues that are nearly full.
     pub nearly_full: u64,
-    /// Of them those sent and not done.
+    /// Copies sent and not yet fully acknowledged.
     pub inflight: u64,
-    /// Their bytes.
+    /// Bytes of `copies` and `kept_copies`.
     pub copy_bytes: u64,
-    /// Ordinary subscriptions, and all of durable sessions without their clients.
+    /// Ordinary subscriptions, plus all subscriptions of offline durable sessions.
     pub subscriptions: u64,
-    /// Shared ones.
+    /// Shared subscriptions of the sessions on this node.
     pub shared_subscriptions: u64,
 }
 
 impl Census {
-    /// Counts.
+    /// Counts the local sessions and the sessions of the groups that this node leads.
     pub fn take(shared: &Shared) -> Census {
         let mut census = Census::default();
         for session in shared.registry.all() {
@@ -62,7 +62,7 @@ impl Census {
         self.sessions[0][1] + self.sessions[1][1]
     }
 
-    /// Sessions without their clients.
+    /// Sessions whose clients are offline.
     pub fn offline(&self) -> u64 {
         self.sessions[0][0] + self.sessions[1][0]
     }

@@ -1,5 +1,5 @@
-//! Load averages as Mosquitto has them: what happens in a minute, over the last 1, 5 and 15 minutes, each moment weighing
-//! less the longer ago it is. Pure: the totals are an argument.
+//! Load averages as in Mosquitto: events per minute, as exponential moving averages over 1, 5 and 15 minutes. Pure: the totals
+//! are an argument.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use flotte_mqtt::session::DropReason;
 
 use crate::metrics::{Count, packets_in, packets_out};
 
-/// Topic part and length of each average.
+/// The topic level and the period in seconds of each average.
 const SPANS: [(&str, f64); 3] = [("1min", 60.0), ("5min", 300.0), ("15min", 900.0)];
 
-/// What is averaged.
+/// The averaged counters.
 const NAMES: [&str; 9] = [
     "messages/received",
     "messages/sent",
@@ -24,12 +24,12 @@ const NAMES: [&str; 9] = [
     "sockets",
 ];
 
-/// What has happened since the start, in the order of the names.
+/// The counter totals since startup, in the order of `NAMES`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals([u64; NAMES.len()]);
 
 impl Totals {
-    /// As it is now.
+    /// Reads the current totals.
     pub fn now() -> Totals {
         Totals([
             all_in(),
@@ -55,7 +55,7 @@ pub fn all_out() -> u64 {
     PacketType::ALL.iter().map(|kind| packets_out(*kind)).sum()
 }
 
-/// Copies dropped, whatever for.
+/// Copies dropped for any reason.
 pub fn dropped() -> u64 {
     let reasons = DropReason::ALL.into_iter();
     reasons.map(|reason| Count::dropped(reason).total()).sum()
@@ -70,7 +70,7 @@ pub struct Loads {
 }
 
 impl Loads {
-    /// Nothing has happened yet; a turn comes once in each interval.
+    /// Starts all averages at zero. Call `turn` once per `interval`.
     pub fn new(interval: Duration) -> Loads {
         Loads {
             interval_s: interval.as_secs_f64(),
@@ -79,7 +79,7 @@ impl Loads {
         }
     }
 
-    /// An interval is over.
+    /// Updates the averages at the end of an interval.
     pub fn turn(&mut self, totals: &Totals) {
         for (at, averages) in self.averages.iter_mut().enumerate() {
             let more = totals.0[at].saturating_sub(self.last.0[at]);
@@ -92,7 +92,7 @@ impl Loads {
         self.last = *totals;
     }
 
-    /// Topic parts and values.
+    /// The topic suffix and value of each average.
     pub fn values(&self) -> impl Iterator<Item = (String, f64)> {
         NAMES.iter().zip(&self.averages).flat_map(|(name, values)| {
             let spans = SPANS.iter().zip(values);

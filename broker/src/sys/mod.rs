@@ -1,6 +1,6 @@
-//! `$SYS`: what this node says of itself and of its cluster, under Mosquitto's names. It goes to the clients of this node
-//! only: a value to a new subscriber at once, as if it were retained, and to all when it has changed, at QoS 0. Nothing of it
-//! passes through the log or to other nodes, and without a subscriber nothing is gathered. Shared subscriptions get none.
+//! `$SYS`: node and cluster statistics under Mosquitto's topic names, sent at QoS 0 to local clients only. A new subscriber gets
+//! all values at once, like retained messages, and then the changes. Nothing is replicated or forwarded, and nothing is collected
+//! without a subscriber. Shared subscriptions receive no `$SYS` messages.
 
 mod census;
 mod load;
@@ -26,10 +26,10 @@ use crate::session::flush_dirty;
 use load::Loads;
 use reading::Reading;
 
-/// Subscribers that come within this time get the same reading: to gather one walks over all sessions.
+/// How long a reading is reused for new subscribers, because collecting it scans all sessions.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// Whether a filter asks for topics of `$SYS`: no wildcard in the first level does [MQTT-4.7.2-1].
+/// Whether a filter can match `$SYS` topics. A wildcard in the first level cannot [MQTT-4.7.2-1].
 pub fn concerns(filter: &TopicFilter) -> bool {
     filter.levels().next() == Some("$SYS")
 }
@@ -43,14 +43,14 @@ pub struct Sys {
 
 struct State {
     loads: Loads,
-    /// What the subscribers were told last; none while there are none.
+    /// The reading last sent to subscribers. `None` while there are no subscribers.
     told: Option<Arc<Reading>>,
     /// The last reading, and when it was taken.
     last: Option<(Instant, Arc<Reading>)>,
 }
 
 impl Sys {
-    /// None if it is turned off.
+    /// Returns `None` if `$SYS` is disabled.
     pub fn new(config: &Config, shared: &Arc<Shared>) -> Option<Arc<Sys>> {
         if config.interval_s == 0 {
             return None;
@@ -67,7 +67,7 @@ impl Sys {
         }))
     }
 
-    /// Tells subscribers of every change, once in each interval.
+    /// Publishes the changed values once per interval.
     pub async fn run(self: Arc<Self>) {
         let mut tick = tokio::time::interval(self.interval);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -89,7 +89,7 @@ impl Sys {
         }
         let reading = Arc::new(Reading::gather(shared, &state.loads));
         state.last = Some((Instant::now(), Arc::clone(&reading)));
-        // Whoever subscribed had its values then.
+        // Send only changes: each subscriber received all values when it subscribed.
         let told = state.told.replace(Arc::clone(&reading));
         drop(state);
         let Some(told) = told else { return };
@@ -101,7 +101,7 @@ impl Sys {
         flush_dirty(shared.cluster().lease());
     }
 
-    /// What a new subscriber gets at once.
+    /// The current values that match the filter of a new subscription.
     pub fn matching(&self, filter: &TopicFilter) -> Vec<Message> {
         let Some(shared) = self.shared.upgrade() else {
             return Vec::new();

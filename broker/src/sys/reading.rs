@@ -1,4 +1,4 @@
-//! All values at one moment, by topic.
+//! A snapshot of all `$SYS` values, by topic.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::metrics::{Count, packets_in, packets_out};
 pub struct Reading(BTreeMap<String, Bytes>);
 
 impl Reading {
-    /// Gathers everything; walks over all sessions.
+    /// Collects all values. Scans all sessions.
     pub fn gather(shared: &Shared, loads: &Loads) -> Reading {
         let census = Census::take(shared);
         let status = shared.cluster().status();
@@ -32,12 +32,12 @@ impl Reading {
         reading
     }
 
-    /// Topics and values, by topic.
+    /// Topics and values, sorted by topic.
     pub fn values(&self) -> impl Iterator<Item = (&str, &Bytes)> {
         self.0.iter().map(|(topic, value)| (topic.as_str(), value))
     }
 
-    /// What is new or has another value.
+    /// The values that are new or have changed since `former`.
     pub fn changes_since<'a>(
         &'a self,
         former: &'a Reading,
@@ -64,7 +64,7 @@ impl Reading {
     fn clients(&mut self, shared: &Shared, census: &Census) {
         let (connected, offline) = (census.connected(), census.offline());
         self.broker("clients/total", connected + offline);
-        // The older name stands beside the newer one, as Mosquitto has it.
+        // Publish under both the new and the old name, as Mosquitto does.
         for name in ["connected", "active"] {
             self.broker(&format!("clients/{name}"), connected);
         }
