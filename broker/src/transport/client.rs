@@ -12,7 +12,7 @@ use super::tls::Session;
 use super::ws::WebSocket;
 
 impl Socket {
-    /// Shakes hands on a connected socket: TLS where there is a session, WebSocket where a host is named.
+    /// Runs the handshakes on a connected socket: TLS if `tls` is given, then WebSocket if `ws_host` is given.
     pub async fn connect(
         stream: Stream,
         tls: Option<Session>,
@@ -38,10 +38,10 @@ impl Socket {
 }
 
 impl Layered<'_> {
-    /// One read of a handshake.
+    /// Advances the handshake by one read.
     async fn advance(&self) -> io::Result<()> {
         let mut data = BytesMut::new();
-        // No server says anything before CONNECT.
+        // A server sends no MQTT data before it has received CONNECT.
         match poll_fn(|cx| self.poll_step(cx, &mut data)).await? {
             None => Ok(()),
             Some(_) => Err(match self.ended() {

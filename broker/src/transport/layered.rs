@@ -1,5 +1,5 @@
-//! A socket with TLS, WebSocket, or both above it. What they need between reads and writes stands behind one short lock:
-//! the connection's task reads, and whoever has something for the client writes.
+//! A socket with TLS, WebSocket or both on top. One short lock guards the state of the layers, because the connection's task
+//! reads while any task with a message for the client writes.
 
 use std::cell::RefCell;
 use std::fmt::Display;
@@ -16,17 +16,17 @@ use super::stream::Stream;
 use super::tls::{Session, SessionError};
 use super::ws::{Closed, Ended, WebSocket};
 
-/// One read takes at most this much.
+/// Maximum bytes per read.
 const READ_BYTES: usize = 64 << 10;
-/// So much is sealed at once; hence as much may wait for the socket, sealed.
+/// Maximum bytes sealed (framed and encrypted) at once. This also bounds the sealed data that waits for the socket.
 const SEAL_BYTES: usize = 64 << 10;
 
 thread_local! {
-    /// What was read and not opened yet; one for all connections of a worker, borrowed for one poll only.
+    /// Received bytes before decoding. All connections of a worker share this buffer, and borrow it for one poll only.
     static RECEIVED: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A layer that came to an error, and which.
+/// The layer that failed, with the error message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Broken {
     Tls(Box<str>),
@@ -38,33 +38,32 @@ pub enum Broken {
 #[derive(Debug, Clone, Copy)]
 pub struct Layered<'a> {
     pub stream: &'a Stream,
-    /// Held for the work on one read or write, and no other lock is taken under it.
+    /// Held during one read or write. No other lock is taken while it is held.
     pub layers: &'a Mutex<Layers>,
 }
 
-/// A text behind a thin pointer, for the sake of all the layers that are not over.
+/// A reason text. It is boxed again to get a thin pointer, which keeps healthy connections small.
 type Why = Box<str>;
 
 /// TLS, WebSocket, or both.
 #[derive(Debug)]
 pub struct Layers {
-    /// Boxed: where there is only WebSocket it shall cost no more than a pointer.
+    /// Boxed, so that a WebSocket without TLS pays only for a pointer.
     tls: Option<Box<Session>>,
     ws: Option<WebSocket>,
-    /// Ready for the socket, which took no more; without capacity while there is nothing. Bounded by [`SEAL_BYTES`] of
-    /// data, and by what the layers answer by themselves.
+    /// Encoded bytes that the socket has not accepted yet. Holds no allocation while empty. Bounded by [`SEAL_BYTES`] of data
+    /// plus the layers' own replies.
     sealed: BytesMut,
-    /// Why a layer is over: nothing more is read. What it said about it stands in `sealed`.
+    /// Why a layer ended. Once set, nothing more is read. The layer's closing message is in `sealed`.
     ended: Option<Box<Why>>,
-    /// That was the peer's wish: it closed the WebSocket.
+    /// Set if the peer closed the WebSocket normally.
     left: bool,
-    /// Our last word is said.
+    /// Set once our closing messages are queued.
     closed: bool,
 }
 
 impl Layered<'_> {
-    /// Reads data behind the end of `buffer`. `Ok(0)` is the end. What the layers have to say to each other is said on
-    /// the way.
+    /// Appends received data to `buffer`. `Ok(0)` means end of stream. Also sends the layers' own replies.
     pub fn poll_read(
         &self,
         cx: &mut Context<'_>,
@@ -77,7 +76,7 @@ impl Layered<'_> {
         }
     }
 
-    /// One read from the socket; nothing, when it brought no data.
+    /// Reads from the socket once. Returns `None` if the read produced no application data.
     pub fn poll_step(
         &self,
         cx: &mut Context<'_>,
@@ -101,7 +100,7 @@ impl Layered<'_> {
         })
     }
 
-    /// Writes what waits, and sees to it that this task is woken when the socket takes the rest.
+    /// Writes the pending bytes. If some remain, this task is woken when the socket becomes writable.
     fn poll_push(&self, cx: &mut Context<'_>) -> io::Result<()> {
         let mut layers = self.layers.lock();
         while !layers.sealed.is_empty() {
@@ -117,8 +116,8 @@ impl Layered<'_> {
         Ok(())
     }
 
-    /// Takes data from `buffer` as long as the socket takes it. [`io::ErrorKind::WouldBlock`]: it takes no more, whether
-    /// or not something is left in `buffer`.
+    /// Writes from `buffer` until it is empty or the socket is full. A full socket returns [`io::ErrorKind::WouldBlock`], even if
+    /// `buffer` is empty by then.
     pub fn write(&self, buffer: &mut impl Buf) -> io::Result<()> {
         let mut layers = self.layers.lock();
         layers.push(self.stream)?;
@@ -135,7 +134,7 @@ impl Layered<'_> {
         Ok(())
     }
 
-    /// Sends `words`, then the last words of the layers, as far as the socket takes them.
+    /// Sends `words` and then the layers' closing messages, as far as possible without blocking.
     pub fn close(&self, words: &[u8]) {
         let mut layers = self.layers.lock();
         if !words.is_empty()
@@ -149,7 +148,7 @@ impl Layered<'_> {
         }
     }
 
-    /// Writes what is left. Ready when that is done.
+    /// Writes the pending bytes. Ready when all are written.
     pub fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.poll_push(cx)?;
         if self.layers.lock().sealed.is_empty() {
@@ -159,27 +158,27 @@ impl Layered<'_> {
         }
     }
 
-    /// Why a layer came to its end before the socket did, if one did: its last word is on its way.
+    /// The reason if a layer ended before the socket did. The layer's closing message may still be in flight.
     pub fn ended(&self) -> Option<Box<str>> {
         self.layers.lock().ended.as_deref().cloned()
     }
 
-    /// Whether every layer takes data.
+    /// Whether all layers are ready for application data.
     pub fn is_open(&self) -> bool {
         let layers = self.layers.lock();
         layers.tls.as_ref().is_none_or(|tls| tls.is_open())
             && layers.ws.as_ref().is_none_or(WebSocket::is_open)
     }
 
-    /// Who the certificate of the peer names.
+    /// The identity in the peer's certificate.
     pub fn peer(&self) -> Option<Box<str>> {
         self.layers.lock().tls.as_ref()?.peer()
     }
 
-    /// Whether the client would be let in by now that was let in at this time, by its certificate. What counts is what was taken
-    /// back since, not how long the certificate holds.
+    /// Whether the client's certificate passes the current CAs and revocation lists. It is verified for the time `since`, so a
+    /// later revocation counts but a later expiry does not.
     pub fn is_still_trusted(&self, since: UnixTime) -> bool {
-        // Judged without the lock, as that takes a while.
+        // Verification is slow, so it runs outside the lock.
         let to_judge = self
             .layers
             .lock()
@@ -189,7 +188,7 @@ impl Layered<'_> {
         to_judge.is_none_or(|(chain, clients)| clients.still_take(&chain, since))
     }
 
-    /// Puts the first message of a client's handshake out.
+    /// Queues the TLS ClientHello.
     pub fn begin(&self) -> io::Result<()> {
         let mut layers = self.layers.lock();
         let Layers { tls, sealed, .. } = &mut *layers;
@@ -199,12 +198,12 @@ impl Layered<'_> {
         Ok(())
     }
 
-    /// Writes to the peer what stands below the frames of WebSocket.
+    /// Queues text without WebSocket framing, such as the upgrade request.
     pub fn say(&self, text: &str) -> io::Result<()> {
         self.layers.lock().seal_frames(text.as_bytes())
     }
 
-    /// Which layer came to its end before the socket did, and why, if one did; a peer that closed one in order broke nothing.
+    /// Which layer failed, and why. A normal close by the peer is not a failure.
     pub fn broken(&self) -> Option<Broken> {
         let layers = self.layers.lock();
         let Some(why) = layers.ended.as_deref().cloned() else {
@@ -220,7 +219,7 @@ impl Layered<'_> {
         }
     }
 
-    /// Whether TLS, where there is any, takes data.
+    /// Whether TLS is ready for application data. Always true without TLS.
     pub fn is_secured(&self) -> bool {
         self.layers
             .lock()
@@ -231,7 +230,7 @@ impl Layered<'_> {
 }
 
 impl Layers {
-    /// What is to stand above a socket.
+    /// Creates the layers for one socket.
     pub fn new(tls: Option<Session>, ws: Option<WebSocket>) -> Layers {
         Layers {
             tls: tls.map(Box::new),
@@ -243,13 +242,13 @@ impl Layers {
         }
     }
 
-    /// A layer is over; the first cause counts.
+    /// Records that a layer ended. Only the first reason is kept.
     fn end(&mut self, why: impl Display) {
         self.ended
             .get_or_insert_with(|| Box::new(why.to_string().into()));
     }
 
-    /// Passes what was received through all layers.
+    /// Decodes received bytes through all layers.
     fn open(&mut self, received: &mut [u8], data: &mut BytesMut) {
         let unwritten = self.sealed.len();
         let is_first = self.ws.as_ref().is_some_and(|ws| !ws.is_open());
@@ -298,7 +297,7 @@ impl Layers {
         }
     }
 
-    /// Turns data into what the socket gets.
+    /// Frames and encrypts application data, and appends it to `sealed`.
     fn seal(&mut self, data: &[u8]) -> io::Result<()> {
         match (&self.ws, &self.tls) {
             (None, _) => self.seal_frames(data),
@@ -314,7 +313,7 @@ impl Layers {
         }
     }
 
-    /// The same for what stands below the frames of WebSocket.
+    /// Like `seal`, but adds no WebSocket framing.
     fn seal_frames(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.tls {
             None => self.sealed.extend_from_slice(bytes),
@@ -333,7 +332,7 @@ impl Layers {
             let mut frame = BytesMut::new();
             ws.close(&mut frame);
             if !frame.is_empty() {
-                // What cannot be said need not be; TLS may still have its own last word.
+                // The close frame is best effort. TLS may still be able to send `close_notify`.
                 let _ = self.seal_frames(&frame);
             }
         }

@@ -1,5 +1,5 @@
-//! The orderly end of a connection. A socket that is closed while something of the peer's is unread sends a reset, and
-//! that takes away what the peer has not read yet: the reason for the end. So the peer gets the time to read it.
+//! Closes a connection gracefully. Closing a socket with unread input sends a reset. The peer then loses the data it has not read
+//! yet, including the reason for the disconnect. So the socket lingers to let the peer read that reason.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,14 +12,13 @@ use super::{Broken, Socket};
 
 /// How long a peer may take to close its side.
 const LINGER: Duration = Duration::from_secs(1);
-/// How much of what the peer still sends is read and thrown away.
+/// Maximum bytes read and discarded while lingering.
 const LINGER_BYTES_MAX: usize = 1 << 20;
-/// One read.
+/// Bytes per read.
 const READ_BYTES: usize = 16 << 10;
 
 impl Socket {
-    /// Sends `words`, then the last words of the layers, as far as the socket takes them at once. A client whose socket is
-    /// full does not get them.
+    /// Sends `words` and then the layers' closing messages, without blocking. A client with a full socket misses them.
     pub fn close(&self, words: &[u8]) {
         match self.layered() {
             None => {
@@ -29,30 +28,30 @@ impl Socket {
         }
     }
 
-    /// Ends both directions at once: nobody lingers then.
+    /// Shuts down both directions at once, which also ends any lingering.
     pub fn cut(&self) {
-        // It is gone then.
+        // An error means that the connection is already closed.
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 
-    /// Whether a layer came to its end before the socket did, so that its last word is on its way.
+    /// Whether a layer ended before the socket did, so that its closing message may still be in flight.
     pub fn has_last_word(&self) -> bool {
         let layered = self.layered();
         layered.is_some_and(|layered| layered.ended().is_some())
     }
 
-    /// Which layer came to an error, if one did.
+    /// The layer that failed, if any.
     pub fn broken(&self) -> Option<Broken> {
         self.layered()?.broken()
     }
 
     /// Waits until the peer has closed its side, within bounds of time and bytes.
     pub async fn linger(&self) {
-        // Whether the peer was in time makes no difference any more.
+        // The socket is closed next, so neither a timeout nor an error matters.
         let _ = tokio::time::timeout(LINGER, self.drain()).await;
     }
 
-    /// Says that nothing more comes. The peer may still send.
+    /// Flushes and shuts down the write side. The peer may still send.
     pub async fn end(&self) -> io::Result<()> {
         if let Some(layered) = self.layered() {
             poll_fn(|cx| layered.poll_flush(cx)).await?;

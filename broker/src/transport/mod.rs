@@ -1,5 +1,5 @@
-//! What MQTT is spoken over: TCP or a unix socket, with TLS, WebSocket or both above it. A socket is shared: its
-//! connection's task reads, and whoever routes a message to the client writes. It knows no packet.
+//! The transports for MQTT: TCP or a unix socket, optionally with TLS, WebSocket or both. A socket is shared: the connection's
+//! task reads, and any task that routes a message to the client writes. This module does not parse MQTT packets.
 
 mod client;
 mod layered;
@@ -31,11 +31,11 @@ pub use ws::{Origins, Rules, WebSocket};
 #[derive(Debug)]
 pub struct Socket {
     stream: Stream,
-    /// What stands above it. Boxed: most have none, and shall not pay for it.
+    /// The TLS and WebSocket state. Boxed, because most sockets have no layers and should stay small.
     layers: Option<Box<Mutex<Layers>>>,
 }
 
-/// What a listener puts above its sockets.
+/// The TLS and WebSocket setup of a listener.
 #[derive(Debug, Default)]
 pub struct Layering {
     tls: Option<Tls>,
@@ -43,7 +43,7 @@ pub struct Layering {
 }
 
 impl Layering {
-    /// What the configuration of a listener asks for; reads the files of TLS, so it blocks.
+    /// Builds the setup from a listener's configuration. Blocks while it reads the TLS files.
     pub fn new(
         config: &config::listener::Config,
         auth: &config::auth::Config,
@@ -56,7 +56,7 @@ impl Layering {
         let ws = match config.protocol {
             Protocol::Ws | Protocol::Wss => Some(Rules {
                 origins: match &config.ws_origins[..] {
-                    // Else any page that somebody looks at here could publish.
+                    // Otherwise any web page opened on this machine could publish.
                     [] if auth.is_open_out_of_the_box(config) => Origins::ThisMachine,
                     [] => Origins::Any,
                     listed if listed.iter().any(|one| one == "*") => Origins::Any,
@@ -70,12 +70,12 @@ impl Layering {
         Ok(Layering { tls, ws })
     }
 
-    /// TLS, where there is any.
+    /// The TLS setup, if the listener uses TLS.
     pub fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
     }
 
-    /// Makes a socket of one that was accepted, on the runtime of this thread.
+    /// Registers an accepted socket with this thread's runtime and adds the layers.
     pub fn accept(&self, accepted: Accepted) -> io::Result<Arc<Socket>> {
         let stream = Stream::register(accepted)?;
         let tls = match &self.tls {
@@ -88,21 +88,21 @@ impl Layering {
 }
 
 impl Socket {
-    /// Puts layers above a socket, where there are any.
+    /// Wraps a stream in the given layers, if any.
     pub fn new(stream: Stream, tls: Option<Session>, ws: Option<WebSocket>) -> Socket {
         let is_plain = tls.is_none() && ws.is_none();
         let layers = (!is_plain).then(|| Box::new(Mutex::new(Layers::new(tls, ws))));
         Socket { stream, layers }
     }
 
-    /// None = there is no layer.
+    /// Returns `None` for a plain socket.
     fn layered(&self) -> Option<Layered<'_>> {
         let layers = self.layers.as_deref()?;
         let stream = &self.stream;
         Some(Layered { stream, layers })
     }
 
-    /// Reads data behind the end of `buffer`, which has room. `Ok(0)` is the end.
+    /// Appends received data to `buffer`, which must have spare capacity. `Ok(0)` means end of stream.
     pub fn poll_read(
         &self,
         cx: &mut Context<'_>,
@@ -114,13 +114,13 @@ impl Socket {
         }
     }
 
-    /// Waits until the peer has sent anything, be it for a layer, or has ended.
+    /// Waits until the peer has closed or has sent any bytes, including handshake bytes.
     pub fn poll_read_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.stream.poll_read_ready(cx)
     }
 
-    /// Takes data from `buffer` as long as the socket takes it. [`io::ErrorKind::WouldBlock`]: it takes no more, whether
-    /// or not something is left in `buffer`.
+    /// Writes from `buffer` until it is empty or the socket is full. A full socket returns [`io::ErrorKind::WouldBlock`], even if
+    /// `buffer` is empty by then.
     pub fn write(&self, buffer: &mut impl Buf) -> io::Result<()> {
         if let Some(layered) = self.layered() {
             return layered.write(buffer);
@@ -132,7 +132,7 @@ impl Socket {
         Ok(())
     }
 
-    /// Takes data from `buffer`. Ready when the socket has taken all of it.
+    /// Writes from `buffer`. Ready when all data is written.
     pub fn poll_write(&self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<()>> {
         loop {
             match self.write(buffer) {
@@ -144,25 +144,25 @@ impl Socket {
         }
     }
 
-    /// Waits until the socket takes bytes again.
+    /// Waits until the socket is writable.
     pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.stream.poll_write_ready(cx)
     }
 
-    /// Who the certificate of the peer names, once its first bytes were read.
+    /// The identity in the peer's certificate. Available once the first data has been read.
     pub fn peer(&self) -> Option<Box<str>> {
         self.layered()?.peer()
     }
 
-    /// Whether the client would be let in by now that was let in at this time. Asked once after each change of the listener's files;
-    /// then it counts as judged.
+    /// Whether the certificate of a client that connected at Unix time `since` is still trusted. Only the first call after a
+    /// change of the listener's files verifies it. Later calls return `true`.
     pub fn is_still_trusted(&self, since: Duration) -> bool {
         let since = UnixTime::since_unix_epoch(since);
         self.layered()
             .is_none_or(|layered| layered.is_still_trusted(since))
     }
 
-    /// Whether there is no layer.
+    /// Whether the socket uses neither TLS nor WebSocket.
     pub fn is_plain(&self) -> bool {
         self.layers.is_none()
     }

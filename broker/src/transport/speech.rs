@@ -1,19 +1,19 @@
-//! What a client speaks, by the first bytes that it sends: many come to the port of another protocol, and the log names that.
+//! Detects a client's protocol from its first bytes. Clients often use the wrong port, and the log explains that mistake.
 
-/// What stands directly above a socket, or above TLS.
+/// The protocol directly on top of a socket, or on top of TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Speech {
     Mqtt,
     Tls,
-    /// WebSocket begins with it.
+    /// Includes WebSocket, which starts with an HTTP request.
     Http,
 }
 
 impl Speech {
-    /// None = nothing that is known.
+    /// Detects the protocol. Returns `None` if it is unknown.
     pub fn of(first: &[u8]) -> Option<Speech> {
         match first {
-            // A handshake record, whatever the version.
+            // A handshake record of any TLS version.
             [0x16, 3, ..] => Some(Speech::Tls),
             // CONNECT.
             [0x10, ..] => Some(Speech::Mqtt),
@@ -26,7 +26,7 @@ impl Speech {
         }
     }
 
-    /// What is wrong with a client that begins so where `self` is spoken; None = it speaks that, or nothing that is known.
+    /// Explains the mismatch if a port for `self` receives `first`. Returns `None` if the protocol is right or unknown.
     pub fn mistaken(self, first: &[u8]) -> Option<&'static str> {
         match (self, Speech::of(first)?) {
             (Speech::Mqtt, Speech::Tls) => {

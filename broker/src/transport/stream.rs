@@ -1,4 +1,4 @@
-//! The socket itself, TCP or unix, read and written through a shared reference: its task reads, and whoever routes a
+//! The raw TCP or unix socket. It is used through a shared reference: the connection's task reads, and any task that routes a
 //! message to the client writes.
 
 use std::io;
@@ -10,7 +10,7 @@ use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
 
-/// A connected socket that a listener accepted, not yet known to a runtime.
+/// An accepted socket that is not yet registered with a runtime.
 #[derive(Debug)]
 pub enum Accepted {
     /// Non-blocking.
@@ -27,12 +27,12 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// Registers it with the runtime of this thread.
+    /// Registers the socket with this thread's runtime.
     pub fn register(accepted: Accepted) -> io::Result<Stream> {
         match accepted {
             Accepted::Tcp(stream) => {
                 let stream = TcpStream::from_std(stream)?;
-                // Small packets shall not wait for each other; where that cannot be had it works all the same.
+                // Send small packets without delay. The connection still works if this option fails.
                 if let Err(error) = stream.set_nodelay(true) {
                     tracing::debug!(%error, "no TCP_NODELAY");
                 }
@@ -42,7 +42,7 @@ impl Stream {
         }
     }
 
-    /// Waits until the peer has sent something, or has ended.
+    /// Waits until the peer has sent data or has closed.
     pub fn poll_read_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Stream::Tcp(stream) => stream.poll_read_ready(cx),
@@ -50,7 +50,7 @@ impl Stream {
         }
     }
 
-    /// Reads what there is behind the end of `buffer`; the room there has to be more than 0. `Ok(0)` is the end.
+    /// Appends available bytes to `buffer`, which must have spare capacity. `Ok(0)` means end of stream.
     pub fn poll_read(
         &self,
         cx: &mut Context<'_>,
@@ -65,7 +65,7 @@ impl Stream {
         }
     }
 
-    /// One system call for each wake-up: a short read tells the driver that there is no more, as a failed one does.
+    /// Reports a short read to tokio as `WouldBlock`. That clears the readiness, so each wake-up costs one system call.
     fn try_read(&self, buffer: &mut impl BufMut) -> io::Result<usize> {
         let room = buffer.chunk_mut().len();
         debug_assert!(room > 0, "a read without room looks like the end");
@@ -88,7 +88,7 @@ impl Stream {
         short.map_or(whole, Ok)
     }
 
-    /// Writes what the socket takes at once.
+    /// Writes as much as possible without blocking.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Tcp(stream) => stream.try_write(bytes),
@@ -96,7 +96,7 @@ impl Stream {
         }
     }
 
-    /// Waits until the socket takes bytes again.
+    /// Waits until the socket is writable.
     pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Stream::Tcp(stream) => stream.poll_write_ready(cx),
@@ -104,7 +104,7 @@ impl Stream {
         }
     }
 
-    /// Where it comes from, for people.
+    /// The peer's address, for display.
     pub fn peer(&self) -> String {
         match self {
             Stream::Tcp(stream) => match stream.peer_addr() {
@@ -115,7 +115,7 @@ impl Stream {
         }
     }
 
-    /// Nothing more is written.
+    /// Shuts down one or both directions.
     pub fn shutdown(&self, how: Shutdown) -> io::Result<()> {
         match self {
             Stream::Tcp(stream) => SockRef::from(stream).shutdown(how),
@@ -153,7 +153,7 @@ mod tests {
                 .unwrap();
             assert_eq!((read, &buffer.split()[..]), (5, &[round; 5][..]));
         }
-        // A whole buffer, and what is left behind it.
+        // One read that fills the buffer, then a read for the remainder.
         theirs.write_all(&[7; 20]).await.unwrap();
         let mut small = [0_u8; 16];
         let read = poll_fn(|cx| stream.poll_read(cx, &mut &mut small[..])).await;

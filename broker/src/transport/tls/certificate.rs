@@ -1,5 +1,4 @@
-//! What is read from a certificate: who it names, and until when it holds. Whether it is to be trusted is decided
-//! elsewhere, and before.
+//! Reads the identity and the validity period from a certificate. Trust is verified earlier, by other code.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -14,12 +13,12 @@ use x509_cert::{Certificate, Version};
 
 use crate::config::listener::CertIdentity;
 
-/// Reads identities.
+/// Extracts the configured kind of identity from certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity(pub CertIdentity);
 
 impl Identity {
-    /// Who a certificate names; none where it names nobody, or in a way that no user name can hold.
+    /// The identity in a certificate. Returns `None` if it is missing or is not a valid user name.
     pub fn of(self, der: &[u8]) -> Option<Box<str>> {
         let certificate = Certificate::from_der(der).ok()?;
         let name = match self.0 {
@@ -33,7 +32,7 @@ impl Identity {
     }
 }
 
-/// From when on and until when a certificate holds.
+/// The start and end of a certificate's validity period.
 pub fn holds(der: &[u8]) -> Option<(SystemTime, SystemTime)> {
     let certificate = Certificate::from_der(der).ok()?;
     let validity = certificate.tbs_certificate().validity();
@@ -41,13 +40,13 @@ pub fn holds(der: &[u8]) -> Option<(SystemTime, SystemTime)> {
     Some((begin.to_system_time(), end.to_system_time()))
 }
 
-/// By when a revocation list is followed by another one, if it says so.
+/// The `nextUpdate` time of a revocation list, if present.
 pub fn list_ends_at(der: &[u8]) -> Option<SystemTime> {
     let list: CertificateList = CertificateList::from_der(der).ok()?;
     Some(list.tbs_cert_list.next_update?.to_system_time())
 }
 
-/// Whether a certificate has no extensions, as it is of the first version of X.509.
+/// Whether a certificate is X.509 v1, which has no extensions.
 pub fn is_version_1(der: &[u8]) -> bool {
     Certificate::from_der(der)
         .is_ok_and(|certificate| certificate.tbs_certificate().version() == Version::V1)
@@ -65,7 +64,7 @@ fn common_name(certificate: &Certificate) -> Option<String> {
     let subject = certificate.tbs_certificate().subject();
     let mut names = subject.iter().filter(|part| part.oid == COMMON_NAME);
     let name = names.next()?;
-    // Of two nobody could say which one was meant.
+    // Two common names are ambiguous.
     if names.next().is_some() {
         return None;
     }
@@ -73,7 +72,7 @@ fn common_name(certificate: &Certificate) -> Option<String> {
     Some(name.value().to_string())
 }
 
-/// The first that is a name: DNS, e-mail, URI, or address.
+/// The first subject alternative name of type DNS, e-mail, URI or IP address.
 fn alternative_name(certificate: &Certificate) -> Option<String> {
     let extensions = certificate.tbs_certificate().extensions()?;
     let names = extensions

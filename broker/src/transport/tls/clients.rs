@@ -1,4 +1,4 @@
-//! Judges the certificates of clients: by the authorities that are trusted, and by what these took back.
+//! Verifies client certificates against the trusted CAs and their revocation lists.
 
 use std::sync::Arc;
 
@@ -15,26 +15,25 @@ use rustls::{
 use super::certificate;
 use crate::config::listener::{ClientCert, CrlExpired};
 
-/// What certificates of clients are judged by.
+/// The settings for verifying client certificates.
 pub struct Trust {
     pub authorities: RootCertStore,
     pub client_cert: ClientCert,
-    /// None = nothing is taken back.
+    /// `None` disables revocation checks.
     pub lists: Option<Vec<CertificateRevocationListDer<'static>>>,
     pub crl_expired: CrlExpired,
 }
 
-/// Judges the certificates of clients.
+/// Verifies client certificates.
 #[derive(Debug)]
 pub struct Clients {
-    /// Judges the certificate itself. With revocation lists, there has to be one of its issuer.
+    /// Verifies the client's own certificate. If revocation lists are configured, its issuer must have a list.
     issuer: Arc<dyn ClientCertVerifier>,
-    /// Judges those of the authorities between it and the one that is trusted, too, as far as there are lists of theirs. Present with
-    /// revocation lists.
+    /// Also checks intermediate CAs for revocation, where a list covers them. `None` without revocation lists.
     above: Option<Arc<dyn ClientCertVerifier>>,
 }
 
-/// The certificate is X.509 v1, and rustls takes only v3.
+/// The certificate is X.509 v1, but rustls accepts only v3.
 #[derive(Debug, thiserror::Error)]
 #[error("X.509 v1")]
 struct Version1;
@@ -72,8 +71,7 @@ impl Clients {
         })
     }
 
-    /// Whether they would let in by now who was let in before with these certificates, at the time `at`. Who showed none has nothing
-    /// that could be over.
+    /// Whether a previously accepted chain is valid at time `at`. An empty chain passes: it cannot expire or be revoked.
     pub fn still_take(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> bool {
         let Some((first, others)) = chain.split_first() else {
             return true;
@@ -138,7 +136,7 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// What there is to add to an error of rustls, which knows nothing of our keys, nor of the tools that make certificates.
+/// A hint to append to a rustls error. rustls knows neither our configuration keys nor the certificate tools.
 pub fn advice(error: &Error) -> &'static str {
     let Error::InvalidCertificate(error) = error else {
         return "";
@@ -154,7 +152,7 @@ pub fn advice(error: &Error) -> &'static str {
         CertificateError::Other(other) if other.0.is::<Version1>() => {
             ": it is an X.509 v1 certificate, as `openssl x509 -req` makes them without `-extfile`; issue it again with one, for v3"
         }
-        // The error of webpki, which rustls does not name.
+        // rustls has no variant for this webpki error.
         CertificateError::Other(other) if other.0.to_string() == "CaUsedAsEndEntity" => {
             ": it is the certificate of an authority, as `openssl req -x509` makes them; issue one for the client with it"
         }

@@ -1,5 +1,5 @@
-//! The certificate, key, authorities and revocation list of a listener: read from files at the start and on a reload.
-//! What is in use changes as a whole, and only when all of it is right.
+//! Loads a listener's certificate, key, CAs and revocation lists, at startup and on reload. A reload is atomic, and takes effect
+//! only if all files are valid.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::text_file::{self, TextError};
 
 /// Gauges, in seconds since 1970.
 const CERTIFICATE_END: &str = "flotte_tls_certificate_expiry_timestamp_seconds";
-/// What is most often wrong with a list that can be decoded.
+/// A hint about the most common defect of a revocation list that can be decoded.
 const LIST_ADVICE: &str = ": it has to be of version 2 and to name its next update, as `openssl ca -gencrl` makes it where its configuration has `crlnumber`";
 const CRL_END: &str = "flotte_tls_crl_expiry_timestamp_seconds";
 
@@ -58,24 +58,24 @@ pub struct Tls {
     current: RwLock<Arc<Current>>,
 }
 
-/// What was read and can be used.
+/// Validated TLS files, ready to be applied.
 #[derive(Debug)]
 pub struct Loaded(Arc<Current>);
 
-/// What the files said, and until when it holds.
+/// The settings built from the files, with their validity dates.
 #[derive(Debug)]
 struct Current {
     terms: Arc<Terms>,
-    /// Of all bytes that were read.
+    /// The digest of all files, to detect changes.
     digest: [u8; 32],
-    /// From when on and until when the certificate holds.
+    /// The validity period of the certificate.
     certificate_begin: Option<SystemTime>,
     certificate_end: Option<SystemTime>,
-    /// When the first of the revocation lists is to be followed by another one.
+    /// The earliest `nextUpdate` of the revocation lists.
     crl_end: Option<SystemTime>,
 }
 
-/// Where everything stands.
+/// The file paths and TLS options of a listener.
 #[derive(Debug, Clone)]
 struct Files {
     /// The name of the listener, for messages.
@@ -92,7 +92,7 @@ struct Files {
 impl Tls {
     /// Reads the files of a listener; blocks.
     pub fn new(config: &listener::Config) -> Result<Tls, TlsError> {
-        // "x-amzn-mqtt-ca" is what clients offer that were made for another service.
+        // Clients built for AWS IoT offer "x-amzn-mqtt-ca".
         let protocols: &[&[u8]] = match config.protocol {
             Protocol::Ws | Protocol::Wss => &[b"http/1.1"],
             Protocol::Mqtt | Protocol::Mqtts | Protocol::Unix => &[b"mqtt", b"x-amzn-mqtt-ca"],
@@ -130,8 +130,8 @@ impl Tls {
         self.files.read().map(Loaded)
     }
 
-    /// New connections use what was read. Tickets of before are void, as who holds one might not be taken any more; where the
-    /// files are the same as before, all stays as it was.
+    /// Applies the loaded files to new connections. This invalidates existing session tickets, because their holders may no
+    /// longer be trusted. Does nothing if the files are unchanged.
     pub fn replace(&self, Loaded(loaded): Loaded) {
         let mut current = self.current.write();
         if current.digest != loaded.digest {
@@ -145,7 +145,7 @@ impl Tls {
         Session::server(&self.in_force, self.identity)
     }
 
-    /// Says in metrics until when certificate and revocation lists hold, and in the log which of them do not at `now`.
+    /// Exports the expiry times of the certificate and revocation lists, and logs each file that is not valid at `now`.
     pub fn tell_ends(&self, now: SystemTime) {
         let current = Arc::clone(&self.current.read());
         let Files { listener, .. } = &self.files;
@@ -163,7 +163,7 @@ impl Tls {
         }
     }
 
-    /// Which files are good and do not hold at `now`, and what comes of that.
+    /// Warnings about files that are expired or not yet valid at `now`, with the consequences.
     pub fn doubts(&self, now: SystemTime) -> Vec<String> {
         let current = Arc::clone(&self.current.read());
         let Files { cert, crl, .. } = &self.files;
@@ -223,12 +223,12 @@ impl Files {
             None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
-        // That of the provider counts.
+        // Use the cipher suite order of the provider.
         config.ignore_client_order = true;
         config.alpn_protocols = self.protocols.clone();
         config.ticketer = aws_lc_rs::Ticketer::new()
             .map_err(|e| self.unusable("key", key, format!("no keys for tickets: {e}")))?;
-        // A device has one connection at a time.
+        // One ticket is enough, because a device has one connection at a time.
         config.send_tls13_tickets = 1;
         Ok(Arc::new(Current {
             terms: Arc::new(Terms::new(config, clients)),
@@ -239,7 +239,7 @@ impl Files {
         }))
     }
 
-    /// Who judges the certificates of clients, where they are asked for any, and until when the revocation lists hold.
+    /// Builds the verifier if client certificates are requested. Also returns when the first revocation list expires.
     fn clients(
         &self,
         provider: &Arc<CryptoProvider>,
@@ -280,7 +280,7 @@ impl Files {
         Ok((Some(Arc::new(clients)), crl_end))
     }
 
-    /// All items of a kind in a PEM file; at least one.
+    /// Reads all items of one type from a PEM file. Fails if there is none.
     fn pem<T: PemObject>(
         &self,
         key: &str,
@@ -306,7 +306,7 @@ impl Files {
             path: path.to_owned(),
             source,
         })?;
-        // The digest of a file: where one ends cannot be mistaken.
+        // Hash each file separately, so that the boundaries between files are unambiguous.
         seen.update(Sha256::digest(&bytes));
         Ok(bytes)
     }
@@ -324,9 +324,9 @@ impl Files {
     }
 }
 
-/// ChaCha20-Poly1305 goes first, whatever a client prefers: its keys last as long as any connection. Those of AES-GCM are good for
-/// 2^24 records, 4.7 hours of 1,000 messages a second: TLS 1.2 closes the connection then, and TLS 1.3 asks for new keys,
-/// which small clients do not all understand.
+/// Prefers ChaCha20-Poly1305 regardless of the client's order, because its keys outlast any connection. AES-GCM keys are limited
+/// to 2^24 records, or 4.7 hours at 1,000 messages a second. At that limit TLS 1.2 closes the connection. TLS 1.3 requests a key
+/// update, which some small clients do not support.
 fn provider() -> CryptoProvider {
     const CHACHA20: [CipherSuite; 3] = [
         CipherSuite::TLS13_CHACHA20_POLY1305_SHA256,
@@ -339,7 +339,7 @@ fn provider() -> CryptoProvider {
     provider
 }
 
-/// A certificate with its key. It may be X.509 v1, which rustls does not look into: whether it is good is for clients to say.
+/// Pairs a certificate with its key. Also allows X.509 v1, which rustls cannot parse: clients decide whether to trust it.
 fn certified(
     chain: Vec<CertificateDer<'static>>,
     private: PrivateKeyDer<'static>,
@@ -359,7 +359,7 @@ fn certified(
     Ok(CertifiedKey::new(chain, key))
 }
 
-/// The private key of a PEM file, or what is wrong with it.
+/// Parses the private key in a PEM file. The error is a message for the operator.
 pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|error| {
         let is_encrypted = pem.windows(9).any(|word| word == b"ENCRYPTED");

@@ -1,4 +1,4 @@
-//! TLS: certificates from files, and sessions that are driven by hand. It does no IO on sockets.
+//! TLS: certificates from files, and sessions that the caller drives. This module does no socket IO.
 
 mod certificate;
 mod clients;

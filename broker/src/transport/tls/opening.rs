@@ -1,6 +1,6 @@
-//! The begin of a handshake, as long as the client may still resume a session of before. Such a client brings its certificate of
-//! then back without a look at it, and each ticket is followed by another one: it would be good for ever, though the
-//! certificate is over or taken back. Who is not let in by it any more has to show what it has by now: the handshake begins anew.
+//! The start of a handshake, while the client may still resume a session. Resumption restores the old certificate without
+//! verification and issues a new ticket, so an expired or revoked certificate would work forever. This module verifies that
+//! certificate. On failure the handshake restarts without resumption, and the client must present its current certificate.
 
 use std::sync::Arc;
 
@@ -10,19 +10,19 @@ use rustls::server::UnbufferedServerConnection;
 
 use super::terms::Terms;
 
-/// What came from the client until here, to be taken in once more.
+/// Records the client's handshake bytes, so that they can be replayed.
 #[derive(Debug)]
 pub struct Opening {
     terms: Arc<Terms>,
     heard: Vec<u8>,
-    /// Bytes that the client was answered.
+    /// The number of bytes already sent to the client.
     said: usize,
-    /// The client resumes a session that does not count.
+    /// Set if the client resumes a session whose certificate is no longer valid.
     is_void: bool,
 }
 
 impl Opening {
-    /// Nothing has come yet.
+    /// Starts an empty recording.
     pub fn new(terms: Arc<Terms>) -> Opening {
         Opening {
             terms,
@@ -32,27 +32,27 @@ impl Opening {
         }
     }
 
-    /// Notes what came. Returns how much that is by now.
+    /// Records received bytes. Returns the total length so far.
     pub fn hear(&mut self, received: &[u8]) -> usize {
         self.heard.extend_from_slice(received);
         self.heard.len()
     }
 
-    /// Notes how much was answered.
+    /// Counts bytes sent to the client.
     pub fn say(&mut self, bytes: usize) {
         self.said += bytes;
     }
 
-    /// Whether the client resumes a session that does not count.
+    /// Whether the client resumes a session whose certificate is no longer valid.
     pub fn is_void(&self) -> bool {
         self.is_void
     }
 
-    /// Judges a client that resumes a session. Says whether this is decided, and there is nothing more to judge.
+    /// Verifies the certificate of a resumed session. Returns `true` once it is certain that no restart is needed.
     pub fn judge(&mut self, connection: &UnbufferedServerConnection) -> bool {
         match connection.handshake_kind() {
             None => return false,
-            // After a retry it may still resume one, until its second hello is answered.
+            // After a HelloRetryRequest the client may still resume, until its second hello is answered.
             Some(HandshakeKind::FullWithHelloRetryRequest) => {
                 return connection.negotiated_key_exchange_group().is_some();
             }
@@ -67,7 +67,7 @@ impl Opening {
         !self.is_void
     }
 
-    /// A connection that resumes nothing, what it has to hear, and how much of its answers the client has already.
+    /// Returns a connection without resumption, the bytes to replay, and how many output bytes the client already has.
     pub fn anew(self) -> Result<(UnbufferedServerConnection, Vec<u8>, usize), rustls::Error> {
         let connection = UnbufferedServerConnection::new(Arc::clone(&self.terms.anew))?;
         Ok((connection, self.heard, self.said))

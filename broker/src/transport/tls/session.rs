@@ -1,4 +1,4 @@
-//! One TLS session, driven by hand: bytes in, bytes out, and no buffer of its own while it waits. It does no IO.
+//! One TLS session, driven by the caller: bytes in, bytes out. It does no IO and holds no buffer while idle.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,20 +17,20 @@ use super::clients::{Clients, advice};
 use super::opening::Opening;
 use super::terms::InForce;
 
-/// What may wait for the rest of a record or of a handshake message. A record has at most 16 KiB and a little; a client
-/// hello or a chain of certificates of this length is none.
+/// Maximum bytes buffered for an incomplete record or handshake message. A record is at most slightly over 16 KiB, and no
+/// legitimate ClientHello or certificate chain reaches this limit.
 const INCOMING_BYTES_MAX: usize = 32 << 10;
-/// What may come before it is known whether a client resumes a session: two hellos, or one and a chain of certificates.
+/// Maximum bytes received before resumption is decided: two hellos, or one hello and a certificate chain.
 const HEARD_BYTES_MAX: usize = 2 * INCOMING_BYTES_MAX;
-/// A record adds less than this to what is in it.
+/// An upper bound on the bytes that a record adds to its payload.
 const RECORD_OVERHEAD: usize = 64;
 /// The first byte of every handshake.
 const HANDSHAKE: u8 = 0x16;
 
-/// Why a session is over. What is to be said about it stands in what is to be sent.
+/// Why a session failed. Any alert for the peer is already in the output buffer.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
-    /// Nothing is said.
+    /// No alert is sent.
     #[error("what came first is no TLS")]
     NotTls,
     #[error("TLS: {0}{why}", why = advice(.0))]
@@ -45,19 +45,19 @@ pub enum SessionError {
     UsedUp,
 }
 
-/// A session of either side.
+/// A server or client TLS session.
 #[derive(Debug)]
 pub struct Session {
     connection: Side,
-    /// Received and not complete; without capacity while there is nothing.
+    /// An incomplete record or handshake message. Holds no allocation while empty.
     incoming: Vec<u8>,
     state: State,
     identity: Identity,
-    /// Until it is known whether the client resumes a session, where certificates are asked for.
+    /// Present until resumption is decided, if the listener requests client certificates.
     opening: Option<Box<Opening>>,
-    /// Of the listener, where it asks for certificates.
+    /// The listener's current settings, if it requests client certificates.
     in_force: Option<Arc<InForce>>,
-    /// The number of the terms by which the client was judged.
+    /// The generation of the settings that the client was last verified against.
     judged_by: u32,
 }
 
@@ -77,18 +77,18 @@ impl fmt::Debug for Side {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Nothing has come yet.
+    /// Nothing has been received yet.
     New,
     Handshaking,
     Open,
     /// The peer sends nothing more.
     Ended,
-    /// After an error the connection must not be asked anything.
+    /// After an error, the rustls connection must not be used.
     Failed,
 }
 
 impl Session {
-    /// The side of the broker.
+    /// Creates a server session.
     pub fn server(in_force: &Arc<InForce>, identity: Identity) -> Result<Session, rustls::Error> {
         let (number, terms) = in_force.terms();
         let connection = UnbufferedServerConnection::new(Arc::clone(&terms.config))?;
@@ -104,7 +104,7 @@ impl Session {
         })
     }
 
-    /// The side of a client.
+    /// Creates a client session.
     pub fn client(
         config: Arc<ClientConfig>,
         server: ServerName<'static>,
@@ -131,22 +131,22 @@ impl Session {
         self.state == State::Open
     }
 
-    /// Whether the peer has begun a handshake that is not done.
+    /// Whether the handshake is in progress.
     pub fn is_handshaking(&self) -> bool {
         self.state == State::Handshaking
     }
 
-    /// Whether the peer said that it sends nothing more.
+    /// Whether the peer has sent `close_notify`.
     pub fn has_ended(&self) -> bool {
         self.state == State::Ended
     }
 
-    /// Whether it came to an error.
+    /// Whether the session has failed.
     pub fn has_failed(&self) -> bool {
         self.state == State::Failed
     }
 
-    /// Who the certificate of the client names, where it showed one.
+    /// The identity in the client's certificate, if the client presented a certificate.
     pub fn peer(&self) -> Option<Box<str>> {
         let chain = match &self.connection {
             Side::Server(connection) => connection.peer_certificates(),
@@ -157,8 +157,8 @@ impl Session {
             .and_then(|first| self.identity.of(first))
     }
 
-    /// The certificates of a client that was let in by other terms than those of now, and who is to judge them. Once only: from here on
-    /// they count as judged.
+    /// Returns the client's certificate chain and the current verifier, if the settings have changed since the last verification.
+    /// Returns them only once per change.
     pub fn to_judge(&mut self) -> Option<(Vec<CertificateDer<'static>>, Arc<Clients>)> {
         let (number, terms) = self.in_force.as_ref()?.terms();
         if std::mem::replace(&mut self.judged_by, number) == number {
@@ -171,7 +171,7 @@ impl Session {
         Some((chain, Arc::clone(terms.clients.as_ref()?)))
     }
 
-    /// Takes what was received: data goes to `data`, what has to be sent to `out`.
+    /// Processes received bytes. Passes plaintext to `data` and appends bytes for the peer to `out`.
     pub fn open(
         &mut self,
         received: &mut [u8],
@@ -206,8 +206,7 @@ impl Session {
         taken
     }
 
-    /// The handshake once more, without the session that the client would resume. It does not notice: what it was told already is
-    /// not said again.
+    /// Replays the handshake without resumption. Output that was already sent is skipped, so the client notices nothing.
     fn begin_anew(
         &mut self,
         opening: Opening,
@@ -248,12 +247,12 @@ impl Session {
         Ok(())
     }
 
-    /// Puts the first message of a client into `out`.
+    /// Appends the ClientHello to `out`.
     pub fn begin(&mut self, out: &mut BytesMut) -> Result<(), SessionError> {
         self.open(&mut [], out, &mut |_| ())
     }
 
-    /// Appends records with all of `plain` to `out`.
+    /// Encrypts all of `plain` and appends the records to `out`.
     pub fn seal(&mut self, plain: &[u8], out: &mut BytesMut) -> Result<(), SessionError> {
         self.when_writable(out, &mut |traffic, out| {
             let records = plain.len() / (16 << 10) + 1;
@@ -263,15 +262,14 @@ impl Session {
         })
     }
 
-    /// Appends the last word, if one may be said.
+    /// Appends `close_notify`, if the session can still send.
     pub fn close(&mut self, out: &mut BytesMut) {
-        // What cannot be said need not be.
         let _ = self.when_writable(out, &mut |traffic, out| {
             fill(out, RECORD_OVERHEAD, |out| traffic.queue_close_notify(out))
         });
     }
 
-    /// Drives the connection as far as `received` goes. Returns how much of it was taken.
+    /// Drives the connection with `received`. Returns the number of bytes consumed.
     fn process(
         &mut self,
         received: &mut [u8],
@@ -280,7 +278,7 @@ impl Session {
     ) -> Result<usize, SessionError> {
         let mut taken = 0;
         loop {
-            // Before the next step: it may hand out data together with the end of the handshake.
+            // Verify before the next step, which may finish the handshake and deliver data at the same time.
             if let (Some(opening), Side::Server(connection)) = (&mut self.opening, &self.connection)
                 && opening.judge(connection)
             {
@@ -318,7 +316,7 @@ impl Session {
         }
     }
 
-    /// After an error: what the peer is told. It is the first that is asked for, and nothing else may be.
+    /// Appends the alert after an error. rustls returns it on the next call, and must not be called after that.
     fn put_alert(&mut self, rest: &mut [u8], out: &mut BytesMut) {
         self.state = State::Failed;
         let (_, _) = match &mut self.connection {
@@ -327,7 +325,7 @@ impl Session {
         };
     }
 
-    /// Calls `write` once something may be sent.
+    /// Calls `write` if the session can send application data.
     fn when_writable(
         &mut self,
         out: &mut BytesMut,
@@ -337,14 +335,14 @@ impl Session {
             return Err(SessionError::NotOpen);
         }
         loop {
-            // Empty, or the head of a record: nothing can be read from it.
+            // `incoming` is empty or holds a partial record, so this step yields no data.
             let incoming = &mut self.incoming[..];
             let step = match &mut self.connection {
                 Side::Server(side) => write_step(side.process_tls_records(incoming), out, write),
                 Side::Client(side) => write_step(side.process_tls_records(incoming), out, write),
             };
             let step = step.inspect_err(|error| {
-                // The last word may still be said with keys that are used up.
+                // Exhausted keys can still send `close_notify`.
                 if !matches!(error, SessionError::UsedUp) {
                     self.state = State::Failed;
                 }
@@ -359,13 +357,13 @@ impl Session {
     }
 }
 
-/// What one step of the connection came to.
+/// The result of one step of the connection.
 enum Step {
     /// There is more to do.
     Again,
     /// The handshake waits for the peer.
     Blocked,
-    /// Nothing is left of what was received; data may be sent.
+    /// All input is processed, and data may be sent.
     Writable,
     /// The peer sends nothing more.
     Ended,
@@ -409,7 +407,7 @@ fn step<Data>(
     (discard, step)
 }
 
-/// As [`step`], where nothing is there to be read, and writes when that is possible.
+/// Like [`step`], but expects no input and calls `write` if the connection is writable.
 fn write_step<Data>(
     status: UnbufferedStatus<'_, '_, Data>,
     out: &mut BytesMut,
@@ -444,7 +442,7 @@ fn encode<Data>(
     }
 }
 
-/// The two things that can be written, whichever side it is.
+/// The write operations common to server and client connections.
 trait Traffic {
     fn encrypt(&mut self, plain: &[u8], out: &mut [u8]) -> Result<usize, EncryptError>;
     fn queue_close_notify(&mut self, out: &mut [u8]) -> Result<usize, EncryptError>;
@@ -460,7 +458,7 @@ impl<Data> Traffic for WriteTraffic<'_, Data> {
     }
 }
 
-/// Lets `write` fill the room behind the end of `out`; `guess` bytes of it first, as many as it asks for then.
+/// Lets `write` append to `out`. Offers `guess` bytes first, and retries once with the size that `write` requires.
 fn fill(
     out: &mut BytesMut,
     guess: usize,

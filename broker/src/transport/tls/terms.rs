@@ -1,4 +1,4 @@
-//! What the sessions of a listener are made with, and who judges their clients. It changes as a whole, when the files did.
+//! The TLS settings and the client verifier of a listener. They are replaced together when the files change.
 
 use std::sync::Arc;
 
@@ -8,18 +8,18 @@ use rustls::server::{NoServerSessionStorage, ProducesTickets};
 
 use super::clients::Clients;
 
-/// What a session is made with.
+/// The settings for new TLS sessions.
 #[derive(Debug)]
 pub struct Terms {
     pub config: Arc<ServerConfig>,
-    /// The same, except that it resumes no session: for clients whose old one does not count any more.
+    /// Like `config`, but without resumption. Used if the certificate of a resumed session is no longer valid.
     pub anew: Arc<ServerConfig>,
-    /// Who judges certificates of clients, where they are asked for any.
+    /// The verifier, if the listener requests client certificates.
     pub clients: Option<Arc<Clients>>,
 }
 
 impl Terms {
-    /// `clients` is who judges certificates in `config`, too.
+    /// `clients` must be the verifier that `config` uses.
     pub fn new(config: ServerConfig, clients: Option<Arc<Clients>>) -> Terms {
         let mut anew = config.clone();
         anew.ticketer = Arc::new(OnlyNew(Arc::clone(&config.ticketer)));
@@ -32,7 +32,7 @@ impl Terms {
     }
 }
 
-/// The terms of a listener that count now. Sessions keep it, to see whether they changed.
+/// The current settings of a listener. Sessions keep a reference to detect changes.
 #[derive(Debug)]
 pub struct InForce(RwLock<(u32, Arc<Terms>)>);
 
@@ -41,19 +41,19 @@ impl InForce {
         InForce(RwLock::new((0, terms)))
     }
 
-    /// The terms, with a number that is another one for other terms.
+    /// Returns the generation number and the settings.
     pub fn terms(&self) -> (u32, Arc<Terms>) {
         self.0.read().clone()
     }
 
-    /// Puts others in their place.
+    /// Replaces the settings and increments the generation number.
     pub fn replace(&self, terms: Arc<Terms>) {
         let mut in_force = self.0.write();
         *in_force = (in_force.0.wrapping_add(1), terms);
     }
 }
 
-/// Gives out tickets, and takes none.
+/// Issues session tickets but accepts none.
 #[derive(Debug)]
 struct OnlyNew(Arc<dyn ProducesTickets>);
 

@@ -5,10 +5,10 @@ use base64::prelude::BASE64_STANDARD;
 
 use super::upgrade::accept_of;
 
-/// An answer may be this long, with all its headers.
+/// Maximum size of the response, including all headers.
 const RESPONSE_BYTES_MAX: usize = 8 << 10;
 
-/// A request that was sent, and the answer as it comes.
+/// A pending upgrade request, and the part of the response received so far.
 #[derive(Debug)]
 pub struct Handshake {
     key: String,
@@ -16,7 +16,7 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// A new one, and the request that asks for it.
+    /// Returns a new handshake and the request to send.
     pub fn new(host: &str) -> (Handshake, String) {
         let key = BASE64_STANDARD.encode(rand::random::<[u8; 16]>());
         let request = format!(
@@ -27,7 +27,7 @@ impl Handshake {
         (Handshake { key, head }, request)
     }
 
-    /// Takes all of `input`. Gives what came behind the answer once that is complete; the error is for people.
+    /// Consumes all of `input`. Once the response is complete, returns the bytes after it. The error is a user message.
     pub fn take(&mut self, input: &[u8]) -> Result<Option<Vec<u8>>, String> {
         self.head.extend_from_slice(input);
         let mut headers = [httparse::EMPTY_HEADER; 64];

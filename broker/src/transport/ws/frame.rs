@@ -1,34 +1,33 @@
-//! Frames of WebSocket, as a byte machine: data is passed on as it comes, so that neither the size of a frame nor the
-//! number of fragments costs memory. It does no IO and never keeps more than the head of a frame and the payload of a
-//! control frame.
+//! A streaming codec for WebSocket frames. Data is passed on as it arrives, so neither frame size nor fragment count costs
+//! memory. The decoder does no IO, and buffers only a frame header and control frame payloads.
 
 use bytes::{BufMut, BytesMut};
 
-/// While this much waits to be written, only the answer to the latest ping is kept: no other has to be answered (RFC 6455,
-/// 5.5.3), and a client that sends them and never reads shall cost nothing.
+/// While this many bytes wait to be written, only the latest ping is kept for a pong, as RFC 6455, 5.5.3 allows. So a client that
+/// sends pings and never reads cannot fill the memory.
 const ANSWER_BYTES_MAX: usize = 4 << 10;
-/// Frames of data without any, one after the other.
+/// Maximum number of consecutive empty data frames.
 const EMPTY_FRAMES_MAX: u16 = 1_024;
-/// Payload of a control frame.
+/// Maximum payload of a control frame.
 const CONTROL_BYTES_MAX: u64 = 125;
 const FIN: u8 = 0x80;
 const RSV: u8 = 0x70;
 const MASKED: u8 = 0x80;
-/// Two bytes, the longest length, the mask.
+/// Two fixed bytes, the longest length field and the mask.
 const HEAD_BYTES_MAX: usize = 14;
 
 type Head = [u8; HEAD_BYTES_MAX];
 
-/// Who reads.
+/// The local side of the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
-    /// Takes masked frames only.
+    /// Accepts only masked frames.
     Server,
-    /// Takes unmasked frames only.
+    /// Accepts only unmasked frames.
     Client,
 }
 
-/// What a frame is.
+/// The type of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Opcode {
     Continuation = 0,
@@ -57,7 +56,7 @@ impl Opcode {
     }
 }
 
-/// The stream is over. The close frame that answers, or says why, stands behind the answers.
+/// Why the stream ended. The close frame for the peer has been appended to `answers`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Closed {
     #[error("the peer closed the WebSocket")]
@@ -74,46 +73,45 @@ const fn protocol_error(why: &'static str) -> Closed {
     Closed::Refused { code: 1002, why }
 }
 
-/// Reads the frames of one connection. After an error it is of no more use.
+/// Decodes the frames of one connection. Must not be used after an error.
 #[derive(Debug)]
 pub struct Decoder {
     side: Side,
     /// A message has begun and not ended: only its continuation may follow.
     in_message: bool,
-    /// One after the other, at most [`EMPTY_FRAMES_MAX`].
+    /// Consecutive empty data frames, at most [`EMPTY_FRAMES_MAX`].
     empty_frames: u16,
-    /// The largest frame.
     frame_bytes_max: u64,
-    /// What there is of a frame that is not all there; none between frames, which is where the idle are.
+    /// A partial frame or a deferred pong. Otherwise `None`, which keeps idle connections small.
     begun: Option<Box<Frame>>,
 }
 
-/// A frame, as far as it has come.
+/// A partially received frame.
 #[derive(Debug, Default)]
 struct Frame {
-    /// Complete when `body` is there.
+    /// The header. It is complete once `body` is set.
     head: Head,
     head_len: u8,
     body: Option<Body>,
     /// Payload of a control frame; at most [`CONTROL_BYTES_MAX`].
     control: Vec<u8>,
-    /// Of the latest ping before it, where the answer waits until the peer has read what was written.
+    /// The payload of the latest ping, if its pong is deferred until the pending output is written.
     owed: Option<Vec<u8>>,
 }
 
-/// The payload of a frame, as it comes.
+/// The progress of reading a frame's payload.
 #[derive(Debug, Clone, Copy)]
 struct Body {
     opcode: Opcode,
     left: u64,
-    /// Zeroes where there is none, which changes nothing.
+    /// All zeros for an unmasked frame, so that unmasking has no effect.
     mask: [u8; 4],
-    /// Where in the mask the next byte stands.
+    /// The index into `mask` for the next byte.
     at: u8,
 }
 
 impl Decoder {
-    /// A decoder for one side. Frames above `frame_bytes_max` are refused when they are announced.
+    /// Creates a decoder. It rejects a frame above `frame_bytes_max` as soon as the header arrives.
     pub fn new(side: Side, frame_bytes_max: u64) -> Decoder {
         Decoder {
             side,
@@ -124,13 +122,13 @@ impl Decoder {
         }
     }
 
-    /// Who reads.
+    /// The local side of the connection.
     pub fn side(&self) -> Side {
         self.side
     }
 
-    /// Takes all of `input`: data goes to `data`, what has to be answered to `answers`, as frames. `unwritten` is how many
-    /// bytes wait to be written to the peer already.
+    /// Consumes all of `input`. Appends payload to `data` and reply frames to `answers`. `unwritten` is the number of bytes that
+    /// already wait to be written to the peer.
     pub fn decode(
         &mut self,
         mut input: &[u8],
@@ -153,7 +151,7 @@ impl Decoder {
             };
             frame.read_body(body, &mut input, data);
             if frame.body.is_some() {
-                // [MQTT-6.0.0-2]: what there is of a packet is passed on, however it is cut.
+                // [MQTT-6.0.0-2]: packets need not align with frames, so partial data is passed on.
                 break None;
             }
             if body.opcode.is_control()
@@ -173,7 +171,7 @@ impl Decoder {
         Err(closed)
     }
 
-    /// Appends the answer to the latest ping, if it waits. To be called when nothing else does.
+    /// Appends the deferred pong, if any. Call it when no other output is pending.
     pub fn put_owed(&mut self, out: &mut BytesMut) {
         let Some(frame) = &mut self.begun else { return };
         if let Some(payload) = frame.owed.take() {
@@ -184,7 +182,7 @@ impl Decoder {
         }
     }
 
-    /// Takes the head of `frame`; gives its body once the head is complete.
+    /// Reads header bytes into `frame`. Returns the body state once the header is complete.
     fn read_head(&mut self, frame: &mut Frame, input: &mut &[u8]) -> Result<Option<Body>, Closed> {
         while let Some((byte, rest)) = input.split_first() {
             let at = usize::from(frame.head_len);
@@ -241,7 +239,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// How long the head will be; its second byte is there.
+    /// The full size of the header. Needs the first two bytes.
     fn head_size(&self, head: &Head) -> usize {
         let length = match head[1] & !MASKED {
             126 => 2,
@@ -291,7 +289,7 @@ impl Decoder {
         })
     }
 
-    /// What a complete control frame asks for.
+    /// Handles a complete control frame.
     fn handle_control(
         &self,
         opcode: Opcode,
@@ -327,7 +325,7 @@ impl Frame {
         self.head_len > 0 || self.body.is_some() || self.owed.is_some()
     }
 
-    /// Takes what there is of a payload; what is not there yet stays in `body`.
+    /// Reads the available payload bytes. `self.body` stays set if more bytes are expected.
     fn read_body(&mut self, mut body: Body, input: &mut &[u8], data: &mut BytesMut) {
         let take = usize::try_from(body.left).map_or(input.len(), |left| left.min(input.len()));
         let (bytes, rest) = input.split_at(take);
@@ -346,7 +344,7 @@ impl Frame {
     }
 }
 
-/// The status code that a close frame names.
+/// Validates the payload of a close frame and returns its status code.
 fn close_code(payload: &[u8]) -> Result<Option<u16>, Closed> {
     let Some((code, reason)) = payload.split_first_chunk() else {
         return if payload.is_empty() {
@@ -374,7 +372,7 @@ fn unmask(bytes: &mut [u8], body: &mut Body) {
     if mask == [0; 4] {
         return;
     }
-    // Eight bytes at a time: the compiler makes more of it than of single ones.
+    // Process eight bytes at a time, which the compiler optimizes better than single bytes.
     let wide = u64::from_ne_bytes([
         mask[0], mask[1], mask[2], mask[3], mask[0], mask[1], mask[2], mask[3],
     ]);

@@ -15,24 +15,24 @@ use upgrade::{Answer, Request};
 
 use crate::host::Origin;
 
-/// A frame may carry many packets: it is passed on as it comes, so its size is bounded for good order only.
+/// The lowest frame size limit. A frame may carry many packets and is streamed, so the limit is only a sanity check.
 const FRAME_BYTES_MIN: u64 = 16 << 20;
 /// How much larger than the largest packet a frame may be.
 const FRAME_BYTES_OVER: u64 = 64 << 10;
 
-/// Whose pages may connect. A client that names no origin is no browser, and is not asked for any.
+/// The origins that may connect. A client without an `Origin` header is not a browser and is not checked.
 #[derive(Debug, Clone, Default)]
 pub enum Origins {
     #[default]
     Any,
-    /// Those that this machine serves, on whatever port.
+    /// Pages served by this machine, on any port.
     ThisMachine,
-    /// Those of these origins.
+    /// Only the listed origins.
     Listed(Arc<[String]>),
 }
 
 impl Origins {
-    /// What is wrong with an origin.
+    /// Returns the reason if the origin is not allowed.
     fn refusal(&self, origin: &str) -> Option<&'static str> {
         match self {
             Origins::Any => None,
@@ -47,14 +47,14 @@ impl Origins {
     }
 }
 
-/// What a listener asks of its clients.
+/// A listener's requirements for WebSocket clients.
 #[derive(Debug, Clone, Default)]
 pub struct Rules {
-    /// Whose pages a browser may come with.
+    /// The allowed origins.
     pub origins: Origins,
-    /// The paths that may be asked for; empty: any.
+    /// The allowed request paths. Empty means any path.
     pub paths: Arc<[String]>,
-    /// The largest packet of MQTT.
+    /// The maximum size of an MQTT packet.
     pub packet_bytes_max: u64,
 }
 
@@ -65,7 +65,7 @@ impl Rules {
     }
 }
 
-/// A connection that is, or becomes, a WebSocket.
+/// A WebSocket connection, including its upgrade phase.
 #[derive(Debug)]
 pub struct WebSocket {
     state: State,
@@ -73,35 +73,35 @@ pub struct WebSocket {
 
 #[derive(Debug)]
 enum State {
-    /// Of a server: until the request is there. Boxed, as all that is idle is open.
+    /// The server waits for the request. Boxed to keep idle connections small, as they are always `Open`.
     Asked(Box<(Request, Rules)>),
-    /// Of a client: until the answer is there.
+    /// The client waits for the response.
     Asking(Box<Handshake>),
     Open(Decoder),
     /// Nothing more is read or written.
     Closed,
 }
 
-/// Why a WebSocket is over.
+/// Why a WebSocket ended.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Ended {
     #[error(transparent)]
     Closed(#[from] Closed),
     #[error("the request for a WebSocket was refused: {0}")]
     Refused(&'static str),
-    /// Of a client.
+    /// On the client side: the server did not accept the upgrade.
     #[error("{0}")]
     NotAccepted(String),
 }
 
 impl WebSocket {
-    /// One that a client is to ask for.
+    /// Creates the server side, which waits for the upgrade request.
     pub fn server(rules: Rules) -> WebSocket {
         let state = State::Asked(Box::new((Request::default(), rules)));
         WebSocket { state }
     }
 
-    /// One that a client asks for, and the request.
+    /// Creates the client side and the upgrade request to send.
     pub fn client(host: &str) -> (WebSocket, String) {
         let (handshake, request) = Handshake::new(host);
         let state = State::Asking(Box::new(handshake));
@@ -113,8 +113,8 @@ impl WebSocket {
         matches!(self.state, State::Open(_))
     }
 
-    /// Takes all of `input`: data goes to `data`, what has to be said to `answers`. `unwritten` is how many bytes wait to
-    /// be written to the peer already.
+    /// Consumes all of `input`. Appends payload to `data` and replies to `answers`. `unwritten` is the number of bytes that
+    /// already wait to be written to the peer.
     pub fn decode(
         &mut self,
         input: &[u8],
@@ -139,7 +139,7 @@ impl WebSocket {
         decoded
     }
 
-    /// Gives what came behind the handshake once that is done.
+    /// Advances the handshake. Once it is complete, returns the bytes that followed it.
     fn shake_hands(
         &mut self,
         input: &[u8],
@@ -170,21 +170,21 @@ impl WebSocket {
         Ok(Some(rest))
     }
 
-    /// Appends `data` as one frame, where frames can be sent.
+    /// Appends `data` as one frame. Does nothing unless the WebSocket is open.
     pub fn encode(&self, data: &[u8], out: &mut BytesMut) {
         if let State::Open(decoder) = &self.state {
             put_frame(out, decoder.side(), Opcode::Binary, data);
         }
     }
 
-    /// Appends the answer to a ping that had to wait. To be called when nothing waits to be written.
+    /// Appends the deferred pong, if any. Call it when no other output is pending.
     pub fn put_owed(&mut self, out: &mut BytesMut) {
         if let State::Open(decoder) = &mut self.state {
             decoder.put_owed(out);
         }
     }
 
-    /// Appends the last word, where none was said.
+    /// Appends a close frame if the WebSocket is still open.
     pub fn close(&mut self, out: &mut BytesMut) {
         if let State::Open(decoder) = &self.state {
             put_close(out, decoder.side(), 1000);

@@ -1,4 +1,4 @@
-//! The HTTP request that makes a connection a WebSocket, and what is answered. It does no IO.
+//! Parses the HTTP upgrade request for a WebSocket and builds the response. It does no IO.
 
 use std::fmt::Write as _;
 
@@ -8,42 +8,42 @@ use base64::prelude::BASE64_STANDARD;
 
 use super::Rules;
 
-/// A request may be this long, with all its headers.
+/// Maximum size of a request, including all headers.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
 /// RFC 6455, 1.3.
 const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// [MQTT-6.0.0-3]
 const PROTOCOL: &str = "mqtt";
-/// What clients of 3.1 called it; taken where nothing else is offered.
+/// The subprotocol name of MQTT 3.1 clients. Selected only if `mqtt` is not offered.
 const OLD_PROTOCOL: &str = "mqttv3.1";
 
-/// The request of one client, as it comes.
+/// The part of a client's request received so far.
 #[derive(Debug, Default)]
 pub(super) struct Request {
     /// At most [`REQUEST_BYTES_MAX`].
     head: Vec<u8>,
 }
 
-/// What there is to say to a request.
+/// The result of parsing a request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// It is not all there.
+    /// The request is incomplete.
     Partial,
-    /// From now on frames come, the first of them maybe in `rest`.
+    /// The upgrade succeeded. `rest` may already hold the first frames.
     Accepted { response: String, rest: Vec<u8> },
-    /// The response is the last word; without any nothing is said.
+    /// Send the response, unless it is empty, and close the connection.
     Refused { response: String, why: &'static str },
 }
 
 impl Request {
-    /// Takes all of `input`.
+    /// Consumes all of `input`.
     pub(super) fn take(&mut self, input: &[u8], rules: &Rules) -> Answer {
         let room = REQUEST_BYTES_MAX - self.head.len();
         let (now, beyond) = input.split_at(input.len().min(room));
         self.head.extend_from_slice(now);
         if !self.head.first().is_none_or(u8::is_ascii_uppercase) {
-            // It would not understand an answer in HTTP.
+            // This client would not understand an HTTP response.
             return Answer::Refused {
                 response: String::new(),
                 why: "what came first is no HTTP",
@@ -92,7 +92,7 @@ impl Offer {
         if request.version != Some(1) || !headers.has_one("host") {
             return Err(bad_request("it is not HTTP/1.1 with one header `Host`"));
         }
-        // What follows the head would be a body for some on the way, and frames for us.
+        // Reject a body: a proxy would read the bytes after the headers as the body, but we would read them as frames.
         let is_length_0 = headers.all("content-length").all(|length| length == "0");
         if !is_length_0 || headers.all("transfer-encoding").next().is_some() {
             return Err(bad_request("it has a body"));
@@ -150,7 +150,7 @@ impl Offer {
     }
 }
 
-/// The proof that a key was read.
+/// Computes `Sec-WebSocket-Accept` for a key.
 pub(super) fn accept_of(key: &str) -> String {
     let mut context = digest::Context::new(&digest::SHA1_FOR_LEGACY_USE_ONLY);
     context.update(key.as_bytes());
@@ -158,7 +158,7 @@ pub(super) fn accept_of(key: &str) -> String {
     BASE64_STANDARD.encode(context.finish())
 }
 
-/// The path of a request's target: without its query, and, as a proxy may write it, without `http://host` before it.
+/// The path of a request target, without the query and without the `http://host` prefix that a proxy may add.
 fn path_of(target: &str) -> &str {
     let path = target.split('?').next().unwrap_or_default();
     match path.split_once("://") {
@@ -185,7 +185,7 @@ fn refuse(status: &str, headers: &str, why: &'static str) -> Answer {
 struct Headers<'a>(&'a [httparse::Header<'a>]);
 
 impl<'a> Headers<'a> {
-    /// The values of all headers of this name; what is not UTF-8 is nothing that is looked for.
+    /// The values of all headers with this name. Invalid UTF-8 becomes a placeholder that matches nothing.
     fn all(&self, name: &str) -> impl Iterator<Item = &'a str> {
         let named = self
             .0
@@ -194,7 +194,7 @@ impl<'a> Headers<'a> {
         named.map(|header| std::str::from_utf8(header.value).map_or("\u{FFFD}", str::trim))
     }
 
-    /// The value of a header that may stand there once.
+    /// The value of a header. Returns `None` unless the header occurs exactly once.
     fn one(&self, name: &str) -> Option<&'a str> {
         let mut all = self.all(name);
         let first = all.next();
@@ -205,7 +205,7 @@ impl<'a> Headers<'a> {
         self.one(name).is_some()
     }
 
-    /// The items of a list, over all headers of this name.
+    /// The comma-separated items of all headers with this name.
     fn words(&self, name: &str) -> impl Iterator<Item = &'a str> {
         self.all(name)
             .flat_map(|value| value.split(','))

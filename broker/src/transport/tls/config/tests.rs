@@ -1,4 +1,4 @@
-//! What is asked of certificate files, good and bad.
+//! Tests of loading valid and invalid certificate files.
 
 use std::path::Path;
 
@@ -53,7 +53,7 @@ fn authority_params(name: &str, serial: u64) -> CertificateParams {
     params
 }
 
-/// A listener with a certificate for "localhost" that asks for certificates of clients.
+/// A listener with a certificate for "localhost" that requires client certificates.
 fn fixture() -> Fixture {
     let dir = tempfile::tempdir().unwrap();
     let authority = authority();
@@ -86,7 +86,7 @@ fn certificate(authority: &Authority) -> (String, String) {
     (cert.pem(), key.serialize_pem())
 }
 
-/// A list that takes back the certificate with this number and holds until the begin of a year.
+/// A list that revokes `serial` and expires at the start of the year `until`.
 fn crl(authority: &Authority, serial: u64, until: i32) -> String {
     let revoked = RevokedCertParams {
         serial_number: SerialNumber::from(serial),
@@ -121,7 +121,7 @@ fn files_that_fit_are_taken() {
     Tls::new(&fixture().config).unwrap();
 }
 
-/// A mark of the encoding before a certificate, or other line ends, lose none of it.
+/// Byte order marks and other line endings must not hide a certificate.
 #[test]
 fn files_are_taken_however_they_were_saved() {
     let fixture = fixture();
@@ -285,7 +285,7 @@ fn a_byte_order_mark_hides_nothing() {
     assert_eq!(clients.root_hint_subjects().len(), 2);
 }
 
-/// Else each new user would cost every device its session, and the node a look at all certificates.
+/// Otherwise a reload that only adds a user would invalidate all session tickets and verify all certificates again.
 #[test]
 fn files_that_are_read_again_and_are_the_same_change_nothing() {
     let fixture = fixture();
@@ -315,7 +315,7 @@ fn keys_that_do_not_wear_out_are_preferred_in_either_version() {
     assert!(others.iter().all(|name| name.contains("AES")) && others.len() == 6);
 }
 
-/// What is said of a certificate that a client shows, with those of its issuers behind it.
+/// Verifies a chain: the client's certificate first, then its issuers.
 fn judged(fixture: &Fixture, chain: &[&CertificateDer<'static>]) -> Result<(), String> {
     let tls = Tls::new(&fixture.config).unwrap();
     let current = Arc::clone(&tls.current.read());
@@ -360,7 +360,7 @@ fn each_authority_that_issues_certificates_of_clients_needs_its_list() {
         refused.contains("no revocation list of the authority"),
         "{refused}"
     );
-    // Those of its own authority are enough, and that of the one above takes back the authority itself.
+    // The list of the issuing CA is enough. The list of the root can revoke the issuing CA itself.
     let of_plant = crl(&plant, 7, 2120);
     for (lists, is_taken) in [
         (of_plant.clone(), true),

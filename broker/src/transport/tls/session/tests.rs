@@ -1,4 +1,4 @@
-//! Handshakes, records cut anywhere, and damaged ones.
+//! Tests of handshakes, of records split at any position, and of damaged records.
 
 use parking_lot::Mutex;
 use proptest::prelude::*;
@@ -22,7 +22,7 @@ use crate::transport::tls::terms::Terms;
 struct Pair {
     server: Session,
     client: Session,
-    /// On their way.
+    /// Bytes in flight.
     to_server: BytesMut,
     to_client: BytesMut,
     at_server: Vec<u8>,
@@ -86,12 +86,12 @@ impl Pair {
         pair
     }
 
-    /// Carries everything to where it goes, in pieces, until nothing is on its way.
+    /// Exchanges bytes in chunks of size `piece` until nothing is in flight.
     fn run(&mut self, piece: usize) {
         self.try_run(piece).unwrap();
     }
 
-    /// The same; ends with what is wrong for the server.
+    /// Like `run`, but returns the server's error.
     fn try_run(&mut self, piece: usize) -> Result<(), SessionError> {
         while !self.to_server.is_empty() || !self.to_client.is_empty() {
             for mut piece in std::mem::take(&mut self.to_server)
@@ -119,7 +119,7 @@ impl Pair {
     }
 }
 
-/// Who trusts this certificate, and no other.
+/// A verifier that trusts only this certificate.
 fn trusting(cert: &CertificateDer<'static>) -> Arc<Clients> {
     let trust = Trust {
         authorities: roots(cert),
@@ -131,7 +131,7 @@ fn trusting(cert: &CertificateDer<'static>) -> Arc<Clients> {
     Arc::new(Clients::new(trust, &provider).unwrap())
 }
 
-/// A server that takes tickets of others, and trusts one client.
+/// Builds server settings that share their ticket keys and each trust one client.
 struct Judging {
     cert: CertificateDer<'static>,
     key: PrivateKeyDer<'static>,
@@ -150,7 +150,7 @@ impl Judging {
         }
     }
 
-    /// With one group for keys, or with all.
+    /// Trusts `device`. Supports only the key exchange group `group`, or all groups if it is `None`.
     fn trusting(
         &self,
         device: &CertificateDer<'static>,
@@ -171,7 +171,7 @@ impl Judging {
     }
 }
 
-/// What a client shows, one after the other.
+/// The certificates that a client presents in successive handshakes, last element first.
 #[derive(Debug)]
 struct Certificates(Mutex<Vec<Arc<CertifiedKey>>>);
 
@@ -187,7 +187,7 @@ impl ResolvesClientCert for Certificates {
 
 #[test]
 fn who_resumes_a_session_that_does_not_count_any_more_shows_the_certificate_of_now() {
-    // A client that expects another group has to say hello twice.
+    // A client that guesses the wrong key exchange group must send a second hello.
     let other_groups = [Some(NamedGroup::secp384r1), Some(NamedGroup::secp256r1)];
     for (version, groups) in [
         (&TLS12, [None; 2]),
@@ -240,7 +240,7 @@ fn who_resumes_a_session_that_does_not_count_any_more_shows_the_certificate_of_n
                 };
                 assert_eq!(connection.handshake_kind(), Some(kind), "{version:?}");
             }
-            // By now the first is trusted again, and this client has only the other.
+            // Now the old certificate is trusted again, but the client has only the new certificate.
             let (pair, arrived) = arrive(&first);
             assert!(
                 matches!(
@@ -258,7 +258,7 @@ fn who_resumes_a_session_that_does_not_count_any_more_shows_the_certificate_of_n
 
 #[test]
 fn much_may_come_together_with_the_end_of_a_handshake() {
-    // With the second, the client has to say hello twice.
+    // The second case forces a HelloRetryRequest.
     for group in [None, Some(NamedGroup::secp384r1)] {
         let (server, device) = (Judging::new(&TLS13), certificate("device"));
         let client = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())

@@ -1,4 +1,4 @@
-//! Frames cut anywhere, fragments, control frames between them, and what is refused.
+//! Tests of frames split at any position, fragments, interleaved control frames and invalid frames.
 
 use proptest::prelude::*;
 
@@ -176,7 +176,7 @@ fn endless_empty_fragments_end() {
         bytes.extend(frame(0x00, MASK, b""));
     }
     assert_eq!(refused_with(&bytes), 1008);
-    // With data between them they may go on.
+    // A frame with data resets the count of empty frames.
     let mut bytes = frame(0x02, MASK, b"");
     for _ in 0..3 * EMPTY_FRAMES_MAX {
         bytes.extend(frame(0x00, MASK, b""));
