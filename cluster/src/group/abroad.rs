@@ -1,4 +1,4 @@
-//! Nodes that have no replica of a group and serve clients whose sessions it keeps: they ask for which of these there is more.
+//! Long polls by nodes that have no replica of a group. Each node asks which of its clients have new messages in the group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,33 +9,33 @@ use tokio::sync::Notify;
 
 use crate::id::NodeId;
 
-/// With more clients than this a node is told to look after all of its clients.
+/// If more clients than this have new messages, the node is asked to check all of its clients.
 const CLIENTS_MAX: usize = 10_000;
 
-/// The nodes that ask.
+/// The nodes that poll this replica.
 #[derive(Debug, Default)]
 pub struct Abroad {
-    /// Bounded by the members of the cluster.
+    /// At most one entry per cluster member.
     nodes: Mutex<BTreeMap<NodeId, Asking>>,
-    /// Some node has asked. Most groups have replicas on all nodes.
+    /// Whether any node has polled. Usually false, because most groups have a replica on every node.
     is_asked: AtomicBool,
 }
 
 #[derive(Debug)]
 struct Asking {
-    /// What it was not told.
+    /// Notifications that the node has not received yet.
     news: News,
-    /// Counts its questions: the latest one gets the answer.
+    /// Counts the node's polls. Only the latest poll gets the notifications.
     turn: u64,
     wake: Arc<Notify>,
 }
 
-/// Clients for which there is more.
+/// Clients that have new messages.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct News {
-    /// By identifier.
+    /// The client ids.
     pub clients: BTreeSet<Arc<[u8]>>,
-    /// There may be more for any client of the node.
+    /// Any client of the node may have new messages.
     pub all: bool,
 }
 
@@ -62,12 +62,12 @@ impl News {
 }
 
 impl Abroad {
-    /// Whether any node has ever asked.
+    /// Tells whether any node has ever polled.
     pub fn is_asked(&self) -> bool {
         self.is_asked.load(Ordering::Acquire)
     }
 
-    /// There is more for these clients, which are connected there.
+    /// Records that these clients have new messages. Each client is paired with the node it is connected to.
     pub fn note(&self, clients: impl Iterator<Item = (NodeId, Arc<[u8]>)>) {
         let mut nodes = self.nodes.lock();
         for (node, client) in clients {
@@ -78,7 +78,7 @@ impl Abroad {
         }
     }
 
-    /// The state is another one: all look again.
+    /// Makes every node check all of its clients. Called when a snapshot has replaced the state.
     pub fn note_all(&self) {
         for asking in self.nodes.lock().values_mut() {
             asking.news = News::all();
@@ -86,7 +86,8 @@ impl Abroad {
         }
     }
 
-    /// Resolves when there is news for a node, or to none once the node has asked again. `begins`: it may have missed some.
+    /// Waits for notifications for `node`. The result is empty if a newer poll of the node replaces this poll. `begins` means
+    /// that the node may have missed notifications.
     pub async fn news(&self, node: NodeId, begins: bool) -> News {
         let (turn, wake) = {
             let mut nodes = self.nodes.lock();
@@ -104,7 +105,7 @@ impl Abroad {
             (asking.turn, Arc::clone(&asking.wake))
         };
         loop {
-            // Made before the look, so that nothing between the two is missed.
+            // Register before the check, so that no notification is missed in between.
             let woken = wake.notified();
             if let Some(asking) = self.nodes.lock().get_mut(&node) {
                 if asking.turn != turn {

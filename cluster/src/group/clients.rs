@@ -1,5 +1,4 @@
-//! The clients of a session group by their identifiers, with how much of a snapshot they take, by user. It knows nothing of what happens to
-//! them.
+//! The clients of a session group by client id, with their snapshot size and the usage per user. It has no lifecycle logic.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,13 +10,13 @@ use prost::Message;
 use super::state::Client;
 use super::users::{Usage, Users};
 
-/// What a record has beside the identifier and the will, about.
+/// Approximate size of a snapshot record without the client id and the will.
 const RECORD_BYTES: usize = 32;
 
-/// Client by identifier.
+/// Maps client ids to clients.
 #[derive(Debug, Default)]
 pub struct Clients {
-    /// The identifiers are copies: what a command brings would hold the whole command.
+    /// The ids are copied, because a slice would keep the whole command in memory.
     all: BTreeMap<Box<[u8]>, Client>,
     bytes: u64,
     users: Arc<Users>,
@@ -48,7 +47,7 @@ impl Clients {
         self.all.iter().map(|(id, client)| (&**id, client))
     }
 
-    /// Those behind an identifier, in order.
+    /// Iterates in order over the clients whose ids sort after `id`.
     pub fn after(&self, id: &[u8]) -> impl Iterator<Item = (&[u8], &Client)> {
         let behind = (Bound::Excluded(id), Bound::Unbounded);
         let all = self.all.range::<[u8], _>(behind);
@@ -59,18 +58,18 @@ impl Clients {
         self.all.len()
     }
 
-    /// About what they take in a snapshot.
+    /// Approximate size of all clients in a snapshot.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// What is kept, by user.
+    /// Storage usage per user.
     pub fn users(&self) -> &Arc<Users> {
         &self.users
     }
 }
 
-/// What is kept of a client.
+/// The storage usage of a client.
 pub(super) fn usage_of(id: &[u8], client: &Client) -> Usage {
     match client.is_trace() {
         true => Usage::default(),
@@ -78,12 +77,12 @@ pub(super) fn usage_of(id: &[u8], client: &Client) -> Usage {
     }
 }
 
-/// What this CONNECT may add.
+/// The storage usage that this CONNECT may add.
 pub fn usage_of_open(open: &Open) -> Usage {
     usage(&open.client, open.will.as_ref(), open.expiry_s)
 }
 
-/// Of a client without a will and a session that stays, nothing outlives its connection: it counts for nothing.
+/// A client with neither a will nor a durable session counts as zero, because nothing outlives its connection.
 fn usage(id: &[u8], will: Option<&Will>, expiry_s: u32) -> Usage {
     if will.is_none() && expiry_s == 0 {
         return Usage::default();

@@ -1,5 +1,4 @@
-//! The commands of session groups as they stand in batches: read by the same rules before they are committed and when they are
-//! applied.
+//! Decodes and validates the commands of session groups. The same rules are used before the commit and during apply.
 
 use bytes::Bytes;
 use flotte_proto::SessionCommand;
@@ -10,7 +9,7 @@ use super::sessions::parse;
 use crate::entries::{Unfit, unknown_command};
 use crate::level::FeatureLevel;
 
-/// Reads a command that stands, or is to stand, in an entry of this feature level.
+/// Decodes and validates a command for a log entry of feature level `level`.
 pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, Unfit> {
     let decoded =
         SessionCommand::decode(command.clone()).map_err(|e| Unfit::Void(e.to_string()))?;
@@ -23,7 +22,7 @@ pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, Unfi
     Ok(decoded)
 }
 
-/// What is wrong with a command, whatever the state. All replicas decide by it what is void, those of other versions, too.
+/// Validates a command independently of the state. Replicas of all versions must agree here on which commands are void.
 fn check(command: &Command) -> Result<(), String> {
     match command {
         Command::Subscribe(subscribe) => {
@@ -38,7 +37,7 @@ fn check(command: &Command) -> Result<(), String> {
     }
 }
 
-/// The feature level that a command came with. In an entry of a lower one it is void, as it is for those who do not know it.
+/// The feature level that introduced a command. In an entry of a lower level the command is void, as it is for older versions.
 fn came_with(command: &Command) -> FeatureLevel {
     match command {
         Command::Open(_)

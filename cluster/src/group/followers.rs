@@ -1,5 +1,5 @@
-//! Who sends what waits in the sessions of a group, on this node: told when there is more, by the replica here or by another node. It
-//! knows nothing of what there is.
+//! Followers are the connections on this node that send the queued messages of a group's sessions. The local replica or another
+//! node notifies them of new messages. This module never sees the messages.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -8,36 +8,36 @@ use foldhash::quality::RandomState;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The connection of a client whose session a group keeps. Calls must not block.
+/// The connection of a client with a durable session. Calls must not block.
 pub trait Follower: Send + Sync + 'static {
-    /// There may be more for the client.
+    /// The client may have new messages.
     fn news(&self);
-    /// The group has noted that the client has these QoS 2 messages: PUBREL may go out.
+    /// The group has committed that the client received these QoS 2 messages, so PUBREL may be sent.
     fn received(&self, sequences: &[u64]);
 }
 
-/// All that follow sessions of one group: at most one for each client.
+/// The followers of one group, at most one per client.
 #[derive(Default)]
 pub struct Followers {
     state: Mutex<State>,
-    /// There is somebody to be told.
+    /// Signals that `waiting` is no longer empty.
     wake: Notify,
 }
 
 #[derive(Default)]
 struct State {
     all: HashMap<Arc<[u8]>, Following, RandomState>,
-    /// Those to be told, each once.
+    /// The clients to notify, without duplicates.
     waiting: Vec<Arc<[u8]>>,
 }
 
 struct Following {
-    /// Of the connection.
+    /// The epoch of the connection.
     epoch: u64,
     follower: Weak<dyn Follower>,
-    /// It stands in `waiting`.
+    /// Whether the client is in `waiting`.
     waits: bool,
-    /// How often it was noted.
+    /// Number of notifications recorded for the client.
     told: u64,
 }
 
@@ -48,7 +48,7 @@ impl std::fmt::Debug for Followers {
 }
 
 impl Followers {
-    /// From now on this one is told of a client, in the place of whoever was for an older connection.
+    /// Registers the follower of a client. It replaces the follower of an older connection.
     pub fn insert(&self, client: &[u8], epoch: u64, follower: Weak<dyn Follower>) {
         let following = Following {
             epoch,
@@ -59,7 +59,7 @@ impl Followers {
         self.state.lock().all.insert(client.into(), following);
     }
 
-    /// The connection is over.
+    /// Removes the follower of a closed connection, if the epoch matches.
     pub fn remove(&self, client: &[u8], epoch: u64) {
         let mut state = self.state.lock();
         if state.all.get(client).is_some_and(|one| one.epoch == epoch) {
@@ -67,7 +67,7 @@ impl Followers {
         }
     }
 
-    /// There is more for these clients, wherever they are.
+    /// Records that these clients have new messages. Clients without a follower on this node are ignored.
     pub fn note(&self, clients: Vec<Arc<[u8]>>) {
         let mut state = self.state.lock();
         let state = &mut *state;
@@ -86,24 +86,24 @@ impl Followers {
         }
     }
 
-    /// How often it was said that there is more for a client, since it is followed.
+    /// Number of notifications recorded for a client since its follower was registered.
     pub fn told(&self, client: &[u8]) -> u64 {
         let state = self.state.lock();
         state.all.get(client).map_or(0, |following| following.told)
     }
 
-    /// The state is another one: all look again.
+    /// Notifies all followers, for example after a snapshot has replaced the state.
     pub fn note_all(&self) {
         let clients = self.state.lock().all.keys().cloned().collect();
         self.note(clients);
     }
 
-    /// Resolves when there is somebody to be told. Cancel safe.
+    /// Waits until there is a follower to notify. Cancel safe.
     pub async fn wait(&self) {
         self.wake.notified().await;
     }
 
-    /// Takes those that are to be told.
+    /// Takes the followers to notify.
     pub fn take(&self) -> Vec<Arc<dyn Follower>> {
         let mut state = self.state.lock();
         let state = &mut *state;

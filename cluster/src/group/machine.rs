@@ -1,4 +1,4 @@
-//! The state of a session group behind its lock, as the consensus group applies it and the leader's runtime reads it.
+//! The state of a session group behind a lock. Consensus applies entries to it, and the leader's runtime reads it.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -29,38 +29,38 @@ use crate::state_time::StateTime;
 #[derive(Debug)]
 pub struct GroupMachine {
     group: GroupId,
-    /// Written for one entry at a time by apply. A snapshot of it reads it for longer, while nothing is applied.
+    /// Apply takes the write lock for one entry at a time. A snapshot holds the read lock for longer, which blocks apply.
     state: RwLock<GroupState>,
     time: Arc<StateTime>,
-    /// That of the state, for readers that must not wait for its lock.
+    /// A copy of the state's last epoch, for readers that must not wait for the state lock.
     last_epoch: AtomicU64,
-    /// Those of the state, for the same readers. The lock guards only the pointer.
+    /// The state's usage table, for the same readers. This lock guards only the pointer.
     users: RwLock<Arc<Users>>,
-    /// What the runtime has not looked at yet.
+    /// Work that the runtime has not taken yet.
     applied: Mutex<Applied>,
-    /// Who sends on this node what waits in the sessions; they outlast this replica.
+    /// The connections on this node that send the sessions' messages. They outlive this replica.
     followers: Arc<Followers>,
-    /// Other nodes that read the sessions here.
+    /// Other nodes that read sessions from this replica.
     abroad: Abroad,
-    /// This node holds the replica no longer: nothing is applied to it any more.
+    /// This node no longer holds the replica, so no more entries are applied.
     is_retired: AtomicBool,
-    /// Shared subscriptions that are no more, since the runtime last looked. Bounded by [`LEFT_MAX`].
+    /// Ended shared subscriptions that the runtime has not taken yet. Bounded by [`LEFT_MAX`].
     ended_shares: Mutex<Vec<Unwanted>>,
-    /// Wakes the leader's runtime: there is something in the outbox, or sessions ended.
+    /// Wakes the leader's runtime when the outbox has new wills or sessions have ended.
     work: Notify,
-    /// The same for what is to be done for shared subscriptions.
+    /// Wakes the leader's runtime when there is work for shared subscriptions.
     sharing: Notify,
     voids: Voids,
-    /// None = payloads stay in memory.
+    /// `None` if payloads stay in memory.
     payloads: Option<PayloadDir>,
 }
 
-/// What entries that were applied leave to be done by whoever runs the group. A leader finds all of it in the state, too.
+/// Work that applied entries leave for the group's runtime. A leader can also derive all of it from the state.
 #[derive(Debug, Default)]
 pub struct Applied {
     /// Sessions that ended. At most `LEFT_MAX`.
     pub ended: Vec<Ended>,
-    /// Nodes with an Open; one entry for each start of a node at most.
+    /// Nodes that proposed an Open. At most one entry per incarnation.
     pub openers: BTreeSet<NodeRef>,
     /// Filters that no session wants any more. At most `LEFT_MAX`.
     pub unwanted: Vec<Unwanted>,
@@ -69,7 +69,7 @@ pub struct Applied {
 const LEFT_MAX: usize = 100_000;
 
 impl Applied {
-    /// Adds what an entry changed.
+    /// Adds the effects of an entry.
     pub fn add(&mut self, effects: &mut Effects) {
         let room = LEFT_MAX.saturating_sub(self.ended.len());
         self.ended.extend(effects.ended.drain(..).take(room));
@@ -80,12 +80,12 @@ impl Applied {
 }
 
 impl GroupMachine {
-    /// An empty group that nobody follows.
+    /// Creates an empty group without followers.
     pub fn new(group: GroupId) -> Self {
         Self::followed(group, Arc::default(), None)
     }
 
-    /// An empty group, who is to be told of what waits in it, and where payloads go that wait for long.
+    /// Creates an empty group that notifies `followers` of new messages. Payloads of long queues go to `payloads`.
     pub fn followed(
         group: GroupId,
         followers: Arc<Followers>,
@@ -110,17 +110,17 @@ impl GroupMachine {
         }
     }
 
-    /// Which one it is.
+    /// The id of the group.
     pub fn group(&self) -> GroupId {
         self.group
     }
 
-    /// Reads the state. Keep it short: apply waits.
+    /// Locks the state for reading. Hold the lock briefly, because it blocks apply.
     pub fn read(&self) -> RwLockReadGuard<'_, GroupState> {
         self.state.read()
     }
 
-    /// The reply to a batch that was applied here, as long as its proposer may repeat it.
+    /// Returns the reply to an applied batch. The reply is stored for as long as the proposer may retry the batch.
     pub fn stored_reply(&self, batch: &Batch) -> Option<BatchReply> {
         let from = NodeRef {
             node: NodeId(batch.node_id),
@@ -136,7 +136,7 @@ impl GroupMachine {
         }
     }
 
-    /// State time as it passes.
+    /// The running state time of the group.
     pub fn time(&self) -> &Arc<StateTime> {
         &self.time
     }
@@ -146,27 +146,27 @@ impl GroupMachine {
         self.last_epoch.load(Ordering::Acquire)
     }
 
-    /// What is kept, by user. Never waits.
+    /// Storage usage per user. Never waits.
     pub fn users(&self) -> Arc<Users> {
         Arc::clone(&self.users.read())
     }
 
-    /// Takes what was left to be done since the last call.
+    /// Takes the work collected since the last call.
     pub fn take_applied(&self) -> Applied {
         std::mem::take(&mut *self.applied.lock())
     }
 
-    /// Other nodes that read the sessions here.
+    /// Other nodes that read sessions from this replica.
     pub fn abroad(&self) -> &Abroad {
         &self.abroad
     }
 
-    /// This node holds the replica no longer.
+    /// Records that this node no longer holds the replica.
     pub fn retire(&self) {
         self.is_retired.store(true, Ordering::Release);
     }
 
-    /// Whether what is read here may be old.
+    /// Tells whether the replica is retired. If so, its state may be stale.
     pub fn is_retired(&self) -> bool {
         self.is_retired.load(Ordering::Acquire)
     }
@@ -176,7 +176,7 @@ impl GroupMachine {
         std::mem::take(&mut *self.ended_shares.lock())
     }
 
-    /// Resolves when a shared subscription has ended, or messages of one may have to go into sessions. For one who waits.
+    /// Waits until a shared subscription ends or may have messages to move into sessions. Supports only one waiter.
     pub async fn sharing(&self) {
         self.sharing.notified().await;
     }
@@ -258,7 +258,7 @@ impl Machine for GroupMachine {
     }
 }
 
-/// The state as it was. Messages are shared with it; so is what has come of those under way, which only grows.
+/// A point-in-time copy of the state. It shares the messages and the append-only buffers of partial messages with the state.
 struct Frozen {
     records: Vec<GroupRecord>,
     assemblies: Vec<(AssemblyRecord, Held)>,

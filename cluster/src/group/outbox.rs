@@ -1,6 +1,6 @@
-//! The wills of a session group that are to be published. The leader publishes them, except those that are *held*: the will of a
-//! connection that another node took over waits until the former owner has said how that connection ended, and the wills of a client
-//! that is back are published by the node that opened it.
+//! The wills of a session group that wait to be published. The leader publishes them unless they are *held*. After a takeover by
+//! another node, a will is held until the previous owner reports how the connection ended. The wills of a reconnected client are
+//! held because the node that opened the client publishes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,37 +10,37 @@ use prost::Message;
 
 use crate::assemblies::PART_BYTES;
 
-/// A will that is to be published.
+/// A will that waits to be published.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FiredWill {
-    /// Whose it is.
+    /// The client id.
     pub client: Bytes,
-    /// What to publish.
+    /// The message to publish.
     pub will: Will,
-    /// The leader does not publish it yet.
+    /// Set if the leader must not publish the will yet.
     pub held: Option<Held>,
 }
 
 /// Why the leader does not publish a will yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Held {
-    /// Epoch of the former connection, while its node has not said how that one ended.
+    /// The epoch of the previous connection, until its node reports how the connection ended.
     pub unheard: Option<u64>,
-    /// State time from which on the leader publishes the will all the same.
+    /// The state time from which the leader publishes the will anyway.
     pub until_ms: u64,
-    /// The client is back: the node that opened it publishes the will.
+    /// The client has reconnected, so the node that opened it publishes the will.
     pub returned: bool,
 }
 
-/// How long a will waits for the word of the former owner, which may be frozen or cut off.
+/// How long a will waits for the report of the previous owner. That node may be frozen or cut off.
 pub const UNHEARD_MS: u64 = 2_000;
-/// How long the wills of a client that is back are left to the node that opened it. They are done sooner, unless that node fails.
+/// How long the node of a reconnected client has to publish its wills. The node finishes sooner unless it fails.
 const RETURNED_MS: u64 = 10_000;
-/// Bytes of a large publish that a node is given a millisecond more for.
+/// The node gets one extra millisecond for this many bytes of payload.
 const PUBLISHED_PER_MS: u64 = 1 << 10;
 
 impl Held {
-    /// Of a publish that the node of its client is making. A large one takes a while.
+    /// Holds a message that the client's node is publishing. A large message gets more time.
     pub(super) fn by_opener(now_ms: u64, publish: &Will) -> Self {
         let more_ms = publish.payload.len() as u64 / PUBLISHED_PER_MS;
         Held {
@@ -50,7 +50,7 @@ impl Held {
         }
     }
 
-    /// Of a connection that another node took over at a state time.
+    /// Holds the will of a connection that was taken over at state time `now_ms`.
     pub(super) fn unheard(epoch: u64, now_ms: u64) -> Self {
         Held {
             unheard: Some(epoch),
@@ -60,40 +60,40 @@ impl Held {
     }
 }
 
-/// Fired wills by key; keys rise and are never used again.
+/// Fired wills by key. Keys increase and are never reused.
 #[derive(Debug, Default)]
 pub struct Outbox {
     wills: BTreeMap<u64, FiredWill>,
-    /// Client and key of each. Derived.
+    /// An index of `wills` by client id and key.
     clients: BTreeSet<(Bytes, u64)>,
     pub(super) last_key: u64,
 }
 
 impl Outbox {
-    /// All there are, by key.
+    /// Iterates over all wills in key order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &FiredWill)> {
         self.wills.iter().map(|(key, fired)| (*key, fired))
     }
 
-    /// Those that the leader publishes at a state time.
+    /// The wills that the leader may publish at state time `now_ms`.
     pub fn publishable(&self, now_ms: u64) -> impl Iterator<Item = (u64, &FiredWill)> {
         let is_due = move |fired: &FiredWill| fired.held.is_none_or(|held| held.until_ms <= now_ms);
         self.iter().filter(move |(_, fired)| is_due(fired))
     }
 
-    /// Keys of what a client left before another key, and what is not done.
+    /// The keys below `key` that are still pending for a client.
     pub fn before(&self, client: &Bytes, key: u64) -> impl Iterator<Item = u64> {
         let earlier = (client.clone(), 0)..(client.clone(), key);
         self.clients.range(earlier).map(|(_, key)| *key)
     }
 
-    /// Whether it is still for the leader to publish this will.
+    /// Tells whether this will is still pending and the leader has to publish it.
     pub fn is_left_to_leader(&self, key: u64, now_ms: u64) -> bool {
         let fired = self.wills.get(&key);
         fired.is_some_and(|fired| fired.held.is_none_or(|held| held.until_ms <= now_ms))
     }
 
-    /// Keys below this one are done.
+    /// All wills with a key below the floor are done.
     pub fn floor(&self) -> u64 {
         let first = self.wills.first_key_value();
         first.map_or(self.last_key + 1, |(key, _)| *key)
@@ -115,7 +115,7 @@ impl Outbox {
         }
     }
 
-    /// The former owner of a client has said how its connection, of this epoch, ended. True = there is a will for the leader.
+    /// Handles the previous owner's report that connection `epoch` ended. Returns `true` if this releases a will to the leader.
     pub(super) fn heard(&mut self, client: &Bytes, epoch: u64, discard: bool) -> bool {
         let is_it = |held: Held| held.unheard == Some(epoch);
         let mut keys = self.keys_of(client).into_iter();
@@ -140,8 +140,8 @@ impl Outbox {
         }
     }
 
-    /// A client is back: the node that opened it publishes its wills, all that are not done. Large ones fit into no reply: the leader
-    /// publishes these, and the node waits until it has.
+    /// Hands all pending wills of a reconnected client to the node that opened it. Large wills do not fit into a reply, so the
+    /// leader publishes them while the node waits.
     pub(super) fn leave_to_opener(
         &mut self,
         client: &Bytes,
@@ -168,7 +168,7 @@ impl Outbox {
         (returned.more || !returned.wills.is_empty()).then_some(returned)
     }
 
-    /// The wills of a client that is back, behind a key, as far as there is `room` for their bytes.
+    /// Returns a reconnected client's wills with keys above `after`, until the byte budget `room` is used up.
     pub(super) fn returned(&self, client: &Bytes, after: u64, room: &mut usize) -> ReturnedWills {
         let mut returned = ReturnedWills {
             floor: self.floor(),
@@ -191,7 +191,7 @@ impl Outbox {
         returned
     }
 
-    /// Nobody will say any more how the former connections of a client ended.
+    /// Stops waiting for reports on how a client's previous connections ended.
     pub(super) fn hear_no_more(&mut self, client: &Bytes) {
         for key in self.keys_of(client) {
             if let Some(held) = self.wills.get_mut(&key).and_then(|f| f.held.as_mut()) {
@@ -200,7 +200,7 @@ impl Outbox {
         }
     }
 
-    /// The node that opened a client is gone: the leader publishes what that one has not done. True = there is something.
+    /// Hands a client's pending wills back to the leader when the client's node is gone. Returns `true` if there were any.
     pub(super) fn leave_to_leader(&mut self, client: &Bytes, now_ms: u64) -> bool {
         let mut found = false;
         for key in self.keys_of(client) {
@@ -224,7 +224,7 @@ impl Outbox {
         self.clients.range(all).map(|(_, key)| *key).collect()
     }
 
-    /// Panics where its parts contradict each other. For tests.
+    /// Panics if an invariant is broken. For tests.
     pub(super) fn check_invariants(&self) {
         assert!(self.wills.keys().all(|key| *key <= self.last_key));
         assert_eq!(self.wills.len(), self.clients.len());
@@ -235,7 +235,7 @@ impl Outbox {
     }
 }
 
-/// Whether it came in parts.
+/// Tells whether the message is so large that it arrived in parts.
 fn is_large(will: &Will) -> bool {
     will.properties.len() + will.payload.len() > PART_BYTES
 }

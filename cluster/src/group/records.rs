@@ -1,5 +1,4 @@
-//! The state of a session group as the records of a snapshot, and back. Large payloads go in parts, behind the records that they
-//! belong to.
+//! Converts the state of a session group to and from snapshot records. A large payload follows its record, in parts.
 
 use std::{io, iter};
 
@@ -15,17 +14,17 @@ use super::untold::Ended;
 use crate::assemblies::{self, Held as HeldParts, cut};
 use crate::id::NodeId;
 
-/// A state that is being taken back from a snapshot.
+/// A state that is being restored from a snapshot.
 #[derive(Debug, Default)]
 pub struct Restoring {
     state: GroupState,
     read: Reading,
-    /// A record whose payload has not come whole yet.
+    /// A record whose payload is still incomplete.
     partial: Option<(group_record::Record, assemblies::Restoring)>,
 }
 
 impl Restoring {
-    /// Payloads of long queues go into files there; none = they stay in memory.
+    /// Payloads of long queues go into files in `payloads`. With `None` they stay in memory.
     pub fn new(payloads: Option<&PayloadDir>) -> Self {
         Self {
             state: GroupState::new(payloads),
@@ -33,7 +32,7 @@ impl Restoring {
         }
     }
 
-    /// Takes the next record.
+    /// Restores the next record.
     pub fn restore(&mut self, record: GroupRecord) -> Result<(), String> {
         use group_record::Record as R;
         let record = record
@@ -65,7 +64,7 @@ impl Restoring {
         }
     }
 
-    /// The state, after the last record.
+    /// Returns the restored state. Call it after the last record.
     pub fn done(self) -> Result<GroupState, String> {
         match self.partial {
             Some(_) => Err("a payload that ends too early".into()),
@@ -75,7 +74,7 @@ impl Restoring {
 }
 
 impl GroupState {
-    /// The whole state as records, for a snapshot. Fails where the disk does.
+    /// Returns the whole state as snapshot records. Fails on a disk error.
     pub fn records(&self) -> io::Result<Vec<GroupRecord>> {
         let mut written = Written::default();
         let (mut records, sessions) = (self.client_records(), self.frozen_sessions());
@@ -87,14 +86,14 @@ impl GroupState {
         Ok(records)
     }
 
-    /// The sessions that the group keeps, as they are now. They make the last records.
+    /// Point-in-time copies of the durable sessions and shared queues. Their records come last in a snapshot.
     pub(super) fn frozen_sessions(&self) -> impl Iterator<Item = FrozenSession> {
         let numbers = self.clients.iter().filter_map(|(_, client)| client.session);
         let sessions = numbers.filter_map(|number| self.sessions.freeze(number));
         sessions.chain(self.sessions.freeze_shares())
     }
 
-    /// All but the sessions, and the messages that come in parts.
+    /// The records of everything except sessions and partial messages.
     pub(super) fn client_records(&self) -> Vec<GroupRecord> {
         use group_record::Record as R;
         let head = GroupHead {
@@ -148,7 +147,7 @@ impl GroupState {
         records.into_iter().map(whole).collect()
     }
 
-    /// `apart`: the payload that came behind the record.
+    /// `apart` is the payload that followed the record in parts.
     fn restore(
         &mut self,
         record: group_record::Record,
@@ -219,7 +218,7 @@ impl GroupState {
                 let mut client = self.remove(&id).ok_or("a session without client")?;
                 let is_connected = client.is_connected();
                 let number = self.sessions.restore_session(record, is_connected, read)?;
-                // What is due for it depends on that.
+                // The client's timer depends on its session, so arm the timer again.
                 client.session = Some(number);
                 self.arm(&id, &client);
                 self.clients.insert(&id, client);
@@ -238,7 +237,7 @@ fn whole(record: group_record::Record) -> GroupRecord {
     }
 }
 
-/// A message that comes in parts, and those that have come.
+/// The records of a partial message: its header, then the parts received so far.
 pub(super) fn assembly_records(
     record: AssemblyRecord,
     held: HeldParts,

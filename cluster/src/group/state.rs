@@ -1,14 +1,13 @@
-//! State machine of a session group: for each of its clients the owner, epoch, will and home. A pure function of state
-//! and entry.
+//! The state machine of a session group: each client's owner, epoch, will and home. Apply is a pure function of state and entry.
 //!
 //! ```text
 //!            Open                      Close / Offline
 //!  (none) ---------> connected ----------------------------> offline ----> (none)
-//!                    |   ^  Open: new epoch, former owner      |   End: expiry passed
+//!                    |   ^  Open: new epoch, previous owner    |   End: expiry passed
 //!                    +---+  is kicked                          |   FireWill: delay passed
 //!                      ^--------------- Open ------------------+
 //! ```
-//! What becomes of wills stands in `wills`. Commands with an old epoch change nothing but these.
+//! See `wills` for the handling of wills. A command with an old epoch can still affect wills, but not the current connection.
 
 mod assembling;
 mod invariants;
@@ -44,39 +43,39 @@ use crate::meta::UnknownEntry;
 use crate::will_keys::WillKeys;
 use timers::{end_due, next_due};
 
-/// Bytes of wills in the replies to one batch; the last may exceed it. Replies are state, and cross the wire in one piece.
+/// Byte budget for wills in a batch's replies; the last will may exceed it. Replies are stored as state and sent in one piece.
 pub(super) const REPLIED_WILLS_MAX: usize = 1 << 20;
 
-/// A session expiry interval that never passes [MQTT5 3.1.2.11.2].
+/// The expiry interval of a session that never expires [MQTT5 3.1.2.11.2].
 pub const NEVER_S: u32 = u32::MAX;
 
-/// What the group knows of a client.
+/// The group's record of a client.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Client {
-    /// Assigned at Open; rises with every one in the group.
+    /// Assigned by Open. Each Open in the group gets a higher epoch.
     pub epoch: u64,
-    /// Who holds its session in memory, and has its connection while there is one; none once that node went Down.
+    /// The node that has the client's connection or holds its session in memory. `None` once that node is Down.
     pub home: Option<NodeRef>,
-    /// 0: the session ends with the connection.
+    /// The session expiry interval. With 0, the session ends with the connection.
     pub expiry_s: u32,
-    /// Not yet fired.
+    /// The will, until it fires.
     pub will: Option<Box<Will>>,
-    /// State time at which the connection ended; none while there is one.
+    /// The state time at which the connection ended, or `None` while connected.
     pub offline_since_ms: Option<u64>,
-    /// Its node sent it away: its will fires once it has stayed away for so long, and not at all if it returns before.
+    /// Set if the broker disconnected the client. The will fires after this many seconds offline; a reconnect cancels it.
     pub will_after_s: Option<u32>,
-    /// Whose it is; none = nobody's.
+    /// The user who owns the client, if any.
     pub user: Option<Arc<str>>,
-    /// Its session, where the group keeps that; else its home does, if it outlives the connection.
+    /// The durable session, if the group stores it. Otherwise the home holds any session that outlives the connection.
     pub session: Option<SessionNo>,
-    /// The node of its latest connection.
+    /// The node of the latest connection.
     pub opened_by: NodeId,
-    /// State time up to which what it has published may still be on its way.
+    /// The state time until which the client's publishes may still be in flight.
     pub unsettled_until_ms: u64,
 }
 
 impl Client {
-    /// Where it is connected.
+    /// The node that the client is connected to.
     pub fn owner(&self) -> Option<NodeRef> {
         self.home.filter(|_| self.is_connected())
     }
@@ -85,31 +84,31 @@ impl Client {
         self.offline_since_ms.is_none()
     }
 
-    /// Whether nothing is left of it but that something of it may still be on its way.
+    /// Tells whether the record remains only because the client's publishes may still be in flight.
     pub fn is_trace(&self) -> bool {
         let has_more = self.home.is_some() || self.will.is_some() || self.session.is_some();
         !has_more && self.unsettled_until_ms > 0
     }
 }
 
-/// What an entry changed that the runtime must act on.
+/// The effects of a log entry that the runtime must act on.
 #[derive(Debug, Default, PartialEq)]
 pub struct Effects {
     /// The outbox has new wills.
     pub fired: bool,
-    /// Homes to be told.
+    /// Ended sessions whose homes must be notified.
     pub ended: Vec<Ended>,
-    /// Nodes with an Open in the entry, or with a message that begins to come in parts: whether they are Up is for the leader to judge.
+    /// Nodes that opened a client, joined a share or began a multi-part message. The leader checks that they are Up.
     pub openers: BTreeSet<NodeRef>,
-    /// Connected clients for which there is more in their queues.
+    /// Connected clients that have new messages in their queues.
     pub news: Vec<Arc<[u8]>>,
     /// Filters that no session of the group wants any more.
     pub unwanted: Vec<Unwanted>,
-    /// Messages of shared subscriptions are to go into sessions.
+    /// Messages of shared subscriptions have to be moved into sessions.
     pub moves: bool,
-    /// Shared subscriptions that are no more.
+    /// Shared subscriptions that have ended.
     pub ended_shares: Vec<Unwanted>,
-    /// Batches that no version can apply, and why: they changed nothing.
+    /// The reason for each void batch. No version can apply such a batch, so it changed nothing.
     pub void: Vec<String>,
 }
 
@@ -117,19 +116,19 @@ pub struct Effects {
 #[derive(Debug, Default)]
 pub struct GroupState {
     pub(super) clients: Clients,
-    /// When something is due for an offline client: (state time, client). Derived; at most one entry per client, here or in `put_off`.
+    /// Timers of offline clients: (state time, client id). Derived data. A client has at most one timer, here or in `put_off`.
     timers: BTreeSet<(u64, Bytes)>,
-    /// The same for those whose wills were put off. Apart, as after a stop of all nodes there may be very many that are not to be looked at
-    /// yet.
+    /// Timers of clients whose wills are postponed. They are separate because, after a stop of all nodes, very many of them may
+    /// be overdue but must not be handled yet.
     put_off: BTreeSet<(u64, Bytes)>,
     pub(super) outbox: Outbox,
     pub(super) untold: Untold,
     pub(super) sessions: Sessions,
-    /// Messages that come in parts.
+    /// Partial messages whose parts are still arriving.
     pub(super) assemblies: Assemblies,
-    /// Of wills and QoS 2 publishes that came to the sessions.
+    /// Deduplication keys of the wills and QoS 2 publishes that were enqueued.
     pub(super) keys: WillKeys,
-    /// Publishers whose former connections may still send something.
+    /// Publishers whose previous connections may still have messages in flight.
     pub(super) fences: Fences,
     pub(super) last_epoch: u64,
     pub(super) ledger: Ledger,
@@ -138,7 +137,7 @@ pub struct GroupState {
 }
 
 impl GroupState {
-    /// Payloads of long queues go into files there; none = they stay in memory.
+    /// Payloads of long queues go into files in `payloads`. With `None` they stay in memory.
     pub fn new(payloads: Option<&PayloadDir>) -> Self {
         let mut state = Self::default();
         if let Some(dir) = payloads {
@@ -184,7 +183,7 @@ impl GroupState {
         };
         let line = Line::of(&batch);
         match self.ledger.admit(from, line, batch.sequence) {
-            // It was encoded here.
+            // Decoding cannot fail, because this function encoded the reply.
             Admission::Repeat(reply) => return BatchReply::decode(reply).unwrap_or_default(),
             Admission::Gap(last) => return answer(self.index, R::Gap(last)),
             Admission::Stale => return answer(self.index, R::Stale(true)),
@@ -268,9 +267,9 @@ impl GroupState {
             if close.discard_will {
                 self.drop_put_off(&close.client, close.epoch);
             }
-            // The word of a former owner comes after the Open that took its client.
+            // The previous owner's Close arrives after the Open that took over its client.
             let (client, epoch) = (&close.client, close.epoch);
-            // One that was sent away has returned.
+            // If the broker disconnected the client, the reconnect cancels the will.
             let discard = close.discard_will || close.will_after_s.is_some();
             effects.fired |= self.outbox.heard(client, epoch, discard);
             return;
@@ -291,7 +290,7 @@ impl GroupState {
         self.disconnected(close.client, client, effects);
     }
 
-    /// The owner went Down or was superseded, and the session it held in memory with it.
+    /// Handles an owner that went Down or was superseded. A session held in its memory is lost.
     fn offline(&mut self, id: &Bytes, epoch: u64, effects: &mut Effects) {
         if self.clients.get(id).is_none_or(|c| c.epoch != epoch) {
             return;
@@ -304,7 +303,7 @@ impl GroupState {
         if client.is_connected() {
             if let Some(number) = client.session {
                 self.sessions.disconnect(number, None);
-                // Some nodes may not know yet that its node is gone, and take what that still sends.
+                // Some nodes may not know yet that the owner is gone, and may still accept its messages.
                 client.unsettled_until_ms = self.time_ms + FENCED_MS;
             }
             self.disconnected(id.clone(), client, effects);
@@ -315,7 +314,7 @@ impl GroupState {
 
     fn disconnected(&mut self, id: Bytes, mut client: Client, effects: &mut Effects) {
         client.offline_since_ms = Some(self.time_ms);
-        // The will of a client whose node died keeps its delay, though the session is gone: the client did not end it.
+        // If the client's node died, the will keeps its delay even if the session is lost: the client did not end the session.
         let expiry_s = client.expiry_s;
         let is_sent_away = client.will_after_s.is_some();
         let fires = |will: &mut Box<Will>| !is_sent_away && (will.delay_s == 0 || expiry_s == 0);
@@ -331,7 +330,7 @@ impl GroupState {
         self.keep(id, client);
     }
 
-    /// Keeps an offline client for its session or its will, and not for nothing.
+    /// Stores an offline client only if it still has a session, a will, or publishes that may be in flight.
     pub(super) fn keep(&mut self, id: Bytes, client: Client) {
         let is_trace = client.is_trace() && client.unsettled_until_ms > self.time_ms;
         if client.home.is_some() || client.will.is_some() || client.session.is_some() || is_trace {
@@ -363,7 +362,7 @@ impl GroupState {
         self.keep(id.clone(), client);
     }
 
-    /// Ends what is known of a client. Says whether there was anything.
+    /// Removes a client, ends its session and fires its will. Returns `true` if a matching client existed.
     fn purge(&mut self, purge: &Purge, effects: &mut Effects) -> bool {
         let id = &purge.client;
         let is_meant = |client: &Client| {
@@ -376,7 +375,7 @@ impl GroupState {
         let Some(mut client) = self.remove(id) else {
             return false;
         };
-        // Its node may be about to say that it said goodbye.
+        // Hold the will, because the owner may be about to report a DISCONNECT.
         let owner = client.owner();
         let held = owner.map(|_| Held::unheard(client.epoch, self.time_ms));
         if let Some(home) = client.home {
@@ -389,7 +388,7 @@ impl GroupState {
         true
     }
 
-    /// A home still holds what is over: it is told until it has said so.
+    /// Records that a home still holds an ended session. The leader notifies the home until it confirms.
     fn leave_behind(&mut self, home: NodeRef, id: &Bytes, epoch: u64, effects: &mut Effects) {
         let client = id.clone();
         let ended = Ended {
@@ -415,12 +414,12 @@ impl GroupState {
         Some(client)
     }
 
-    /// What is kept, by user.
+    /// Storage usage per user.
     pub fn users(&self) -> &Arc<Users> {
         self.clients.users()
     }
 
-    /// Clients behind an identifier, in the order of theirs.
+    /// Iterates in order over the clients whose ids sort after `id`.
     pub fn clients_after(&self, id: &[u8]) -> impl Iterator<Item = (&[u8], &Client)> {
         self.clients.after(id)
     }
@@ -430,22 +429,22 @@ impl GroupState {
         &self.outbox
     }
 
-    /// Former homes that have to be told.
+    /// Previous homes that must be notified of ended sessions.
     pub fn untold(&self) -> &Untold {
         &self.untold
     }
 
-    /// What is known of a client.
+    /// The record of a client.
     pub fn client(&self, id: &[u8]) -> Option<&Client> {
         self.clients.get(id)
     }
 
-    /// The sessions that the group keeps.
+    /// The durable sessions of the group.
     pub fn sessions(&self) -> &Sessions {
         &self.sessions
     }
 
-    /// About what clients and sessions take in a snapshot.
+    /// Approximate size of the clients and sessions in a snapshot.
     pub fn bytes(&self) -> u64 {
         self.clients.bytes() + self.sessions.bytes()
     }
@@ -465,12 +464,12 @@ impl GroupState {
         self.last_epoch
     }
 
-    /// State time in ms since the epoch.
+    /// State time in ms since the Unix epoch.
     pub fn time_ms(&self) -> u64 {
         self.time_ms
     }
 
-    /// That of the last entry.
+    /// The log index of the last applied entry.
     pub fn index(&self) -> u64 {
         self.index
     }

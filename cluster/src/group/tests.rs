@@ -1,4 +1,4 @@
-//! Steps through the state machine of a session group.
+//! Step-by-step tests of the state machine of a session group.
 
 mod kept;
 mod large;
@@ -92,7 +92,7 @@ impl Rig {
         }
     }
 
-    /// By a node that has seen all that is committed.
+    /// Opens a client from a node that has seen all committed epochs.
     fn open(&mut self, from: NodeRef, open: Open) -> OpenReply {
         OpenReply::decode(self.run(from, self.up_to_date(open)).0).unwrap()
     }
@@ -105,7 +105,7 @@ impl Rig {
         Command::Open(Open { displaces, ..open })
     }
 
-    /// By a node that has seen nothing after an epoch.
+    /// Opens a client from a node that has seen no epoch after `displaces`.
     fn open_late(&mut self, from: NodeRef, displaces: u64, open: Open) -> OpenReply {
         let late = self.having_seen(displaces, open);
         OpenReply::decode(self.run(from, late).0).unwrap()
@@ -622,8 +622,8 @@ fn a_client_whose_node_went_down_is_open_to_all() {
     assert_eq!(rig.open_late(A, 0, open(false, 60)).conflict, 0);
 }
 
-/// Three nodes, none of which has seen anything, open one client again and again, each of them after a conflict with what it has
-/// learned from that: each gets its turn, in at most as many rounds as there are Opens, and one is left.
+/// Three nodes that have seen no epoch open the same client many times. After a conflict, a node retries with the epoch it
+/// learned. Every Open succeeds, in at most as many rounds as there are Opens, and one connection remains.
 #[test]
 fn a_storm_of_opens_settles_with_one_connection() {
     const EACH: usize = 5;
@@ -632,7 +632,7 @@ fn a_storm_of_opens_settles_with_one_connection() {
         node: NodeId(node),
         incarnation: 1,
     });
-    // Under way: by whom, and what it displaces.
+    // Pending Opens: the node, and the epoch that the Open displaces.
     let mut under_way: Vec<(NodeRef, u64)> = Vec::new();
     under_way.extend(nodes.repeat(EACH).into_iter().map(|node| (node, 0)));
     let mut opened = Vec::new();
@@ -742,7 +742,7 @@ fn a_home_that_is_no_more_is_told_nothing() {
     assert_eq!(untold(&rig), []);
 }
 
-/// Its own word makes it needless in the usual takeover; then so many at once, so that one home does not keep others waiting.
+/// In a usual takeover the home reports first, so the delay saves a message. The limit keeps one home from delaying others.
 #[test]
 fn homes_are_told_after_a_moment_and_so_many_at_once() {
     let mut rig = Rig::default();

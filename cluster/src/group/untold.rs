@@ -1,5 +1,5 @@
-//! Former homes that have not said yet that what they held of a client is over: sessions that went to another node, or ended, without
-//! them having asked for it. The leader of the group tells them until they have.
+//! Pending notifications for previous homes. A session can end or move to another node without a request from its home. The
+//! group's leader then notifies the home until the home confirms.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,28 +7,27 @@ use bytes::Bytes;
 
 use crate::id::{NodeId, NodeRef};
 
-/// A session that ended, or went to another node, without its home having asked for it.
+/// A session that ended or moved to another node without a request from its home.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ended {
-    /// Who still holds it.
+    /// The node that still holds the session.
     pub home: NodeRef,
-    /// Its client.
+    /// The client id.
     pub client: Bytes,
-    /// Its last epoch.
+    /// The epoch of the session's last connection at that home.
     pub epoch: u64,
 }
 
-/// A home is told by the leader once it has had so much time to say so by itself: the node that opened the client tells it too.
+/// The leader waits this long before it notifies a home. The opening node also notifies the home, which usually confirms first.
 const TOLD_AFTER_MS: u64 = 100;
 
-/// What homes hold that is over: at most one entry for each session that a home has held since it was last told, none of
-/// homes that are no more.
+/// Ended sessions that their homes have not confirmed. At most one entry per home and client, and none for homes that are gone.
 #[derive(Debug, Default)]
 pub struct Untold {
     homes: BTreeMap<NodeId, BTreeMap<Bytes, Former>>,
 }
 
-/// The newest that a home has to end of a client; that is all before it, too.
+/// The newest connection of a client that a home has to end. It also covers all earlier connections.
 #[derive(Debug)]
 struct Former {
     incarnation: u64,
@@ -51,7 +50,7 @@ impl Former {
 }
 
 impl Untold {
-    /// All, each with the state time since which its home is to be told.
+    /// Iterates over all entries, each with the state time since which it is pending.
     pub fn iter(&self) -> impl Iterator<Item = (Ended, u64)> {
         self.homes.iter().flat_map(|(node, clients)| {
             let each = clients.iter();
@@ -59,7 +58,7 @@ impl Untold {
         })
     }
 
-    /// Those whose homes the leader has to tell at a state time, but for those that are being told: so many for each home at once.
+    /// Returns the notifications due at state time `now_ms`, except those in flight. A home gets at most `at_once` at a time.
     pub fn due(&self, now_ms: u64, under_way: &BTreeSet<Ended>, at_once: usize) -> Vec<Ended> {
         let mut due = Vec::new();
         for (node, clients) in &self.homes {
@@ -76,7 +75,7 @@ impl Untold {
         due
     }
 
-    /// Whether a home has not said yet that this is over.
+    /// Tells whether the home has yet to confirm the end of this session.
     pub fn contains(&self, ended: &Ended) -> bool {
         let clients = self.homes.get(&ended.home.node);
         let former = clients.and_then(|clients| clients.get(&ended.client));
@@ -85,7 +84,7 @@ impl Untold {
         })
     }
 
-    /// The homes that there is something to tell.
+    /// The homes that have pending notifications.
     pub fn homes(&self) -> BTreeSet<NodeRef> {
         let homes = self.homes.iter().flat_map(|(node, clients)| {
             let each = clients.values();
@@ -107,7 +106,7 @@ impl Untold {
         clients.insert(ended.client, former);
     }
 
-    /// A home has said that this epoch of a client is over, or was told and has nothing to say.
+    /// Removes an entry: the home confirmed the end of this epoch, or was notified and had nothing to report.
     pub(super) fn heard(&mut self, home: NodeId, client: &Bytes, epoch: u64) {
         let Some(clients) = self.homes.get_mut(&home) else {
             return;
@@ -123,7 +122,7 @@ impl Untold {
         }
     }
 
-    /// This start of a node is no more, nor are those before it.
+    /// Drops the entries of this incarnation of a node and of earlier incarnations.
     pub(super) fn gone(&mut self, home: NodeRef) {
         if let Some(clients) = self.homes.get_mut(&home.node) {
             clients.retain(|_, former| former.incarnation > home.incarnation);
@@ -133,7 +132,7 @@ impl Untold {
         }
     }
 
-    /// Panics where its parts contradict each other. For tests.
+    /// Panics if an invariant is broken. For tests.
     pub(super) fn check_invariants(&self, last_epoch: u64) {
         for clients in self.homes.values() {
             assert!(!clients.is_empty(), "a home with nothing to be told");

@@ -1,5 +1,4 @@
-//! How much a session group keeps for each user, and the names of the users, which their clients share. It knows nothing of what
-//! happens to the clients.
+//! A session group's storage usage per user. The clients of a user share one copy of its name. There is no lifecycle logic here.
 
 use std::collections::HashMap;
 use std::ops::{AddAssign, SubAssign};
@@ -8,30 +7,30 @@ use std::sync::Arc;
 use foldhash::quality::RandomState;
 use parking_lot::Mutex;
 
-/// What is kept of some clients.
+/// The storage used by a set of clients.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Sessions that outlive their connections.
     pub sessions: u64,
-    /// Of wills, and of the identifiers of clients that have a will or such a session.
+    /// Bytes of wills and client ids. Only clients with a will or a durable session count.
     pub bytes: u64,
 }
 
-/// What is kept, by user. It has a lock of its own: each CONNECT asks, and must not wait while a snapshot copies the clients.
+/// Storage usage per user. It has its own lock: every CONNECT reads it and must not wait while a snapshot copies the clients.
 #[derive(Debug, Default)]
 pub struct Users(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
-    /// Has an entry for each user with clients, and how many these are.
+    /// The usage and the number of clients, for each user that has clients.
     named: HashMap<Arc<str>, (Usage, usize), RandomState>,
-    /// Of clients without a user.
+    /// The usage of clients without a user.
     nobody: Usage,
     all: Usage,
 }
 
 impl Users {
-    /// A client is kept. Returns the name of its user as all clients of that user share it.
+    /// Adds a client's usage. Returns the copy of the user name that all clients of the user share.
     pub fn add(&self, user: Option<Arc<str>>, usage: Usage) -> Option<Arc<str>> {
         let mut table = self.0.lock();
         table.all += usage;
@@ -47,7 +46,7 @@ impl Users {
         Some(name)
     }
 
-    /// A client is kept no longer.
+    /// Subtracts a client's usage.
     pub fn remove(&self, user: Option<&str>, usage: Usage) {
         let mut table = self.0.lock();
         table.all -= usage;
@@ -63,7 +62,7 @@ impl Users {
         }
     }
 
-    /// What is kept of the clients of a user, or of those that have none.
+    /// The usage of a user's clients. `None` selects the clients without a user.
     pub fn of(&self, user: Option<&str>) -> Usage {
         let table = self.0.lock();
         match user {
@@ -75,20 +74,20 @@ impl Users {
         }
     }
 
-    /// What is kept of all clients.
+    /// The usage of all clients.
     pub fn all(&self) -> Usage {
         self.0.lock().all
     }
 }
 
 impl Usage {
-    /// As a limit: none.
+    /// Means "unlimited" when used as a limit.
     pub const MAX: Usage = Usage {
         sessions: u64::MAX,
         bytes: u64::MAX,
     };
 
-    /// What is left of a limit.
+    /// Returns the rest of this limit after subtracting `kept`.
     pub fn without(self, kept: Usage) -> Usage {
         Usage {
             sessions: self.sessions.saturating_sub(kept.sessions),
@@ -96,8 +95,8 @@ impl Usage {
         }
     }
 
-    /// Whether sessions and bytes are within their limits if this takes the place of what was `had`, which is part of what is
-    /// `kept`. What adds nothing always is.
+    /// Tells whether (sessions, bytes) stay within `max` if `self` replaces `had` in the total `kept`. A usage that does not grow
+    /// always fits.
     pub(super) fn fits(
         self,
         kept: Usage,

@@ -1,12 +1,11 @@
-//! What becomes of the wills of a group's clients.
+//! The lifecycle of the wills of a group's clients.
 //!
 //! ```text
 //!  client's will -- fires --> outbox -- published under its key, WillDone --> (none)
 //! ```
-//! The leader publishes what is in the outbox. The wills of a client that is back are published by the node that opened it, before
-//! anything that the client publishes now: so a device that says "online" is never followed by its own older "offline". A goodbye may
-//! come after the Open of another node that it overtook on the way: a will that fires as another node takes the client over waits for the
-//! former owner's word.
+//! The leader publishes the outbox. If a client reconnects, the node that opened it publishes its wills before its new messages.
+//! So a device's "online" is never followed by its older "offline". An Open from another node may overtake the client's
+//! DISCONNECT, so a will that fires on a takeover waits for the previous owner's report.
 
 use bytes::Bytes;
 use flotte_proto::{Open, ReturnedWills, TakeWills, Will};
@@ -16,7 +15,7 @@ use super::state::{Client, Effects, GroupState, NEVER_S};
 use crate::id::NodeRef;
 
 impl GroupState {
-    /// The will of a connection whose client is back, by this Open. Says whether one was waiting and is dropped.
+    /// Fires or drops the previous connection's will when a client reconnects. Returns `true` if a waiting will was dropped.
     pub(super) fn displace_will(
         &mut self,
         from: NodeRef,
@@ -26,13 +25,13 @@ impl GroupState {
     ) -> bool {
         let owner = old.owner();
         let Some(will) = old.will else { return false };
-        // A will whose delay had not passed is dropped when its session goes on, or went down with its node while
-        // the client is back in time; it fires when the client itself ended the session [MQTT-3.1.2-8].
+        // A delayed will is dropped if the client reconnects in time and its session is resumed or was lost with its node. The
+        // will fires if the client itself ended the session [MQTT-3.1.2-8].
         let is_resumed = !open.clean && old.expiry_s > 0;
         if old.will_after_s.is_some() || is_resumed && will.delay_s > 0 {
             return true;
         }
-        // An earlier start of the same node has nothing to say any more. This one has: it may never have let that connection in.
+        // This node's earlier incarnations cannot report any more. The current one can: it may never have accepted the CONNECT.
         let says = |owner: &NodeRef| match open.wills_first {
             true => *owner == from || owner.node != from.node,
             false => *owner != from,
@@ -43,8 +42,8 @@ impl GroupState {
         false
     }
 
-    /// A client whose session the group keeps is back after the delay of its will, but before the leader has said so: all nodes may have
-    /// been down [MQTT-3.1.2-8].
+    /// Fires the will if a client with a durable session reconnects after the will delay, but before the leader has fired the
+    /// will. This can happen after all nodes were down [MQTT-3.1.2-8].
     pub(super) fn fire_overdue_will(
         &mut self,
         id: &Bytes,
@@ -58,7 +57,7 @@ impl GroupState {
         }
     }
 
-    /// A client said goodbye as it was being sent away: it does not return, and nobody is to miss it.
+    /// Drops the postponed will of a client that sent DISCONNECT while the broker was disconnecting it. It left on purpose.
     pub(super) fn drop_put_off(&mut self, id: &Bytes, epoch: u64) {
         let is_it = |client: &Client| client.epoch == epoch && client.will_after_s.is_some();
         if !self.clients.get(id).is_some_and(is_it) {
@@ -81,7 +80,7 @@ impl GroupState {
         effects.fired = true;
     }
 
-    /// The delay of a will has passed.
+    /// Fires a will if its delay has passed.
     pub(super) fn fire_due_will(&mut self, id: &Bytes, epoch: u64, effects: &mut Effects) {
         let now = self.time_ms;
         let due = |c: &Client| {
@@ -100,7 +99,7 @@ impl GroupState {
         self.keep(id.clone(), client);
     }
 
-    /// The node that opened a client asks what became of the wills that waited for a former owner.
+    /// Answers the node that opened a client when it asks about the wills that waited for a previous owner.
     pub(super) fn take_wills(&mut self, take: TakeWills, room: &mut usize) -> ReturnedWills {
         let client = self.clients.get(&take.client);
         if client.is_some_and(|client| client.epoch != take.epoch) {
@@ -116,8 +115,8 @@ impl GroupState {
     }
 }
 
-/// The delay or the end of the session, whichever comes first [MQTT-3.1.3-9] of 5.0; for a client that was sent away the time that it
-/// has to return.
+/// The will is due after its delay or at the end of the session, whichever comes first ([MQTT-3.1.3-9] of 5.0). If the broker
+/// disconnected the client, the will is due after its delay or the time allowed to reconnect, whichever is longer.
 pub(super) fn will_due(client: &Client) -> Option<u64> {
     let will = client.will.as_ref()?;
     let since = client.offline_since_ms?;
@@ -130,7 +129,7 @@ pub(super) fn will_due(client: &Client) -> Option<u64> {
     Some(end.map_or(delay, |end| end.min(delay)))
 }
 
-/// Whether a client that was sent away had its time to return: that does not run while all nodes are down.
+/// Tells whether a client that the broker disconnected has had its time to reconnect. Time with all nodes down does not count.
 pub(super) fn could_return(client: &Client, open_ms: u64) -> bool {
     client
         .will_after_s

@@ -1,28 +1,27 @@
-//! What became of the copies for sessions that a group keeps: accepted = delivered + queued + expired + dropped. It is part of the
-//! replicated state, and the leader of the group tells of it: so each copy counts once in the cluster.
+//! Counts the message copies of durable sessions: accepted = delivered + queued + expired + dropped. The counters are replicated.
+//! Only the group's leader reports them, so each copy counts once in the cluster.
 
 use flotte_proto::{CountsRecord, DroppedRecord, Fate};
 
 use super::Session;
 
-/// A queue is nearly full above this share of its messages or bytes, in percent.
+/// A queue is nearly full above this percentage of its message limit or byte limit.
 const NEARLY_FULL: u64 = 80;
 
-/// What the sessions of a group are and hold now.
+/// Current totals over the sessions of a group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sums {
-    /// Those without their clients.
+    /// Sessions whose client is offline.
     pub away: u64,
-    /// Subscriptions of those, shared ones too.
+    /// Subscriptions of the offline sessions, including shared subscriptions.
     pub subscriptions: u64,
-    /// Those whose queues are nearly full.
+    /// Sessions whose queue is nearly full.
     pub nearly_full: u64,
-    /// Of all queues; a message counts in each that holds it.
+    /// Bytes in all queues. A message counts once for each queue that holds it.
     pub bytes: u64,
 }
 
 impl Sums {
-    /// Of one session.
     pub(super) fn of(session: &Session) -> Sums {
         let (queue, limits) = (&session.queue, &session.limits);
         let is_above =
@@ -64,7 +63,7 @@ pub enum Dropped {
     SessionEnd,
     Unmounted,
     Denied,
-    /// A member of the shared subscription has it, and counts it.
+    /// A member of the shared subscription took over the copy and counts it from now on.
     ShareMoved,
 }
 
@@ -79,7 +78,7 @@ impl Dropped {
         Self::ShareMoved,
     ];
 
-    /// The metric label: that of copies which a node holds.
+    /// The metric label. Copies held by a node use the same labels.
     pub const fn label(self) -> &'static str {
         match self {
             Self::QueueFull => "queue_full",
@@ -93,7 +92,7 @@ impl Dropped {
     }
 }
 
-/// Copies since the group began.
+/// Counts of copies since the group was created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     pub accepted: u64,
@@ -126,7 +125,7 @@ impl Counts {
         Dropped::ALL.into_iter().zip(self.dropped)
     }
 
-    /// Those that are neither delivered nor gone.
+    /// Copies that are not yet delivered, expired or dropped.
     pub fn queued(&self) -> u64 {
         let gone = self.delivered + self.expired + self.dropped.iter().sum::<u64>();
         self.accepted.saturating_sub(gone)

@@ -1,4 +1,4 @@
-//! A message comes to the sessions of a group: which of them it matches, and its way into their queues.
+//! Matches a message against the sessions of a group and adds it to their queues.
 
 use std::sync::Arc;
 
@@ -8,27 +8,27 @@ use smallvec::SmallVec;
 use super::queue::{Copy, Ids, Stage};
 use super::{PayloadFiles, SessionNo, Sessions, Stored, Sums};
 
-/// Whom a message goes to.
+/// The recipients of a message.
 #[derive(Debug, Clone, Copy)]
 pub enum To<'a> {
-    /// All that have subscribed to its topic, but for this client where it wants none of its own.
+    /// All subscribers of the topic. The publisher's own subscriptions are skipped if they set No Local.
     Subscribers { publisher: &'a [u8] },
-    /// One session, for subscriptions with these identifiers.
+    /// One session, with these subscription identifiers.
     One(SessionNo, &'a [u32]),
 }
 
-/// What became of a message.
+/// The result of enqueuing a message.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Enqueued {
-    /// Some session has subscribed to its topic.
+    /// At least one session matched.
     pub is_matched: bool,
-    /// A session that is full refuses it, and its publisher is to be told.
+    /// A full session rejected the message, and the publisher must be notified.
     pub is_refused: bool,
-    /// Connected clients for which there is more now.
+    /// Connected clients that now have a new message.
     pub news: Vec<Arc<[u8]>>,
 }
 
-/// One session that a topic matches, by one or more of its subscriptions.
+/// A session with one or more subscriptions that match a topic.
 struct Match {
     session: u32,
     qos: u8,
@@ -38,8 +38,8 @@ struct Match {
 }
 
 impl Sessions {
-    /// Puts a retained message into the queue of a client that gets it by a subscription. Returns one past its sequence; none where a
-    /// step before it was not taken, there is no room, or it could stand behind a later message of its topic. Its node then looks again.
+    /// Queues a replayed retained message and returns its sequence number plus one. Returns `None` if an earlier step is missing,
+    /// there is no room, or the message could follow a newer message of its topic. The client's node then retries.
     pub fn replay(
         &mut self,
         number: SessionNo,
@@ -66,17 +66,17 @@ impl Sessions {
         Some((session.queue.end(), enqueued))
     }
 
-    /// A client has acknowledged retained messages.
+    /// Records that a client has acknowledged replayed retained messages.
     pub fn handle_replayed(&mut self, number: SessionNo, replayed: &[Replayed]) {
         if let Some(session) = self.get_mut(number) {
             replayed.iter().for_each(|one| session.replays.handle(one));
         }
     }
 
-    /// Puts a message into the queues of those that it is for.
+    /// Adds a message to the queues of its recipients.
     pub fn enqueue(&mut self, message: &Publication, to: To<'_>, now_ms: u64) -> Enqueued {
         let mut result = Enqueued::default();
-        // One for all that hold it.
+        // All queues share one stored message.
         let mut stored = None;
         let mut stored = |files: &mut PayloadFiles| {
             let stored =
@@ -100,7 +100,7 @@ impl Sessions {
                 for matched in self.matches(topic, publisher) {
                     result.is_matched = true;
                     let qos = matched.qos.min(message.qos.min(2) as u8);
-                    // QoS 0 goes to the node of the client, by a route of that node.
+                    // QoS 0 goes directly to the client's node, through that node's route.
                     if qos == 0 && !matched.queues_qos0 {
                         continue;
                     }
@@ -134,7 +134,7 @@ impl Sessions {
         }
     }
 
-    /// The sessions that a topic matches, each once: at the highest QoS, with all identifiers [MQTT-3.3.4-2], [MQTT-3.3.4-3].
+    /// Returns each matching session once, with its highest QoS and all subscription ids [MQTT-3.3.4-2], [MQTT-3.3.4-3].
     fn matches(&self, topic: &str, publisher: &[u8]) -> SmallVec<[Match; 4]> {
         let mut found: SmallVec<[Match; 4]> = SmallVec::new();
         self.filters.for_each_match(topic, |one| {

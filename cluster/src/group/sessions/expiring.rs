@@ -1,18 +1,18 @@
-//! Messages that expire while their client is away. The owner of a connected client skips them in their turn.
+//! Removes expired messages of offline clients. For a connected client, the owner skips them when it sends the queue.
 
 use bytes::Bytes;
 
 use super::{SessionNo, Sessions, Sums};
 
-/// Sessions that one step looks at.
+/// Maximum number of sessions that one step scans.
 const STEP: usize = 500;
-/// A step ends once the queues that it has found hold so many copies: one entry goes through all of them.
+/// A step ends once the queues it found hold this many copies, because a single log entry scans them all.
 const COPIES_MAX: u64 = 100_000;
-/// The same for the bytes of their clients' ids.
+/// A step also ends once the client ids it found have this many bytes.
 const ID_BYTES_MAX: usize = 64 << 10;
 
 impl Sessions {
-    /// One step of a search for clients whose queues may hold expired messages. Also returns where the next step begins; none at the end.
+    /// Runs one step of the scan for clients that may have expired messages. Also returns the next `from`, or `None` at the end.
     pub fn with_expired(&self, from: usize, now_ms: u64) -> (Vec<Bytes>, Option<usize>) {
         let (mut clients, mut copies, mut id_bytes) = (Vec::new(), 0, 0);
         for (at, session) in self.all.iter().enumerate().skip(from) {
@@ -31,7 +31,7 @@ impl Sessions {
         (clients, None)
     }
 
-    /// Removes what has expired and was never sent, unless the client is back.
+    /// Removes expired messages that were never sent. Does nothing if the client has reconnected.
     pub fn drop_expired(&mut self, number: SessionNo, now_ms: u64) {
         if let Some(Some(session)) = self.all.get_mut(number.0 as usize)
             && !session.is_connected

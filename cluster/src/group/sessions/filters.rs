@@ -1,4 +1,4 @@
-//! Which sessions of a group have subscribed to what, and what the group wants for each filter therefore. It knows sessions by number.
+//! Maps each filter to the subscribed sessions of a group and to the route they need. Sessions are known only by number.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +8,20 @@ use flotte_mqtt::topic::{TopicFilter, TopicTree};
 use flotte_proto::Wants;
 use smallvec::SmallVec;
 
-/// So many subscribers of a filter stand in a list at most.
+/// A filter stores up to this many subscribers in a list.
 const FEW: usize = 64;
 
-/// A session and how it has subscribed.
+/// A session and its subscription options.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Subscriber {
     pub session: u32,
-    /// 0 = none.
+    /// The subscription identifier, or 0 if there is none.
     pub id: u32,
-    /// As in a SUBSCRIBE packet of MQTT 5.
+    /// The subscription options, encoded as in an MQTT 5 SUBSCRIBE.
     pub options: u8,
-    /// QoS 0 waits for it, too.
+    /// Whether the session also queues QoS 0 messages.
     pub queues_qos0: bool,
-    /// That of the filter when this subscription was made.
+    /// The filter's version when this subscription was made.
     pub version: u64,
 }
 
@@ -40,7 +40,7 @@ impl Subscriber {
     }
 }
 
-/// What a group wants for a filter, and since which of its indexes. A route that is no older serves it.
+/// The messages that a group wants for a filter, and since which log index. A route of at least that version is sufficient.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wanted {
     pub wants: Wants,
@@ -54,11 +54,11 @@ impl Wanted {
     };
 }
 
-/// Most filters have one. One that a whole fleet subscribes to has a tree, so that no change looks at all of them.
+/// Most filters have one subscriber. A filter with many subscribers uses a tree, so that a change does not scan them all.
 #[derive(Debug)]
 enum Subscribers {
     Few(SmallVec<[Subscriber; 1]>),
-    /// By session.
+    /// Keyed by session number.
     Many(BTreeMap<u32, Subscriber>),
 }
 
@@ -108,9 +108,9 @@ impl Subscribers {
 #[derive(Debug, Default)]
 struct Filter {
     subscribers: Subscribers,
-    /// How many want how much, by [`Wants`].
+    /// The number of subscribers for each value of [`Wants`].
     wanting: [u32; 3],
-    /// The highest of its subscribers: the index at which one of them wanted more than those before it.
+    /// The highest version among the subscribers: the log index at which a subscriber wanted more than the earlier ones.
     version: u64,
 }
 
@@ -136,7 +136,7 @@ impl Filter {
     fn take(&mut self, session: u32) -> Option<Subscriber> {
         let taken = self.subscribers.take(session)?;
         self.wanting[taken.wants() as usize] -= 1;
-        // Others have joined under the same version, nearly always.
+        // Other subscribers nearly always have the same version, so this scan ends early.
         let mut versions = self.subscribers.iter().map(|one| one.version);
         if taken.version == self.version && !versions.any(|version| version == self.version) {
             let versions = self.subscribers.iter().map(|one| one.version);
@@ -152,7 +152,7 @@ pub(super) struct Filters {
 }
 
 impl Filters {
-    /// Adds a subscriber at an index of the group, or replaces it. Returns what is wanted now.
+    /// Adds or replaces a subscriber at log index `index`. Returns what the group now wants for the filter.
     pub fn insert(&mut self, filter: &TopicFilter, mut one: Subscriber, index: u64) -> Wanted {
         let entry = self.tree.entry_or_insert_with(filter, Filter::default);
         let before = entry.wanted();
@@ -163,14 +163,14 @@ impl Filters {
         entry.wanted()
     }
 
-    /// One that is taken back from a snapshot.
+    /// Restores a subscriber from a snapshot.
     pub fn restore(&mut self, filter: &TopicFilter, one: Subscriber) {
         self.tree
             .entry_or_insert_with(filter, Filter::default)
             .add(one);
     }
 
-    /// Removes a subscriber. True = nothing is wanted for the filter any more.
+    /// Removes a subscriber. Returns `true` if this ends the group's need for a route for the filter.
     pub fn remove(&mut self, filter: &TopicFilter, session: u32) -> bool {
         let Some(entry) = self.tree.get_mut(filter) else {
             return false;
@@ -184,14 +184,14 @@ impl Filters {
         before.wants != Wants::Nothing && after.wants == Wants::Nothing
     }
 
-    /// Visits all subscribers of a topic: a session once for each of its filters that match.
+    /// Visits all subscribers of a topic. A session is visited once per matching filter.
     pub fn for_each_match(&self, topic: &str, mut visit: impl FnMut(&Subscriber)) {
         self.tree.for_each_match(topic, |filter| {
             filter.subscribers.iter().for_each(&mut visit)
         });
     }
 
-    /// Visits filters for which something is wanted, as [`TopicTree::for_some`].
+    /// Visits the filters that need a route, in steps like [`TopicTree::for_some`].
     pub fn for_some_wanted(
         &self,
         from: usize,
@@ -206,7 +206,7 @@ impl Filters {
         })
     }
 
-    /// What is wanted for one filter.
+    /// The messages that the group wants for a filter.
     pub fn wanted(&self, filter: &TopicFilter) -> Wanted {
         self.tree
             .get(filter)

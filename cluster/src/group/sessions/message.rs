@@ -1,4 +1,4 @@
-//! A message that sessions of a group hold: one allocation, shared by all of them and by whoever sends it.
+//! A message queued in the sessions of a group. All sessions and senders share one allocation.
 
 use std::io;
 use std::sync::{Arc, OnceLock, Weak};
@@ -14,13 +14,13 @@ use parking_lot::Mutex;
 use super::payload_files::{Counted, FiledPayload, PayloadFiles};
 use crate::assemblies::PART_BYTES;
 
-/// What a copy costs beside the message, about: its place in a queue and its share of the message's own fields.
+/// Approximate overhead of a copy: its queue slot and its share of the message's fixed fields.
 const COPY_BYTES: usize = 128;
 
 /// An application message as a group stores it. It never changes.
 #[derive(Debug)]
 pub struct Stored {
-    /// Topic, properties and payload, one behind the other. A buffer of its own: a slice would hold the whole log entry.
+    /// Topic, properties and payload, concatenated. They are copied, because a slice would keep the whole log entry in memory.
     data: Bytes,
     /// A payload that is not in `data`.
     apart: Option<Box<Apart>>,
@@ -29,31 +29,31 @@ pub struct Stored {
     properties_bytes: u32,
     qos: u8,
     retain: bool,
-    /// State time; 0 = never.
+    /// The expiry in state time, or 0 for never.
     expires_at_ms: u64,
     retain_index: u64,
-    /// State time at which it came.
+    /// The state time at which the message arrived.
     since_ms: u64,
-    /// As sessions send it; made when the first of them does. None = it cannot be read.
+    /// The decoded message, built when a session first sends it. Holds `None` if decoding failed.
     message: OnceLock<Option<Arc<Message>>>,
 }
 
-/// Where a payload is that is not with its topic.
+/// A payload that is stored separately from its topic.
 #[derive(Debug)]
 enum Apart {
-    /// A large one, as it was put together.
+    /// A large payload, in the buffer where its parts were assembled.
     Held(Bytes),
-    /// One of a long queue; and the message with it, as long as somebody sends that.
+    /// A payload of a long queue, in a file. The weak pointer caches the decoded message while it is being sent.
     Filed(Mutex<FiledPayload>, Mutex<Weak<Message>>),
 }
 
 impl Stored {
-    /// A message that was proposed, at this state time.
+    /// Stores a proposed message at state time `now_ms`.
     pub fn new(publication: &Publication, now_ms: u64) -> Self {
         Self::kept(publication, now_ms, &mut PayloadFiles::default())
     }
 
-    /// The same in a group with these files.
+    /// Like `new`, but the payload may go into one of `files`.
     pub(super) fn kept(publication: &Publication, now_ms: u64, files: &mut PayloadFiles) -> Self {
         let expires_at_ms = publication
             .expiry_ms
@@ -61,7 +61,7 @@ impl Stored {
         Self::expiring(publication, (expires_at_ms.unwrap_or(0), now_ms), files)
     }
 
-    /// The same with its end in state time, 0 = it stays, and when it came.
+    /// Like `kept`, but takes the expiry (0 for never) and the arrival, both in state time.
     pub(super) fn expiring(
         publication: &Publication,
         (expires_at_ms, since_ms): (u64, u64),
@@ -98,7 +98,7 @@ impl Stored {
         }
     }
 
-    /// As a snapshot or another node gets it; without the expiry. Fails where the disk does.
+    /// Returns the message for a snapshot or another node, without the expiry. Fails on a disk error.
     pub fn publication(&self) -> io::Result<Publication> {
         let (topic, properties, payload) = self.parts()?;
         Ok(Publication {
@@ -112,8 +112,8 @@ impl Stored {
         })
     }
 
-    /// Moves the payload, which the caller has read, out of a file that is nearly empty. Else a few messages for a client that is away
-    /// would keep the room of all that were delivered to others meanwhile.
+    /// Moves the payload out of a nearly empty file; the caller has already read it. Otherwise a few messages for an offline
+    /// client would pin the disk space of all messages delivered to other clients in the meantime.
     pub(super) fn leave_sparse_file(&self, payload: &[u8], files: &mut PayloadFiles) {
         if let Some(Apart::Filed(place, _)) = self.apart.as_deref()
             && place.lock().is_in_sparse_file()
@@ -138,12 +138,12 @@ impl Stored {
         ))
     }
 
-    /// State time at which it is not worth delivering any more; 0 = never.
+    /// The state time at which the message expires, or 0 for never.
     pub fn expires_at_ms(&self) -> u64 {
         self.expires_at_ms
     }
 
-    /// Meta index of its Retain; 0 = it is not retained.
+    /// The meta log index of the message's Retain command, or 0 if the message is not retained.
     pub fn retain_index(&self) -> u64 {
         self.retain_index
     }
@@ -166,7 +166,7 @@ impl Stored {
         matches!(self.apart.as_deref(), Some(Apart::Filed(..)))
     }
 
-    /// What a message that is proposed will count.
+    /// The bytes that a proposed message will count against a queue's limit.
     pub(super) fn bytes_of(publication: &Publication) -> u64 {
         let Publication {
             topic,
@@ -177,13 +177,13 @@ impl Stored {
         (COPY_BYTES + topic.len() + properties.len() + payload.len()) as u64
     }
 
-    /// What each queue that holds it counts.
+    /// The bytes that this message counts in each queue that holds it.
     pub(super) fn held_bytes(&self) -> u64 {
         self.size.bytes()
     }
 
-    /// As it is sent, with the same end of its life on the clock of the node that asks first. None = it cannot be understood. Fails where
-    /// the disk does.
+    /// Returns the message in the form that is sent, or `None` if it cannot be decoded. Fails on a disk error. The first caller's
+    /// `expires_at_ms` converts the expiry from state time to the node's clock.
     pub fn message(
         &self,
         expires_at_ms: impl FnOnce(u64) -> u64,
@@ -216,7 +216,7 @@ impl Stored {
             properties: Properties::decode(&mut properties, Context::Publish).ok()?,
             qos: QoS::try_from(self.qos).ok()?,
             retain: self.retain,
-            // Whoever sends it knows no publisher: No Local was applied.
+            // The sender does not need the publisher, because No Local was already applied.
             publisher: ClientId::default(),
             expires_at_ms: (self.expires_at_ms != 0).then(|| expires_at_ms(self.expires_at_ms)),
         }))

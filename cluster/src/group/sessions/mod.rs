@@ -1,5 +1,5 @@
-//! The sessions that a group keeps: what their clients have subscribed to, and what waits for them. Pure state, the same on all replicas. It
-//! knows nothing of connections but whether there is one, nor of who may do what: that is judged before.
+//! The durable sessions of a group, with their subscriptions and queues. This is pure state, identical on all replicas. It only
+//! knows whether a client is connected. It does not check permissions; that happens earlier.
 
 mod counts;
 mod enqueuing;
@@ -37,7 +37,7 @@ pub use shares::{Absent, News, ShareQueue, Shares};
 pub use subscriptions::parse;
 use subscriptions::{Entry, Subscriptions};
 
-/// A session of the group by its place, which another one may have once it has ended. Replicas may differ in it.
+/// The slot of a session in its group. A slot is reused after its session ends. Slot numbers may differ between replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionNo(u32);
 
@@ -51,21 +51,21 @@ pub struct Sessions {
     counts: Counts,
     sums: Sums,
     subscriptions: usize,
-    /// Where payloads go that wait for long. Replicas may differ in what is there.
+    /// Files for the payloads of long queues. Their contents may differ between replicas.
     files: PayloadFiles,
 }
 
 #[derive(Debug, Clone)]
 struct Session {
     client: Arc<[u8]>,
-    /// Epoch of its first connection.
+    /// The epoch of the session's first connection.
     since: u64,
     subscriptions: Subscriptions,
     replays: Replays,
     queue: Queue,
     limits: QueueLimits,
     is_connected: bool,
-    /// QoS 2 publishes of the client between PUBLISH and PUBREL, sorted. Bounded by the packet ids that there are.
+    /// Sorted packet ids of the client's QoS 2 publishes that wait for PUBREL. Bounded by the range of packet ids.
     begun: SmallVec<[u16; 4]>,
 }
 
@@ -84,7 +84,7 @@ impl Session {
 }
 
 impl Sessions {
-    /// Begins a session of a client that is connected.
+    /// Creates a session for a connected client.
     pub fn begin(&mut self, client: &[u8], epoch: u64, limits: QueueLimits) -> SessionNo {
         self.insert(Session {
             client: client.into(),
@@ -108,7 +108,7 @@ impl Sessions {
         SessionNo(number)
     }
 
-    /// Ends a session: what it holds is dropped. Returns the filters that nobody wants any more.
+    /// Ends a session and drops its messages. Returns the filters that no session wants any more.
     pub fn end(&mut self, number: SessionNo, index: u64) -> Vec<Unwanted> {
         let Some(session) = self.all.get_mut(number.0 as usize).and_then(Option::take) else {
             return Vec::new();
@@ -127,25 +127,25 @@ impl Sessions {
         unwanted.collect()
     }
 
-    /// A client is back. Returns the filters whose routes may have to change.
+    /// Resumes a session when its client reconnects. Returns the filters whose routes may have to change.
     pub fn connect(&mut self, number: SessionNo, limits: QueueLimits, index: u64) -> Vec<Unwanted> {
         let Some(session) = self.all.get_mut(number.0 as usize).and_then(Option::as_mut) else {
             return Vec::new();
         };
-        // Each subscriber of a filter says whether QoS 0 waits for it.
+        // Each subscriber entry stores whether QoS 0 is queued, so the entries are renewed when that setting changes.
         let outdated = match session.limits.qos0 == limits.qos0 {
             true => Vec::new(),
             false => session.subscriptions(),
         };
         self.sums.subtract(Sums::of(session));
-        // A connection that was there before may have been sent all within its reach.
+        // On a takeover, everything within reach may have been sent on the previous connection.
         if session.is_connected {
             session.queue.disconnect(None, &session.limits);
         }
         (session.limits, session.is_connected) = (limits, true);
         self.sums.add(Sums::of(session));
         let renewed = outdated.into_iter().filter_map(|mut one| {
-            // A replay stays where it is.
+            // Do not restart the replay.
             one.replay = None;
             let filter = parse(one.filter.clone()).ok()?;
             self.subscribe(number, &filter, &one, index)?;
@@ -154,7 +154,7 @@ impl Sessions {
         renewed.collect()
     }
 
-    /// A client is gone. `sent_end`: up to where its owner has sent the queue; else it may have sent all that it might.
+    /// Marks a client as offline. `sent_end` is how far the owner sent the queue; `None` assumes everything within reach.
     pub fn disconnect(&mut self, number: SessionNo, sent_end: Option<u64>) {
         if let Some(Some(session)) = self.all.get_mut(number.0 as usize)
             && session.is_connected
@@ -166,7 +166,7 @@ impl Sessions {
         }
     }
 
-    /// Adds a subscription, or replaces it. Returns what is wanted for its filter now; none for a shared one.
+    /// Adds or replaces a subscription. Returns what the group now wants for the filter, or `None` for a shared subscription.
     pub fn subscribe(
         &mut self,
         number: SessionNo,
@@ -201,7 +201,7 @@ impl Sessions {
         wanted
     }
 
-    /// Removes a subscription. Returns its filter where nobody wants it any more.
+    /// Removes a subscription. Returns its filter if no session wants the filter any more.
     pub fn unsubscribe(&mut self, number: SessionNo, text: &str, index: u64) -> Option<Unwanted> {
         let session = self.all.get_mut(number.0 as usize)?.as_mut()?;
         session.subscriptions.remove(text).then_some(())?;
@@ -213,8 +213,8 @@ impl Sessions {
         is_unwanted.then(|| Unwanted::new(text, index))
     }
 
-    /// The owner says what became of some messages. That of a former connection is right, too: what was sent keeps its number for as
-    /// long as the session lives. Returns the client where more may be sent now.
+    /// Records the outcomes of messages, as reported by the owner. Reports of a previous connection are valid too, because a sent
+    /// message keeps its number for the life of the session. Returns the client id if more messages may be sent now.
     pub fn settle(
         &mut self,
         number: SessionNo,
@@ -234,7 +234,7 @@ impl Sessions {
         (had_more && session.is_connected).then(|| Arc::clone(&session.client))
     }
 
-    /// The client publishes at QoS 2 under this packet id. False = it did before, and has not released it.
+    /// Records the packet id of a QoS 2 publish by the client. Returns `false` if the id is in use and not yet released.
     pub fn begin_publish(&mut self, number: SessionNo, packet_id: u16) -> bool {
         let Some(session) = self.get_mut(number) else {
             return false;
@@ -246,7 +246,7 @@ impl Sessions {
         place.is_err()
     }
 
-    /// PUBREL came.
+    /// Frees packet ids after PUBREL.
     pub fn release(&mut self, number: SessionNo, packet_ids: &[u32]) {
         let Some(session) = self.get_mut(number) else {
             return;
@@ -264,20 +264,20 @@ impl Sessions {
             .map_or(Vec::new(), |session| session.begun.to_vec())
     }
 
-    /// What the owner may send from a sequence on, as far as it fits.
+    /// Returns the copies that the owner may send, starting at `from`. `room` limits their count and bytes.
     pub fn page(&self, number: SessionNo, from: u64, room: (usize, u64)) -> Vec<KeptCopy> {
         self.get(number).map_or(Vec::new(), |session| {
             session.queue.page(from, &session.limits, room)
         })
     }
 
-    /// Whether a session has subscribed to this.
+    /// Tells whether a session has subscribed to the filter `text`.
     pub fn has_subscribed(&self, number: SessionNo, text: &str) -> bool {
         let session = self.get(number);
         session.is_some_and(|session| session.subscriptions.contains(text))
     }
 
-    /// All that waits for a client, whether it may be sent or not.
+    /// Returns all queued copies of a session, including those beyond the reach.
     #[cfg(test)]
     pub fn copies(&self, number: SessionNo) -> Vec<KeptCopy> {
         self.get(number).map_or(Vec::new(), |session| {
@@ -294,12 +294,12 @@ impl Sessions {
         self.get(number).map_or(Vec::new(), Session::subscriptions)
     }
 
-    /// What is wanted for a filter now.
+    /// The messages that the group currently wants for a filter.
     pub fn wanted(&self, filter: &TopicFilter) -> Wanted {
         self.filters.wanted(filter)
     }
 
-    /// Visits filters for which something is wanted, in steps: see `TopicTree::for_some`.
+    /// Visits the filters that need a route, in steps: see `TopicTree::for_some`.
     pub fn for_some_wanted(
         &self,
         from: usize,
@@ -309,7 +309,7 @@ impl Sessions {
         self.filters.for_some_wanted(from, count, visit)
     }
 
-    /// What a session holds.
+    /// Statistics of a session's queue and subscriptions.
     pub fn holds(&self, number: SessionNo) -> Option<KeptQueue> {
         let session = self.get(number)?;
         let mut waiting = session.queue.copies().iter();
@@ -336,27 +336,27 @@ impl Sessions {
         })
     }
 
-    /// How many there are.
+    /// The number of sessions.
     pub fn len(&self) -> usize {
         self.all.len() - self.free.len()
     }
 
-    /// Whether there are none.
+    /// Tells whether there are no sessions.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Copies since the group began.
+    /// Counts of copies since the group was created.
     pub fn counts(&self) -> &Counts {
         &self.counts
     }
 
-    /// What they are and hold now.
+    /// Current totals over all sessions.
     pub fn sums(&self) -> Sums {
         self.sums
     }
 
-    /// About what they take in a snapshot.
+    /// Approximate size of all sessions in a snapshot.
     pub fn bytes(&self) -> u64 {
         let copies = 8 * self.counts.queued();
         self.files.held_bytes()
@@ -365,7 +365,7 @@ impl Sessions {
             + 64 * (self.len() + self.subscriptions) as u64
     }
 
-    /// From now on payloads of long queues go into files there.
+    /// From now on, payloads of long queues go into files in `dir`.
     pub fn set_payload_dir(&mut self, dir: &PayloadDir) {
         self.files = PayloadFiles::new(dir.clone());
         self.shares
@@ -377,7 +377,7 @@ impl Sessions {
         &self.shares
     }
 
-    /// The same to be changed, with what counts their copies.
+    /// Mutable access to the shared subscriptions and to the counters of their copies.
     pub(super) fn shares_mut(&mut self) -> (&mut Shares, &mut Counts) {
         (&mut self.shares, &mut self.counts)
     }
@@ -390,7 +390,7 @@ impl Sessions {
         self.all.get_mut(number.0 as usize)?.as_mut()
     }
 
-    /// Panics where its parts contradict each other. For tests.
+    /// Panics if an invariant is broken. For tests.
     pub(super) fn check_invariants(&self) {
         let sessions = self.all.iter().flatten();
         let mut sums = Sums::default();
@@ -409,7 +409,7 @@ impl Sessions {
     }
 }
 
-/// A filter that no session of the group wants any more, or not as before, since this index of it.
+/// A filter whose route is no longer needed or may have to change, as of the group's log index `version`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unwanted {
     pub filter: Box<str>,
@@ -425,7 +425,7 @@ impl Unwanted {
     }
 }
 
-/// The filter of a subscription that is no shared one. It was read before it came here.
+/// Parses an already validated filter. Returns `None` for a shared subscription.
 fn ordinary(text: &str) -> Option<SubscriptionFilter> {
     let filter = parse(bytes::Bytes::copy_from_slice(text.as_bytes())).ok()?;
     filter.share.is_none().then_some(filter)

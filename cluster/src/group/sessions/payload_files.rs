@@ -1,5 +1,5 @@
-//! Payloads of long queues lie in files, not in memory. The files have no names: each is gone with the last payload in it, and all with the
-//! process. What has to last is in the log and in snapshots. A snapshot moves the payloads out of files that are nearly empty.
+//! Stores the payloads of long queues in files instead of memory. The files are unlinked, so a file disappears with its last
+//! payload or with the process. The log and snapshots provide durability. A snapshot moves payloads out of nearly empty files.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -15,25 +15,25 @@ use tracing::warn;
 use crate::dirs;
 use crate::raft::{Death, FatalSignal};
 
-/// A new file begins behind this. Smaller ones give their room back sooner, and larger ones need fewer descriptors.
+/// A new file starts at this size. Smaller files free disk space sooner; larger files need fewer descriptors.
 const FILE_BYTES: u64 = 64 << 20;
-/// A smaller payload stays in memory: its place would take as much.
+/// A smaller payload stays in memory, because a reference into a file would take as much memory.
 const PAYLOAD_BYTES_MIN: usize = 128;
-/// After a failure payloads stay in memory for so long.
+/// After a write error, new payloads stay in memory for this long.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// Where payload files are made, and what stays in memory.
+/// The directory for payload files, and the memory limit above which they are used.
 #[derive(Debug, Clone)]
 pub struct PayloadDir {
     dir: PathBuf,
-    /// While queues hold less, their payloads are in memory.
+    /// Payloads stay in memory while the queues hold fewer bytes than this.
     memory_bytes: u64,
-    /// Raised where a payload cannot be read back.
+    /// Raised if a payload cannot be read back.
     fatal: FatalSignal,
 }
 
 impl PayloadDir {
-    /// Makes the directory, or empties it: a process that was killed may have left a name there.
+    /// Creates or empties the directory. A killed process may have left a file there.
     pub fn open(dir: PathBuf, memory_bytes: u64, fatal: FatalSignal) -> io::Result<Self> {
         match fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -46,7 +46,7 @@ impl PayloadDir {
         })
     }
 
-    /// The same for one of so many groups.
+    /// Returns the settings for one of `groups` groups, with an equal share of the memory limit.
     pub fn of_one(&self, groups: usize) -> Self {
         Self {
             memory_bytes: self.memory_bytes / groups.max(1) as u64,
@@ -67,9 +67,9 @@ impl PayloadDir {
 /// The payload files of one group.
 #[derive(Debug, Default)]
 pub struct PayloadFiles {
-    /// None = all payloads stay in memory.
+    /// `None` if all payloads stay in memory.
     dir: Option<PayloadDir>,
-    /// The file that is written, and where it ends.
+    /// The file being written, and its end offset.
     current: Option<(Arc<PayloadFile>, u64)>,
     failed_at: Option<Instant>,
     /// Bytes of all messages, in memory or in files. Each counts once, however many queues hold it.
@@ -114,7 +114,7 @@ struct PayloadFile {
     fatal: FatalSignal,
 }
 
-/// A payload in a file. It holds the file.
+/// A payload in a file. It keeps the file open.
 #[derive(Debug)]
 pub(super) struct FiledPayload {
     file: Arc<PayloadFile>,
@@ -123,7 +123,7 @@ pub(super) struct FiledPayload {
 }
 
 impl PayloadFiles {
-    /// Has none yet.
+    /// Starts without files. They are created on demand.
     pub fn new(dir: PayloadDir) -> Self {
         Self {
             dir: Some(dir),
@@ -131,17 +131,17 @@ impl PayloadFiles {
         }
     }
 
-    /// Counts a message for as long as it is held.
+    /// Counts the bytes of a message until the returned guard is dropped.
     pub(super) fn count(&self, bytes: u64) -> Counted {
         self.held.count(bytes)
     }
 
-    /// Bytes of all messages that are held. Replicas may differ in it.
+    /// Bytes of all stored messages. The value may differ between replicas.
     pub(super) fn held_bytes(&self) -> u64 {
         self.held.bytes()
     }
 
-    /// Writes a payload into a file, if so much is held that it should be there. None = it stays in memory.
+    /// Writes a payload to a file if the memory limit is reached. Returns `None` if the payload stays in memory.
     pub(super) fn put(&mut self, payload: &[u8]) -> Option<FiledPayload> {
         if self.held.bytes() < self.dir.as_ref()?.memory_bytes {
             self.current.take_if(|(file, _)| file.used.bytes() == 0);
@@ -150,7 +150,7 @@ impl PayloadFiles {
         self.write(payload)
     }
 
-    /// The same, however much is held.
+    /// Like `put`, but also writes below the memory limit.
     pub(super) fn write(&mut self, payload: &[u8]) -> Option<FiledPayload> {
         let dir = self.dir.as_ref()?;
         let is_pause = self.failed_at.is_some_and(|at| at.elapsed() < AGAIN);
@@ -203,12 +203,12 @@ impl FiledPayload {
         self.size.bytes() as usize
     }
 
-    /// Whether its file is kept for less than a quarter of the size that a file may have.
+    /// Tells whether the file's remaining payloads take less than a quarter of the size of a full file.
     pub fn is_in_sparse_file(&self) -> bool {
         self.file.used.bytes() < FILE_BYTES / 4
     }
 
-    /// Fails where the disk does: the node ends then.
+    /// Reads the payload. A disk error is fatal and stops the node.
     pub fn read(&self) -> io::Result<Bytes> {
         let mut payload = vec![0; self.len()];
         let read = self.file.file.read_exact_at(&mut payload, self.at);

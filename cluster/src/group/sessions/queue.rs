@@ -1,8 +1,8 @@
-//! What waits for one client: copies by sequence number, from the first that is not settled. A packet id is its sequence in another form,
-//! so whoever sends the queue next uses the same ids.
+//! The queue of one client: message copies by sequence number, starting at the first unsettled copy. Packet ids are derived from
+//! sequence numbers, so the next node that sends the queue uses the same ids.
 //!
-//! What the owner may have sent is never removed, nor does its number change: the client may be half through with it. That is what lies
-//! within `reach` of the first copy while the client is connected, and what a former connection may have been sent.
+//! A copy that may have been sent is never dropped or renumbered, because the client may be in the middle of acknowledging it.
+//! This covers copies within `reach` of the first while the client is connected, and copies possibly sent on past connections.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use smallvec::SmallVec;
 use super::counts::{Counts, Dropped};
 use super::message::Stored;
 
-/// Between two looks for what expired, in state time.
+/// Minimum state time between two scans for expired copies.
 const EXPIRY_PAUSE_MS: u64 = 1_000;
-/// A look is linear. So in a queue that is not full, what expired waits this much longer for each copy.
+/// A scan takes linear time, so a queue that is not full delays it by this much per copy.
 const EXPIRY_SLACK_MS: u64 = 5;
 /// Capacity that an empty queue keeps.
 const IDLE_CAPACITY: usize = 4;
@@ -23,7 +23,7 @@ const IDLE_CAPACITY: usize = 4;
 /// One copy of a message for one client.
 #[derive(Debug, Clone)]
 pub(super) struct Copy {
-    /// None once the client has it, or it is settled.
+    /// `None` once the client has received the message or the copy is settled.
     pub message: Option<Arc<Stored>>,
     pub ids: Ids,
     pub qos: u8,
@@ -31,18 +31,18 @@ pub(super) struct Copy {
     pub stage: Stage,
 }
 
-/// How far a copy is.
+/// The delivery stage of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// The client has not acknowledged it.
+    /// The client has not acknowledged the copy.
     Waiting,
-    /// QoS 2: the client has it, and PUBREL is due.
+    /// QoS 2: the client has received the copy, and PUBREL is due.
     Received,
-    /// Settled, behind one that is not.
+    /// Settled, but an earlier copy is not.
     Done,
 }
 
-/// Identifiers of the subscriptions that a copy is for. Most have none or one.
+/// The subscription identifiers of a copy. Most copies have at most one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum Ids {
     #[default]
@@ -69,40 +69,40 @@ impl Ids {
     }
 }
 
-/// A copy as its owner sends it.
+/// A copy in the form that the client's owner sends.
 #[derive(Debug, Clone)]
 pub struct KeptCopy {
-    /// Its place in the queue.
+    /// The sequence number in the queue.
     pub sequence: u64,
-    /// None = the client has it: PUBREL is due.
+    /// `None` if the client has received the message and PUBREL is due.
     pub message: Option<Arc<Stored>>,
-    /// The lower of the publisher's and the subscription's.
+    /// The lower of the publisher's QoS and the subscription's QoS.
     pub qos: u8,
     /// The RETAIN flag to send.
     pub retain: bool,
-    /// Of the subscriptions that it is for.
+    /// The identifiers of the matching subscriptions.
     pub subscription_ids: SmallVec<[u32; 1]>,
-    /// A former connection may have been sent it.
+    /// The copy may have been sent on a previous connection.
     pub is_repeated: bool,
 }
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Queue {
-    /// The first is never done.
+    /// The first copy is never `Done`.
     copies: VecDeque<Copy>,
-    /// Sequence of the first copy, or of the next one where there is none.
+    /// The sequence number of the first copy, or of the next copy if the queue is empty.
     first: u64,
-    /// What is before it may have been sent on former connections.
+    /// Copies below this sequence number may have been sent on previous connections.
     sent_end: u64,
-    /// Copies that are not done.
+    /// The number of unsettled copies.
     undone: u32,
     bytes: u64,
-    /// None that was never sent expires before this, or it is not looked for before.
+    /// No expiry scan runs before this state time: either no unsent copy expires earlier, or the last scan is too recent.
     expires_from_ms: u64,
 }
 
 impl Queue {
-    /// Copies that are not settled.
+    /// The number of unsettled copies.
     pub fn len(&self) -> u32 {
         self.undone
     }
@@ -119,7 +119,7 @@ impl Queue {
         self.sent_end
     }
 
-    /// Copies that former connections may have been sent, and that are not settled.
+    /// The number of unsettled copies that may have been sent on previous connections.
     pub fn sent_len(&self) -> u64 {
         let sent = self.copies.iter().take(self.sent_places());
         sent.filter(|copy| copy.stage != Stage::Done).count() as u64
@@ -129,7 +129,7 @@ impl Queue {
         self.sent_end.saturating_sub(self.first) as usize
     }
 
-    /// When to look for what expired. It decides what is dropped, so all replicas have to have the same.
+    /// The earliest time of the next expiry scan. It affects which copies are dropped, so all replicas must agree on it.
     pub fn expires_from_ms(&self) -> u64 {
         self.expires_from_ms
     }
@@ -143,19 +143,19 @@ impl Queue {
         &self.copies
     }
 
-    /// One past what the owner of a connected client may send.
+    /// One past the last sequence number that the owner of a connected client may send.
     pub fn reach(&self, limits: &QueueLimits) -> u64 {
         self.sent_end.max(self.first + u64::from(limits.reach))
     }
 
-    /// One that is not settled and gone.
+    /// Returns the copy with this sequence number, if it is still in the queue.
     pub fn copy(&self, sequence: u64) -> Option<&Copy> {
         let at = sequence.checked_sub(self.first)?;
         self.copies.get(at as usize)
     }
 
-    /// Whether a copy from this sequence on may be a retained message of this topic that came live. Those that the client has do not say
-    /// any more what they were.
+    /// Tells whether a copy at or after `from` may be a retained message of `topic` that arrived live. Copies that the client has
+    /// received count as possible matches, because their topic is no longer known.
     pub fn may_update(&self, topic: &[u8], from: u64) -> bool {
         let updates =
             |message: &Arc<Stored>| message.retain_index() != 0 && message.topic() == topic;
@@ -165,12 +165,12 @@ impl Queue {
         })
     }
 
-    /// What is before this sequence may have been sent, from now on.
+    /// Records that the copies below `end` may have been sent.
     pub fn note_sent(&mut self, end: u64) {
         self.sent_end = self.sent_end.max(end.min(self.end()));
     }
 
-    /// Puts a copy in, or drops it or others by the limits. Says whether it is in.
+    /// Adds a copy. The limits may drop this copy or older copies. Returns `true` if the copy was added.
     pub fn push(
         &mut self,
         copy: Copy,
@@ -203,7 +203,7 @@ impl Queue {
         true
     }
 
-    /// One that would be alone is always taken; one larger than the limit also beside others up to half of it.
+    /// An empty queue accepts any message. A message above the byte limit also fits if the others use at most half of the limit.
     fn make_room(
         &mut self,
         bytes: u64,
@@ -225,7 +225,7 @@ impl Queue {
         true
     }
 
-    /// Whether a message of this size gets in, drops none, and leaves half of the places to others.
+    /// Tells whether a message of this size fits without dropping a copy, and leaves half of the slots for other messages.
     pub fn has_room(&self, bytes: u64, limits: &QueueLimits) -> bool {
         let is_short = self.undone < limits.messages.div_ceil(2);
         self.undone == 0 || is_short && !self.is_full_for(bytes, limits)
@@ -239,7 +239,7 @@ impl Queue {
         self.undone >= limits.messages || self.bytes + counted > limits.bytes
     }
 
-    /// Removes the oldest copy that was never sent; those behind it move up. Says whether there was one.
+    /// Removes the oldest unsent copy, which renumbers the later copies. Returns `false` if there is none.
     fn drop_oldest(&mut self, kept: u64) -> bool {
         let at = kept.saturating_sub(self.first) as usize;
         let Some(copy) = self.copies.remove(at) else {
@@ -250,22 +250,22 @@ impl Queue {
         true
     }
 
-    /// Whether it is time to look for what expired, though the queue is not full.
+    /// Tells whether an expiry scan is due even though the queue is not full.
     pub fn may_hold_expired(&self, now_ms: u64) -> bool {
         let slack_ms = EXPIRY_SLACK_MS * u64::from(self.undone);
         let has_unsent = self.sent_end.max(self.first) < self.end();
         has_unsent && self.expires_from_ms.saturating_add(slack_ms) <= now_ms
     }
 
-    /// Removes those that expired and were never sent, and says how many. Linear, but only when there may be some and the last look was
-    /// a while ago.
+    /// Removes expired copies that were never sent, and returns their number. The scan takes linear time, so it runs only if a
+    /// copy may have expired and the last scan is old enough.
     pub fn drop_expired(&mut self, now_ms: u64, kept: u64) -> u64 {
         if now_ms < self.expires_from_ms {
             return 0;
         }
         let at = (kept.saturating_sub(self.first) as usize).min(self.copies.len());
         let unsent = self.copies.split_off(at);
-        // Those within reach may turn out unsent when the connection ends.
+        // Copies within reach may turn out to be unsent when the connection ends, so their expiry counts too.
         let reached = self.copies.iter().skip(self.sent_places());
         let ends = reached.filter_map(|copy| Some(copy.message.as_ref()?.expires_at_ms()));
         let mut next = ends.filter(|end| *end != 0).min().unwrap_or(u64::MAX);
@@ -290,7 +290,7 @@ impl Queue {
         expired
     }
 
-    /// The owner says what became of some copies. What is settled already stays so.
+    /// Records the outcome that the owner reports for a range of copies. Settled copies do not change.
     pub fn settle(&mut self, first: u64, count: u32, fate: Fate, counts: &mut Counts) {
         let end = (first.saturating_add(u64::from(count))).min(self.end());
         for sequence in first.max(self.first)..end {
@@ -321,14 +321,14 @@ impl Queue {
         }
     }
 
-    /// The connection is over. `sent_end`: what its owner says it has sent; else it may have sent all within its reach.
+    /// Records the end of a connection. `sent_end` is how far the owner sent the queue; `None` assumes everything within reach.
     pub fn disconnect(&mut self, sent_end: Option<u64>, limits: &QueueLimits) {
         let reach = self.reach(limits).min(self.end());
         let sent = sent_end.map_or(reach, |end| end.min(reach));
         self.sent_end = self.sent_end.max(sent);
     }
 
-    /// Copies from a sequence on that the owner may send, as many as fit into `bytes`, and at least one.
+    /// Returns the sendable copies starting at `from`, until `count` or `bytes` is reached. The first copy always fits.
     pub fn page(
         &self,
         from: u64,
@@ -360,7 +360,7 @@ impl Queue {
             .collect()
     }
 
-    /// One that is taken back from a snapshot.
+    /// Creates a queue from a snapshot, still without its copies.
     pub fn restored(first: u64, sent_end: u64, expires_from_ms: u64) -> Self {
         Self {
             first,
@@ -370,14 +370,14 @@ impl Queue {
         }
     }
 
-    /// The next copy of it.
+    /// Appends the next copy from a snapshot.
     pub fn restore(&mut self, copy: Copy) {
         self.bytes += bytes_of(&copy);
         self.undone += u32::from(copy.stage != Stage::Done);
         self.copies.push_back(copy);
     }
 
-    /// Panics where its parts contradict each other. For tests.
+    /// Panics if an invariant is broken. For tests.
     pub fn check_invariants(&self) {
         let undone = self.copies.iter().filter(|copy| copy.stage != Stage::Done);
         assert_eq!(undone.count(), self.undone as usize);
@@ -419,7 +419,7 @@ mod tests {
         }
     }
 
-    /// The sequence of the log and nothing else decides what a full queue drops.
+    /// Only the order of the log decides which copies a full queue drops.
     #[test]
     fn a_queue_from_a_snapshot_drops_what_the_others_drop() {
         let limits = QueueLimits {

@@ -1,4 +1,4 @@
-//! Sessions as the records of a snapshot, and back.
+//! Converts sessions to and from snapshot records.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,21 +20,21 @@ use super::subscriptions::{Entry, Subscriptions, parse};
 use super::{PayloadDir, PayloadFiles, Session, SessionNo, Sessions, Stored};
 use crate::assemblies::{PART_BYTES, cut};
 
-/// Copies of one record.
+/// Maximum number of copies per record.
 const COPIES: usize = 1_000;
 
-/// A session, or the queue of a shared subscription, as it was. It shares the messages.
+/// A point-in-time copy of a session or of a shared subscription's queue. It shares the messages with the original.
 pub(in crate::group) struct FrozenSession {
     head: group_record::Record,
     queue: Queue,
 }
 
-/// What was written of a snapshot so far.
+/// The progress of writing a snapshot.
 #[derive(Default)]
 pub(in crate::group) struct Written {
-    /// The numbers of the messages, by where they are.
+    /// The numbers of the messages already written, by memory address.
     numbers: HashMap<usize, u64, RandomState>,
-    /// Takes the payloads of files that are nearly empty.
+    /// Receives the payloads that are moved out of nearly empty files.
     files: PayloadFiles,
 }
 
@@ -47,30 +47,30 @@ impl Written {
     }
 }
 
-/// What was read of a snapshot so far.
+/// The progress of reading a snapshot.
 #[derive(Debug, Default)]
 pub(in crate::group) struct Reading {
     messages: HashMap<u64, Arc<Stored>, RandomState>,
     /// The session whose copies come next.
     session: Option<SessionNo>,
-    /// The same of a shared subscription.
+    /// The shared subscription whose copies come next.
     share: Option<Arc<str>>,
 }
 
 impl FrozenSession {
-    /// Whether it has only one record, and shares no message.
+    /// Tells whether this is a session with an empty queue. Such a session has one record and shares no message.
     pub fn is_empty_session(&self) -> bool {
         matches!(self.head, group_record::Record::Session(_)) && self.queue.copies().is_empty()
     }
 
-    /// Its first record.
+    /// Returns the first record.
     pub fn into_head(self) -> GroupRecord {
         GroupRecord {
             record: Some(self.head),
         }
     }
 
-    /// Its records, with those of the messages that none before it had. Fails where the disk does.
+    /// Returns the session's records, including the messages that no earlier session has written. Fails on a disk error.
     pub fn records(&self, written: &mut Written) -> io::Result<Vec<GroupRecord>> {
         let mut records = vec![self.head.clone()];
         let mut copies = Vec::new();
@@ -124,7 +124,7 @@ impl FrozenSession {
     }
 }
 
-/// A payload that is written behind its record, in parts: it is cut out of that. Empty = it stays there.
+/// Takes a large payload out of its record, to be written after it in parts. Returns empty bytes for a small payload.
 pub(in crate::group) fn take_large(payload: &mut Bytes) -> Bytes {
     match payload.len() > PART_BYTES {
         true => std::mem::take(payload),
@@ -133,7 +133,7 @@ pub(in crate::group) fn take_large(payload: &mut Bytes) -> Bytes {
 }
 
 impl Sessions {
-    /// A session as it is now.
+    /// Returns a point-in-time copy of a session.
     pub(in crate::group) fn freeze(&self, number: SessionNo) -> Option<FrozenSession> {
         let session = self.get(number)?;
         let queue = session.queue.clone();
@@ -150,7 +150,7 @@ impl Sessions {
         Some(FrozenSession { head, queue })
     }
 
-    /// The queues of shared subscriptions as they are now.
+    /// Returns point-in-time copies of the queues of shared subscriptions.
     pub(in crate::group) fn freeze_shares(&self) -> impl Iterator<Item = FrozenSession> {
         let shares = self.shares.frozen();
         shares.map(|(record, queue)| FrozenSession {
@@ -159,7 +159,7 @@ impl Sessions {
         })
     }
 
-    /// The next copies are those of this queue.
+    /// Restores a shared subscription. The copies that follow belong to its queue.
     pub(in crate::group) fn restore_share(
         &mut self,
         record: QueueRecord,
@@ -169,7 +169,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// None before there was any copy.
+    /// Returns `None` if the group has never accepted a copy.
     pub(in crate::group) fn counts_record(&self) -> Option<CountsRecord> {
         (self.counts.accepted > 0).then(|| self.counts.record())
     }

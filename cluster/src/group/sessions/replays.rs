@@ -1,40 +1,40 @@
-//! Retained messages that a client has yet to get by its subscriptions. What there is to get stands elsewhere; here is how far it came, so that
-//! a connection that ends in the middle loses none.
+//! Tracks the progress of retained-message replays, so that no message is lost if a connection ends during a replay. The retained
+//! messages themselves are stored in the meta group.
 
 use std::collections::BTreeMap;
 
 use flotte_proto::{Replay, ReplayStep, Replayed};
 
-/// The replays of one session that are not finished, by the text of their filters. Most sessions have none.
+/// The unfinished replays of one session, by filter text. Most sessions have none.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Replays(BTreeMap<Box<str>, Standing>);
 
-/// Where a replay stands.
+/// The progress of a replay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Standing {
-    /// Index of the Subscribe that asked for it.
+    /// The log index of the Subscribe that requested the replay.
     since: u64,
-    /// The client has all up to this topic.
+    /// The client has all messages up to and including this topic.
     after: Box<str>,
 }
 
 impl Replays {
-    /// A subscription asks for one, in the place of a former one.
+    /// Starts a replay after the topic `after`. It replaces any previous replay of the filter.
     pub fn begin(&mut self, filter: &str, since: u64, after: &[u8]) {
         let after = std::str::from_utf8(after).unwrap_or_default().into();
         self.0.insert(filter.into(), Standing { since, after });
     }
 
-    /// The subscription is no more, or its replay is finished.
+    /// Removes a replay because it has finished or its subscription has ended.
     pub fn end(&mut self, filter: &str) {
         self.0.remove(filter);
         if self.0.is_empty() {
-            // A tree keeps its last node: 500 bytes for each session.
+            // An emptied tree keeps its last node, which would cost 500 bytes per session.
             self.0 = BTreeMap::new();
         }
     }
 
-    /// That of a filter, for whoever goes on with it.
+    /// Returns the progress of a filter's replay, so that a connection can resume it.
     pub fn of(&self, filter: &str) -> Option<Replay> {
         let standing = self.0.get(filter)?;
         Some(Replay {
@@ -43,14 +43,14 @@ impl Replays {
         })
     }
 
-    /// Whether a step may be taken: those before it were.
+    /// Tells whether `step` is next, which means that all earlier steps were applied.
     pub fn stands_at(&self, step: &ReplayStep) -> bool {
         let standing = self.of(std::str::from_utf8(&step.filter).unwrap_or_default());
         standing
             .is_some_and(|standing| standing.since == step.since && standing.after == step.after)
     }
 
-    /// The client has more, by one that was asked for at this index. What it has by a former one does not count.
+    /// Advances or finishes the replay requested at index `replayed.since`. Progress of a previous replay is ignored.
     pub fn handle(&mut self, replayed: &Replayed) {
         let filter = std::str::from_utf8(&replayed.filter).unwrap_or_default();
         if self

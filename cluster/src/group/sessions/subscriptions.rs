@@ -1,5 +1,5 @@
-//! The subscriptions of one session, by the text of their filters. Most sessions have a few, in a list; one with thousands has a tree, so that
-//! no change costs more with each that was before it.
+//! The subscriptions of one session, by filter text. Most sessions have a few and use a list. A session with many subscriptions
+//! uses a tree, so that a change does not take linear time.
 
 use std::collections::BTreeMap;
 
@@ -7,23 +7,23 @@ use bytes::Bytes;
 use flotte_mqtt::ByteStr;
 use flotte_mqtt::topic::SubscriptionFilter;
 
-/// So many stand in the list at most.
+/// Maximum length of the list.
 const FEW: usize = 16;
 
-/// How a session has subscribed to a filter.
+/// The settings of one subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Entry {
-    /// 0 = none.
+    /// The subscription identifier, or 0 if there is none.
     pub id: u32,
-    /// As in a SUBSCRIBE packet of MQTT 5.
+    /// The subscription options, encoded as in an MQTT 5 SUBSCRIBE.
     pub options: u8,
-    /// Since which index of the group its filter was wanted when it was made.
+    /// The filter's version when the subscription was made: the log index since which the group wanted the filter.
     pub version: u64,
 }
 
 #[derive(Debug, Clone)]
 pub(super) enum Subscriptions {
-    /// In the order of their texts.
+    /// Sorted by filter text.
     Few(Vec<(Box<str>, Entry)>),
     Many(BTreeMap<Box<str>, Entry>),
 }
@@ -42,7 +42,7 @@ impl Subscriptions {
         }
     }
 
-    /// In the order of their texts.
+    /// Iterates in the order of the filter texts.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Entry)> {
         let (list, tree) = match self {
             Self::Few(list) => (&list[..], None),
@@ -53,7 +53,7 @@ impl Subscriptions {
         list.chain(tree.map(|(text, entry)| (&**text, entry)))
     }
 
-    /// Whether there is one with this filter.
+    /// Tells whether there is a subscription with this filter.
     pub fn contains(&self, text: &str) -> bool {
         match self {
             Self::Few(list) => list
@@ -63,7 +63,7 @@ impl Subscriptions {
         }
     }
 
-    /// Adds one, or replaces that of the same filter. Says whether there was one.
+    /// Adds or replaces a subscription. Returns `true` if it already existed.
     pub fn insert(&mut self, text: &str, entry: Entry) -> bool {
         match self {
             Self::Few(list) => {
@@ -86,7 +86,7 @@ impl Subscriptions {
         }
     }
 
-    /// Removes one. Says whether there was one.
+    /// Removes a subscription. Returns `true` if it existed.
     pub fn remove(&mut self, text: &str) -> bool {
         match self {
             Self::Few(list) => match list.binary_search_by(|(known, _)| (**known).cmp(text)) {
@@ -107,7 +107,7 @@ impl Subscriptions {
     }
 }
 
-/// A filter as a command carries it.
+/// Parses a filter from a command.
 pub fn parse(text: Bytes) -> Result<SubscriptionFilter, String> {
     let text = ByteStr::try_from(text).map_err(|e| format!("topic filter: {e}"))?;
     SubscriptionFilter::parse(text).map_err(|e| format!("topic filter: {e}"))

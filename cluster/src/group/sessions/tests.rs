@@ -1,4 +1,4 @@
-//! Steps through the sessions that a group keeps.
+//! Step-by-step tests of durable sessions.
 
 use bytes::Bytes;
 use flotte_mqtt::topic::SubscriptionFilter;
@@ -269,7 +269,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// Whatever happens: a number that was sent means the same message for ever, and order is kept.
+    /// Once sent, a sequence number always refers to the same message. Messages stay in order.
     #[test]
     fn what_was_sent_keeps_its_number(steps in steps(), messages in 1_u32..12) {
         let mut sessions = Sessions::default();
@@ -315,7 +315,7 @@ proptest! {
     }
 }
 
-/// The room that a node keeps free on its disk follows from this size.
+/// A node uses this size to decide how much disk space to keep free.
 #[test]
 fn a_message_for_many_sessions_counts_once_in_the_size_of_a_snapshot() {
     let mut sessions = Sessions::default();
@@ -369,7 +369,7 @@ fn a_snapshot_frees_a_file_that_one_waiting_message_keeps() {
     assert_eq!(payloads(&sessions, away, 0), [waiting]);
 }
 
-/// Where the payloads lie changes nothing that others see.
+/// Callers see no difference between payloads in files and payloads in memory.
 #[test]
 fn payloads_of_a_long_queue_come_from_files_as_from_memory() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Messages that are too large for one command, and what a node leaves behind of them.
+//! Assembles messages that are too large for one command, and drops the parts left by a node that is gone.
 
 use std::collections::BTreeSet;
 
@@ -9,11 +9,11 @@ use flotte_proto::{Assembled, MessagePart, MessagePartReply};
 use super::{Effects, GroupState};
 use crate::id::{NodeId, NodeRef};
 
-/// Bytes of messages that come in parts at once, of all nodes together; one of any size comes alone.
+/// Limit for the total size of partial messages from all nodes. A message of any size is accepted if it is the only one.
 const BYTES_MAX: u64 = 512 << 20;
 
 impl GroupState {
-    /// The next part of a message. The first one reserves room for all.
+    /// Appends the next part of a message. The first part reserves room for the whole message.
     pub(super) fn part(
         &mut self,
         from: NodeRef,
@@ -38,7 +38,7 @@ impl GroupState {
         }
     }
 
-    /// Properties and payload of a message, whose command has those that are given unless they came in parts. None = these are gone.
+    /// Returns a message's properties and payload: its assembled parts, or else `own`. Returns `None` if the parts are lost.
     pub(super) fn assembled(
         &mut self,
         node: NodeId,
@@ -57,7 +57,7 @@ impl GroupState {
         })
     }
 
-    /// This start of a node is no more, nor are those before it.
+    /// Drops the data held for this incarnation of a node and for earlier incarnations.
     pub(super) fn home_gone(&mut self, home: NodeRef) {
         self.untold.gone(home);
         if self.ledger.incarnation_of(home.node) <= home.incarnation {
@@ -65,12 +65,12 @@ impl GroupState {
         }
     }
 
-    /// Messages of which parts have come: how many, and their bytes.
+    /// The number of partial messages and their total size in bytes.
     pub fn assembling(&self) -> (usize, u64) {
         (self.assemblies.len(), self.assemblies.bytes())
     }
 
-    /// Starts of nodes for which something is held here, as long as they are not known to be gone.
+    /// The incarnations that have pending notifications or partial messages here and are not yet known to be gone.
     pub fn homes(&self) -> BTreeSet<NodeRef> {
         let mut homes = self.untold.homes();
         let senders = self.assemblies.nodes().into_iter();

@@ -1,11 +1,11 @@
-//! What holds in a group's state between two commands.
+//! The invariants of a group's state between two commands.
 
 use bytes::Bytes;
 
 use super::{GroupState, next_due};
 
 impl GroupState {
-    /// Panics where the parts of the state contradict each other. For tests.
+    /// Panics if an invariant is broken. For tests.
     pub fn check_invariants(&self) {
         for (id, client) in self.clients.iter() {
             assert!(client.epoch <= self.last_epoch);

@@ -1,4 +1,4 @@
-//! A CONNECT: who has the client from now on, and what becomes of those who had it before.
+//! Applies the Open of a CONNECT: sets the client's new owner, and handles the previous connection, session and will.
 
 use flotte_proto::{KeptLimit, Open, OpenReply};
 
@@ -49,7 +49,7 @@ impl GroupState {
                 ..OpenReply::default()
             };
         }
-        // What waits for another user is not for this one.
+        // A user must not receive the messages queued for another user.
         open.clean |= is_foreign;
         self.last_epoch += 1;
         effects.openers.insert(from);
@@ -58,7 +58,7 @@ impl GroupState {
             ..OpenReply::default()
         };
         if let Some(mut old) = self.remove(&open.client) {
-            // Its own client has not returned.
+            // A connection of another user is not a reconnect, so it must not cancel a postponed will.
             old.will_after_s.take_if(|_| is_foreign);
             open.clean |= self.is_over(&old);
             let is_at_home = old.expiry_s > 0 && old.home == Some(from) && open.queue.is_none();
@@ -93,14 +93,14 @@ impl GroupState {
         reply
     }
 
-    /// Whether a session that the group keeps cannot be resumed: it ends with the connection that is taken over, or its expiry has passed
-    /// and the leader has not said so yet [MQTT-4.1.0-2].
+    /// Tells whether a durable session cannot be resumed. Either it ends with the connection that is taken over, or it has
+    /// expired and the leader has not committed its end yet [MQTT-4.1.0-2].
     fn is_over(&self, old: &Client) -> bool {
         let has_expired = end_due(old).is_some_and(|due| due <= self.time_ms);
         old.session.is_some() && (old.expiry_s == 0 || has_expired)
     }
 
-    /// The session that the group keeps goes on with this connection, or ends.
+    /// Resumes the durable session for this connection, or ends the session.
     fn resume(
         &mut self,
         open: &Open,
@@ -117,14 +117,14 @@ impl GroupState {
         Some(session)
     }
 
-    /// Whether the client belongs to another user, whom this Open does not displace.
+    /// Tells whether the client belongs to another user. This Open must not take over that user's connection.
     fn is_foreign(&self, open: &Open) -> bool {
         let held = self.clients.get(&open.client);
         let owner = held.and_then(|held| held.user.as_deref());
         open.owned && owner.is_some() && owner != open.user.as_deref()
     }
 
-    /// The limit above which the group would keep more by what this client adds.
+    /// Returns the storage limit that the group would exceed by adding this client, if any.
     fn reached(&self, open: &Open, client: &Client) -> KeptLimit {
         let Some(limits) = open.limits else {
             return KeptLimit::None;
@@ -152,8 +152,8 @@ impl GroupState {
         self.clients.get(client).is_some_and(Client::is_connected)
     }
 
-    /// An Open may be committed long after its CONNECT: what the client did at another node meanwhile stands. Opens of one
-    /// node come in the order of their CONNECTs.
+    /// An Open may be committed long after its CONNECT. It must not replace a newer connection at another node, so this returns
+    /// that connection's epoch. Opens from the same node arrive in CONNECT order.
     fn conflict(&self, from: NodeRef, open: &Open) -> Option<u64> {
         let held = self.clients.get(&open.client)?;
         let elsewhere = match held.session {

@@ -7,7 +7,7 @@ use super::{Client, GroupState};
 use crate::id::NodeRef;
 
 impl GroupState {
-    /// What there is to commit for all clients whose home is not Up, and members of shared subscriptions, at most `limit`.
+    /// Returns at most `limit` commands to commit for clients and share members whose node is not Up.
     pub fn orphans(&self, is_up: impl Fn(NodeRef) -> bool, limit: usize) -> Vec<Command> {
         let down = |node: Option<NodeRef>| node.is_some_and(|node| !is_up(node));
         let orphans = self.clients.iter().filter(|(_, client)| down(client.home));

@@ -1,4 +1,4 @@
-//! The sessions that the group keeps: what their clients and publishers ask of them.
+//! Applies the commands that clients and publishers send for durable sessions.
 
 use flotte_proto::{
     DropExpired, Enqueue, EnqueueReply, GroupWants, Origin, Post, PostReply, Publication, Release,
@@ -11,13 +11,13 @@ use crate::group::sessions::{SessionNo, To, parse};
 use crate::id::NodeId;
 
 impl GroupState {
-    /// The session of a connection, where the group keeps it. None = the client was opened elsewhere since, or is gone.
+    /// The durable session of a connection. Returns `None` if there is none, or if the client is gone or has a newer connection.
     fn session_of(&self, client: &[u8], epoch: u64) -> Option<SessionNo> {
         let client = self.clients.get(client)?;
         client.session.filter(|_| client.epoch == epoch)
     }
 
-    /// A session ends for good, if the group keeps one for this client.
+    /// Ends the client's durable session, if it has one.
     pub(super) fn end_session(&mut self, client: &mut Client, effects: &mut Effects) {
         if let Some(number) = client.session.take() {
             effects
@@ -66,7 +66,7 @@ impl GroupState {
         if !share.is_empty() {
             return self.enqueue_shared(&share, (&message, key.as_ref()), effects);
         }
-        // Where it is not taken it may come again, and is not taken then either: so its key is not needed.
+        // A retry of a rejected message is rejected too, so its key need not be stored.
         if let Some(to) = to.as_ref().filter(|to| to.connected)
             && !self.is_connected_by(&to.client, to.epoch)
             && !key.is_some_and(|key| self.keys.contains(&key))
@@ -76,7 +76,7 @@ impl GroupState {
                 ..EnqueueReply::default()
             };
         }
-        // One that came before is where it is to be.
+        // A known key means a duplicate: the message is already placed.
         if key.is_some_and(|key| !self.keys.insert(&key)) {
             return EnqueueReply::default();
         }
@@ -109,7 +109,7 @@ impl GroupState {
         }
     }
 
-    /// A retained message for a subscription.
+    /// Queues a replayed retained message for a subscription.
     fn replay(
         &mut self,
         number: SessionNo,
@@ -146,7 +146,7 @@ impl GroupState {
             }
         }
         for subscription in &subscribe.set {
-            // They were read before: see `commands`.
+            // The filters were already validated: see `commands`.
             let Ok(filter) = parse(subscription.filter.clone()) else {
                 continue;
             };
@@ -198,7 +198,7 @@ impl GroupState {
         }
     }
 
-    /// A QoS 2 publish goes into the outbox, as a will does, and so is not lost with the node that has it.
+    /// Puts a QoS 2 publish into the outbox, like a will, so that it survives a failure of the client's node.
     pub(super) fn post(&mut self, from: NodeId, post: Post) -> PostReply {
         let mut reply = PostReply {
             floor: self.outbox.floor(),

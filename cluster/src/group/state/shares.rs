@@ -1,4 +1,4 @@
-//! The shared subscriptions whose queues the group keeps: what members, their nodes and publishers ask of them.
+//! Applies the commands that members, their nodes and publishers send for the group's shared subscriptions.
 
 use flotte_proto::{
     EnqueueReply, JoinShare, JoinShareReply, LeaveShare, Moved, Publication, SettledSession,
@@ -17,13 +17,13 @@ impl Effects {
 }
 
 impl GroupState {
-    /// Whether a client is connected, by this connection.
+    /// Tells whether a client is connected with this epoch.
     pub(super) fn is_connected_by(&self, client: &[u8], epoch: u64) -> bool {
         let client = self.clients.get(client);
         client.is_some_and(|client| client.epoch == epoch && client.is_connected())
     }
 
-    /// Where the connection is that follows a session, or a part in a shared subscription.
+    /// Returns the node of a follower. The key is a client id or names a member of a shared subscription.
     pub fn home_of(&self, follower: &[u8]) -> Option<NodeRef> {
         let shares = self.sessions.shares();
         let member = || shares.home_of(follower);
@@ -31,7 +31,7 @@ impl GroupState {
             .map_or_else(member, |client| client.home)
     }
 
-    /// Whether a client still has this subscription, after a connection that is over. None = this replica may not know yet.
+    /// Tells whether a client still subscribes to `share` after connection `epoch` ended. `None` if this replica may lag.
     pub fn subscribes(&self, client: &[u8], epoch: u64, share: &[u8]) -> Option<bool> {
         if self.last_epoch < epoch {
             return None;
@@ -39,7 +39,7 @@ impl GroupState {
         let Some(client) = self.clients.get(client) else {
             return Some(false);
         };
-        // What it has subscribed to by that connection may not have come here.
+        // The subscriptions of that connection may not have reached this replica yet.
         if client.epoch == epoch && client.is_connected() {
             return None;
         }
@@ -53,7 +53,7 @@ impl GroupState {
         join: &JoinShare,
         effects: &mut Effects,
     ) -> JoinShareReply {
-        // Its node may have gone Down before this was committed.
+        // The member's node may have gone Down before this command was committed.
         effects.openers.insert(from);
         let mut news = News::default();
         let (shares, counts) = self.sessions.shares_mut();

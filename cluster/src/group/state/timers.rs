@@ -1,4 +1,4 @@
-//! When something is due for an offline client: its will, or the end of its session.
+//! Timers of offline clients: the will delay and the session expiry.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ impl GroupState {
         }
     }
 
-    /// Timer commands that are due at a state time, at most `limit`. `open_ms`: for how long clients could connect to some node.
+    /// Returns at most `limit` timer commands due at state time `now_ms`. `open_ms` is how long clients could reach some node.
     pub fn due(&self, now_ms: u64, open_ms: u64, limit: usize) -> Vec<Command> {
         let is_due = |(due, _): &&(u64, Bytes)| *due <= now_ms;
         let had_time = |(_, id): &&(u64, Bytes)| {
@@ -58,7 +58,7 @@ pub(super) fn end_due(client: &Client) -> Option<u64> {
     if client.is_trace() {
         return Some(client.unsettled_until_ms);
     }
-    // One that was sent away and has no session any more is kept for its will alone.
+    // A client that the broker disconnected and that has no session left is kept only for its will.
     let has_session = client.home.is_some() || client.session.is_some();
     let is_over = client.will_after_s.is_some() && !has_session;
     after(client.offline_since_ms?, client.expiry_s).filter(|_| !is_over)

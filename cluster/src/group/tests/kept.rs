@@ -1,4 +1,4 @@
-//! Sessions that the group keeps, from CONNECT to their end.
+//! Tests of durable sessions, from CONNECT to their end.
 
 mod late;
 
@@ -356,7 +356,7 @@ fn a_replay_stands_where_the_client_had_all_until_it_is_finished() {
     assert_eq!(standing(&rig), Some((since, "a/b".into())));
     replayed(&mut rig, opened.epoch, Some("a/c"), since);
     assert_eq!(standing(&rig), Some((since, "a/c".into())));
-    // It is asked for again: what the client has by the former one does not count.
+    // The replay is requested again, so the progress of the previous replay is ignored.
     rig.run(A, asked);
     let (again, _) = standing(&rig).unwrap();
     replayed(&mut rig, opened.epoch, None, since);

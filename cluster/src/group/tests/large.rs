@@ -1,4 +1,4 @@
-//! Messages that come in parts, and what becomes of parts when their node goes.
+//! Tests of messages that arrive in parts, including the cleanup when their node is gone.
 
 use flotte_proto::message_part_reply::Result as Answer;
 use flotte_proto::{
@@ -23,7 +23,7 @@ fn part(number: u64, offset: u64, data: Bytes, total: u64) -> Command {
     })
 }
 
-/// What a message holds: properties of 3 bytes, and a payload of more than two parts.
+/// The content of a message: 3 bytes of properties, and a payload of more than two parts.
 fn held() -> Bytes {
     let held: Vec<u8> = (0..5 * PART_BYTES / 2).map(|n| (n % 251) as u8).collect();
     held.into()
@@ -45,7 +45,7 @@ fn last(number: u64) -> Enqueue {
 }
 
 impl Rig {
-    /// A session that wants all of topic `t`. Returns the epoch of its connection.
+    /// Opens a session that subscribes to topic `t`. Returns the epoch of its connection.
     fn listener(&mut self) -> u64 {
         let limits = QueueLimits {
             messages: 10,
@@ -97,7 +97,7 @@ impl Rig {
         EnqueueReply::decode(reply).unwrap()
     }
 
-    /// Properties and payload of what waits for the client.
+    /// The properties and payloads of the client's queued messages.
     fn waiting(&self) -> Vec<(Bytes, Bytes)> {
         let session = self.state.client(b"c").unwrap().session.unwrap();
         let page = self.state.sessions().page(session, 0, (10, u64::MAX));
@@ -124,7 +124,7 @@ fn a_message_in_parts_is_whole_in_the_queue_and_in_snapshots() {
     assert!(sizes.max().unwrap() < PART_BYTES + 1_000, "it is in parts");
 }
 
-/// Nobody may think that it was taken.
+/// The reply must not suggest that the message was accepted.
 #[test]
 fn a_message_without_its_parts_is_lost_and_says_so() {
     let mut rig = Rig::default();
@@ -151,7 +151,7 @@ fn what_a_node_had_begun_goes_with_its_start() {
     rig.send_parts(A, 1);
     rig.send_parts(B, 1);
     assert!(rig.state.homes().contains(&A));
-    // Whatever it is that the next start proposes.
+    // Any command from the next incarnation drops the parts.
     rig.run(NEXT_A, Command::WillDone(WillDone { key: 99 }));
     assert!(rig.end(NEXT_A, 1).overtaken);
     assert_eq!(rig.end(B, 1), EnqueueReply::default());
@@ -182,7 +182,7 @@ fn what_comes_in_parts_is_bounded_and_one_of_any_size_comes_alone() {
     assert_eq!(rig.part(A, begin(3, 200)), Answer::Taken);
 }
 
-/// It fits into no reply: the node of a client that is back waits until the leader has published it.
+/// The message does not fit into a reply, so the reconnected client's node waits until the leader has published it.
 #[test]
 fn a_large_qos_2_publish_is_left_to_the_leader_when_its_client_is_back() {
     let mut rig = Rig::default();

@@ -1,11 +1,11 @@
-//! Wills of clients that come back, and of clients that were sent away.
+//! Tests of the wills of clients that reconnect or that the broker disconnected.
 
 use flotte_proto::{ReturnedWills, TakeWills};
 
 use super::*;
 use crate::group::state::REPLIED_WILLS_MAX;
 
-/// A CONNECT with a will, by a node that publishes those of former connections first.
+/// A CONNECT with a will, from a node that first publishes the wills of previous connections.
 fn returning(clean: bool, expiry_s: u32, topic: &'static str, delay_s: u32) -> Open {
     Open {
         will: Some(Will {
@@ -18,7 +18,7 @@ fn returning(clean: bool, expiry_s: u32, topic: &'static str, delay_s: u32) -> O
     }
 }
 
-/// Topics of the wills, and whether each waits for the word of a former owner.
+/// The topic of each will, and whether the will waits for the previous owner's report.
 fn topics(wills: Option<ReturnedWills>) -> Vec<(String, bool)> {
     let wills = wills.unwrap_or_default().wills.into_iter();
     let topic = |will: Will| String::from_utf8(will.topic.to_vec()).unwrap();
@@ -84,7 +84,7 @@ fn whoever_opens_a_client_gets_the_will_of_the_connection_before() {
 #[test]
 fn a_connection_that_was_never_let_in_leaves_no_will() {
     let mut rig = Rig::default();
-    // All of them waited for a leader, and the client gave up all but the last.
+    // All CONNECTs waited for a leader, and the client abandoned all but the last.
     let opens = [(); 5].map(|()| rig.open(A, returning(true, 0, "gone", 0)));
     for given_up in &opens[..4] {
         rig.close(A, given_up.epoch, true);
@@ -172,7 +172,7 @@ fn a_client_that_was_sent_away_leaves_no_will_if_it_returns_in_time() {
     }
 }
 
-/// It may be back before the cluster knows that it was sent away.
+/// The client may reconnect before the cluster knows that the broker disconnected it.
 #[test]
 fn a_client_that_returns_before_its_goodbye_is_committed_leaves_no_will() {
     let mut rig = Rig::default();
@@ -284,7 +284,7 @@ fn an_open_says_whether_it_drops_a_will_that_waited() {
     send_away(&mut rig, A, old.epoch, 60);
     let back = rig.open(B, returning(true, 0, "gone again", 0));
     assert!(back.drops_will);
-    // It was gone before it was let in: its time to return begins anew.
+    // The client left before its CONNECT was accepted, so its time to reconnect starts again.
     send_away(&mut rig, B, back.epoch, 60);
     rig.now_ms = 60_000;
     fire(&mut rig, back.epoch);

@@ -1,4 +1,4 @@
-//! Clients that belong to users, and what an operator ends.
+//! Tests of clients that belong to users, and of purges by an operator.
 
 use flotte_proto::{KeptLimit, Limits, Purge, PurgeReply};
 

@@ -1,5 +1,5 @@
-//! A member of a shared subscription and what it was given: numbered by itself, so that its node can say of many in one word what became
-//! of them.
+//! A member of a shared subscription and the messages assigned to it. Each member numbers its own messages, so its node can
+//! report the outcome of many messages as one range.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,47 +10,47 @@ use flotte_proto::JoinShare;
 
 use crate::id::NodeRef;
 
-/// One message that a member was given.
+/// A message assigned to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Given {
-    /// Its node sends it: that with this sequence in the queue, at this QoS.
+    /// The member's node sends the message. Holds the sequence number in the queue and the QoS.
     Here(u64, u8),
-    /// QoS 2: it is on its way into the session of the client, under this key.
+    /// QoS 2: the message is being moved into the client's session under this key.
     Moving(u64),
-    /// The session has it, and the client may not have received it yet.
+    /// The message is in the session. The client may not have received it yet.
     Moved,
     Done,
 }
 
-/// On which terms a client takes part.
+/// The subscription settings of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Terms {
     pub options: SubscribeOptions,
-    /// 0 = none.
+    /// The subscription identifier, or 0 if there is none.
     pub id: u32,
-    /// So many it is given at once.
+    /// Maximum number of messages assigned to the member at a time.
     pub window: u32,
-    /// A group keeps its session, which outlives its connection.
+    /// Whether the member has a durable session.
     pub is_durable: bool,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Member {
     pub client: Arc<[u8]>,
-    /// As followers of the group know it.
+    /// The member's key among the followers of the group.
     pub follower: Arc<[u8]>,
-    /// Of its latest connection.
+    /// The epoch of the member's latest connection.
     pub epoch: u64,
-    /// Where that is; none once it is over.
+    /// The node of that connection, or `None` after it has ended.
     pub node: Option<NodeRef>,
     pub terms: Terms,
-    /// Number of the first that is not done, or of the next one.
+    /// The number of the first unsettled message, or of the next message if there is none.
     first: u64,
     given: VecDeque<Given>,
 }
 
 impl Terms {
-    /// Those of a command. Options were checked before a client could name them.
+    /// Reads the settings from a command. The options were already validated when the client subscribed.
     pub fn of(join: &JoinShare) -> Self {
         let options = SubscribeOptions::from_byte(join.options as u8);
         Self {
@@ -75,7 +75,7 @@ impl Member {
         }
     }
 
-    /// The same with numbers from this one on, and what it was given by then.
+    /// Sets the member's assigned messages, numbered from `first`.
     pub fn restored(self, first: u64, given: VecDeque<Given>) -> Self {
         Self {
             first,
@@ -84,22 +84,22 @@ impl Member {
         }
     }
 
-    /// Whether it is given more: its window is a distance, as towards its client.
+    /// Tells whether the member can take a message. The window starts at the first unsettled message, as it does for the client.
     pub fn has_room(&self) -> bool {
         self.node.is_some() && self.given.len() < self.terms.window as usize
     }
 
-    /// Number of the first that is not done.
+    /// The number of the first unsettled message.
     pub fn first(&self) -> u64 {
         self.first
     }
 
-    /// The number that the next one gets.
+    /// The number that the next message gets.
     pub fn end(&self) -> u64 {
         self.first + self.given.len() as u64
     }
 
-    /// What it was given, from the first that is not done.
+    /// The assigned messages, starting at the first unsettled message.
     pub fn given(&self) -> &VecDeque<Given> {
         &self.given
     }
@@ -108,7 +108,7 @@ impl Member {
         self.given.push_back(one);
     }
 
-    /// Puts another state in the place of one. Returns what it was; done, if it is not known any more.
+    /// Sets the state of a message. Returns the previous state, or `Done` if the number is no longer known.
     pub fn set(&mut self, number: u64, state: Given) -> Given {
         let at = number.checked_sub(self.first);
         let Some(one) = at.and_then(|at| self.given.get_mut(at as usize)) else {
@@ -125,7 +125,7 @@ impl Member {
         former
     }
 
-    /// Its connection is over: returns what it was given, by number. The numbers go on.
+    /// Marks the member as offline and returns its assigned messages with their numbers. The numbering does not restart.
     pub fn leave(&mut self) -> Vec<(u64, Given)> {
         let (first, end) = (self.first, self.end());
         self.node = None;
@@ -135,15 +135,14 @@ impl Member {
     }
 }
 
-/// A member as followers of its group know it. Neither filters nor identifiers of clients have a null character.
-/// No share and no client has this byte in its name.
+/// Separates the share from the client id in a follower key. Neither filters nor client ids contain a null character.
 const BETWEEN: u8 = 0;
 
 pub(super) fn follower_of(share: &[u8], client: &[u8]) -> Arc<[u8]> {
     [share, &[BETWEEN], client].concat().into()
 }
 
-/// Share and client; none for the follower of a session.
+/// Splits a follower key into share and client id. Returns `None` for the follower of a session.
 pub(super) fn parts_of(follower: &[u8]) -> Option<(&[u8], &[u8])> {
     let at = follower.iter().position(|byte| *byte == BETWEEN)?;
     Some((&follower[..at], &follower[at + 1..]))

@@ -1,6 +1,6 @@
-//! The shared subscriptions whose queues a group keeps, since one of their members has a session that outlives its connection. Messages are
-//! bound late: each goes to a member that is connected and has room, in the entry that brought the message or made the room; what nobody
-//! has room for waits.
+//! The shared subscriptions (*shares*) that have a queue in this group because a member has a durable session. Messages are
+//! assigned late, and only to a connected member with room. This happens in the log entry that adds the message or frees the
+//! room. Messages wait while no member has room.
 
 mod member;
 mod moves;
@@ -27,7 +27,7 @@ use moves::Moves;
 pub use share::ShareQueue;
 use share::{Around, SentEnd, Share};
 
-/// Keys of moves are told from those of wills by this bit of their group.
+/// This bit in a key's group id distinguishes the keys of moves from the keys of wills.
 const MOVES: u32 = 1 << 31;
 
 /// All shared subscriptions of a group.
@@ -35,33 +35,33 @@ const MOVES: u32 = 1 << 31;
 pub struct Shares {
     all: BTreeMap<Arc<str>, Share>,
     moves: Moves,
-    /// Of all queues.
+    /// Bytes in all queues.
     bytes: u64,
-    /// Where payloads go that wait for long.
+    /// Files for the payloads of long queues.
     files: PayloadFiles,
 }
 
-/// What an entry changed in shares.
+/// The effects of a log entry on shares.
 #[derive(Debug, Default)]
 pub struct News {
-    /// Members for which there is more, as followers know them.
+    /// The follower keys of members that have new messages.
     pub members: Vec<Arc<[u8]>>,
-    /// There may be messages that are to go into sessions.
+    /// There may be messages to move into sessions.
     pub moves: bool,
 }
 
-/// A member of a share, as others judge whether it still is one.
+/// An offline member of a share. The leader checks whether it is still subscribed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Absent {
     /// `$share/NAME/FILTER`.
     pub share: Bytes,
     pub client: Bytes,
-    /// Of its last connection.
+    /// The epoch of the member's last connection.
     pub epoch: u64,
 }
 
 impl Absent {
-    /// What there is to commit for one that is no member any more.
+    /// Returns the command that ends this membership.
     pub fn ends(self) -> LeaveShare {
         LeaveShare {
             share: self.share,
@@ -79,7 +79,7 @@ impl Shares {
         self.files = files;
     }
 
-    /// Changes a share, and gives what waits to those who have room then. None = there is no such share.
+    /// Changes a share, then assigns waiting messages to members with room. Returns `None` if the share does not exist.
     fn change<R>(
         &mut self,
         text: &str,
@@ -102,7 +102,7 @@ impl Shares {
         Some(result)
     }
 
-    /// A client takes part from now on, or on other terms.
+    /// Adds a client to a share, or updates its settings.
     pub fn join(
         &mut self,
         join: &JoinShare,
@@ -135,7 +135,7 @@ impl Shares {
                 return None;
             }
             if share.members[at].epoch < join.epoch {
-                // Its former connection may still be there, and may have been sent all that it was given.
+                // The previous connection may still be open, and all of its assigned messages may have been sent.
                 share.leave(at, SentEnd::Unknown, around.counts);
             }
             if is_lasting {
@@ -152,7 +152,7 @@ impl Shares {
         reply
     }
 
-    /// The connection of a member is over, or its subscription. Returns the share, if it ends with that.
+    /// Handles the end of a member's connection or subscription. Returns the share's name if the share ends too.
     pub fn leave(
         &mut self,
         leave: &LeaveShare,
@@ -178,7 +178,7 @@ impl Shares {
         Some(text)
     }
 
-    /// Takes a message for a share. None = there is no such share.
+    /// Queues a message for a share. Returns `None` if the share does not exist.
     pub fn enqueue(
         &mut self,
         text: &[u8],
@@ -187,7 +187,7 @@ impl Shares {
     ) -> Option<Enqueued> {
         let text = std::str::from_utf8(text).ok()?;
         self.change(text, around, |share, around| {
-            // One that came before is where it is to be.
+            // A known key means a duplicate: the message is already placed.
             match key.is_none_or(|key| share.keys.insert(key)) {
                 true => share.enqueue(message, around),
                 false => Enqueued {
@@ -198,7 +198,7 @@ impl Shares {
         })
     }
 
-    /// The node of a member says what became of what that was given.
+    /// Records the outcomes that a member's node reports for assigned messages.
     pub fn settle(
         &mut self,
         text: &[u8],
@@ -215,7 +215,7 @@ impl Shares {
         });
     }
 
-    /// The leader says what became of messages that were to go into sessions.
+    /// Records the outcomes that the leader reports for moves into sessions.
     pub fn moved(
         &mut self,
         copies: &[MovedCopy],
@@ -234,14 +234,14 @@ impl Shares {
         }
     }
 
-    /// Those whose queues may hold expired messages.
+    /// The shares whose queues may hold expired messages.
     pub fn with_expired(&self, now_ms: u64) -> impl Iterator<Item = Bytes> {
         let all = self.all.values();
         all.filter(move |share| share.queue.may_hold_expired(now_ms))
             .map(|share| Bytes::copy_from_slice(share.text.as_bytes()))
     }
 
-    /// Removes what has expired and was never given to a member.
+    /// Removes expired messages that were never assigned to a member.
     pub fn drop_expired(&mut self, text: &[u8], now_ms: u64, counts: &mut Counts) {
         let text = std::str::from_utf8(text).unwrap_or_default();
         if let Some(Share { queue, .. }) = self.all.get_mut(text) {
@@ -251,7 +251,7 @@ impl Shares {
         }
     }
 
-    /// What the leader has to take into sessions: key and command, from a key on.
+    /// The pending moves, starting at key `from`. Each item is a key and the command that the leader has to propose.
     pub fn moving(
         &self,
         group: GroupId,
@@ -267,7 +267,7 @@ impl Shares {
                 0 => None,
                 at => Some(at.saturating_sub(now_ms).max(1)),
             };
-            // The node ends where that cannot be read.
+            // A read error stops the node, so it needs no handling here.
             let publication = stored.publication().ok()?;
             let message = Publication {
                 qos: 2,
@@ -299,7 +299,7 @@ impl Shares {
         })
     }
 
-    /// What a member was given from a number on, as far as it fits.
+    /// Returns a member's assigned messages, starting at number `from`. `room` limits their count and bytes.
     pub fn page(
         &self,
         text: &[u8],
@@ -316,19 +316,19 @@ impl Shares {
         member.map_or(Vec::new(), |member| share.page(member, from, room))
     }
 
-    /// A member as followers of the group know it.
+    /// Returns a member's key among the followers of the group.
     pub fn follower_of(share: &[u8], client: &[u8]) -> Arc<[u8]> {
         follower_of(share, client)
     }
 
-    /// Where the member is that followers know by this; none where that is no member, or not connected.
+    /// Returns the node of the member with this follower key, or `None` if the member is unknown or offline.
     pub fn home_of(&self, follower: &[u8]) -> Option<NodeRef> {
         let (share, client) = member::parts_of(follower)?;
         let share = self.all.get(std::str::from_utf8(share).ok()?)?;
         share.members[share.place_of(client)?].node
     }
 
-    /// Members whose node is gone, and what there is to commit for each.
+    /// Returns a command to commit for each member whose node is gone.
     pub fn orphans(&self, is_gone: impl Fn(NodeRef) -> bool) -> impl Iterator<Item = LeaveShare> {
         let members = self.all.values().flat_map(|share| {
             let members = share.members.iter();
@@ -349,29 +349,29 @@ impl Shares {
         })
     }
 
-    /// What is wanted for a share; none where there is none.
+    /// The messages that the group wants for a share, or `None` if the share does not exist.
     pub fn wanted(&self, text: &str) -> Option<GroupWants> {
         self.all.get(text).map(Share::wanted)
     }
 
-    /// All, each with what its route has to say.
+    /// Iterates over all shares, each with the route it needs.
     pub fn iter(&self) -> impl Iterator<Item = (&str, GroupWants)> {
         self.all
             .iter()
             .map(|(text, share)| (&**text, share.wanted()))
     }
 
-    /// What waits in each, and for whom.
+    /// Statistics of each share's queue and members.
     pub fn queues(&self) -> impl Iterator<Item = ShareQueue> {
         self.all.values().map(Share::holds)
     }
 
-    /// Of all queues.
+    /// Bytes in all queues.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Panics where its parts contradict each other. For tests. Returns how many messages wait.
+    /// Panics if an invariant is broken. Returns the number of queued messages. For tests.
     pub(super) fn check_invariants(&self) -> u64 {
         let shares = self.all.values();
         let queues = shares.map(|share| {

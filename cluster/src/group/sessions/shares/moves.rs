@@ -1,29 +1,29 @@
-//! QoS 2 messages of shared subscriptions on their ways into the sessions of the members that were chosen for them, which other groups may
-//! keep. The leader takes them there, under a key, and says what became of them: so each is in one session, or with another member.
+//! QoS 2 messages that move from a shared subscription into the chosen member's session, possibly in another group. The leader
+//! moves each message under a key and commits the outcome. So the message ends up in one session or goes to another member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// One of them.
+/// A pending move of one message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Move {
     pub share: Arc<str>,
-    /// Of the share: another one may have its name by now.
+    /// The version of the share. A newer share may have the same name by now.
     pub version: u64,
-    /// In the queue of the share.
+    /// The sequence number in the share's queue.
     pub sequence: u64,
     pub client: Arc<[u8]>,
-    /// Of the connection that it was chosen for.
+    /// The epoch of the connection that the message was assigned to.
     pub epoch: u64,
-    /// Among what the member was given.
+    /// The number among the member's assigned messages.
     pub number: u64,
-    /// Of its subscription; 0 = none.
+    /// The member's subscription identifier, or 0 if there is none.
     pub id: u32,
     /// The RETAIN flag to send.
     pub retain: bool,
 }
 
-/// All of a group, by key; keys rise and are never used again. Bounded by the windows of members.
+/// The pending moves of a group, by key. Keys increase and are never reused. Bounded by the members' windows.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
     all: BTreeMap<u64, Move>,
@@ -53,13 +53,13 @@ impl Moves {
         self.all.iter().map(|(key, one)| (*key, one))
     }
 
-    /// Keys below this one are done.
+    /// All moves with a key below the floor are done.
     pub fn floor(&self) -> u64 {
         let first = self.all.first_key_value();
         first.map_or(self.last_key + 1, |(key, _)| *key)
     }
 
-    /// A share is no more, and its messages with it.
+    /// Drops the moves of a share that has ended.
     pub fn forget(&mut self, share: &str) {
         self.all.retain(|_, one| *one.share != *share);
     }

@@ -1,4 +1,4 @@
-//! Shared subscriptions as the records of a snapshot, and back.
+//! Converts shared subscriptions to and from snapshot records.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use crate::group::sessions::queue::Queue;
 use crate::group::state::node_ref;
 
 impl Shares {
-    /// Each with its queue, whose copies are to follow.
+    /// Returns the record and the queue of each share. In a snapshot, the queue's copies follow the record.
     pub(in crate::group::sessions) fn frozen(&self) -> impl Iterator<Item = (QueueRecord, Queue)> {
         let shares = self.all.values();
         shares.map(|share| (share.record(), share.queue.clone()))
     }
 
-    /// None before there was any move.
+    /// Returns `None` if there has never been a move.
     pub(in crate::group) fn moves_record(&self) -> Option<MovesRecord> {
         let moves = self.moves.iter().map(|(key, one)| MoveRecord {
             key,
@@ -60,7 +60,7 @@ impl Shares {
         Ok(())
     }
 
-    /// Takes back a share without its copies. Returns its name here.
+    /// Restores a share without its copies. Returns its name.
     pub(in crate::group::sessions) fn restore(
         &mut self,
         record: QueueRecord,
@@ -96,7 +96,7 @@ impl Shares {
         self.all.get_mut(text).map(|share| &mut share.queue)
     }
 
-    /// Copies of this size were taken back.
+    /// Counts the bytes of restored copies.
     pub(in crate::group::sessions) fn add_bytes(&mut self, bytes: u64) {
         self.bytes += bytes;
     }

@@ -1,4 +1,4 @@
-//! One shared subscription that a group keeps: its queue, its members, and who of them has what.
+//! One shared subscription in a group: its queue, its members, and the assignment of messages to members.
 //!
 //! ```text
 //!              a member has room                     its node: done
@@ -7,7 +7,7 @@
 //!      |  the member leaves, its node |    | QoS 2, and the member may have been sent it:
 //!      +------ gives it back ---------+    +--------> gone, as nobody else may have it [MQTT-4.8.2-5]
 //! ```
-//! A QoS 2 message for a member whose session a group keeps goes into that session first: see `moves`.
+//! A QoS 2 message for a member with a durable session goes into that session first: see `moves`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,22 +29,22 @@ use crate::will_keys::WillKeys;
 pub(super) struct Share {
     /// `$share/NAME/FILTER`.
     pub text: Arc<str>,
-    /// Up to where it was sent is up to where members were given it.
+    /// The queue's `sent_end` marks how far messages have been assigned to members.
     pub queue: Queue,
     pub limits: QueueLimits,
-    /// In the order in which they joined.
+    /// The members, in the order in which they joined.
     pub members: Vec<Member>,
-    /// Sequences that members gave back: they go first.
+    /// Sequence numbers of messages that members gave back. These messages are assigned first.
     pub returned: BTreeSet<u64>,
-    /// From which on new members number what they are given: so no number means two messages to a client, though it leaves and comes back.
+    /// The first message number of a new member. A client that leaves and rejoins thus never sees a number reused.
     pub next_number: u64,
-    /// Which of those that have room gets the next message.
+    /// Decides which member with room gets the next message.
     pub strategy: ShareStrategy,
     /// Where the search for the next member begins.
     pub turn: usize,
-    /// Of messages that may come again.
+    /// Deduplication keys of messages that may be retried.
     pub keys: WillKeys,
-    /// Index of the group at which it began.
+    /// The log index at which the share was created.
     pub version: u64,
 }
 
@@ -55,24 +55,24 @@ pub struct ShareQueue {
     pub share: String,
     /// Members that are connected.
     pub connected: usize,
-    /// Those whose sessions wait for their clients.
+    /// Members that are offline and have a durable session.
     pub away: usize,
-    /// Messages that no member has done.
+    /// Messages that no member has settled yet.
     pub messages: u64,
-    /// Of them those that no member has.
+    /// The part of `messages` that is not assigned to a member.
     pub waiting: u64,
     pub bytes: u64,
-    /// State time since when the first of them is there.
+    /// The state time at which the oldest message arrived.
     pub oldest_ms: Option<u64>,
 }
 
-/// Up to which number a member was sent what it was given.
+/// The number up to which a member's assigned messages were sent.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum SentEnd {
-    /// Perhaps all.
+    /// All messages may have been sent.
     Unknown,
     At(u64),
-    /// It is still connected, and completes that.
+    /// The client is still connected and completes the messages below this number.
     Completes(u64),
 }
 
@@ -86,15 +86,15 @@ impl SentEnd {
     }
 }
 
-/// What a change of a share needs beside it.
+/// The context needed to change a share.
 pub(super) struct Around<'a> {
-    /// Where payloads go.
+    /// Files for the payloads of long queues.
     pub files: &'a mut PayloadFiles,
     pub moves: &'a mut Moves,
     pub counts: &'a mut Counts,
     /// State time.
     pub now_ms: u64,
-    /// Members for which there is more, as followers know them.
+    /// The follower keys of members that have new messages.
     pub news: &'a mut Vec<Arc<[u8]>>,
 }
 
@@ -118,7 +118,7 @@ impl Share {
         self.members.iter().position(|one| *one.client == *client)
     }
 
-    /// Takes a message. Says whether its publisher is to hear that it is refused.
+    /// Queues a message. The result tells whether the publisher must be notified of a rejection.
     pub fn enqueue(&mut self, message: &Publication, around: &mut Around<'_>) -> Enqueued {
         let copy = Copy {
             message: Some(Arc::new(Stored::kept(message, around.now_ms, around.files))),
@@ -127,7 +127,7 @@ impl Share {
             retain: message.retain,
             stage: Stage::Waiting,
         };
-        // What members were given stays; the rest may make room.
+        // Assigned messages stay. The others may be dropped to make room.
         let limits = (&self.limits, false);
         let is_in = self.queue.push(copy, limits, around.now_ms, around.counts);
         self.deal(around);
@@ -138,7 +138,7 @@ impl Share {
         }
     }
 
-    /// Gives what waits to members that have room, in turn.
+    /// Assigns waiting messages to members that have room.
     pub fn deal(&mut self, around: &mut Around<'_>) {
         while self.has_waiting() {
             let Some(next) = self.next_member() else {
@@ -178,19 +178,19 @@ impl Share {
         !self.returned.is_empty() || self.queue.sent_end() < self.queue.end()
     }
 
-    /// The next in turn that has room. Linear where nobody has any.
+    /// The next member with room, in round-robin order. Takes linear time if no member has room.
     fn next_member(&self) -> Option<usize> {
         self.with_room(self.turn).next()
     }
 
-    /// Those that have room, in turn from this one on.
+    /// The members with room, in round-robin order from `first`.
     fn with_room(&self, first: usize) -> impl Iterator<Item = usize> {
         let count = self.members.len();
         let in_turn = (0..count).map(move |step| (first + step) % count);
         in_turn.filter(|at| self.members[*at].has_room())
     }
 
-    /// The member that gets a message, where `next` is the next in turn.
+    /// Chooses the member for a message. `next` is the round-robin candidate.
     fn chosen(&self, next: usize, sequence: u64) -> usize {
         let mut open = self.with_room(next);
         let chosen = match self.strategy {
@@ -210,7 +210,7 @@ impl Share {
         chosen.unwrap_or(next)
     }
 
-    /// The next one that is worth sending.
+    /// Takes the next waiting message that has not expired.
     fn take_waiting(&mut self, around: &mut Around<'_>) -> Option<u64> {
         while self.has_waiting() {
             let sequence = self.returned.pop_first().unwrap_or_else(|| {
@@ -235,7 +235,7 @@ impl Share {
         self.queue.settle(sequence, 1, fate, counts);
     }
 
-    /// The node of a member says what became of what it was given.
+    /// Records the outcomes that a member's node reports for assigned messages.
     pub fn settle(&mut self, at: usize, runs: &[SettledRun], around: &mut Around<'_>) {
         for run in runs {
             let member = &self.members[at];
@@ -244,11 +244,11 @@ impl Share {
                 match self.members[at].set(number, Given::Done) {
                     Given::Here(sequence, _) if run.fate() == Fate::Returned => {
                         self.returned.insert(sequence);
-                        // It is about to leave, and is given no more unless it joins again.
+                        // The member is about to leave. It gets no more messages unless it joins again.
                         self.members[at].terms.window = 0;
                     }
                     Given::Here(sequence, _) => self.done(sequence, run.fate(), around.counts),
-                    // What became of it is known by its key.
+                    // The outcome of a move is reported separately, under its key.
                     Given::Moving(_) | Given::Moved | Given::Done => {}
                 }
             }
@@ -256,7 +256,7 @@ impl Share {
         self.deal(around);
     }
 
-    /// The connection of a member is over, or its subscription: others get what it was given.
+    /// Handles the end of a member's connection or subscription. Its messages are released for other members, where allowed.
     pub fn leave(&mut self, at: usize, sent_end: SentEnd, counts: &mut Counts) {
         for (number, given) in self.members[at].leave() {
             let Given::Here(sequence, qos) = given else {
@@ -277,14 +277,14 @@ impl Share {
         }
     }
 
-    /// A member is none any more; it has left.
+    /// Removes a member after `leave`.
     pub fn remove(&mut self, at: usize) {
         let former = self.members.remove(at);
         self.next_number = self.next_number.max(former.end());
         self.turn -= usize::from(self.turn > at);
     }
 
-    /// A message is in the session of the member that was chosen for it, or will not be.
+    /// Finishes a move. `is_taken` tells whether the chosen member's session accepted the message.
     pub fn moved(&mut self, one: &Move, is_taken: bool, around: &mut Around<'_>) {
         match is_taken {
             true => self.done(one.sequence, Fate::Handed, around.counts),
@@ -297,7 +297,7 @@ impl Share {
                 self.members[at].set(one.number, Given::Moved);
                 around.news.push(Arc::clone(&self.members[at].follower));
             } else {
-                // The group of the member knows that its connection is over.
+                // The member's session group knows that the connection has ended.
                 self.members[at].set(one.number, Given::Done);
                 self.leave(at, SentEnd::Unknown, around.counts);
             }
@@ -305,12 +305,12 @@ impl Share {
         self.deal(around);
     }
 
-    /// What a member was given from a number on, as far as it fits; without a message where its session has that.
+    /// Returns a member's copies starting at `from`, within the limits. A copy that was moved to the session has no message.
     pub fn page(&self, member: &Member, from: u64, (count, bytes): (usize, u64)) -> Vec<KeptCopy> {
         let (first, mut taken) = (member.first(), 0);
         let skipped = from.saturating_sub(first) as usize;
         let numbered = (first..).zip(member.given()).skip(skipped);
-        // In order: what is behind one that moves waits for it.
+        // To keep the order, later messages wait for a pending move.
         let numbered = numbered.take_while(|(_, given)| !matches!(given, Given::Moving(_)));
         let copies = numbered.filter_map(|(number, given)| {
             let (copy, qos) = match given {
@@ -340,7 +340,7 @@ impl Share {
         fits.collect()
     }
 
-    /// How much waits, and for whom.
+    /// Statistics of the queue and the members.
     pub fn holds(&self) -> ShareQueue {
         let first = self
             .queue
@@ -364,12 +364,12 @@ impl Share {
         }
     }
 
-    /// It is no more: what waits is dropped.
+    /// Ends the share and drops its queued messages.
     pub fn end(self, counts: &mut Counts) {
         counts.drop(Dropped::SessionEnd, u64::from(self.queue.len()));
     }
 
-    /// Panics where its parts contradict each other. For tests.
+    /// Panics if an invariant is broken. For tests.
     pub fn check_invariants(&self, moves: &Moves) {
         self.queue.check_invariants();
         let mut known = self.returned.clone();
@@ -397,7 +397,7 @@ impl Share {
     }
 }
 
-/// How a member stands for a topic: so few topics move when members come or go. The same in all versions.
+/// Rendezvous hash of a topic and a member, so few topics move when members change. It must be the same in all versions.
 fn score(topic: u32, client: &[u8]) -> u64 {
     // The finalizer of SplitMix64.
     let value = u64::from(topic) << 32 | u64::from(crc32fast::hash(client));

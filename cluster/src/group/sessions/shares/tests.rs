@@ -1,4 +1,4 @@
-//! Steps through shared subscriptions that a group keeps.
+//! Step-by-step tests of the shared subscriptions of a group.
 
 use flotte_proto::{Fate, Overflow, QueueLimits, ShareStrategy};
 use proptest::prelude::*;
@@ -21,7 +21,7 @@ struct Bench {
     index: u64,
 }
 
-/// A client that takes so many at once.
+/// A join by a client that takes `window` messages at a time. Clients whose id starts with `d` are durable.
 fn terms(client: &str, epoch: u64, qos: u32, window: u32) -> JoinShare {
     JoinShare {
         share: SHARE.into(),
@@ -104,7 +104,7 @@ impl Bench {
             .is_some()
     }
 
-    /// What a member has been given and not done.
+    /// The payloads that are assigned to a member and not yet settled.
     fn held(&self, client: &str, epoch: u64) -> Vec<String> {
         let page = self
             .shares
@@ -326,7 +326,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// Whatever happens, each message is with one, and none waits while somebody has room; a snapshot says the same.
+    /// Each message is always in exactly one place, and none waits while a member has room. A snapshot restores the same state.
     #[test]
     fn each_message_is_with_one(steps in steps()) {
         let names = ["d1", "d2", "l1", "l2"];

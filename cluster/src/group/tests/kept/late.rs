@@ -1,4 +1,4 @@
-//! What comes late to a session that the group keeps: its client, its timers, and the words of its former connections.
+//! Tests of late events in durable sessions: reconnects, timers, and commands of previous connections.
 
 use flotte_proto::{DropExpired, Origin, Release, ReleaseReply, SettleReply};
 
@@ -47,7 +47,7 @@ fn a_will_whose_delay_has_passed_is_not_dropped_by_a_return() {
     }
 }
 
-/// A replica from a snapshot knows only the limits of the last connection.
+/// A replica restored from a snapshot knows only the limits of the last connection.
 #[test]
 fn qos_0_waits_as_the_last_connection_says() {
     for qos0 in [false, true] {
@@ -118,7 +118,7 @@ fn a_message_that_its_publisher_has_overtaken_is_not_queued() {
     assert_eq!(rig.depth("c"), Some(1));
 }
 
-/// The client may have returned while the command was on its way.
+/// The client may have reconnected while the command was in flight.
 #[test]
 fn expired_messages_that_may_have_been_sent_stay() {
     let mut rig = Rig::default();
