@@ -1,4 +1,4 @@
-//! Who may propose to group 0 at all, and who may become a member or go. Nothing is changed here.
+//! Decides which nodes may propose to group 0, join the cluster or leave it. This module changes no state.
 
 use flotte_proto::batch_reply::Result as R;
 use flotte_proto::meta_command::Command;
@@ -10,8 +10,8 @@ use crate::id::{NodeId, NodeRef};
 use crate::level::FeatureLevel;
 
 impl MetaState {
-    /// Whether a batch comes from a member, and from the process that the cluster knows by that incarnation. This is asked before
-    /// the ledger, which knows nothing of those that went, and takes the Up of an older copy of a disk for a repeat.
+    /// Rejects a batch unless it comes from a member, and from the process recorded for its incarnation. This runs before the
+    /// ledger, which forgets removed members and would mistake an Up from an older copy of a disk for a retry.
     pub(super) fn turns_away(&self, from: NodeRef, batch: &Batch) -> Option<R> {
         if self.cluster_id == 0 {
             return None;
@@ -36,7 +36,7 @@ impl MetaState {
         self.ban(id).unwrap_or_else(unknown)
     }
 
-    /// What a node is answered whose id is refused for ever; none for all others.
+    /// Returns the rejection for a permanently banned node id, or `None` for any other id.
     pub fn ban(&self, id: NodeId) -> Option<R> {
         self.is_banned(id).then(|| {
             R::Banned(format!(
@@ -45,7 +45,7 @@ impl MetaState {
         })
     }
 
-    /// Whether this incarnation may propose: it begins with Up, and is Up for all the rest.
+    /// Returns a rejection if this incarnation may not propose. It must begin with Up, and must be Up for all later batches.
     pub(super) fn judge(&self, from: NodeRef, sequence: u64, commands: &[Command]) -> Option<R> {
         if matches!(commands.first(), Some(Command::Found(_))) && self.cluster_id == 0 {
             return None;
@@ -66,7 +66,7 @@ impl MetaState {
         (!member.up || member.incarnation != from.incarnation).then_some(R::Stale(true))
     }
 
-    /// Why a node cannot become a member; none where it can, or is one.
+    /// Returns the reason why a node cannot join, or `None` if it can join or is already a member.
     pub fn refuses_join(&self, join: &Join) -> Option<String> {
         let id = NodeId(join.node_id);
         if self.refused.contains(&id) {
@@ -85,7 +85,7 @@ impl MetaState {
         ))
     }
 
-    /// Why a member is not to leave.
+    /// Returns the reason why a member may not leave, if any.
     pub(super) fn refuses_leaving(&self, leaving: &Leaving) -> Option<String> {
         let id = NodeId(leaving.node_id);
         let Some(member) = self.members.get(&id) else {
@@ -101,7 +101,7 @@ impl MetaState {
                 "{name:?} is the last member that stays: there is nobody to leave its sessions to"
             ));
         }
-        // Both may be needed by the same group, and neither knew of the other.
+        // Expel one member at a time: a group may not survive losing both, and each request was checked without the other.
         let (_, expelled) = others.find(|(_, other)| leaving.expel && other.expelled)?;
         let name = &expelled.name;
         Some(format!(
@@ -109,7 +109,7 @@ impl MetaState {
         ))
     }
 
-    /// Whether a later start of this node is known, or another process with the number of this one: its disk is an older copy.
+    /// Tells whether a node runs from an older copy of its disk: a later incarnation is known, or another process has this one.
     pub fn is_older_copy(&self, hello: &Hello) -> bool {
         let member = self.members.get(&NodeId(hello.node_id));
         member.is_some_and(|member| {

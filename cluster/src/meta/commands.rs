@@ -1,5 +1,4 @@
-//! The commands of group 0 as they stand in batches: read and checked by the same rules before they are committed and when they are
-//! applied. Nothing is changed here.
+//! Decodes and validates the commands of group 0, by the same rules before the commit and during apply. It changes no state.
 
 use bytes::Bytes;
 use flotte_mqtt::ByteStr;
@@ -12,10 +11,10 @@ use super::routes::{parse_filter, parse_share_name};
 use crate::entries::{Unfit, unknown_command};
 use crate::level::FeatureLevel;
 
-/// Session groups that a cluster can have; the configuration allows fewer. Each takes memory on all nodes.
+/// Maximum number of session groups; the configuration allows fewer. Each group takes memory on all nodes.
 const SESSION_GROUPS_MAX: u32 = 1_024;
 
-/// Reads a command that stands, or is to stand, in an entry of this feature level.
+/// Decodes and validates a command for a log entry of feature level `level`.
 pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, Unfit> {
     let decoded = MetaCommand::decode(command.clone()).map_err(|e| Unfit::Void(e.to_string()))?;
     let decoded = decoded.command.ok_or_else(|| unknown_command(&command))?;
@@ -27,7 +26,7 @@ pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, Unfi
     Ok(decoded)
 }
 
-/// The feature level that a command came with. In an entry of a lower one it is void, as it is for those who do not know it.
+/// The feature level that introduced a command. In an entry of a lower level the command is void, as it is for older versions.
 fn came_with(command: &Command) -> FeatureLevel {
     match command {
         Command::Found(_)
@@ -47,8 +46,8 @@ fn came_with(command: &Command) -> FeatureLevel {
     }
 }
 
-/// What is wrong with a command, whatever the state. All replicas decide by it what is void, those of other versions, too: a rule that is
-/// added or changed here holds from a new feature level on only, and needs that of the entry.
+/// Validates a command independently of the state. Replicas of all versions must agree on which commands are void. So a new or
+/// changed rule needs a new feature level, and must check the level of the entry.
 pub fn check(command: &Command) -> Result<(), String> {
     match command {
         Command::Found(found) => check_found(found),

@@ -1,4 +1,4 @@
-//! The meta state behind its lock, as the consensus group applies it and the workers read it.
+//! The meta state behind a lock. Consensus applies entries to it, and the workers read it.
 
 use std::hash::{BuildHasher, Hasher};
 use std::io::{self, Read, Write};
@@ -21,12 +21,12 @@ use crate::raft::{Fatal, FrozenState, Machine, RestoreError};
 use crate::snapshot;
 use crate::state_time::StateTime;
 
-/// What the record of a retained message has beside its topic, properties and payload, about.
+/// Approximate size of a retained message's record without its topic, properties and payload.
 const RETAINED_OVERHEAD: u64 = 32;
-/// Branches of the topic tree that are told apart: by their first level.
+/// The number of branch counters. A topic's first level is hashed to one of them.
 const BRANCHES: usize = 256;
 
-/// Counters that rise when a route changes, one per branch, so that a cached match of a quiet branch stays good.
+/// Counts route changes per branch of the topic tree, so that cached matches of unchanged branches stay valid.
 #[derive(Debug)]
 pub struct BranchEpochs {
     branches: Box<[AtomicU64; BRANCHES]>,
@@ -53,7 +53,7 @@ impl BranchEpochs {
         branch.wrapping_add(self.all.load(Ordering::Acquire))
     }
 
-    /// A route of this filter changed: call it *after* the change.
+    /// Records that a route of this filter changed. Call it *after* the change.
     pub fn touch(&self, filter: &TopicFilter) {
         let counter = match filter.as_str().as_bytes().first() {
             Some(b'+' | b'#') | None => &self.all,
@@ -62,7 +62,7 @@ impl BranchEpochs {
         counter.fetch_add(1, Ordering::Release);
     }
 
-    /// Any route may have changed.
+    /// Records that any route may have changed.
     pub fn touch_all(&self) {
         self.all.fetch_add(1, Ordering::Release);
     }
@@ -78,7 +78,7 @@ impl BranchEpochs {
 /// The replicated state of group 0 on this node.
 #[derive(Debug)]
 pub struct MetaMachine {
-    /// Held for one entry at a time by apply, for one match or page by readers.
+    /// Apply holds the lock for one entry at a time. Readers hold it for one match or page.
     state: RwLock<MetaState>,
     epochs: BranchEpochs,
     time: Arc<StateTime>,
@@ -88,15 +88,15 @@ pub struct MetaMachine {
     voids: Voids,
 }
 
-/// Shared subscriptions of which it changed whether a session group keeps their queue, for one who asks for them.
+/// Shared subscriptions that gained or lost a queue in a session group, collected for a single consumer.
 #[derive(Debug, Default)]
 struct KeptShares {
-    /// None = more than [`KEPT_SHARES_MAX`]: any may have changed.
+    /// `None` if any share may have changed, for example after more than [`KEPT_SHARES_MAX`] changes.
     changed: Mutex<Option<Vec<SubscriptionFilter>>>,
     news: Notify,
 }
 
-/// More changes are not told one by one.
+/// Above this number, changes are not reported individually.
 const KEPT_SHARES_MAX: usize = 10_000;
 
 impl Default for MetaMachine {
@@ -113,7 +113,7 @@ impl Default for MetaMachine {
 }
 
 impl MetaMachine {
-    /// Reads the state. Keep it short: apply waits.
+    /// Locks the state for reading. Hold the lock briefly, because it blocks apply.
     pub fn read(&self) -> RwLockReadGuard<'_, MetaState> {
         self.state.read()
     }
@@ -125,12 +125,12 @@ impl MetaMachine {
         let _ = membership.wait_for(|_| self.read().cluster_id() != 0).await;
     }
 
-    /// Counters for caches of matches.
+    /// The counters that invalidate cached matches.
     pub fn epochs(&self) -> &BranchEpochs {
         &self.epochs
     }
 
-    /// State time as it passes.
+    /// The running state time of the group.
     pub fn time(&self) -> &Arc<StateTime> {
         &self.time
     }
@@ -140,12 +140,12 @@ impl MetaMachine {
         self.membership.subscribe()
     }
 
-    /// Wakes all who watch the membership, though it did not change: what depends on it did.
+    /// Wakes all membership watchers when only state that depends on the membership has changed.
     pub fn touch_membership(&self) {
         self.membership.send_modify(|version| *version += 1);
     }
 
-    /// Resolves to shared subscriptions of which it changed whether a session group keeps their queue. Cancel safe; for one caller.
+    /// Waits for shared subscriptions that gained or lost a queue in a session group. Cancel safe. Supports only one caller.
     pub async fn changed_shares(&self) -> Vec<SubscriptionFilter> {
         self.kept_shares.news.notified().await;
         let changed = self.kept_shares.changed.lock().replace(Vec::new());
@@ -220,7 +220,7 @@ impl Machine for MetaMachine {
         state.restored().map_err(RestoreError::Format)?;
         self.time.moved_to(state.time_ms());
         let former = std::mem::replace(&mut *self.state.write(), state);
-        // It may be large, and nobody is to wait until it is gone.
+        // Drop the old state outside the lock, because it may be large.
         drop(former);
         *self.kept_shares.changed.lock() = None;
         self.kept_shares.news.notify_one();
@@ -233,8 +233,7 @@ impl Machine for MetaMachine {
     }
 }
 
-/// The state as it was. Retained messages are shared with the state, which replaces and never changes them; so is what has
-/// come of those under way, which only grows.
+/// A point-in-time copy of the state. It shares the immutable retained messages and the append-only buffers of partial messages.
 struct Frozen {
     records: snapshot::Encoded,
     assemblies: Vec<(AssemblyRecord, Held)>,

@@ -1,4 +1,4 @@
-//! Who is a member, who is to leave, and where the replicas of session groups should be.
+//! Applies joins and removals of members, and changes to the placement of session groups.
 
 use bytes::Bytes;
 use flotte_proto::{Forget, Join, Leaving, Member, Place, Placement, RefusedReply, Settled};
@@ -11,11 +11,11 @@ use crate::level::FeatureLevel;
 /// Where the replicas of a session group should be.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Placed {
-    /// The nodes that should hold one.
+    /// The nodes that should hold a replica.
     pub members: Vec<NodeId>,
-    /// The first members: each of them makes the group, with exactly this list.
+    /// The initial members. Each of them creates the group with exactly this list.
     pub first: Vec<NodeId>,
-    /// The group itself has not followed yet.
+    /// The group has not yet changed its own members to match.
     pub moving: bool,
 }
 
@@ -80,12 +80,12 @@ impl MetaState {
         Bytes::new()
     }
 
-    /// What all members understand: commands that came with a later level are not used yet.
+    /// The feature level that all members support. Commands of higher levels are not used yet.
     pub fn feature_level(&self) -> FeatureLevel {
         self.level
     }
 
-    /// Members, or what they know, changed: the level rises to the lowest of them.
+    /// Raises the cluster's level to the lowest level of its members. Call it when members or their levels change.
     pub(super) fn raise_level(&mut self) {
         let known = self.members.values();
         let lowest = known.map(|member| FeatureLevel::said(member.feature_level));
@@ -94,7 +94,7 @@ impl MetaState {
             .map_or(self.level, |lowest| lowest.max(self.level));
     }
 
-    /// Why a node that knows no higher level than this cannot be a member; none where it can.
+    /// Returns the reason for rejecting a node that supports only level `known`, or `None` if that level is enough.
     pub(super) fn lacks_level(&self, name: &str, known: u32) -> Option<String> {
         let known = FeatureLevel::said(known);
         (known < self.level).then(|| {
@@ -103,13 +103,13 @@ impl MetaState {
         })
     }
 
-    /// The name of a member, for people; its id where it is none.
+    /// The display name of a member, or the id if the node is not a member.
     pub fn name_of(&self, id: NodeId) -> String {
         let member = self.members.get(&id);
         member.map_or_else(|| id.to_string(), |member| member.name.clone())
     }
 
-    /// Whether this id was a member, and never will be again.
+    /// Tells whether this id belonged to a member and may never join again.
     pub fn is_banned(&self, id: NodeId) -> bool {
         self.refused.contains(&id)
     }
@@ -138,7 +138,7 @@ impl MetaState {
         if member.up && from.node != id {
             return refused(format!("node {id} is up"));
         }
-        // Whoever had it stay was told that it does.
+        // An operator who cancelled the leave was told that the node stays, so the node must not remove itself.
         let is_to_stay = from.node == id && !member.leaving;
         if is_to_stay && self.level >= FeatureLevel::KEPT_MEMBERS {
             return refused(format!("node {id} is to stay"));
@@ -161,8 +161,8 @@ impl MetaState {
         self.refused.insert(id);
     }
 
-    /// One step at a time: it changes one replica, and not before the last change was followed, or cannot be any more, as it
-    /// led to a node that is no member now.
+    /// Applies a placement step that changes one replica. The previous move must be complete, unless it cannot complete because
+    /// it involves a node that is no longer a member.
     pub(super) fn place(&mut self, place: Place) -> bool {
         let (from, members) = (ids(place.from), ids(place.members));
         let come = members.iter().filter(|id| !from.contains(id)).count();

@@ -1,17 +1,17 @@
-//! What a node wants to get of the messages to a topic filter.
+//! Which messages a node wants to receive for a topic filter.
 
-/// What a node wants for a filter, for its sessions.
+/// The messages that a node wants for its subscribers of a filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeWants {
-    /// It has no subscriber.
+    /// The node has no subscriber.
     Nothing,
-    /// Session groups keep the sessions of its subscribers, and give them QoS 1 and 2.
+    /// Only QoS 0. The subscribers have durable sessions, so they get QoS 1 and 2 from their session groups.
     Qos0,
     All,
 }
 
 impl NodeWants {
-    /// As one number.
+    /// Encodes the value as a number.
     pub fn to_bits(self) -> u32 {
         match self {
             NodeWants::Nothing => 0,
@@ -20,7 +20,7 @@ impl NodeWants {
         }
     }
 
-    /// The opposite of [`NodeWants::to_bits`].
+    /// The inverse of [`NodeWants::to_bits`].
     pub fn from_bits(bits: u32) -> NodeWants {
         match bits {
             0 => NodeWants::Nothing,

@@ -1,5 +1,5 @@
-//! The state of group 0 as the records of a snapshot, and back. Large payloads go in parts, so that neither side needs one
-//! of them twice.
+//! Converts the state of group 0 to and from snapshot records. Large payloads are split into parts, so that neither the writer
+//! nor the reader holds a payload twice in memory.
 
 use std::iter;
 
@@ -13,7 +13,7 @@ use crate::assemblies::{self, Held, cut};
 use crate::id::{GroupId, NodeId};
 use crate::level::FeatureLevel;
 
-/// A payload of which a snapshot has brought a part, and whose it is.
+/// A partly restored payload, and the record that it belongs to.
 #[derive(Debug)]
 pub(super) struct Restoring {
     of: Of,
@@ -38,7 +38,7 @@ impl MetaState {
         records
     }
 
-    /// The state but for the retained messages, and those under way, which a snapshot makes records of one by one.
+    /// Emits the records of everything except retained and partial messages. A snapshot converts those messages one at a time.
     pub fn records_but_retained(&self, mut take: impl FnMut(MetaRecord)) {
         use meta_record::Record as R;
         let head = MetaHead {
@@ -61,7 +61,7 @@ impl MetaState {
             .for_each_record(|route| take(whole(R::Route(route))));
     }
 
-    /// Takes a record back from a snapshot, into a state that began as the default.
+    /// Restores one snapshot record. Restoring must start from the default state.
     pub fn restore(&mut self, record: MetaRecord) -> Result<(), String> {
         use meta_record::Record as R;
         let record = record
@@ -105,7 +105,7 @@ impl MetaState {
         Ok(())
     }
 
-    /// Whether what was taken back is whole.
+    /// Fails if the last restored payload is incomplete.
     pub fn restored(&self) -> Result<(), String> {
         match self.restoring {
             Some(_) => Err("a payload that ends too early".into()),
@@ -154,7 +154,7 @@ fn whole(record: meta_record::Record) -> MetaRecord {
     }
 }
 
-/// A retained message, and the parts of its payload if that is large.
+/// The record of a retained message, followed by the parts of its payload if the payload is large.
 pub(super) fn retained_records(retained: &Retained) -> impl Iterator<Item = MetaRecord> + use<> {
     let mut message = retained.message();
     let mut apart = Bytes::new();
@@ -171,7 +171,7 @@ pub(super) fn retained_records(retained: &Retained) -> impl Iterator<Item = Meta
     iter::once(whole(meta_record::Record::Retained(record))).chain(parts.map(whole))
 }
 
-/// A payload under way, and the parts that have come.
+/// The records of a partial message: its header, then the parts received so far.
 pub(super) fn assembly_records(
     record: AssemblyRecord,
     held: Held,

@@ -13,7 +13,7 @@ use super::state::MetaState;
 use crate::id::NodeRef;
 
 impl MetaState {
-    /// A part of a payload that is to come. What there is no room for is refused with the first of them.
+    /// Appends a part of a large payload. If there is no room for the message, its first part is rejected.
     pub(super) fn retain_part(
         &mut self,
         from: NodeRef,
@@ -37,12 +37,12 @@ impl MetaState {
         }))
     }
 
-    /// Retained messages of which parts have come: how many, and what they will count against the limits.
+    /// The number of partial retained messages, and the bytes that they will count against the limits.
     pub fn assembling(&self) -> (usize, u64) {
         (self.assemblies.len(), self.assemblies.bytes())
     }
 
-    /// Whether a message may begin to come in parts.
+    /// Tells whether there is room to start a multi-part message.
     pub fn has_room_for(&self, begin: &RetainBegin) -> Result<bool, String> {
         let topic = parse_topic(begin.topic.clone())?;
         let limits = RetainedLimits {
@@ -95,7 +95,7 @@ impl MetaState {
             self.retained.remove(topic);
             return retain_reply::Result::Deleted;
         }
-        // 0 would be never.
+        // Use at least 1, because 0 means "never expires".
         let end = |left_ms| self.time_ms.saturating_add(left_ms).max(1);
         message.expires_at_ms = retain.expiry_ms.map_or(0, end);
         let limits = RetainedLimits {

@@ -1,4 +1,4 @@
-//! The retained messages of the cluster: their number, bytes and ends. A pure function of commands and state time.
+//! The retained messages of the cluster, with their count, size and expiry. A pure function of commands and state time.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -12,26 +12,26 @@ use flotte_proto::RetainedMessage;
 
 use crate::assemblies::PART_BYTES;
 
-/// A retained message, in one piece of memory that is shared with whoever reads it; a large payload is a second one.
+/// A retained message in one allocation that readers share. A large payload has a second allocation.
 ///
 /// ```text
 /// index u64 | time_ms u64 | expires_at_ms u64 | length of properties u32, of topic u16, of publisher u16 | qos u8
 /// | topic | publisher | properties | payload
 /// ```
-/// There may be a million of them on each node: with one allocation each, and a pointer in the tree, they cost a third of
-/// what their fields would.
+/// Each node may hold a million retained messages. One allocation plus a pointer in the tree takes a third of the memory that
+/// separate fields would take.
 #[derive(Clone)]
 pub struct Retained(Kept);
 
 #[derive(Clone)]
 enum Kept {
     Whole(Arc<[u8]>),
-    /// Its payload stands apart, as it came.
+    /// A large payload stays in the buffer in which it arrived.
     Apart(Arc<Apart>),
 }
 
 struct Apart {
-    /// As above, without payload.
+    /// The layout above, without the payload.
     head: Bytes,
     payload: Bytes,
 }
@@ -45,7 +45,7 @@ const QOS_AT: usize = 32;
 const HEAD: usize = 33;
 
 impl Retained {
-    /// What was published, the meta index that stored it and the state time of that. None = no MQTT message is like that.
+    /// Packs a message with the meta index and state time of its entry. Returns `None` if a field is too large for MQTT.
     pub fn new(message: &RetainedMessage, index: u64, time_ms: u64) -> Option<Self> {
         let topic = u16::try_from(message.topic.len()).ok()?;
         let publisher = u16::try_from(message.publisher.len()).ok()?;
@@ -77,37 +77,37 @@ impl Retained {
         }))
     }
 
-    /// Meta index that stored it.
+    /// The meta index of the entry that stored the message.
     pub fn index(&self) -> u64 {
         u64::from_le_bytes(self.number(0))
     }
 
-    /// State time of that.
+    /// The state time at which the message was stored.
     pub fn time_ms(&self) -> u64 {
         u64::from_le_bytes(self.number(TIME_AT))
     }
 
-    /// The end of its life in state time; 0 = never.
+    /// The state time at which the message expires, or 0 for never.
     pub fn expires_at_ms(&self) -> u64 {
         u64::from_le_bytes(self.number(END_AT))
     }
 
-    /// As published.
+    /// The QoS of the publish.
     pub fn qos(&self) -> u32 {
         u32::from(self.piece()[QOS_AT])
     }
 
-    /// Bytes of its topic name.
+    /// The topic name.
     pub fn topic(&self) -> &[u8] {
         &self.piece()[self.ranges()[0].clone()]
     }
 
-    /// Bytes of the id of the client that published it.
+    /// The client id of the publisher.
     pub fn publisher(&self) -> &[u8] {
         &self.piece()[self.ranges()[1].clone()]
     }
 
-    /// Its payload.
+    /// The payload.
     pub fn payload(&self) -> &[u8] {
         match &self.0 {
             Kept::Whole(piece) => &piece[self.ranges()[3].clone()],
@@ -115,12 +115,12 @@ impl Retained {
         }
     }
 
-    /// Whether its payload stands apart.
+    /// Tells whether the payload has its own allocation.
     pub fn is_large(&self) -> bool {
         matches!(self.0, Kept::Apart(_))
     }
 
-    /// What was published. The parts share this memory.
+    /// Returns the published message. Its fields share this allocation.
     pub fn message(&self) -> RetainedMessage {
         let whole = match &self.0 {
             Kept::Whole(piece) => Bytes::from_owner(Arc::clone(piece)),
@@ -141,7 +141,7 @@ impl Retained {
         }
     }
 
-    /// What is left of its life at a state time: none = it stays; 0 = it is over.
+    /// The remaining lifetime at state time `now_ms`: `None` if the message never expires, 0 if it has expired.
     pub fn left_ms(&self, now_ms: u64) -> Option<u64> {
         match self.expires_at_ms() {
             0 => None,
@@ -149,13 +149,13 @@ impl Retained {
         }
     }
 
-    /// Of topic, properties and payload.
+    /// The size of topic, properties and payload.
     fn bytes(&self) -> u64 {
         let [topic, _, properties, _] = self.ranges();
         (topic.len() + properties.len() + self.payload().len()) as u64
     }
 
-    /// Where topic, publisher, properties and payload are.
+    /// The byte ranges of topic, publisher, properties and payload.
     fn ranges(&self) -> [Range<usize>; 4] {
         let properties = u32::from_le_bytes(self.number(PROPERTIES_AT)) as usize;
         let topic = usize::from(u16::from_le_bytes(self.number(TOPIC_AT)));
@@ -200,7 +200,7 @@ impl Named for Retained {
     }
 }
 
-/// A retained message, ordered by its end, then its topic.
+/// A retained message, ordered by expiry time and then by topic.
 #[derive(Debug)]
 struct End(Retained);
 
@@ -230,17 +230,17 @@ impl PartialEq for End {
 
 impl Eq for End {}
 
-/// How much may be retained; 0 = no limit.
+/// Limits for retained messages. 0 means unlimited.
 #[derive(Debug, Clone, Copy)]
 pub struct RetainedLimits {
-    /// Messages.
+    /// Maximum number of messages.
     pub messages_max: u64,
-    /// Bytes of topics, properties and payloads.
+    /// Maximum total bytes of topics, properties and payloads.
     pub bytes_max: u64,
 }
 
 impl RetainedLimits {
-    /// What they leave where so many bytes are promised to others.
+    /// Returns the limits that remain when `bytes` are reserved for other messages.
     pub fn besides(self, bytes: u64) -> RetainedLimits {
         let bytes_max = match self.bytes_max {
             0 => 0,
@@ -254,14 +254,14 @@ impl RetainedLimits {
 #[derive(Debug, Default)]
 pub struct RetainedSet {
     tree: NameTree<Retained>,
-    /// Topics, properties and payloads.
+    /// Total size of topics, properties and payloads.
     bytes: u64,
-    /// Those that have an end.
+    /// The messages that have an expiry time.
     ends: BTreeSet<End>,
 }
 
 impl RetainedSet {
-    /// Stores a message in place of the former one of its topic. False = it does not fit, and nothing changed.
+    /// Stores or replaces the message of a topic. Returns `false` and changes nothing if the message does not fit.
     pub fn store(&mut self, retained: Retained, limits: RetainedLimits) -> bool {
         let former = self.tree.get_named_as(&retained);
         let fits = self.fits(former, retained.bytes(), limits);
@@ -271,7 +271,7 @@ impl RetainedSet {
         fits
     }
 
-    /// Whether there is room for a message of so many bytes in place of the former one of its topic.
+    /// Tells whether a message of this size fits if it replaces the topic's previous message.
     pub fn has_room(&self, topic: &TopicName, bytes: u64, limits: RetainedLimits) -> bool {
         self.fits(self.tree.get(topic), bytes, limits)
     }
@@ -283,7 +283,7 @@ impl RetainedSet {
         fits(bytes, limits.bytes_max) && fits(messages, limits.messages_max)
     }
 
-    /// Takes a message in place of the former one of its topic, whatever the limits.
+    /// Stores or replaces the message of a topic without checking the limits.
     pub fn insert(&mut self, retained: Retained) {
         self.bytes += retained.bytes();
         if let Some(former) = self.tree.insert(retained.clone()) {
@@ -308,7 +308,7 @@ impl RetainedSet {
         }
     }
 
-    /// Removes those whose end has come, the oldest first, at most `limit`.
+    /// Removes at most `limit` expired messages, earliest expiry first.
     pub fn expire(&mut self, now_ms: u64, limit: usize) {
         for _ in 0..limit {
             if self.next_end_ms().is_none_or(|end| end > now_ms) {
@@ -323,27 +323,27 @@ impl RetainedSet {
         }
     }
 
-    /// When the next one expires, in state time.
+    /// The state time at which the next message expires.
     pub fn next_end_ms(&self) -> Option<u64> {
         self.ends.first().map(|end| end.0.expires_at_ms())
     }
 
-    /// All of them, by topic.
+    /// All retained messages, by topic.
     pub fn tree(&self) -> &NameTree<Retained> {
         &self.tree
     }
 
-    /// How many there are; expired ones count until an entry has removed them.
+    /// The number of messages. Expired messages count until an entry removes them.
     pub fn len(&self) -> usize {
         self.tree.len()
     }
 
-    /// Whether there are none.
+    /// Tells whether there are no retained messages.
     pub fn is_empty(&self) -> bool {
         self.tree.is_empty()
     }
 
-    /// Their topics, properties and payloads in bytes.
+    /// Total bytes of topics, properties and payloads.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -1,5 +1,4 @@
-//! Who wants what, in the whole cluster: the routes that every node holds a replica of. The replicated route state is
-//! the matching tree; there is no second copy. Pure state.
+//! The cluster's routes, replicated on every node. The routes are the matching tree itself; there is no second copy. Pure state.
 
 use std::collections::BTreeMap;
 
@@ -18,43 +17,43 @@ use crate::id::{GroupId, NodeId, NodeRef};
 pub struct FilterRoutes {
     /// Nodes with subscriptions.
     nodes: SmallVec<[NodeRoute; 1]>,
-    /// Boxed: most filters have none.
+    /// Boxed, because most filters have no shared subscription.
     shares: Option<Box<Shares>>,
-    /// Session groups that keep sessions with subscriptions; one pointer where there are none.
+    /// Session groups with subscribed durable sessions. Takes only one pointer if there are none.
     groups: GroupRoutes,
 }
 
 /// Routes to session groups.
 type GroupRoutes = Option<Box<SmallVec<[GroupRoute; 1]>>>;
 
-/// A session group keeps sessions that have subscribed to a filter.
+/// A route to a session group whose durable sessions have subscribed to a filter.
 #[derive(Debug, Clone, Copy)]
 struct GroupRoute {
     group: GroupId,
     wants: Wants,
-    /// Index of the group at which that changed.
+    /// The group's log index at which `wants` changed.
     version: u64,
-    /// Meta index that set it.
+    /// The meta index that set the route.
     index: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct NodeRoute {
     node: NodeRef,
-    /// Its subscribers get the rest from session groups.
+    /// The node's subscribers get QoS 1 and 2 from session groups.
     qos0_only: bool,
-    /// Meta index that set it.
+    /// The meta index that set the route.
     index: u64,
 }
 
-/// Where a topic goes.
+/// The destinations of a message on a topic.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Destinations {
-    /// Nodes with ordinary subscriptions, sorted, each once.
+    /// Nodes with non-shared subscriptions, sorted and without duplicates.
     pub nodes: SmallVec<[NodeRef; 2]>,
-    /// Further ones, which want QoS 0 alone.
+    /// Additional nodes that want only QoS 0.
     pub qos0_nodes: SmallVec<[NodeRef; 2]>,
-    /// Session groups that keep sessions with ordinary subscriptions, sorted, each once; true = they want QoS 0, too.
+    /// Session groups with non-shared subscriptions, sorted and without duplicates. `true` means the group also wants QoS 0.
     pub groups: SmallVec<[(GroupId, bool); 2]>,
     /// Shared subscriptions, each of which hands the message to one member.
     pub shares: Vec<ShareTarget>,
@@ -64,16 +63,16 @@ pub struct Destinations {
 #[derive(Debug, Default)]
 pub struct Routes {
     tree: TopicTree<FilterRoutes>,
-    /// Routes of nodes, of session groups, and of shared subscriptions, in all.
+    /// Total numbers of routes to nodes, to session groups and to shared subscriptions.
     count_node: usize,
     count_group: usize,
     count_share: usize,
-    /// Routes of each node.
+    /// The number of routes to each node.
     per_node: BTreeMap<NodeId, usize>,
 }
 
 impl Routes {
-    /// Sets or withdraws the route of a node to its subscriptions of a filter.
+    /// Sets or withdraws a node's route for a filter.
     pub fn set_node(&mut self, filter: &TopicFilter, node: NodeRef, index: u64, wants: NodeWants) {
         if wants != NodeWants::Nothing {
             let routes = self
@@ -101,7 +100,7 @@ impl Routes {
         }
     }
 
-    /// Sets or withdraws the route of a session group, where that is newer than what is known. Says whether it was.
+    /// Sets or withdraws a session group's route, unless the change is outdated. Returns `true` if the route changed.
     pub fn set_group(
         &mut self,
         filter: &TopicFilter,
@@ -129,7 +128,7 @@ impl Routes {
             index,
         };
         match groups.iter_mut().find(|route| route.group == group) {
-            // Several sessions may subscribe in one entry: all of them are to be served.
+            // Several sessions may subscribe in one entry and share a version, so the higher `wants` wins a tie.
             Some(known) if (known.version, known.wants as i32) >= (version, wants as i32) => {
                 return false;
             }
@@ -142,14 +141,14 @@ impl Routes {
         true
     }
 
-    /// What a session group wants for a filter, in which version, and the meta index that set it.
+    /// Returns a session group's route for a filter: (wants, version, meta index that set the route).
     pub fn group_route(&self, filter: &TopicFilter, group: GroupId) -> Option<(Wants, u64, u64)> {
         let groups = self.tree.get(filter)?.groups.as_ref()?;
         let route = groups.iter().find(|route| route.group == group)?;
         Some((route.wants, route.version, route.index))
     }
 
-    /// The meta index of the route that serves what a session group wants for a filter. None = it has to be set.
+    /// Returns the meta index of the group's route if it satisfies `wanted`, or `None` if the route has to be set.
     pub fn index_serving(
         &self,
         filter: &TopicFilter,
@@ -177,7 +176,7 @@ impl Routes {
         })
     }
 
-    /// Sets which members a node has of a shared subscription; none withdraws.
+    /// Sets a node's members of a shared subscription. A count of 0 withdraws the route.
     pub fn set_share(
         &mut self,
         group: &ShareName,
@@ -206,8 +205,8 @@ impl Routes {
             .get_or_insert_with(|| Box::new(Shares::new(filter)))
     }
 
-    /// Sets or withdraws which session group keeps the queue of a shared subscription, where that is newer than what is known. Says
-    /// whether it was.
+    /// Sets or withdraws the route to a shared subscription's queue, unless that is outdated. Returns `true` if the route
+    /// changed.
     pub fn set_keeper(
         &mut self,
         (name, filter): (&ShareName, &TopicFilter),
@@ -227,7 +226,7 @@ impl Routes {
         change.is_some()
     }
 
-    /// Which session group keeps the queue of a shared subscription, what for, in which version, and the meta index that said so.
+    /// Returns the route to a shared subscription's queue: (session group, wants, version, meta index that set the route).
     pub fn keeper(
         &self,
         name: &ShareName,
@@ -236,7 +235,7 @@ impl Routes {
         self.tree.get(filter)?.shares.as_ref()?.keeper(name)
     }
 
-    /// Visits all shared subscriptions whose queue a session group keeps.
+    /// Visits all shared subscriptions that have a queue in a session group.
     pub fn for_each_kept_share(&self, mut visit: impl FnMut(&ShareName, &str, GroupId)) {
         for shares in self
             .tree
@@ -251,7 +250,7 @@ impl Routes {
 
     /// Removes every route of a node up to and including an incarnation.
     pub fn remove_node(&mut self, node: NodeRef) {
-        // A walk over a million filters holds up the node, and each Up asks for one.
+        // Skip the walk if possible: every Up calls this, and walking a million filters stalls the node.
         if self.count_share == 0
             && self
                 .per_node
@@ -277,7 +276,7 @@ impl Routes {
         self.count_share -= shares;
     }
 
-    /// What a node has of a filter or share - what it wants, or its members, as bits; 0 is nothing - and the meta index that set it.
+    /// Returns a node's route as bits (its wants, or its members of a share; 0 for no route), and the meta index that set it.
     pub fn route_of(&self, filter: &SubscriptionFilter, node: NodeRef) -> (u32, u64) {
         let route = || {
             let routes = self.tree.get(&filter.filter)?;
@@ -299,7 +298,7 @@ impl Routes {
         route().unwrap_or_default()
     }
 
-    /// Whether anything leads to another node than this one, to a session group, or to a share: else a walk finds nothing new.
+    /// Tells whether any route leads to another node, a session group or a share. If not, matching the routes can be skipped.
     pub fn lead_beyond(&self, me: NodeId) -> bool {
         let mine = self.per_node.get(&me).copied().unwrap_or(0);
         self.count_share > 0 || self.count_group > 0 || self.count_node > mine
@@ -316,7 +315,7 @@ impl Routes {
         found.qos0_nodes.dedup();
         let nodes = &found.nodes;
         found.qos0_nodes.retain(|node| !nodes.contains(node));
-        // Those that want more first.
+        // Sort the entry that also wants QoS 0 first, so that deduplication keeps it.
         found
             .groups
             .sort_unstable_by_key(|(group, all)| (*group, !*all));
@@ -355,7 +354,7 @@ impl Routes {
             .for_each(|filter, routes| take(routes.record(filter)));
     }
 
-    /// Takes a record back from a snapshot.
+    /// Restores one snapshot record.
     pub fn restore(&mut self, record: RouteRecord) -> Result<(), String> {
         let filter = parse_filter(record.filter)?;
         for route in record.nodes {
@@ -406,7 +405,7 @@ impl FilterRoutes {
         self.nodes.is_empty() && self.shares.is_none() && self.groups.is_none()
     }
 
-    /// Says whether there was one that is no newer.
+    /// Removes a group's route unless it is newer than `version`. Returns `true` if it was removed.
     fn remove_group(&mut self, group: GroupId, version: u64) -> bool {
         let Some(groups) = &mut self.groups else {
             return false;
@@ -476,13 +475,13 @@ impl FilterRoutes {
     }
 }
 
-/// A filter as a command or record carries it.
+/// Parses a filter from a command or record.
 pub(super) fn parse_filter(bytes: Bytes) -> Result<TopicFilter, String> {
     let text = ByteStr::try_from(bytes).map_err(|e| format!("topic filter: {e}"))?;
     TopicFilter::parse(text).map_err(|e| format!("topic filter: {e}"))
 }
 
-/// The name of a shared subscription as a command or record carries it.
+/// Parses the name of a shared subscription from a command or record.
 pub(super) fn parse_share_name(bytes: Bytes) -> Result<ShareName, String> {
     let text = ByteStr::try_from(bytes).map_err(|e| format!("share name: {e}"))?;
     ShareName::parse(text).map_err(|e| format!("share name: {e}"))

@@ -9,19 +9,19 @@ use smallvec::SmallVec;
 
 use crate::id::{GroupId, NodeId, NodeRef};
 
-/// The members of a shared subscription that a node has.
+/// The members of a shared subscription on one node.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct ShareMembers {
-    /// Those that are connected; where there are none, durable sessions that wait for their clients. 0 = none at all.
+    /// The number of connected members or, if none is connected, of offline durable members. 0 means no members.
     pub count: u32,
-    /// None of them is connected.
+    /// No member is connected.
     pub away: bool,
 }
 
 impl ShareMembers {
     const AWAY: u32 = 1 << 31;
 
-    /// In one number, 0 for none; more than can be counted so are as good as that many.
+    /// Encodes the value as a number, 0 for no members. The count saturates at 31 bits.
     pub fn to_bits(self) -> u32 {
         let away = if self.away { Self::AWAY } else { 0 };
         match self.count {
@@ -30,7 +30,7 @@ impl ShareMembers {
         }
     }
 
-    /// The opposite of [`ShareMembers::to_bits`].
+    /// The inverse of [`ShareMembers::to_bits`].
     pub fn from_bits(bits: u32) -> ShareMembers {
         ShareMembers {
             count: bits & !Self::AWAY,
@@ -39,16 +39,16 @@ impl ShareMembers {
     }
 }
 
-/// One shared subscription that matches.
+/// A shared subscription that matches a topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShareTarget {
-    /// Its group name.
+    /// The share name.
     pub group: ShareName,
-    /// Its filter.
+    /// The topic filter.
     pub filter: TopicFilter,
     /// Nodes with members, sorted.
     pub members: SmallVec<[(NodeRef, ShareMembers); 2]>,
-    /// The session group that has its queue, and gives QoS 1 and 2 to the members; true = QoS 0, too.
+    /// The session group that holds the queue and delivers QoS 1 and 2 to the members. `true` means it also delivers QoS 0.
     pub keeper: Option<(GroupId, bool)>,
 }
 
@@ -59,7 +59,7 @@ struct NodeShare {
     index: u64,
 }
 
-/// As the route of a session group to an ordinary filter.
+/// The route to the session group that holds the queue. It has the same fields as a group's route for a non-shared filter.
 #[derive(Debug, Clone, Copy)]
 struct Keeper {
     group: GroupId,
@@ -94,7 +94,7 @@ impl Shares {
         self.all.is_empty()
     }
 
-    /// Sets which members a node has. Says whether it had none.
+    /// Sets a node's members. Returns `true` if the node had none before.
     pub fn set(
         &mut self,
         name: &ShareName,
@@ -111,7 +111,7 @@ impl Shares {
         share.nodes.insert(node.node, route).is_none()
     }
 
-    /// Says whether there was one.
+    /// Removes a node's route. Returns `true` if it existed.
     pub fn remove(&mut self, name: &ShareName, node: NodeId) -> bool {
         let share = self.all.get_mut(name);
         let removed = share.is_some_and(|share| share.nodes.remove(&node).is_some());
@@ -119,7 +119,7 @@ impl Shares {
         removed
     }
 
-    /// Removes those of a node up to and including an incarnation. Says how many there were.
+    /// Removes a node's routes up to and including an incarnation. Returns their number.
     pub fn remove_of(&mut self, gone: NodeRef) -> usize {
         let mut removed = 0;
         for share in self.all.values_mut() {
@@ -134,8 +134,8 @@ impl Shares {
         removed
     }
 
-    /// Sets or withdraws which session group keeps the queue, where that is newer than what is known. Returns by how much their number
-    /// changes; none where nothing does.
+    /// Sets or withdraws the route to the session group that holds the queue. Returns the change in the number of such routes, or
+    /// `None` if the request is outdated and changes nothing.
     pub fn set_keeper(
         &mut self,
         name: &ShareName,
@@ -146,7 +146,7 @@ impl Shares {
         let share = self.all.entry(name.clone()).or_default();
         let known = share.keeper;
         let is_older = match wants {
-            // What is withdrawn is what the group had then.
+            // A withdrawal covers only the routes up to its own version.
             Wants::Nothing => known.is_none_or(|known| known.version > version),
             _ => known.is_some_and(|known| known.version >= version),
         };
@@ -164,19 +164,19 @@ impl Shares {
         (!is_older).then_some(change)
     }
 
-    /// Which group keeps a queue, what for, in which version, and the meta index that said so.
+    /// Returns the route to a queue: (session group, wants, version, meta index that set the route).
     pub fn keeper(&self, name: &ShareName) -> Option<(GroupId, Wants, u64, u64)> {
         let keeper = self.all.get(name)?.keeper?;
         Some((keeper.group, keeper.wants, keeper.version, keeper.index))
     }
 
-    /// The names of those whose queue a group keeps.
+    /// The shares that have a queue, each with its session group.
     pub fn kept(&self) -> impl Iterator<Item = (&ShareName, GroupId)> {
         let kept = self.all.iter();
         kept.filter_map(|(name, share)| Some((name, share.keeper?.group)))
     }
 
-    /// The members that exactly this start of a node has, and the meta index that set them.
+    /// The members on exactly this incarnation of a node, and the meta index that set them.
     pub fn of_node(&self, name: &ShareName, node: NodeRef) -> Option<(ShareMembers, u64)> {
         let route = self.all.get(name)?.nodes.get(&node.node)?;
         (route.incarnation == node.incarnation).then_some((route.members, route.index))

@@ -27,22 +27,22 @@ use crate::ledger::{Admission, Ledger, Line};
 use crate::level::FeatureLevel;
 use crate::will_keys::WillKeys;
 
-/// Retained messages that one entry removes as expired, so that none takes long.
+/// One entry removes at most this many expired retained messages, so that apply stays fast.
 const EXPIRED_MAX: usize = 4_096;
 
-/// An entry of a newer version. The node must stop: going on would fork the state.
+/// An entry written by a newer version. The node must stop, because continuing would fork the state.
 #[derive(Debug, thiserror::Error)]
 #[error("{group} entry {index}: {what}")]
 pub struct UnknownEntry {
     /// Group of the entry.
     pub group: GroupId,
-    /// Its log index.
+    /// The log index of the entry.
     pub index: u64,
-    /// What is wrong with it.
+    /// Why the entry cannot be applied.
     pub what: String,
 }
 
-/// What an entry changed that others must hear of.
+/// The effects of a log entry that other parts of the node must learn about.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Effects {
     /// Members, placement or their states changed.
@@ -51,9 +51,9 @@ pub struct Effects {
     pub routes: Vec<TopicFilter>,
     /// All routes may have changed.
     pub all_routes: bool,
-    /// Shared subscriptions whose queue a session group keeps from now on, or does not any more.
+    /// Shared subscriptions that gained or lost a queue in a session group.
     pub kept_shares: Vec<SubscriptionFilter>,
-    /// Batches that no version can apply, and why: they changed nothing.
+    /// The reason for each void batch. No version can apply such a batch, so it changed nothing.
     pub void: Vec<String>,
 }
 
@@ -64,25 +64,25 @@ pub struct MetaState {
     pub(super) cluster_id: u64,
     pub(super) settings: ClusterSettings,
     pub(super) members: BTreeMap<NodeId, Member>,
-    /// Ids that never come back: their name returned under another id, or they have left.
+    /// Permanently banned ids. These nodes have left, or a node with another id took over their name.
     pub(super) refused: BTreeSet<NodeId>,
     pub(super) placement: BTreeMap<GroupId, Placed>,
     pub(super) routes: Routes,
     pub(super) retained: RetainedSet,
-    /// Payloads of retained messages to come.
+    /// Partial payloads of retained messages.
     pub(super) assemblies: Assemblies,
-    /// Wills that were retained, or not for want of room.
+    /// Deduplication keys of wills that were retained, or rejected for lack of room.
     pub(super) will_keys: WillKeys,
-    /// Publishers whose former connections may still send something.
+    /// Publishers whose previous connections may still have messages in flight.
     pub(super) fences: Fences,
     pub(super) ledger: Ledger,
     pub(super) time_ms: u64,
     pub(super) index: u64,
-    /// What all members understand; never falls.
+    /// The feature level that all members support. It never decreases.
     pub(super) level: FeatureLevel,
-    /// Term of the entry that is applied last.
+    /// The term of the last applied entry.
     term: u64,
-    /// While it is taken back from a snapshot.
+    /// The incomplete payload while a snapshot is being restored.
     pub(super) restoring: Option<Box<Restoring>>,
 }
 
@@ -132,7 +132,7 @@ impl MetaState {
         }
         let line = Line::of(&batch);
         match self.ledger.admit(from, line, batch.sequence) {
-            // It was encoded here.
+            // Decoding cannot fail, because this function encoded the reply.
             Admission::Repeat(reply) => return BatchReply::decode(reply).unwrap_or_default(),
             Admission::Gap(last) => return answer(self.index, R::Gap(last)),
             Admission::Stale => return answer(self.index, R::Stale(true)),
@@ -153,7 +153,7 @@ impl MetaState {
         let mut replies = Replies::default();
         for command in commands {
             let reply = self.apply_command(from, command, effects);
-            // What can be wrong with a command was checked above.
+            // The commands were validated above, so no error is expected here.
             replies.replies.push(reply.unwrap_or_else(|why| {
                 effects.void.push(why);
                 Bytes::new()
@@ -163,7 +163,7 @@ impl MetaState {
             index: self.index,
             result: Some(R::Replies(replies)),
         };
-        // Of one that is no member any more nothing is kept: it never asks again.
+        // Store no reply for a removed member, because it never retries.
         if self.members.contains_key(&from.node) {
             let encoded = reply.encode_to_vec().into();
             self.ledger.record(from, line, batch.sequence, encoded);
@@ -192,7 +192,7 @@ impl MetaState {
                 self.go_down(from, &down, effects);
                 Ok(done)
             }
-            // Behind its Down or Forget, in the same batch.
+            // Ignore commands that follow the node's own Down or Forget in the same batch.
             Command::SetRoute(_)
             | Command::SetShare(_)
             | Command::Draining(_)
@@ -252,8 +252,8 @@ impl MetaState {
             node: NodeId(down.node_id),
             incarnation: down.incarnation,
         };
-        // One that a leader decided and its proposer handed to the next leader is void: that one may have answered
-        // the node's renewals since, and the node serves.
+        // Ignore a Down that one leader decided but a later leader logged. The later leader may have renewed the node's lease in
+        // the meantime, so the node may be serving.
         let valid = match down.term {
             0 => from.node == node.node,
             decided => decided == self.term,
@@ -278,7 +278,7 @@ impl MetaState {
                 Member {
                     incarnation: 0,
                     up: false,
-                    // Whoever does not come is away since now.
+                    // A founder that never comes Up counts as Down since now.
                     since_index: self.index,
                     since_ms: self.time_ms,
                     ..member
@@ -293,7 +293,7 @@ impl MetaState {
         Ok(())
     }
 
-    /// All that Down does, which Up does to older incarnations too.
+    /// Marks a member as Down and drops its routes and partial messages. Up does the same to older incarnations.
     fn close_member(&mut self, node: NodeRef, effects: &mut Effects) {
         self.routes.remove_node(node);
         self.assemblies.drop_of(node.node);
@@ -379,7 +379,7 @@ impl MetaState {
         &self.settings
     }
 
-    /// State time since which clients can connect to some node; never while all are down.
+    /// The state time since which clients can connect to some node, or `u64::MAX` while all nodes are Down.
     pub fn open_since_ms(&self) -> u64 {
         let up = self.members.values().filter(|member| member.up);
         up.map(|member| member.since_ms).min().unwrap_or(u64::MAX)
@@ -399,7 +399,7 @@ impl MetaState {
         })
     }
 
-    /// The same, each with its own T.
+    /// All nodes that are Up, each with its own T.
     pub fn served(&self) -> Vec<Served> {
         let up = self.members.iter().filter(|(_, member)| member.up);
         let served = up.map(|(id, member)| Served {
@@ -412,7 +412,7 @@ impl MetaState {
         served.collect()
     }
 
-    /// The longest T of all members, in ms; 0 = none has said any.
+    /// The longest T of all members in ms, or 0 if no member has reported its T.
     pub fn longest_down_after_ms(&self) -> u32 {
         let all = self.members.values().map(|member| member.down_after_ms);
         all.max().unwrap_or(0)
@@ -425,8 +425,7 @@ impl MetaState {
             .is_some_and(|m| m.up && m.incarnation == node.incarnation)
     }
 
-    /// Whether this incarnation was Up and never is again. One that is not known yet is not gone: this replica has not
-    /// applied its Up.
+    /// Tells whether this incarnation has ended for good. An unknown incarnation has not: this replica has yet to apply its Up.
     pub fn is_gone(&self, node: NodeRef) -> bool {
         match self.members.get(&node.node) {
             Some(m) => {
@@ -441,7 +440,7 @@ impl MetaState {
         &self.placement
     }
 
-    /// Who wants what.
+    /// The routes of all filters.
     pub fn routes(&self) -> &Routes {
         &self.routes
     }
@@ -456,7 +455,7 @@ impl MetaState {
         self.index
     }
 
-    /// State time in ms since the epoch.
+    /// State time in ms since the Unix epoch.
     pub fn time_ms(&self) -> u64 {
         self.time_ms
     }

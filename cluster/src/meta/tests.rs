@@ -1,4 +1,4 @@
-//! Steps through the state machine of group 0.
+//! Step-by-step tests of the state machine of group 0.
 
 mod levels;
 mod members;
@@ -17,7 +17,7 @@ use prost::Message;
 use super::*;
 use crate::id::{GroupId, NodeId, NodeRef};
 
-/// Of every entry.
+/// The term of every entry.
 const TERM: u64 = 4;
 
 fn node(id: u64, incarnation: u64) -> NodeRef {
@@ -73,7 +73,7 @@ fn message(topic: &'static str, payload: &'static str) -> RetainedMessage {
     }
 }
 
-/// Three messages of 100 bytes in all at most.
+/// Limits of three messages and 100 bytes in total.
 fn limited() -> Retain {
     Retain {
         messages_max: 3,
@@ -208,7 +208,7 @@ impl Rig {
             .result()
     }
 
-    /// An entry that only moves state time.
+    /// Applies an entry that only advances state time.
     fn pass_to(&mut self, time_ms: u64) {
         self.index += 1;
         let batches = vec![];
@@ -265,7 +265,7 @@ fn up(name: &str) -> Command {
     })
 }
 
-/// A node that drains is known to, until it comes Up anew without; one that is Down says nothing any more.
+/// A node stays marked as draining until an Up without that flag. A node that is Down cannot set the flag.
 #[test]
 fn a_draining_node_is_known_to_until_its_next_up() {
     let mut rig = Rig::new();
@@ -664,7 +664,7 @@ fn retained_messages_expire_by_state_time_and_make_room() {
     assert_eq!(rig.retain("f", "1"), retain_reply::Result::Quota);
 }
 
-/// A message in parts, under limits.
+/// A multi-part message and the limits that apply to it.
 struct Large {
     from: NodeRef,
     number: u64,
@@ -822,11 +822,11 @@ fn room_for_a_message_in_parts_is_kept_from_its_first_part_on() {
     assert_eq!(second.run(&mut rig, second.part(0, 5)), Quota);
     assert_eq!(taken.run(&mut rig, taken.last()), Stored);
     assert_eq!(rig.state.retained().bytes(), 12);
-    // In place of the former one of its topic.
+    // The message replaces the previous message of its topic.
     let again = large(4, 12);
     assert_eq!(again.run(&mut rig, again.part(0, 5)), Stored);
     assert_eq!(again.run(&mut rig, again.last()), Stored);
-    // By number, too.
+    // The limit on the number of messages also applies.
     let many = Large {
         limits: Retain {
             messages_max: 1,
@@ -859,7 +859,7 @@ fn a_repeated_part_gets_its_answer_and_is_not_taken_twice() {
     assert_eq!(rig.retained("t").unwrap(), "abcde");
 }
 
-/// As the state is applied and as it comes back from a snapshot at any point, with what came after it.
+/// Restoring a snapshot at any point and applying the remaining entries gives the same state as applying all entries.
 #[test]
 fn a_snapshot_amid_the_parts_and_the_rest_make_the_same_state() {
     use crate::assemblies::PART_BYTES;
@@ -953,7 +953,7 @@ fn a_member_is_forgotten_when_it_is_down_or_says_so_itself() {
     let refused = rig.run(node(1, 1), forget(2));
     let refused = RefusedReply::decode(refused).unwrap();
     assert!(refused.reason.contains("is up"), "{}", refused.reason);
-    // Whatever stands behind it in the batch leaves nothing behind.
+    // Commands that follow the Forget in the same batch have no effect.
     let commands = vec![forget(2), route("b", true)];
     let (reply, _) = rig.batch(node(2, 1), 3, commands);
     assert!(matches!(

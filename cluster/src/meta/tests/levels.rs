@@ -1,4 +1,4 @@
-//! Nodes of two versions: what all of them understand is used, and who understands less is not taken in.
+//! Tests of mixed versions: the cluster uses the level that all nodes support, and rejects nodes below that level.
 
 use super::*;
 use crate::level::FeatureLevel;
@@ -15,7 +15,7 @@ fn level(rig: &Rig) -> u32 {
     rig.state.feature_level().number()
 }
 
-/// Why an Up is not taken.
+/// Returns the reason why an Up is rejected.
 fn refusal(rig: &mut Rig, from: NodeRef, name: &str, known: u32) -> String {
     let (reply, _) = rig.batch(from, 1, vec![up_of(name, known)]);
     match reply.result {
@@ -91,7 +91,7 @@ fn who_knows_less_does_not_join() {
     assert_eq!(level(&rig), 2, "the others know no more");
 }
 
-/// It was on its way out, with all that it held handed over, when somebody had it stay.
+/// The node had already handed over all its replicas when an operator cancelled its leave.
 #[test]
 fn a_member_that_is_to_stay_does_not_say_that_it_has_left() {
     let forget = || Command::Forget(flotte_proto::Forget { node_id: 2 });
@@ -128,7 +128,7 @@ fn the_level_never_falls_and_survives_a_snapshot() {
     assert_eq!(restored.records(), rig.state.records());
 }
 
-/// A batch of a member with a command that there is not, in an entry of this level.
+/// An entry of this feature level, with a member's batch that holds an unknown command.
 fn unknown(from: NodeRef, sequence: u64, feature_level: u32) -> Vec<u8> {
     let batch = Batch {
         node_id: from.node.0,
@@ -157,7 +157,7 @@ fn an_entry_of_a_higher_level_stops_the_node_with_its_number() {
     );
 }
 
-/// Nobody could write it in good faith: neither a newer version nor an older one.
+/// No correct node writes such an entry, whether its version is newer or older.
 #[test]
 fn what_no_version_can_apply_is_left_out_and_all_go_on() {
     for level in [0, 1, FeatureLevel::KNOWN.number()] {
@@ -175,9 +175,9 @@ fn what_no_version_can_apply_is_left_out_and_all_go_on() {
             "{reply:?}"
         );
         assert_eq!(effects.void.len(), 1);
-        // But for the index.
+        // Only the head record changes, because it holds the index.
         assert_eq!(rig.state.records()[1..], before[1..]);
-        // The sequence is free.
+        // The sequence number was not used up.
         assert!(rig.run(node(1, 1), up_of("n1", 2)).is_empty());
     }
 }

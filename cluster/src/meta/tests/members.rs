@@ -1,4 +1,4 @@
-//! Who is let in, who goes, and who is told that it is out: names of others, removals at the same time, the last one.
+//! Tests of joins, removals and bans: duplicate names, concurrent removals, and the last member.
 
 use super::*;
 
@@ -19,13 +19,13 @@ fn leaving(id: u64, expel: bool, stays: bool) -> Command {
     })
 }
 
-/// Why a command is refused; empty where it is not.
+/// Returns the reason why a command is rejected, or an empty string if it is accepted.
 fn reason(rig: &mut Rig, command: Command) -> String {
     let reply = rig.run(node(1, 1), command);
     RefusedReply::decode(reply).unwrap().reason
 }
 
-/// Why a batch is refused as a whole.
+/// Returns the reason why a whole batch is rejected.
 fn refusal(rig: &mut Rig, from: NodeRef, sequence: u64, command: Command) -> String {
     let (reply, _) = rig.batch(from, sequence, vec![command]);
     match reply.result {
@@ -53,7 +53,7 @@ fn nobody_takes_the_name_of_a_member_that_is_up() {
     assert!(rig.state.members().contains_key(&NodeId(33)));
 }
 
-/// It was cut off while it was forgotten and goes on where it was: it is told so, and asked for nothing again.
+/// The node was removed while it was cut off, and continues its old sequence. It gets a ban, not a request to resend.
 #[test]
 fn whoever_is_no_member_is_refused_whatever_it_proposes() {
     let mut rig = Rig::new();
@@ -70,7 +70,7 @@ fn whoever_is_no_member_is_refused_whatever_it_proposes() {
     assert!(why.contains("not a member"), "{why}");
 }
 
-/// A copy of a disk draws the number that the node itself drew after the copy was made: its Up is no repeat of that one.
+/// A copied disk picks the same next incarnation as the original did. Its Up must not be treated as a retry.
 #[test]
 fn another_process_with_a_known_number_is_refused_for_ever() {
     let mut rig = Rig::new();
