@@ -1,53 +1,53 @@
-//! Who founds the cluster: exactly one of the nodes that expect each other, however they start. Pure.
+//! Chooses exactly one founder among the nodes that expect each other, in whatever order they start. Pure.
 //!
-//! An empty node *grants* its bootstrap to one initialiser only, written down before it is answered. Founding takes the
-//! grants of exactly the expected nodes, its own among them. Where two try, the one with the higher id gives back what
-//! it holds. Any cluster that exists is joined instead.
+//! An empty node *grants* its bootstrap to only one node, and persists the grant before it answers. A founder needs the grants of
+//! exactly the expected nodes, including its own. If two nodes compete, the node with the higher id releases its grants. If a
+//! cluster already exists, the node joins it instead.
 //!
-//! Grants are numbered by the *attempt* of their holder. A node that gives grants back ends its attempt first, on disk, and
-//! counts none of that attempt ever again; who receives it frees only what was given under that number. So it does not matter
-//! how long messages are on their way, how often they come or in which order: what a late one frees, nobody counts on.
+//! Each grant carries the *attempt* number of its holder. Before a holder releases grants, it ends the attempt on disk and never
+//! counts that attempt's grants again. A release frees only the grant with the same number. So delayed, duplicated or reordered
+//! messages are harmless: a late release only frees a grant that no node relies on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::NodeId;
 
-/// A grant as it is given, and as it stands on the disk of who gave it.
+/// A grant, as it is sent and as the granting node stores it on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Grant {
-    /// Who may found the cluster.
+    /// The node that may found the cluster.
     pub holder: NodeId,
-    /// The attempt of the holder under which it asked.
+    /// The holder's attempt number when it asked.
     pub attempt: u64,
 }
 
-/// What a probe of another node said.
+/// Another node's answer to a probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probed {
-    /// Who answered.
+    /// The node that answered.
     pub node: NodeId,
-    /// It is a member of this cluster; 0 = it is empty.
+    /// The node's cluster, or 0 if the node is empty.
     pub cluster_id: u64,
-    /// How many nodes it expects; 0 = it founds nothing.
+    /// The number of nodes it expects, or 0 if it never founds a cluster.
     pub expect: u32,
-    /// The grant that it gave.
+    /// The grant that the node gave.
     pub grant: Option<Grant>,
 }
 
-/// What is to be done next.
+/// The next step of the bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Probe the others again after a while. Why, for people.
+    /// Probe the other nodes again after a while. Holds a human-readable reason.
     Wait(String),
-    /// Ask these for their grant, under the current attempt.
+    /// Ask these nodes for their grants, under the current attempt.
     Ask(BTreeSet<NodeId>),
-    /// Give back the grants of these, given under these attempts.
+    /// Release the grants of these nodes. Each value is the attempt of the grant.
     Release(BTreeMap<NodeId, u64>),
-    /// All expected grants are there: found the cluster with exactly these.
+    /// All expected grants have arrived: found the cluster with exactly these nodes.
     Found(BTreeSet<NodeId>),
     /// A cluster exists: join it.
     Join(u64),
-    /// It can never work out as configured.
+    /// The bootstrap can never succeed with this configuration.
     Conflict(String),
 }
 
@@ -55,19 +55,19 @@ pub enum Step {
 #[derive(Debug, Clone)]
 pub struct Bootstrap {
     me: NodeId,
-    /// `bootstrap_expect`; 0 = never found.
+    /// `bootstrap_expect`. With 0, this node never founds a cluster.
     expect: u32,
-    /// The grant that this node gave; durable before anyone is told.
+    /// The grant that this node gave. It is persisted before any other node learns of it.
     grant: Option<Grant>,
-    /// The number under which this node asks for grants, and the only one under which it counts them; durable before the
-    /// grants of the one before are given back.
+    /// The current attempt. This node requests and counts grants only under this number. It is persisted before the grants of the
+    /// previous attempt are released.
     attempt: u64,
     /// Latest answer of each other node.
     seen: BTreeMap<NodeId, Probed>,
 }
 
 impl Bootstrap {
-    /// `grant` and `attempt` are what was written down before.
+    /// `grant` and `attempt` are the persisted values.
     pub fn new(me: NodeId, expect: u32, grant: Option<Grant>, attempt: u64) -> Self {
         Bootstrap {
             me,
@@ -78,19 +78,19 @@ impl Bootstrap {
         }
     }
 
-    /// Takes note of what a node said.
+    /// Records a node's answer to a probe.
     pub fn handle_probed(&mut self, probed: Probed) {
         if probed.node != self.me {
             self.seen.insert(probed.node, probed);
         }
     }
 
-    /// A new round of probes begins: who does not answer in it counts no more.
+    /// Starts a new round of probes. Nodes that do not answer in this round no longer count.
     pub fn forget_probes(&mut self) {
         self.seen.clear();
     }
 
-    /// Another node, or this one, asks for this node's grant. Write it down before answering.
+    /// Handles a request for this node's grant, possibly from itself. Persist the grant before answering.
     pub fn handle_ask(&mut self, asked: Grant, asker_expect: u32) -> Result<Grant, String> {
         if asker_expect != self.expect {
             return Err(format!(
@@ -112,15 +112,15 @@ impl Bootstrap {
         }
     }
 
-    /// A grant comes back. Only the very one that is given now is free then. Write it down before answering.
+    /// Frees the current grant if it equals `released`. Persist the change before answering.
     pub fn handle_release(&mut self, released: Grant) {
         if self.grant == Some(released) {
             self.grant = None;
         }
     }
 
-    /// This node is about to give back these grants. The attempt they were given under is over: write the new one down before
-    /// anyone is told, and then this node's own grant.
+    /// Ends the attempt of the grants that this node is about to release. Before sending any release, persist the new attempt and
+    /// then this node's own grant.
     pub fn handle_giving_back(&mut self, grants: &BTreeMap<NodeId, u64>) {
         let latest = grants.values().max().copied().unwrap_or(0);
         self.attempt = self.attempt.max(latest.saturating_add(1));
@@ -137,7 +137,7 @@ impl Bootstrap {
         self.grant
     }
 
-    /// What this node asks for now.
+    /// The grant that this node currently asks for.
     pub fn asks_for(&self) -> Grant {
         Grant {
             holder: self.me,
@@ -145,7 +145,7 @@ impl Bootstrap {
         }
     }
 
-    /// The next step, from all that is known.
+    /// Decides the next step from the latest probes.
     pub fn poll(&self) -> Step {
         if let Some(member) = self.seen.values().find(|p| p.cluster_id != 0) {
             return Step::Join(member.cluster_id);
@@ -154,7 +154,7 @@ impl Bootstrap {
             return Step::Wait("looking for a cluster to join".into());
         }
         let held = self.held();
-        // Grants of attempts to come: the disk of this node is an older one.
+        // A grant for a future attempt means that this node's disk is an older copy.
         let is_behind = held.values().any(|attempt| *attempt > self.attempt);
         let yields = self.rivals().first().is_some_and(|rival| *rival < self.me);
         if is_behind || yields && !held.is_empty() {
@@ -194,26 +194,26 @@ impl Bootstrap {
         }
     }
 
-    /// All grants that are known, by who gave them.
+    /// All known grants, each with the node that gave it.
     fn grants(&self) -> impl Iterator<Item = (NodeId, Grant)> {
         let others = self.seen.values().filter_map(|p| Some((p.node, p.grant?)));
         others.chain(self.grant.map(|own| (self.me, own)))
     }
 
-    /// What this node holds, of any attempt.
+    /// The grants that this node holds, from any attempt.
     fn held(&self) -> BTreeMap<NodeId, u64> {
         let own = self.grants().filter(|(_, grant)| grant.holder == self.me);
         own.map(|(node, grant)| (node, grant.attempt)).collect()
     }
 
-    /// Who else holds something.
+    /// The other nodes that hold a grant.
     fn rivals(&self) -> BTreeSet<NodeId> {
         let holders = self.grants().map(|(_, grant)| grant.holder);
         holders.filter(|holder| *holder != self.me).collect()
     }
 
     fn compete(&self, set: BTreeSet<NodeId>, held: &BTreeMap<NodeId, u64>) -> Step {
-        // Only those of this attempt: others may be on their way back.
+        // Count only grants of this attempt. For older grants, a release may be in flight.
         let counts = |node: &NodeId| held.get(node) == Some(&self.attempt);
         if set.iter().all(counts) {
             return Step::Found(set);
@@ -230,7 +230,7 @@ impl Bootstrap {
         if let Some(rival) = rivals.first().filter(|rival| **rival < self.me) {
             return Step::Wait(format!("node {rival} is founding the cluster"));
         }
-        // Without rivals the lowest id goes first; others follow only where it already holds something.
+        // Without rivals, the lowest id starts. Any other node continues only if it already holds a grant.
         if rivals.is_empty() && held.is_empty() && set.first() != Some(&self.me) {
             return Step::Wait("a node with a lower id founds the cluster".into());
         }
@@ -261,7 +261,7 @@ mod tests {
         }
     }
 
-    /// Grants of these, all of one attempt.
+    /// Grants from these nodes, all for the same attempt.
     fn of_attempt(attempt: u64, nodes: &[u64]) -> BTreeMap<NodeId, u64> {
         nodes.iter().map(|id| (NodeId(*id), attempt)).collect()
     }
@@ -358,7 +358,7 @@ mod tests {
 
     #[test]
     fn who_cannot_found_does_not_stand_in_the_way() {
-        // It finds two of three only, and the lower one cannot go on without its grant.
+        // The node finds only two of three nodes, and the node with the lower id needs its grant.
         let mut node = Bootstrap::new(NodeId(3), 3, Some(given(3, 0)), 0);
         node.handle_probed(probed(1, Some(1)));
         assert_eq!(node.poll(), Step::Release(of_attempt(0, &[3])));

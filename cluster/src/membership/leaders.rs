@@ -1,10 +1,11 @@
-//! Which voter should lead a session group, so that all nodes share that work. Pure: `handle_look` is input and output.
+//! Chooses the preferred leader of each session group, to spread the work over all nodes. Pure: `handle_look` is input and
+//! output.
 
 use std::collections::BTreeMap;
 
 use crate::id::{GroupId, NodeId};
 
-/// A voter must be fit at so many looks in a row: a node that comes and goes gets no group.
+/// A voter must pass this many checks in a row, so that a flapping node gets no group.
 const STEADY_LOOKS: u32 = 15;
 
 /// The voter that should lead a group. Voters take turns in the order of their ids.
@@ -17,12 +18,13 @@ pub fn preferred_leader(
     voters.get(group.0 as usize % voters.len().max(1)).copied()
 }
 
-/// For the groups that this node leads in the place of another one: for how many looks that node has been fit.
+/// For each group that this node leads instead of the preferred leader: how many checks in a row that leader has passed.
 #[derive(Debug, Default)]
 pub struct Handovers(BTreeMap<(GroupId, NodeId), u32>);
 
 impl Handovers {
-    /// Takes the groups whose preferred leader is fit now. Returns those to be handed over; a failed attempt waits as long again.
+    /// Takes the groups whose preferred leader is fit now, and returns the groups to hand over. A retry waits the full time
+    /// again.
     pub fn handle_look(&mut self, fit: Vec<(GroupId, NodeId)>) -> Vec<(GroupId, NodeId)> {
         let counted = fit
             .into_iter()

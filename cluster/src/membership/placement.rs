@@ -1,4 +1,4 @@
-//! Which nodes hold a session group: rendezvous hashing, the same answer on every node and in every version. Pure.
+//! Places session groups on nodes by rendezvous hashing. Every node and every version computes the same result. Pure.
 
 use crate::id::{GroupId, NodeId};
 

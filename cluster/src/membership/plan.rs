@@ -1,5 +1,4 @@
-//! What a leader of the meta group has to change so that members, voters and replicas become what they should be: one step
-//! at a time. Pure: it is asked again after each step.
+//! Plans the meta leader's changes to members, voters and replicas, one step at a time. Pure: call it again after each step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,20 +13,20 @@ use crate::meta::Placed;
 pub struct Move {
     /// The group.
     pub group: GroupId,
-    /// Where its replicas should be until now.
+    /// The current placement of the replicas.
     pub from: Vec<NodeId>,
-    /// Where they should be from now on: one comes, one goes, or both.
+    /// The new placement. It adds one node, removes one node, or both.
     pub to: Vec<NodeId>,
 }
 
-/// The next replica to move, once the last move is followed. Replicas follow membership, never the state of nodes: that one
-/// is down moves nothing, and none is moved to one that is.
+/// Returns the next replica move once the previous move is complete. Only membership changes move replicas. A node that goes down
+/// causes no move, and no replica moves to a node that is down.
 pub fn next_move(
     members: &BTreeMap<NodeId, Member>,
     placement: &BTreeMap<GroupId, Placed>,
     factor: u32,
 ) -> Option<Move> {
-    // One that moves to a node that is no more would move for ever: it is sent elsewhere.
+    // A move to a removed node would never complete, so it is planned again.
     let is_lost = |placed: &Placed| placed.members.iter().any(|id| !members.contains_key(id));
     let mut moving = placement.values().filter(|placed| placed.moving);
     if moving.any(|placed| !is_lost(placed)) {
@@ -55,13 +54,13 @@ fn step(
     let coming = wanted.iter().filter(|id| !now.contains(id));
     let comes = coming.copied().find(is_up);
     let going = now.iter().filter(|id| !wanted.contains(id));
-    // Those that are no more first: their group has the fewest replicas left.
+    // Drop removed nodes first, because their replicas are already lost.
     let goes = going
         .copied()
         .min_by_key(|id| (members.contains_key(id), is_up(id)));
     let is_full = now.len() >= wanted.len();
     let goes = goes.filter(|id| {
-        // One more is better than one other, and one other better than one less, but for a node that is no more.
+        // Prefer adding a replica to replacing one, and replacing to dropping. A removed node is always dropped.
         let is_gone = !members.contains_key(id);
         is_gone || comes.is_some() && is_full || wanted.iter().all(|id| now.contains(id))
     });
@@ -71,22 +70,22 @@ fn step(
     (to != now && !to.is_empty()).then_some(to)
 }
 
-/// Who takes part in the meta group.
+/// The input for choosing the voters of the meta group.
 #[derive(Debug, Clone, Copy)]
 pub struct Voting<'a> {
     /// The members of the cluster.
     pub members: &'a BTreeMap<NodeId, Member>,
-    /// Who votes now.
+    /// The current voters.
     pub voters: &'a BTreeSet<NodeId>,
-    /// Who could: learners that have caught up.
+    /// The candidates: learners that have caught up.
     pub ready: &'a BTreeSet<NodeId>,
     /// `cluster.voters`
     pub voters_max: u32,
 }
 
 impl Voting<'_> {
-    /// Who is to vote, where that is to change: as many as should, of those that stay. One that is down is replaced by one
-    /// that is up. None where a quorum could be lost by it.
+    /// Returns the new voters, chosen from the members that are not leaving. A member that is up replaces a voter that is down.
+    /// Returns `None` if no change is needed or the change could lose the quorum.
     pub fn next(&self) -> Option<BTreeSet<NodeId>> {
         let stays = |id: &NodeId| self.members.get(id).is_some_and(|member| !member.leaving);
         let is_up = |id: &NodeId| self.members.get(id).is_some_and(|member| member.up);
@@ -100,19 +99,19 @@ impl Voting<'_> {
         for id in ready.filter(|id| stays(id) && is_up(id)) {
             ranked.push((false, true, *id));
         }
-        // Those that are up before those that are not, and those that vote already before others.
+        // Prefer nodes that are up, then nodes that already vote.
         ranked.sort_unstable();
         let next: BTreeSet<NodeId> = ranked.into_iter().take(wanted).map(|(.., id)| id).collect();
         let has_quorum =
             |set: &BTreeSet<NodeId>| set.iter().filter(|id| is_up(id)).count() * 2 > set.len();
-        // Fewer than wanted, and even, for want of learners that are ready: later.
+        // If too few learners are ready and the number of voters would be even, wait.
         let is_worth_it = next.len() == wanted || next.len() % 2 == 1;
         let keeps = has_quorum(self.voters) && has_quorum(&next);
         (next != *self.voters && is_worth_it && keeps).then_some(next)
     }
 }
 
-/// min(members, voters), where 4 count as 3 and 2 as 2: an even number tolerates no more than the odd one below.
+/// Returns min(members, voters_max), but 3 instead of 4, because a fourth voter tolerates no extra failure. 2 stays 2.
 pub fn voter_count(members: usize, voters_max: u32) -> usize {
     match members.min(usize::try_from(voters_max).unwrap_or(usize::MAX)) {
         4 => 3,
@@ -120,20 +119,20 @@ pub fn voter_count(members: usize, voters_max: u32) -> usize {
     }
 }
 
-/// Whether no replica of a session group is on a node, and none may be on its way there.
+/// Tells whether a node holds no replica of a session group and no move is in progress that could involve it.
 pub fn holds_nothing(id: NodeId, placement: &BTreeMap<GroupId, Placed>) -> bool {
     let mut placed = placement.values();
     placed.all(|placed| !placed.moving && !placed.members.contains(&id))
 }
 
-/// Why a member cannot be done without: a group that would lose its majority, in words.
+/// Returns a human-readable reason if a group would lose its majority without the member `leaves`.
 pub fn needed_by(
     leaves: NodeId,
     members: &BTreeMap<NodeId, Member>,
     voters: &BTreeSet<NodeId>,
     placement: &BTreeMap<GroupId, Placed>,
 ) -> Option<String> {
-    // One that is removed by force is Up until its lease is over, and counts for nothing any more.
+    // An expelled member stays Up until its lease ends, but it no longer counts.
     let is_up = |id: &&NodeId| members.get(id).is_some_and(|one| one.up && !one.expelled);
     let lacks = |all: &mut dyn Iterator<Item = &NodeId>, count: usize| {
         let others = all.filter(|id| **id != leaves).filter(is_up).count();
@@ -335,7 +334,7 @@ mod tests {
         assert!(why.contains("1 of the 3 replicas"), "{why}");
         members.remove(&NodeId(2));
         assert!(needed(&members, 1).is_some());
-        // Up until its lease is over, but it counts for nothing any more.
+        // An expelled member stays Up until its lease ends, but it no longer counts.
         let expelled = Member {
             expelled: true,
             ..member(true, true)
@@ -346,8 +345,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the members are, steps lead to where replicas should be, one at a time, and none is given up while
-        /// another could have been added before.
+        /// For any set of members, the moves reach the target placement one replica at a time. No replica is dropped while
+        /// another could be added first.
         #[test]
         fn moves_lead_to_where_replicas_should_be(
             states in prop::collection::btree_map(1u64..9, (any::<bool>(), any::<bool>()), 1..8),

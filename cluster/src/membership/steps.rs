@@ -1,5 +1,4 @@
-//! The next commit on the way of one consensus group to the members that it should have. Pure: its leader asks again after each
-//! commit.
+//! Chooses the next commit that moves a consensus group towards its target members. Pure: the leader calls it after each commit.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +10,13 @@ use crate::raft::Joint;
 pub struct Members<'a> {
     /// The leader.
     pub me: NodeId,
-    /// Who votes; while the voters change, those of both configurations.
+    /// The voters. During a change of voters, this is the union of both configurations.
     pub voters: &'a BTreeSet<NodeId>,
     /// The two configurations, while the voters change.
     pub joint: Option<&'a Joint>,
-    /// Who gets the log and has no vote.
+    /// The nodes that receive the log but do not vote.
     pub learners: &'a BTreeSet<NodeId>,
-    /// Those that have nearly all of the log.
+    /// The nodes that have nearly caught up with the log.
     pub ready: &'a BTreeSet<NodeId>,
     /// The last change is not committed.
     pub is_changing: bool,
@@ -26,9 +25,9 @@ pub struct Members<'a> {
 /// The members that a group should have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Goal {
-    /// Who should vote.
+    /// The target voters.
     pub voters: BTreeSet<NodeId>,
-    /// Who should get the log and have no vote.
+    /// The target learners: nodes that receive the log but do not vote.
     pub learners: BTreeSet<NodeId>,
 }
 
@@ -39,13 +38,13 @@ pub enum Next {
     Done,
     /// Nothing yet: new voters do not have the log, or the last change is not committed.
     Wait,
-    /// Adds a node that has no vote.
+    /// Add a learner.
     Add(NodeId),
-    /// Has these vote. From a joint configuration that is one commit, else two.
+    /// Make these nodes the voters. This takes one commit from a joint configuration, otherwise two.
     Vote(BTreeSet<NodeId>),
-    /// Has another voter lead, which goes on: this node is to have no vote. None = whichever can.
+    /// Transfer leadership, because this node will lose its vote. The new leader continues. `None` means any suitable voter.
     HandOver(Option<NodeId>),
-    /// Removes nodes that have no vote.
+    /// Remove these learners.
     Remove(BTreeSet<NodeId>),
 }
 
@@ -55,7 +54,7 @@ impl Members<'_> {
         if self.is_changing {
             return Next::Wait;
         }
-        // First of all, as the loss of one more node could cost the quorum until then.
+        // Leave the joint configuration first. Until then, the loss of one more node could cost the quorum.
         if let Some(joint) = self.joint {
             return self.vote(joint.way_out(is_up));
         }
@@ -66,7 +65,7 @@ impl Members<'_> {
         }
         if *self.voters != goal.voters {
             let mut new = goal.voters.difference(self.voters);
-            // One that is down has nearly all of the log for a while, and its vote would be waited for.
+            // A node that is down still looks caught up for a while, and the group would wait for its vote.
             return match new.all(|id| self.ready.contains(id) && is_up(id)) {
                 true => self.vote(&goal.voters),
                 false => Next::Wait,
@@ -103,7 +102,7 @@ mod tests {
         }
     }
 
-    /// A group led by node 1 in which all are ready.
+    /// A group led by node 1 in which all nodes have caught up.
     struct Group {
         voters: BTreeSet<NodeId>,
         joint: Option<Joint>,
@@ -156,7 +155,7 @@ mod tests {
         }
     }
 
-    /// All that vote are those that should: by that alone nothing would be left to do.
+    /// The union of the voters already equals the goal, so comparing only the voters would find nothing to do.
     #[test]
     fn a_change_that_was_cut_is_finished_though_the_voters_are_the_right_ones() {
         let group = Group::between(&[1, 2], &[1, 2, 3]);

@@ -1,9 +1,9 @@
-//! Every interleaving of three nodes that found a cluster, their messages delayed, repeated, reordered and lost, themselves
-//! crashing between any two steps: there is never a second founder.
+//! Checks that no interleaving of three bootstrapping nodes yields two founders. Messages may be delayed, duplicated, reordered
+//! or lost, and nodes may crash between any two steps.
 //!
-//! What a node keeps is what stands on its disk: it is made anew from that for each step, as after a crash. A message that was
-//! sent may arrive at any time from then on, any number of times. A probe is answered with anything that its node has ever
-//! had to say of the asker, and, of other holders, with anything at all. Nodes never join: that only takes behaviour away.
+//! Each step rebuilds the node from its disk, as after a crash. A sent message may arrive at any later time, any number of times.
+//! A probe may return any grant that the node ever gave to the asker, or a grant to any other holder. Nodes never join a cluster,
+//! because joining would only remove behaviours.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -11,7 +11,7 @@ use super::{Bootstrap, Grant, Probed, Step};
 use crate::id::NodeId;
 
 const NODES: usize = 3;
-/// Attempts of a node that are followed.
+/// Maximum number of attempts tracked per node.
 const ATTEMPTS: usize = 4;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -33,7 +33,7 @@ impl Sent {
     fn add(&mut self, from: usize, to: usize, attempt: usize) {
         self.0 |= Self::bit(from, to, attempt);
     }
-    /// Those of one sender alone.
+    /// The bits of one sender.
     fn of(self, from: usize) -> u64 {
         let all = (1 << (NODES * ATTEMPTS)) - 1;
         self.0 >> (from * NODES * ATTEMPTS) & all
@@ -48,18 +48,18 @@ struct State {
     disks: [Disk; NODES],
     asks: Sent,
     releases: Sent,
-    /// Grants that were ever given, from holder to giver.
+    /// All grants ever given, indexed by (holder, giver, attempt).
     given: Sent,
 }
 
-/// Whether attempts are numbered, or all are the first.
+/// Whether attempts are numbered or all use the number 0.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Attempts {
     Numbered,
     AllAlike,
 }
 
-/// What a node may decide on, by all that it goes by: who it is, its disk, and the grants it was ever given.
+/// Caches a node's possible steps by all their inputs: the node, its disk, and the grants it ever received.
 type Decided = HashMap<(usize, Disk, u64), Vec<Step>>;
 
 #[derive(Clone, Copy)]
@@ -95,7 +95,7 @@ impl State {
         self.disks.iter().filter(|disk| disk.founded).count()
     }
 
-    /// `to` is asked, and writes down what it grants. False = it refuses.
+    /// Asks `to` for its grant and persists the result. Returns `false` if `to` refuses.
     fn ask(&mut self, from: usize, to: usize, attempt: usize, expect: u32) -> bool {
         let asked = grant_of((from as u8, attempt as u8));
         let mut node = self.start(to, expect);
@@ -109,7 +109,7 @@ impl State {
 }
 
 impl Model {
-    /// Looks at all states that can be reached; the number of them, and the first with two founders.
+    /// Explores all reachable states. Returns their number, and the first state with two founders.
     fn explore(self) -> (usize, Option<State>) {
         let mut seen: HashSet<State, foldhash::fast::RandomState> = HashSet::default();
         let mut decided = Decided::default();
@@ -134,7 +134,7 @@ impl Model {
         (seen.len(), None)
     }
 
-    /// Any message arrives.
+    /// Adds a successor state for each message that may arrive.
     fn deliver(self, state: &State, open: &mut Vec<State>) {
         for from in 0..NODES {
             for to in 0..NODES {
@@ -156,7 +156,7 @@ impl Model {
         }
     }
 
-    /// A node asks the others who they are, and gets any answers: all that it may decide on.
+    /// Returns every step that a node may choose, over all possible answers to its probes.
     fn decisions(self, state: &State, node: usize) -> Vec<Step> {
         let [one, other] = match node {
             0 => [1, 2],
@@ -172,7 +172,7 @@ impl Model {
                     bootstrap.handle_probed(probed.clone());
                 }
                 let step = match bootstrap.poll() {
-                    // Who begins is a matter of courtesy, not of safety: here anyone may.
+                    // Safety must not depend on which node starts, so here any node may start.
                     Step::Wait(_) => Step::Ask((0..NODES).map(id).collect()),
                     step => step,
                 };
@@ -184,7 +184,7 @@ impl Model {
         steps
     }
 
-    /// What `asked` may answer; none = nothing.
+    /// The possible answers of `asked`. `None` means no answer.
     fn answers(self, state: &State, asker: usize, asked: usize) -> Vec<Option<Probed>> {
         let probed = |grant| {
             Some(Probed {
@@ -219,7 +219,7 @@ impl Model {
         }
     }
 
-    /// Its own grant first: where another has that, no one else is asked.
+    /// A node takes its own grant first. If a rival holds that grant, the node asks no others.
     fn ask(self, mut nodes: Vec<usize>, state: &State, node: usize, open: &mut Vec<State>) {
         let attempt = usize::from(state.disks[node].attempt);
         let mut next = *state;
@@ -252,7 +252,7 @@ impl Model {
             }
             next.disks[node].attempt = attempt as u8;
         }
-        // It may crash before its own grant is written, too.
+        // The node may also crash before it persists its own grant.
         open.push(next);
         next.disks[node].grant = bootstrap.grant().map(packed);
         for (to, attempt) in grants {
@@ -267,7 +267,7 @@ impl Model {
 
 #[test]
 fn no_interleaving_makes_two_founders() {
-    // Two of three: the sets overlap and differ. Three of three: all expect each other.
+    // With 2, the expected sets differ but overlap. With 3, all nodes expect each other.
     for expect in [2, 3] {
         let model = Model {
             expect,
@@ -282,7 +282,7 @@ fn no_interleaving_makes_two_founders() {
     }
 }
 
-/// What the numbers are for; and the search finds what is wrong.
+/// Shows that attempt numbers are needed, and that the search can find a violation.
 #[test]
 fn without_numbers_a_late_release_makes_two_founders() {
     let model = Model {
