@@ -1,4 +1,4 @@
-//! The serve lease as the workers see it: one atomic deadline against a clock that also runs while the machine sleeps.
+//! The serve lease as the workers see it: one atomic deadline on a clock that keeps running while the machine is suspended.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -11,22 +11,22 @@ pub fn boot_ns() -> u64 {
     seconds * 1_000_000_000 + u64::try_from(now.tv_nsec).unwrap_or(0)
 }
 
-/// Until when this node may serve. Never a flag: a pause may fall anywhere between a check and the next.
+/// The deadline until which this node may serve. A flag would be unsafe, because the process may pause between any two checks.
 #[derive(Debug, Default)]
 pub struct Lease {
-    /// [`boot_ns`] at which it ends; 0 = none was ever held. Set by the renewer, read by all.
+    /// The end of the lease in [`boot_ns`] time, or 0 if it was never held or was given up. Set by the renewer, read by all.
     deadline_ns: AtomicU64,
-    /// The process leaves: whatever is still answered to it counts no more.
+    /// The process is stopping, so late renewal answers have no effect.
     retired: AtomicBool,
 }
 
 impl Lease {
-    /// Whether it is held right now.
+    /// Tells whether the lease is held right now.
     pub fn held(&self) -> bool {
         self.left_ns() > 0
     }
 
-    /// How long it is still held, in ns; 0 = not held.
+    /// The remaining time of the lease in ns, or 0 if it is not held.
     pub fn left_ns(&self) -> u64 {
         if self.retired.load(Ordering::Acquire) {
             return 0;
@@ -36,24 +36,24 @@ impl Lease {
             .saturating_sub(boot_ns())
     }
 
-    /// How long ago the one ended that was held last, in ns; none where it is held, or was given up.
+    /// The time since the lease expired, in ns. Returns `None` if the lease is held, was given up, or was never held.
     pub fn lost_for_ns(&self) -> Option<u64> {
         let deadline = self.deadline_ns.load(Ordering::Acquire);
         let lost = boot_ns().checked_sub(deadline)?;
         (deadline > 0).then_some(lost)
     }
 
-    /// Moves the end; it never moves back but to be given up.
+    /// Extends the lease. The deadline never moves back unless the lease is given up.
     pub fn extend(&self, deadline_ns: u64) {
         self.deadline_ns.fetch_max(deadline_ns, Ordering::AcqRel);
     }
 
-    /// Serves no more from now on.
+    /// Ends the lease now, so the node stops serving.
     pub fn give_up(&self) {
         self.deadline_ns.store(0, Ordering::Release);
     }
 
-    /// Never serves again: before a node says of itself that it is Down, and once its storage failed.
+    /// Ends the lease permanently. Called before a node declares itself Down, and after a storage failure.
     pub fn retire(&self) {
         self.retired.store(true, Ordering::Release);
     }

@@ -1,18 +1,18 @@
-//! Links between nodes that are cut though both ends renew with the leader: messages between the clients of the two would wait
-//! for ever, so one of them has to go. Pure.
+//! Detects cut links between two nodes that both still renew their leases with the leader. Messages between their clients would
+//! wait forever, so one of the two nodes must go Down. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::NodeId;
 
-/// Which nodes say, and since when, that they do not reach which others.
+/// The peers that each node reports as unreachable, and since when.
 #[derive(Debug, Default)]
 pub struct Cuts {
     reports: BTreeMap<NodeId, BTreeMap<NodeId, u64>>,
 }
 
 impl Cuts {
-    /// What a renewal says: these peers are not reached, all others are.
+    /// Records the report in a renewal: `node` reaches all peers except `unreachable`.
     pub fn handle_report(&mut self, node: NodeId, unreachable: &[NodeId], now_ns: u64) {
         if unreachable.is_empty() {
             self.reports.remove(&node);
@@ -24,12 +24,12 @@ impl Cuts {
             .insert(node, unreachable.iter().map(since).collect());
     }
 
-    /// Nothing is known any more.
+    /// Forgets all reports.
     pub fn clear(&mut self) {
         self.reports.clear();
     }
 
-    /// Only of these nodes something is known.
+    /// Keeps only the reports from and about the nodes that `nodes` accepts.
     pub fn retain(&mut self, nodes: impl Fn(NodeId) -> bool) {
         self.reports.retain(|node, peers| {
             peers.retain(|peer, _| nodes(*peer));
@@ -37,9 +37,9 @@ impl Cuts {
         });
     }
 
-    /// Who is to go, where two nodes have been cut off from each other for `t_ns`: the one that most others do not reach, or
-    /// do not hear from; the highest of them where that is undecided. Never `me`: the other one then. Only nodes that are
-    /// `heard` count: that others do not reach one that is silent is no fault of theirs.
+    /// Chooses the node to take Down once a link has been cut for `t_ns`. It picks the node with the most cut links in either
+    /// direction, on a tie the highest id, and never `me`. Only links between `heard` nodes count, because a node is not at fault
+    /// if it cannot reach a silent peer.
     pub fn victim(
         &self,
         me: NodeId,

@@ -1,14 +1,14 @@
-//! The meta leader's side of all leases: answers renewals after a ReadIndex begun after they arrived, and decides which
-//! node is Down. Pure: times are arguments; `handle_*` are inputs, `poll_*` outputs. Deciding and answering are one
-//! machine, so that once a node is condemned nothing more is answered to it, not even by a ReadIndex under way.
+//! The meta leader's side of all leases. It answers a renewal after a ReadIndex that began after the renewal arrived, and it
+//! decides which nodes are Down. One state machine does both, so a condemned node gets no lease, not even from a ReadIndex in
+//! flight. Pure: times are arguments, `handle_*` are inputs, and `poll_*` are outputs.
 //!
 //! ```text
 //!            renewal answered (deadline moves)
 //!               +----+
 //!               v    |   T without an answer              Down applied
 //!   Up ------> watched ---------------------> condemned ---------------> (gone)
-//!               |  applied stays below what it was answered T ago, or it is expelled: unanswered from then on
-//!               |  or, of two nodes that do not reach each other for T, it is the one to go: the same
+//!               |  the node gets no more leases if it has not applied an index received T ago, is expelled,
+//!               |  or is chosen to go Down because a link has been cut for T
 //!               +-----------> shunned ------ T later --^
 //! ```
 
@@ -17,51 +17,50 @@ use std::collections::BTreeMap;
 use super::cuts::Cuts;
 use crate::id::{NodeId, NodeRef};
 
-/// Times of the lease, in ns.
+/// Lease timing, in ns.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// T of this node: a node is Down this long after its last sign, or its own T where that is longer.
+    /// This node's T. A node is Down this long after its last sign of life, or after its own T if that is longer.
     pub down_after_ns: u64,
-    /// A tick that comes later than this after the last one is a stall of our own timer; a ReadIndex that takes longer is one of the
-    /// quorum.
+    /// A longer gap between ticks means that our timer stalled. A longer ReadIndex means that the quorum stalled.
     pub stall_ns: u64,
 }
 
 /// A node that is Up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Served {
-    /// Which start of it.
+    /// The node and its incarnation.
     pub node: NodeRef,
-    /// Its own T, by which its leases are counted; 0 = not known.
+    /// The node's own T, which sets the length of its leases, or 0 if unknown.
     pub down_after_ns: u64,
 }
 
-/// A renewal that waits for its answer; `ticket` is how to answer it.
+/// A renewal that waits for its answer.
 #[derive(Debug)]
 pub struct Renewal<T> {
-    /// Who asks.
+    /// The renewing node.
     pub node: NodeRef,
-    /// Meta index it has applied.
+    /// The meta index that the node has applied.
     pub applied: u64,
-    /// Nodes that it does not reach.
+    /// The peers that the node cannot reach.
     pub unreachable: Vec<NodeId>,
-    /// How to answer.
+    /// The handle for sending the answer.
     pub ticket: T,
 }
 
-/// What goes back to a node.
+/// The answer to a renewal.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The lease, once `read_index` is applied; every Up node has applied at least `lowest_applied`.
+    /// Grants the lease, valid once `read_index` is applied. Every Up node has applied at least `lowest_applied`.
     Lease {
-        /// Index of the ReadIndex begun after the renewal arrived.
+        /// The result of a ReadIndex that began after the renewal arrived.
         read_index: u64,
-        /// Lowest applied index over all Up nodes; 0 while one was not heard.
+        /// The lowest applied index of all Up nodes, or 0 until all of them have reported.
         lowest_applied: u64,
     },
     /// This incarnation is not Up.
     Down,
-    /// This node does not lead meta, or could not confirm that it does.
+    /// This node is not the meta leader, could not confirm its leadership, or withholds the lease.
     NotLeader,
 }
 
@@ -74,9 +73,9 @@ pub struct Keeper<T> {
     watched: BTreeMap<NodeId, Watch>,
     /// Meta index up to which `watched` holds every node that is Up.
     members_index: u64,
-    /// Arrived since the ReadIndex under way began.
+    /// Renewals that wait for the next ReadIndex.
     arrived: Vec<Renewal<T>>,
-    /// When the ReadIndex under way began, and what it answers.
+    /// The start time of the ReadIndex in flight, and the renewals that it will answer.
     reading: Option<(u64, Vec<Renewal<T>>)>,
     answers: Vec<(T, Answer)>,
     last_tick_ns: u64,
@@ -86,17 +85,17 @@ pub struct Keeper<T> {
 #[derive(Debug)]
 struct Watch {
     incarnation: u64,
-    /// T for this node: the longer one of ours and its own. Nodes are given another T one after the other.
+    /// The longer of our T and the node's own T. They can differ, because T is changed one node at a time.
     down_after_ns: u64,
-    /// Latest of: last renewal answered, the node's Up, our election, a stall of our timer or of the quorum.
+    /// The latest of: the last granted renewal, the node's Up, our election, and a stall of our timer or of the quorum.
     sign_ns: u64,
     applied: u64,
-    /// (answered index, when): what it has still to apply.
+    /// An index from a lease answer that the node has not applied yet, and the time of that answer.
     owes: Option<(u64, u64)>,
     condemned: bool,
-    /// It is to go, whether it renews or not.
+    /// The node must go Down even if it keeps renewing.
     expelled: bool,
-    /// So that two nodes that do not reach each other are not both there.
+    /// The node must go Down because its link to another node is cut.
     cut: bool,
 }
 
@@ -117,7 +116,7 @@ impl<T> Keeper<T> {
         }
     }
 
-    /// This node became, or is no more, the meta leader.
+    /// Records that this node gained or lost the meta leadership.
     pub fn handle_leadership(&mut self, leading: bool, now_ns: u64) {
         self.leading = leading;
         self.last_tick_ns = now_ns;
@@ -138,14 +137,14 @@ impl<T> Keeper<T> {
         }
     }
 
-    /// Members that are to be declared Down though they may renew: they are answered no more.
+    /// Sets the members that must go Down even if they keep renewing. They get no more leases.
     pub fn handle_expelled(&mut self, expelled: &[NodeId]) {
         for (node, watch) in &mut self.watched {
             watch.expelled = expelled.contains(node);
         }
     }
 
-    /// The nodes that are Up in this node's replica, which has applied `index`.
+    /// Sets the nodes that are Up according to this node's replica, which has applied `index`.
     pub fn handle_members(&mut self, up: &[Served], index: u64, now_ns: u64) {
         self.members_index = index;
         self.watched.retain(|node, watch| {
@@ -166,7 +165,7 @@ impl<T> Keeper<T> {
         }
     }
 
-    /// A node asks for its lease.
+    /// Handles a node's request to renew its lease.
     pub fn handle_renewal(&mut self, renewal: Renewal<T>) {
         if !self.leading {
             self.answers.push((renewal.ticket, Answer::NotLeader));
@@ -177,7 +176,7 @@ impl<T> Keeper<T> {
         }
     }
 
-    /// A ReadIndex is to begin now for all that arrived, if none is under way.
+    /// Returns `true` if the caller must start a ReadIndex for the waiting renewals. Only one is in flight at a time.
     pub fn poll_read(&mut self, now_ns: u64) -> bool {
         if self.reading.is_some() || self.arrived.is_empty() {
             return false;
@@ -186,7 +185,7 @@ impl<T> Keeper<T> {
         true
     }
 
-    /// The ReadIndex ended: with an index, or none when leadership could not be confirmed.
+    /// Handles the result of the ReadIndex. `index` is `None` if leadership could not be confirmed.
     pub fn handle_read(&mut self, index: Option<u64>, now_ns: u64) {
         let Some((_, renewals)) = self.reading.take() else {
             return;
@@ -205,14 +204,14 @@ impl<T> Keeper<T> {
             .map(|watch| watch.applied)
             .min()
             .unwrap_or(0)
-            // A node may serve under a lease of the leader before, though its Up is not applied here: beyond what is
-            // applied here nothing is known of all.
+            // A node may serve under a lease from the previous leader before its Up is applied here. So beyond the index applied
+            // here, the set of Up nodes is unknown.
             .min(self.members_index);
         for renewal in renewals {
             let answer = match (index, self.known(renewal.node)) {
                 (_, None) => Answer::Down,
                 (None, _) => Answer::NotLeader,
-                // Nothing more is answered: its lease runs out before it is declared Down.
+                // Withhold the lease, so that it expires before the node is declared Down.
                 (Some(_), Some(watch))
                     if watch.condemned || watch.expelled || watch.cut || watch.shunned(now_ns) =>
                 {
@@ -230,10 +229,10 @@ impl<T> Keeper<T> {
         }
     }
 
-    /// Time passes. Returns the nodes to be declared Down now, and again at each tick until they are.
+    /// Advances time. Returns the nodes to declare Down, and repeats them on each tick until they are Down.
     pub fn handle_tick(&mut self, now_ns: u64) -> Vec<NodeRef> {
         let is_late = |since_ns| now_ns.saturating_sub(since_ns) > self.timing.stall_ns;
-        // While no quorum answers nobody can be answered: that a node is not is no sign of its own silence.
+        // Without a quorum no renewal can be granted, so that time must not count as silence of a node.
         let stalled = is_late(self.last_tick_ns)
             || self
                 .reading
@@ -252,7 +251,7 @@ impl<T> Keeper<T> {
             if stalled {
                 watch.stalled(now_ns);
             }
-            // Never itself: it would have to hand leadership over first.
+            // The leader never declares itself Down: it would have to hand over leadership first.
             if *node != self.me && now_ns.saturating_sub(watch.sign_ns) >= watch.down_after_ns {
                 watch.condemned = true;
                 down.push(NodeRef {
@@ -269,15 +268,15 @@ impl<T> Keeper<T> {
         std::mem::take(&mut self.answers)
     }
 
-    /// Where two nodes do not reach each other, one has to go; one at a time, as that may mend more than one link.
+    /// Chooses a node to take Down for a cut link. Only one node goes at a time, because that may resolve several cuts.
     fn cut_off_one(&mut self, now_ns: u64) {
         if self.watched.values().any(|watch| watch.cut) {
             return;
         }
-        // What a link is reported for is reported as seldom as the node with the longest T renews.
+        // Cut links are reported with lease renewals, so the wait uses the longest T of all nodes.
         let longest = self.watched.values().map(|watch| watch.down_after_ns);
         let t_ns = longest.max().unwrap_or(self.timing.down_after_ns);
-        // It renews a few times in this time.
+        // A healthy node renews several times within T/2.
         let is_fresh =
             |watch: &Watch| now_ns.saturating_sub(watch.sign_ns) < watch.down_after_ns / 2;
         let heard = |node| self.watched.get(&node).is_some_and(is_fresh);
@@ -287,7 +286,7 @@ impl<T> Keeper<T> {
         }
     }
 
-    /// Whether a node goes, or went, because a link of its is cut.
+    /// Tells whether a node was chosen to go Down because of a cut link.
     pub fn is_cut(&self, node: NodeId) -> bool {
         self.watched.get(&node).is_some_and(|watch| watch.cut)
     }
@@ -333,7 +332,7 @@ impl Watch {
         }
     }
 
-    /// It renews, but has not applied what it was answered T ago: it is answered no more, and Down T later.
+    /// Tells whether the node has still not applied an index that it received T ago. It gets no more leases and is Down T later.
     fn shunned(&self, now_ns: u64) -> bool {
         self.owes
             .is_some_and(|(_, since_ns)| now_ns.saturating_sub(since_ns) >= self.down_after_ns)
@@ -354,7 +353,7 @@ mod tests {
         incarnation: 3,
     };
 
-    /// All with the T of the keeper.
+    /// Gives all nodes the keeper's T.
     fn served(up: &[NodeRef]) -> Vec<Served> {
         let served = |node: &NodeRef| Served {
             node: *node,
@@ -363,7 +362,7 @@ mod tests {
         up.iter().map(served).collect()
     }
 
-    /// OTHER has a T of its own.
+    /// A keeper for which OTHER has its own T.
     fn keeper_of(down_after_ns: u64) -> Keeper<&'static str> {
         let mut keeper = keeper();
         keeper.handle_members(&served(&[ME]), u64::MAX, 0);
@@ -375,7 +374,7 @@ mod tests {
         keeper
     }
 
-    /// The first tick at which it is declared Down.
+    /// The first tick at which a node is declared Down.
     fn down_at(keeper: &mut Keeper<&'static str>, from: u64) -> Option<u64> {
         let mut ticks = (from..from + 20 * T).step_by(50);
         ticks.find(|now| !keeper.handle_tick(*now).is_empty())
@@ -464,7 +463,7 @@ mod tests {
         assert_eq!(keeper.poll_answers(), [("down", Answer::Down)]);
     }
 
-    /// Its lease is 0.75 of its own T, which was raised on its machine first.
+    /// A node's lease lasts 0.75 of its own T. Here T was raised on that node first.
     #[test]
     fn a_node_whose_own_t_is_longer_is_waited_for_as_long() {
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Who may serve: the lease of a node, how it is renewed, and how the meta leader decides that a node is Down.
+//! Serve leases: how a node holds and renews its lease, and how the meta leader decides that a node is Down.
 
 mod clock;
 mod cuts;

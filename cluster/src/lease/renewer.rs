@@ -1,14 +1,14 @@
-//! A node's side of its lease: what was sent when, and from when an answer counts. Pure: times are arguments.
+//! A node's side of its lease: decides when the answer to a renewal takes effect. Pure: times are arguments.
 
 use std::collections::VecDeque;
 
-/// Most renewals that wait for their answer or for their index to be applied.
+/// Maximum number of answered renewals that wait for their index to be applied.
 const PENDING_MAX: usize = 64;
 
 /// Turns answers to renewals into the deadline until which the node may serve.
 ///
-/// The lease counts from when the renewal was *sent*, only once the node has applied the index of the answer, and only where its
-/// replica says by then (`is_up`, asked where something is to be extended) that this start is Up: it may have applied its Down since.
+/// The lease starts when the renewal was *sent*, and takes effect once the node has applied the answer's index. Before each
+/// extension, `is_up` must confirm that this incarnation is still Up: the replica may have applied its Down in the meantime.
 #[derive(Debug)]
 pub struct Renewer {
     lease_ns: u64,
@@ -27,7 +27,7 @@ impl Renewer {
         }
     }
 
-    /// An answer to the renewal sent at `sent_ns` came. Returns the deadline it gives, if it counts already.
+    /// Handles the answer to the renewal sent at `sent_ns`. Returns the new deadline if the answer takes effect at once.
     pub fn handle_answer(
         &mut self,
         sent_ns: u64,
@@ -45,7 +45,7 @@ impl Renewer {
         None
     }
 
-    /// This node has applied up to `index`. Returns the latest deadline that counts from now on.
+    /// Records that this node has applied up to `index`. Returns the latest deadline that now takes effect.
     pub fn handle_applied(&mut self, index: u64, is_up: impl FnOnce() -> bool) -> Option<u64> {
         self.applied = self.applied.max(index);
         let applied = self.applied;
