@@ -1,6 +1,6 @@
-//! How clients on this node get what session groups keep for them. Where a group has a replica here, that tells when there is more, and is
-//! read. Else another node with a replica is asked, and another one where that does not answer: news in one long question for each group,
-//! then pages for each client.
+//! How local clients read their durable sessions. A local replica signals new messages and is read directly. Without one, this
+//! node asks a remote replica, and tries the next replica if there is no answer. It long-polls each group for news, then fetches
+//! pages for each client.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,25 +28,25 @@ use crate::level::FeatureLevel;
 
 /// Pause before another node is asked.
 const AGAIN: Duration = Duration::from_millis(50);
-/// How long an answer may take beyond what the callee may wait for.
+/// The timeout for an answer, added to the time that the callee may wait.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// Questions for pages that are under way.
+/// The maximum number of page requests in flight.
 const PAGES_MAX: usize = 32;
 
-/// The ways of all groups.
+/// The read state of all session groups.
 pub(super) struct Afar {
-    /// Bounded by the session groups that there are.
+    /// At most one entry per session group.
     ways: Mutex<BTreeMap<GroupId, Arc<Way>>>,
     pages: Semaphore,
 }
 
-/// How the sessions of one group reach their clients here.
+/// The read state of one group.
 #[derive(Default)]
 struct Way {
     followers: Arc<Followers>,
-    /// The last index of the group that came with news: pages are not to be older.
+    /// The highest group index received with news. Pages must not be older.
     seen: AtomicU64,
-    /// Who is asked.
+    /// The node that currently gets the requests.
     source: Mutex<Option<NodeId>>,
 }
 
@@ -60,7 +60,7 @@ impl Default for Afar {
 }
 
 impl Afar {
-    /// The connections on this node that are told of the sessions of a group.
+    /// The local connections that are notified of new messages in a group.
     pub fn followers(&self, group: GroupId) -> Arc<Followers> {
         Arc::clone(&self.way(group).followers)
     }
@@ -71,12 +71,12 @@ impl Afar {
 }
 
 impl Node {
-    /// The connections on this node that are told of the sessions of a group.
+    /// The local connections that are notified of new messages in a group.
     pub(crate) fn followers(&self, group: GroupId) -> Arc<Followers> {
         self.afar.followers(group)
     }
 
-    /// For one start of this node: tells its connections when there is more for their clients.
+    /// Starts the tasks that notify this incarnation's connections of new messages.
     pub(super) fn follow_groups(self: &Arc<Self>, life: &Arc<Life>) {
         for group in (1..=life.session_groups).map(GroupId) {
             let (node, life) = (Arc::clone(self), Arc::clone(life));
@@ -102,7 +102,7 @@ impl Node {
         }
     }
 
-    /// Asks other nodes for news of a group as long as there is no replica here that has caught up.
+    /// Polls other nodes for news of a group while no local replica has caught up.
     async fn hear_from_afar(&self, life: &Life, group: GroupId) {
         let way = self.afar.way(group);
         let mut caught_up = life.caught_up.subscribe();
@@ -110,7 +110,7 @@ impl Node {
         loop {
             let is_near = caught_up.borrow_and_update().contains(&group);
             if is_near && !was_near {
-                // What the others told last may have been read here before it was there.
+                // A connection may have got remote news and read the local replica before it had those messages.
                 way.followers.note_all();
             }
             (was_near, begins) = (is_near, begins || is_near);
@@ -145,7 +145,7 @@ impl Node {
         }
     }
 
-    /// Asks a node with a replica of the group that has applied an index. None = it did not answer: the next question goes to another one.
+    /// Queries a remote replica that has applied `index`. Without an answer, returns `None` and switches to the next replica.
     pub(super) async fn ask_replica(
         &self,
         group: GroupId,
@@ -177,14 +177,14 @@ impl Node {
         None
     }
 
-    /// The next node with a replica of a group that can be asked.
+    /// The next connected node after `former` that has a replica of the group.
     fn replica_behind(&self, group: GroupId, former: Option<NodeId>) -> Option<NodeId> {
         let members = self.meta.read().placement().get(&group)?.members.clone();
         let mut members = members.into_iter();
         let is_there = |id: &NodeId| *id != self.id && self.network.connected(*id);
         let usable: Vec<NodeId> = members.by_ref().filter(is_there).collect();
         let former = usable.iter().position(|id| Some(*id) == former);
-        // Not all begin with the same one.
+        // Start at an offset given by the node id, to spread the load over the replicas.
         let at = former.map_or(self.id.0 as usize, |at| at + 1);
         usable.get(at % usable.len().max(1)).copied()
     }
@@ -196,47 +196,47 @@ pub struct Beginning {
     pub subscriptions: Vec<Subscription>,
     /// Packet ids of QoS 2 publishes of the client that are not released.
     pub begun: Vec<u16>,
-    /// One past the sequence of the last message that waited.
+    /// One past the sequence of the last queued message.
     pub end: u64,
 }
 
-/// What a group without a replica here has for a connection, as that reads it.
+/// Reads one connection's messages from a remote replica.
 pub struct Distant {
     node: Arc<Node>,
     life: Arc<Life>,
     group: GroupId,
     whose: Whose,
-    /// As followers of the group know it.
+    /// The connection's key among the followers of the group.
     follower: Arc<[u8]>,
-    /// What is read is not older.
+    /// Reads never see a state older than this log index.
     index: u64,
     reading: Mutex<Reading>,
-    /// The connection is over.
+    /// The connection has closed.
     is_over: AtomicBool,
 }
 
-/// Whose messages are read.
+/// Identifies the queue to read.
 #[derive(Debug, Clone)]
 pub struct Whose {
     pub client: Bytes,
-    /// Of the connection.
+    /// The epoch of the connection.
     pub epoch: u64,
-    /// Those that the client was given as a member of this shared subscription; empty = those of its session.
+    /// The shared subscription that the client reads as a member. Empty for the client's own queue.
     pub share: Bytes,
 }
 
-/// How far it is.
+/// The progress of a remote reader.
 #[derive(Default)]
 pub struct Reading {
-    /// Read, and not taken. One page at most.
+    /// Copies that were fetched but not consumed yet. At most one page.
     copies: Vec<KeptCopy>,
     is_asking: bool,
-    /// There was no more when the connection had been told so often that there is.
+    /// The follower's notification count at the time when a read returned nothing.
     dry_since: Option<u64>,
 }
 
 impl Distant {
-    /// Reads what the group has at an index or later.
+    /// Creates a reader that sees the group's state at `index` or later.
     pub fn new(
         (node, life): (&Arc<Node>, &Arc<Life>),
         (group, index): (GroupId, u64),
@@ -258,12 +258,12 @@ impl Distant {
         }
     }
 
-    /// The connection is over.
+    /// Stops fetching, because the connection has closed.
     pub fn end(&self) {
         self.is_over.store(true, Ordering::Release);
     }
 
-    /// What the session is when its connection begins.
+    /// Fetches the state of the session at the start of the connection.
     pub async fn begin(&self) -> Result<Beginning, Refused> {
         let mut found = Beginning::default();
         let all = async {
@@ -298,7 +298,7 @@ impl Distant {
         Ok(found)
     }
 
-    /// What was read from a sequence on. Where that is nothing it is asked for, and the connection told once it is there.
+    /// Returns the fetched copies from sequence `from` on. If there are none, fetches more and then notifies the connection.
     pub fn page(self: &Arc<Self>, from: u64) -> Vec<KeptCopy> {
         let mut reading = self.reading.lock();
         reading.copies.retain(|copy| copy.sequence >= from);
@@ -310,7 +310,7 @@ impl Distant {
         reading.copies.clone()
     }
 
-    /// Whether there is nothing from a sequence on, as far as is known here.
+    /// Tells whether the queue is known to be empty from sequence `from` on.
     pub fn is_empty_from(self: &Arc<Self>, from: u64) -> bool {
         self.page(from).is_empty() && self.is_dry(&self.reading.lock())
     }
@@ -344,9 +344,9 @@ impl Distant {
         }
     }
 
-    /// None = there was no answer.
+    /// Fetches one page. Returns `None` if the replica did not answer.
     async fn copies(&self, from: u64) -> Option<Vec<KeptCopy>> {
-        // Of a closed semaphore there would be none; this one never is.
+        // This cannot fail: the semaphore is never closed.
         let _place = self.node.afar.pages.acquire().await.ok()?;
         let mut copies = self.ask(self.copies_from(from, 0)).await?.copies;
         if let [only] = &mut copies[..]
@@ -395,9 +395,9 @@ impl Distant {
 
 fn read(copy: ReadCopy) -> KeptCopy {
     let message = copy.message.map(|message| {
-        // By the clock of this node its life has begun now.
+        // The remaining lifetime counts from now, on this node's clock.
         let stored = Stored::new(&message, 0);
-        // It is in memory: that never fails.
+        // This cannot fail: the message is in memory.
         let _ = stored.message(|left_ms| (boot_ns() / 1_000_000).saturating_add(left_ms));
         Arc::new(stored)
     });

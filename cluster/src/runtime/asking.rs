@@ -1,5 +1,5 @@
-//! What a node asks of those that it is to be found by, to be let in, whether it is a member still, and where they are; and what
-//! it answers to those that ask to be let in.
+//! Probes other nodes to join their cluster, to check this node's membership, and to find new addresses. Also answers the join
+//! requests of other nodes.
 
 use std::collections::BTreeSet;
 
@@ -11,17 +11,16 @@ use super::start::{PROBE_EVERY, other};
 use crate::id::NodeId;
 use crate::net::{MEMBERS_MAX, check};
 
-/// Of the name of a node.
 const NAME_BYTES_MAX: usize = 64;
-/// host:port; a host name has 253 characters at most.
+/// The maximum length of host:port. A host name has at most 253 characters.
 const ADDRESS_BYTES_MAX: usize = 512;
 
-/// All that a node knows of why others do not take it for a member any more.
+/// The possible reasons for a ban. The banned node cannot tell which one applies.
 pub(super) const BANNED: &str =
     "it was removed, another node took its name, or its disk is an older copy";
 
 impl Node {
-    /// Asks until this node's own replica says that it is a member.
+    /// Sends join requests until the local replica lists this node as a member.
     pub(super) async fn ask_to_join(&self) {
         let mut refusals = BTreeSet::new();
         while !self.meta.read().members().contains_key(&self.id) {
@@ -40,7 +39,7 @@ impl Node {
         }
     }
 
-    /// Whether a node of this one's cluster says that it is no member any more.
+    /// Tells whether another node of this cluster reports this node as banned.
     pub(super) async fn is_banned(&self) -> bool {
         let answers = self.probe_all(probe_request::Ask::Nothing).await;
         answers.iter().any(|(_, response)| self.bans(response))
@@ -52,7 +51,7 @@ impl Node {
         response.banned && is_ours
     }
 
-    /// The leader's word is the one that counts; the others only do not lead.
+    /// Logs each reason for a rejected join once. Only the leader's reason matters: the other nodes reject every join.
     fn take_refusal(&self, address: &str, response: &ProbeResponse, said: &mut BTreeSet<String>) {
         let why = &response.refused;
         if why.is_empty() {
@@ -72,7 +71,7 @@ impl Node {
         }
     }
 
-    /// Where the addresses of all nodes changed, those to be found by still answer. Nodes of other clusters among them are named.
+    /// Finds the members through discovery, which works even if all addresses have changed. Logs nodes of other clusters.
     pub(super) async fn find_again(&self) {
         for (address, response) in self.probe_all(probe_request::Ask::Nothing).await {
             let Some(hello) = other(&response.hello, self.id) else {
@@ -87,7 +86,7 @@ impl Node {
         }
     }
 
-    /// Whether this node's replica knows that a node is no member any more, or of a later start of it: an older copy of its disk.
+    /// Tells whether the local replica knows that a node is banned or runs on an older copy of its disk.
     pub(super) fn is_gone(&self, hello: &Hello) -> bool {
         self.meta.read().is_banned(NodeId(hello.node_id)) || self.judge_start(hello).is_err()
     }
@@ -105,7 +104,7 @@ impl Node {
         ))
     }
 
-    /// A node asks to be let in.
+    /// Handles the join request of another node.
     pub(super) async fn let_join(&self, hello: &Hello) -> Result<(), String> {
         let id = NodeId(hello.node_id);
         if self.meta.read().members().contains_key(&id) {
@@ -121,7 +120,7 @@ impl Node {
             advertise: hello.advertise.clone(),
             feature_level: hello.feature_level,
         };
-        // Whoever is refused asks on: nothing of that belongs into the log.
+        // Check before proposing: a rejected node keeps retrying and would fill the log.
         if let Some(why) = self.meta.read().refuses_join(&join) {
             return Err(why);
         }
@@ -139,7 +138,7 @@ impl Node {
     }
 }
 
-/// Whether there is room for one more member, and for what it says of itself: all nodes keep that. It replaces those of its name.
+/// Limits the member count, name and address, as every node stores them. A newcomer replaces members with the same name.
 fn judge_newcomer<'a>(
     hello: &Hello,
     members: impl Iterator<Item = &'a Member>,
@@ -150,7 +149,7 @@ fn judge_newcomer<'a>(
             "the cluster has {others} members, and takes no more"
         ));
     }
-    // As the configuration has it.
+    // The same rule as in the configuration.
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     if !(1..=NAME_BYTES_MAX).contains(&hello.name.len()) || !hello.name.bytes().all(fits) {
         return Err(format!(

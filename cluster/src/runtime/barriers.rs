@@ -1,4 +1,4 @@
-//! The task that runs the barrier of one start of this node.
+//! The task that runs the barrier for one incarnation.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,15 +18,15 @@ use crate::meta::MetaMachine;
 use crate::net::Network;
 
 const QUEUE: usize = 4_096;
-/// How long a node may take to apply before it is asked again.
+/// How long a node may take to apply an index before the request is retried.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause after a node could not be asked.
+/// The pause after a failed request.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// A meta index, and who waits for it.
+/// A meta index and its waiter.
 type Wait = (u64, oneshot::Sender<()>);
 
-/// Where to wait. Cheap to clone.
+/// A handle to the barrier task. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Barriers {
     waits: mpsc::Sender<Wait>,
@@ -110,7 +110,7 @@ impl Service {
         }
     }
 
-    /// The members are read once all waits are here: each of them then knows of every node that came Up below its index.
+    /// Reads the members after collecting the waits, so that each wait covers every node that came Up before its index.
     fn take_waits(&mut self, first: Wait) {
         let mut waits = vec![first];
         while let Ok(wait) = self.waiting.try_recv() {

@@ -1,12 +1,12 @@
-//! Which nodes may ask what of this one.
+//! Access control for requests from other nodes.
 //!
 //! | caller | consensus and state time | all other requests |
 //! |---|---|---|
 //! | a member | answered | answered |
-//! | a node that is not known here | answered while this node has no lease, as its replica may be behind | wait for a moment, as it may be about to become a member |
-//! | a member that was removed | answered where its group still has it | refused, but for proposals: they are told that it is banned |
+//! | an unknown node | answered while this node has no lease (its replica may lag) | delayed briefly, as it may be joining |
+//! | a removed member | answered if the group still includes it | rejected; proposals get the reply that it is banned |
 //!
-//! Each of them speaks for itself alone. Who a caller is, its handshake says.
+//! A caller may only act in its own name. The handshake identifies the caller.
 
 use std::time::Duration;
 
@@ -18,14 +18,14 @@ use super::node::Node;
 use crate::id::{GroupId, NodeId};
 use crate::net::{NO_MEMBER_YET, PeerIdentity};
 
-/// How long a request waits until its sender is known here as a member: a replica with a lease is never further behind for long.
+/// How long a request waits for its sender to appear as a member. A replica with a lease rarely lags by more.
 const KNOWN_WITHIN: Duration = Duration::from_secs(1);
 
-/// What a caller is to this node.
+/// The membership status of a caller, as this node sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
     Member,
-    /// Its id is refused for ever.
+    /// The caller's id is banned permanently.
     Removed,
     /// This node's replica knows no such member, and is current.
     Stranger,
@@ -36,7 +36,7 @@ pub(super) enum Standing {
 impl Node {
     pub(super) fn standing(&self, id: NodeId) -> Standing {
         let meta = self.meta.read();
-        // Before there are members the founder proposes them.
+        // The founder counts as a member, because it must propose the first member list.
         let founds = meta.cluster_id() == 0 && id.0 == self.identity.cluster_id();
         if founds || meta.members().contains_key(&id) {
             Standing::Member
@@ -49,13 +49,13 @@ impl Node {
         }
     }
 
-    /// Whether a node may open streams to this one. Cluster ids were compared already, where both are known.
+    /// Checks whether a node may open streams to this node. The cluster ids were already compared if both are known.
     pub(super) fn accept(&self, hello: &Hello) -> Result<(), String> {
         let id = NodeId(hello.node_id);
         if self.identity.cluster_id() != 0 {
             return match self.standing(id) {
                 Standing::Stranger => Err(format!("node {id} {NO_MEMBER_YET}")),
-                // One that was removed hears of it by its proposals.
+                // Accept a removed member, so that the replies to its proposals can report the removal.
                 Standing::Member | Standing::Removed | Standing::Unknown => Ok(()),
             };
         }
@@ -66,14 +66,14 @@ impl Node {
                 self.id, hello.cluster_id
             ));
         }
-        // Others that it founds its cluster with may be faster, but only the founder can say that it does.
+        // Other founding members may call first, but only a call from the founder confirms the founding.
         match hello.node_id == hello.cluster_id {
             true => self.adopt(hello.cluster_id).map_err(|e| e.to_string()),
             false => Ok(()),
         }
     }
 
-    /// Whether a request may be answered; else why not, or that it has to wait until its sender is known.
+    /// Decides whether a request is answered, is rejected, or waits until its sender is known.
     pub(super) fn judge(&self, from: &PeerIdentity, request: &Body) -> Judged {
         if self.identity.cluster_id() == 0 {
             return Judged::Refused("this node belongs to no cluster yet");
@@ -93,14 +93,14 @@ impl Node {
         }
     }
 
-    /// Resolves to whether a node is a member, as soon as that is known here.
+    /// Waits until the local replica lists a node as a member. Returns false on timeout.
     pub(super) async fn becomes_member(&self, id: NodeId) -> bool {
         let mut membership = self.meta.membership();
         let known = membership.wait_for(|_| self.meta.read().members().contains_key(&id));
         matches!(tokio::time::timeout(KNOWN_WITHIN, known).await, Ok(Ok(_)))
     }
 
-    /// Whether a group has a node among its replicas, as far as the one here knows.
+    /// Tells whether the local replica of a group lists a node as a voter or learner.
     fn has_in_group(&self, id: NodeId, group: GroupId) -> bool {
         let status = match group {
             GroupId::META => self.meta_group.status(),
@@ -113,14 +113,13 @@ impl Node {
     }
 }
 
-/// What the sender of a request hears.
+/// The error text for a request from a non-member.
 pub(super) const STRANGER: &str = "the sender is no member of this cluster";
 
-/// What becomes of a request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Judged {
     Allowed,
-    /// Until its sender is known as a member.
+    /// The request waits until its sender is known as a member.
     Waits,
     Refused(&'static str),
 }
@@ -133,10 +132,10 @@ fn group_of(request: &Body) -> GroupId {
     }
 }
 
-/// Whether what names its sender names the caller. Where a node has just begun a new start it sends again, by a new stream.
+/// Checks that the sender named in a request is the caller. A rejected new incarnation retries on a new stream.
 fn speaks_for_itself(from: &PeerIdentity, request: &Body) -> bool {
     let is_caller = |node_id: u64, incarnation: u64| {
-        // The first command of a cluster comes from no start.
+        // The founding command uses incarnation 0.
         node_id == from.node_id.0 && (incarnation == from.incarnation || incarnation == 0)
     };
     match request {
@@ -150,7 +149,7 @@ fn speaks_for_itself(from: &PeerIdentity, request: &Body) -> bool {
     }
 }
 
-/// Who leads, or wants to lead, by a consensus request: its sender.
+/// The sender of a consensus request: the leader or candidate that the request names.
 fn sender_of(request: &RaftRequest) -> Option<u64> {
     let vote = match request.request.as_ref()? {
         Request::Append(append) => append.vote,

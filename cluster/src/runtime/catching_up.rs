@@ -1,4 +1,4 @@
-//! Whether the replicas on this node have what the others have: a rolling restart waits for that before the next node goes.
+//! Tracks whether the local replicas have caught up. A rolling restart waits for this before it stops the next node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use super::node::Node;
 use super::reads::read_index;
 use crate::id::GroupId;
 
-/// Pause before a replica that has not caught up is looked at again.
+/// The pause before a lagging replica is checked again.
 const AGAIN: Duration = Duration::from_millis(50);
-/// How long its leader may take to say how far the group is, and the replica to get there, before it is asked again.
+/// The timeout for one attempt to get the leader's commit index and apply up to it.
 const ROUND_MAX: Duration = Duration::from_secs(2);
 
 impl Node {
-    /// For one start of this node: brings each replica that is placed here to where its group was when it was first asked.
+    /// Marks each local replica as caught up once it reaches the commit index from its leader. Runs for one incarnation.
     pub(super) async fn catch_up(self: Arc<Self>, life: Arc<Life>) {
         let mut membership = self.meta.membership();
         loop {
@@ -72,11 +72,11 @@ impl Node {
         }
     }
 
-    /// The groups that have a place on this node and whose replica here has not caught up since this start.
+    /// The groups assigned to this node whose local replica has not caught up in this incarnation.
     pub(super) fn behind(&self, life: &Life) -> Vec<GroupId> {
         let meta = self.meta.read();
         let placed = meta.placement().iter();
-        // Whoever is coming does not vote yet, and is not counted on.
+        // Skip moving groups: a new replica does not vote yet, so no quorum depends on it.
         let settled = placed
             .filter(|(_, placed)| placed.members.contains(&self.id) && !placed.moving)
             .map(|(id, _)| *id);
@@ -84,7 +84,7 @@ impl Node {
         settled.filter(|id| !caught_up.contains(id)).collect()
     }
 
-    /// Resolves once this node's replica has applied what the group had committed when its leader was asked.
+    /// Asks the group's leader for the commit index and waits until the local replica has applied it.
     async fn reaches_its_group(&self, id: GroupId) -> Option<()> {
         let replica = self.groups.read().get(&id).cloned()?;
         let index = read_index(self, &replica.group).await?;

@@ -1,4 +1,4 @@
-//! Changes the members of a group that this node leads, one step at a time: what is next is decided in `membership`.
+//! Changes the members of a group that this node leads, one step at a time. `membership` decides the next step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +10,17 @@ use crate::id::NodeId;
 use crate::membership::{Goal, Members, Next};
 use crate::raft::{Group, MembershipError, NodeInfo, TransferError};
 
-/// Why a group does not get nearer to the members that it should have. It is tried again.
+/// Why a step of a membership change failed. The step is retried.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ChangeError {
     #[error(transparent)]
     Members(#[from] MembershipError),
-    /// This node is to have no vote, and nobody takes over.
+    /// This node must give up its vote, but no other node took over as leader.
     #[error("leadership is not handed over: {0}")]
     HandOver(#[from] TransferError),
 }
 
-/// Takes the next step, as the leader `me` of the group. True = there was none left. `members` are those of the cluster.
+/// Takes the next step as the group's leader `me`. Returns true if no step was left. `members` are the cluster's members.
 pub(crate) async fn advance(
     group: &Group,
     me: NodeId,
@@ -28,7 +28,7 @@ pub(crate) async fn advance(
     members: &BTreeMap<NodeId, Member>,
 ) -> Result<bool, ChangeError> {
     match step(group, me, goal, members).await {
-        // Whoever leads now goes on.
+        // The new leader continues the change.
         Err(
             ChangeError::Members(MembershipError::NotLeader(_))
             | ChangeError::HandOver(TransferError::NotLeader),
@@ -85,7 +85,7 @@ async fn step(
     Ok(false)
 }
 
-/// As the group knows them: some may be members of the cluster no more.
+/// Takes the names from the group, because some nodes may no longer be cluster members.
 fn names(ids: &BTreeSet<NodeId>, group: &Group) -> String {
     let names: Vec<String> = ids.iter().map(|id| group.name_of(*id)).collect();
     names.join(", ")
@@ -103,7 +103,7 @@ mod tests {
         ids.iter().map(|id| NodeId(*id)).collect()
     }
 
-    /// What all leaders do until nothing is left to be done.
+    /// Runs steps on the current leader until the goal is reached.
     async fn settle(cluster: &Cluster, goal: &Goal) {
         let member = |id: &u64| {
             let member = Member {
@@ -126,7 +126,7 @@ mod tests {
         }
     }
 
-    /// Begins to have nodes 1 to 3 vote instead of 1 and 2, and is cut off between the two commits.
+    /// Starts to change the voters from nodes 1-2 to nodes 1-3, and stops between the two commits.
     async fn cut_change() -> Cluster {
         let cluster = Cluster::start(3, quick()).await;
         cluster.found(&[1, 2]).await;
@@ -135,7 +135,7 @@ mod tests {
         let info = cluster.info(3);
         leader.group.add_learner(NodeId(3), info).await.unwrap();
         let mut change = Box::pin(leader.group.change_voters(ids(&[1, 2, 3])));
-        // The first commit is asked for; the second one only whoever goes on waiting would ask for.
+        // One poll requests the first commit. Dropping the future prevents the second.
         assert!(futures::poll!(&mut change).is_pending());
         drop(change);
         for node in cluster.nodes.values() {
@@ -152,7 +152,7 @@ mod tests {
         };
         let mut cluster = cut_change().await;
         settle(&cluster, &goal).await;
-        // Any of the three can be lost then; before, one of the first two could not.
+        // The group now survives the loss of any node. In the joint state it needed both node 1 and node 2.
         cluster.kill(2).await;
         cluster.propose("after").await;
         cluster.stop().await;

@@ -1,4 +1,4 @@
-//! What operators ask about the clients of any node.
+//! Sends operator queries about clients to any node.
 
 use std::time::Duration;
 
@@ -9,11 +9,10 @@ use crate::handle::Unanswered;
 use crate::id::NodeId;
 use crate::net::CallError;
 
-/// How long a node has for its answer: one that ends a connection waits for that.
+/// The timeout for an answer. A request that closes a connection is answered only after the close.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
 impl Node {
-    /// Asks a node, or this one, about its clients.
     pub(crate) async fn ask_clients(
         &self,
         node: NodeId,

@@ -1,5 +1,5 @@
-//! Whom to ask for a cluster: nodes of the configuration, those that DNS names, those that were known before, and, while this
-//! node is in no cluster, those that others have heard of.
+//! Collects the addresses to probe for a cluster. They come from the configuration, from DNS and, while this node has no cluster,
+//! from other nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,25 +11,24 @@ use tracing::{info, warn};
 use crate::config::{Config, Discover};
 use crate::net::{NameError, Names};
 
-/// How long an answer of DNS holds at least: probes go out several times a second.
+/// The minimum time to cache a DNS answer, because probes go out several times a second.
 const ASK_EVERY: Duration = Duration::from_secs(2);
-/// And at most, whatever its records say: nodes that come with a new address are waited for.
+/// The maximum time to cache a DNS answer, whatever its TTL. The cluster may be waiting for a node with a new address.
 const HOLDS_MAX: Duration = Duration::from_secs(30);
-/// How long DNS may take.
+/// The timeout for a DNS query.
 const ANSWER_LIMIT: Duration = Duration::from_secs(3);
-/// Addresses that others named.
+/// The maximum number of addresses learned from other nodes.
 const HEARD_MAX: usize = 64;
-/// Complaints that are remembered so that each is logged once.
+/// The maximum number of warnings that are remembered, so that each is logged only once.
 const COMPLAINTS_MAX: usize = 64;
 
-/// Knows whom to ask.
 pub(super) struct Discovery {
     listed: BTreeSet<String>,
     what: Option<Discover>,
     names: Names,
-    /// Held while DNS is asked, so that one asks at a time.
+    /// Locked during a DNS query, so that only one query runs at a time.
     resolved: tokio::sync::Mutex<Resolved>,
-    /// What is wrong with the last answer.
+    /// The error of the last DNS query.
     trouble: Mutex<Option<String>>,
     heard: Mutex<BTreeSet<String>>,
     complaints: Mutex<BTreeSet<String>>,
@@ -37,7 +36,7 @@ pub(super) struct Discovery {
 
 #[derive(Default)]
 struct Resolved {
-    /// Stays when DNS fails: nodes do not go away with it.
+    /// Kept when DNS fails, because the nodes are probably still running.
     addresses: BTreeSet<String>,
     until: Option<Instant>,
 }
@@ -55,7 +54,7 @@ impl Discovery {
         }
     }
 
-    /// The nodes to ask by configuration, as host:port.
+    /// The addresses from the configuration and from DNS, as host:port.
     pub async fn addresses(&self) -> BTreeSet<String> {
         let mut all = self.listed.clone();
         if let Some(what) = &self.what {
@@ -64,7 +63,7 @@ impl Discovery {
         all
     }
 
-    /// Takes note of where other nodes without a cluster are.
+    /// Records the addresses of other nodes that have no cluster yet.
     pub fn hear<'a>(&self, addresses: impl Iterator<Item = &'a String>) {
         let mut heard = self.heard.lock();
         for address in addresses.filter(|address| !address.is_empty()) {
@@ -74,12 +73,12 @@ impl Discovery {
         }
     }
 
-    /// Where others without a cluster are said to be.
+    /// The reported addresses of other nodes that have no cluster yet.
     pub fn heard(&self) -> BTreeSet<String> {
         self.heard.lock().clone()
     }
 
-    /// Logs once what is wrong with a node that was found, or that found this one.
+    /// Logs a problem with a probed or probing node, only once.
     pub fn complain(&self, what: String) {
         let mut complaints = self.complaints.lock();
         if complaints.len() < COMPLAINTS_MAX && !complaints.contains(&what) {
@@ -88,7 +87,7 @@ impl Discovery {
         }
     }
 
-    /// What is wrong with discovery, in words.
+    /// Describes the current discovery error, if any.
     pub fn trouble(&self) -> Option<String> {
         self.trouble.lock().clone()
     }
@@ -109,7 +108,7 @@ impl Discovery {
                 (ttl.unwrap_or_default().clamp(ASK_EVERY, HOLDS_MAX), None)
             }
             Err(error) => {
-                // What is known to be no more is not asked; what is not known to be is.
+                // A negative answer clears the addresses. A failed query proves nothing, so it keeps them.
                 if !matches!(error, NameError::Failed(_)) {
                     resolved.addresses.clear();
                 }

@@ -1,5 +1,4 @@
-//! A node that sends its clients away: the others know, it leads nothing that they can lead, and they are where its clients
-//! may go.
+//! Drains a node: announces the drain, hands over leaderships, and finds other nodes for the clients.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -13,57 +12,56 @@ use crate::handle::{Load, Shed};
 use crate::id::{GroupId, NodeId};
 use crate::raft::Group;
 
-/// How long the others may take to know. Without a quorum they never do, and the clients go nevertheless.
+/// The timeout for announcing a drain. Without a quorum the commit never comes, but the clients must still leave.
 const TELL_MAX: Duration = Duration::from_secs(1);
-/// How long a node may take to say how it is doing.
+/// The timeout for a load request.
 const LOAD_MAX: Duration = Duration::from_secs(2);
 
-/// Whether this process drains now, whatever becomes of its starts.
+/// Whether this process is draining. The flag outlives incarnations.
 #[derive(Debug, Default)]
 pub(super) struct Drains(AtomicBool);
 
-/// Who may lead instead of this node.
+/// Which nodes may take over a leadership from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Heirs {
-    /// Those that stay.
+    /// Nodes that are neither draining nor leaving.
     Staying,
-    /// Those that stay and are near in their log.
+    /// Staying nodes whose log has nearly caught up.
     Near,
-    /// Any that is Up, where none stays: this node ends.
+    /// Any Up node, if no node stays. Used when this node shuts down.
     Any,
 }
 
 impl Node {
-    /// Whether this node sends its clients away.
     pub(super) fn is_draining(&self) -> bool {
         self.drains.0.load(Ordering::Acquire)
     }
 
-    /// From now on, and until that is taken back, no clients are referred to this node and it leads nothing that others can
-    /// lead. Resolves once the others know and its leaderships are handed over, or do not answer in time.
+    /// Starts a drain: until it is cancelled, no clients are redirected to this node, and the node hands over every leadership
+    /// that it can. Resolves once the commit and the handovers have finished or timed out.
     pub(crate) async fn drain(&self) {
         self.drains.0.store(true, Ordering::Release);
         self.tell_draining().await;
         self.hand_over(self.all_groups(), Heirs::Staying).await;
     }
 
-    /// Takes that back. Resolves once the others know, or do not answer in time.
+    /// Cancels a drain. Resolves after the commit or a timeout.
     pub(crate) async fn undrain(&self) {
         self.drains.0.store(false, Ordering::Release);
         self.tell_draining().await;
     }
 
-    /// Tells the cluster whether clients and leaderships go elsewhere: an operator wants it, or there is no room here.
+    /// Announces whether this node is draining, either on an operator's request or because its disk is full.
     pub(super) async fn tell_draining(&self) {
         if let Some(life) = self.life() {
             let draining = self.is_draining() || self.disk.sends_on();
             let command = meta_command::Command::Draining(Draining { draining });
-            // Past that it is told all the same, later.
+            // The proposer keeps retrying after the timeout.
             let _ = tokio::time::timeout(TELL_MAX, life.propose_meta(command)).await;
         }
     }
 
-    /// Tells it again where the cluster has it otherwise: an Up that was under way says what held when it was proposed.
+    /// Corrects the replicated drain flag. An Up that was in flight may have committed an outdated value.
     pub(super) async fn correct_draining(&self) {
         let said = {
             let meta = self.meta.read();
@@ -76,7 +74,7 @@ impl Node {
         }
     }
 
-    /// The members that are Up and stay, by id, with their names.
+    /// The ids and names of the members that are Up and neither draining nor leaving, sorted by id.
     pub(crate) fn serving(&self) -> Vec<(NodeId, String)> {
         let meta = self.meta.read();
         let serving = meta.members().iter().filter(|(_, member)| stays(member));
@@ -85,7 +83,7 @@ impl Node {
             .collect()
     }
 
-    /// The others that are Up and do not stay.
+    /// The other Up members that are draining or leaving.
     pub(crate) fn others_leaving(&self) -> Vec<NodeId> {
         let meta = self.meta.read();
         let others = meta.members().iter().filter(|(id, _)| **id != self.id);
@@ -93,7 +91,7 @@ impl Node {
         leaving.map(|(id, _)| *id).collect()
     }
 
-    /// How a node is doing; with `shed` it begins to send clients away. None = it does not answer.
+    /// Returns the load of any node, or `None` if it does not answer. With `shed`, the node starts to disconnect clients.
     pub(crate) async fn load(&self, node: NodeId, shed: Option<Shed>) -> Option<Load> {
         if node == self.id {
             return Some(self.local.load(shed));
@@ -113,8 +111,8 @@ impl Node {
         }
     }
 
-    /// host:port of other nodes for clients of such a listener: of each that is Up and stays one, of the same name rather than
-    /// only the same protocol.
+    /// Returns one host:port for redirects from each other node that is Up and stays. The protocol must match, and a listener
+    /// with the same name is preferred.
     pub(crate) fn elsewhere(&self, listener: &str, protocol: &str, only: &[NodeId]) -> Vec<String> {
         let address = |member: &Member| {
             let endpoints = member.endpoints.iter();
@@ -129,33 +127,32 @@ impl Node {
         stay.filter_map(|(_, member)| address(member)).collect()
     }
 
-    /// The groups of sessions that this node holds.
+    /// The session groups that have a local replica.
     pub(super) fn session_groups(&self) -> Vec<Group> {
         let held = self.groups.read();
         held.values().map(|replica| replica.group.clone()).collect()
     }
 
-    /// These, and the meta group.
+    /// The local session groups and the meta group.
     pub(super) fn all_groups(&self) -> Vec<Group> {
         let mut groups = self.session_groups();
         groups.push(self.meta_group.clone());
         groups
     }
 
-    /// Hands leaderships to others, as far as there are any who may have them: all at the same time.
+    /// Transfers this node's leaderships to eligible nodes, if there are any. The transfers run concurrently.
     pub(super) async fn hand_over(&self, groups: Vec<Group>, heirs: Heirs) {
         let led = groups.into_iter().filter(Group::is_leader);
         let handed = led.filter_map(|group| {
             let heir = self.heir(&group, heirs);
-            // Whoever cares looks at it again, should it fail.
+            // Failures are ignored. Callers that need the transfer check again later.
             (heir.is_some() || heirs == Heirs::Any)
                 .then_some(async move { drop(group.transfer_leader(heir).await) })
         });
         join_all(handed).await;
     }
 
-    /// A voter to lead a group that this node leads: reached and Up, near in its log if there is such a one; another one for each
-    /// group.
+    /// Chooses the next leader of a group: a voter that is connected and Up, preferably with a nearly complete log.
     fn heir(&self, group: &Group, heirs: Heirs) -> Option<NodeId> {
         let (near, status) = (group.caught_up(LAG_MAX), group.status());
         let meta = self.meta.read();
@@ -185,7 +182,7 @@ fn stays(member: &Member) -> bool {
     member.up && !member.draining && !member.leaving
 }
 
-/// So that what one node led is shared by the others.
+/// Picks by group id, to spread one node's leaderships over the other nodes.
 fn pick(heirs: &[NodeId], group: GroupId) -> Option<NodeId> {
     let turn = usize::try_from(group.0).unwrap_or(0);
     heirs.get(turn % heirs.len().max(1)).copied()

@@ -1,5 +1,5 @@
-//! What the leader of the meta group does for the cluster: declares silent nodes Down, sees to it that every member takes
-//! part in the meta group, that enough of them vote, and that the replicas of session groups are where they should be.
+//! The duties of the meta leader. It declares silent nodes Down, adds every member to the meta group, keeps enough voters, and
+//! moves the replicas of session groups to the right nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,11 +18,11 @@ use crate::id::{GroupId, NodeId, NodeRef};
 use crate::membership::{Goal, Voting, next_move};
 use crate::raft::GroupStatus;
 
-/// How often memberships are compared with what they should be.
+/// How often the actual memberships are compared with the desired ones.
 const CARE_EVERY: Duration = Duration::from_millis(500);
 
 impl Node {
-    /// Declares Down whom the keeper condemned.
+    /// Proposes a Down for each node that the lease keeper has condemned.
     pub(super) async fn run_downs(self: Arc<Self>, mut downs: mpsc::Receiver<Condemned>) {
         let mut proposed = BTreeSet::new();
         while let Some(Some(condemned)) = self.shutdown.run_until_cancelled(downs.recv()).await {
@@ -31,8 +31,8 @@ impl Node {
         }
     }
 
-    /// Cares for the members while this node leads the meta group. Apart from what declares nodes Down, which waits for
-    /// nothing: here is waited for commits.
+    /// Maintains the membership while this node leads the meta group. This task waits for commits, so it is separate from the
+    /// task that declares nodes Down, which must never wait.
     pub(super) async fn run_care(self: Arc<Self>) {
         let mut tick = beat::interval(CARE_EVERY);
         let mut membership = self.meta.membership();
@@ -41,14 +41,14 @@ impl Node {
                 () = self.shutdown.cancelled() => return,
                 Ok(()) = membership.changed() => {}
                 _ = tick.tick() => {}
-                // One entry removes only so many.
+                // One entry removes only a limited number of expired retained messages, so repeat soon.
                 () = tokio::time::sleep(beat::BEAT), if self.leads_and_something_expired() => {}
             }
             self.care().await;
         }
     }
 
-    /// Once for each term that condemned it and each start of this node: what was proposed goes down with either.
+    /// Proposes the Down once per term and local incarnation, because a proposal is lost when either of them ends.
     fn declare_down(&self, condemned: Condemned, proposed: &mut BTreeSet<(NodeRef, Condemned)>) {
         let Some(life) = self.life() else { return };
         if !proposed.insert((life.me, condemned)) {
@@ -70,7 +70,7 @@ impl Node {
             term,
             cut,
         };
-        // The proposer repeats it until it is committed or this start of the node ends.
+        // The proposer retries until the Down is committed or this incarnation ends.
         drop(tokio::spawn(
             life.propose_meta(meta_command::Command::Down(down)),
         ));
@@ -86,14 +86,14 @@ impl Node {
         if status.leader.is_none() {
             self.find_again().await;
         }
-        // Until its first Up this process replays the log, and may know the members of long ago.
+        // Until its first Up, this process is replaying the log and may see an outdated member list.
         if status.leader != Some(self.id) || *self.lives.borrow() == 0 {
             return;
         }
         if self.leads_and_something_expired() {
             self.meta_leader.advance();
         }
-        // A commit may take as long as there is no quorum.
+        // Without a quorum, a commit would wait forever.
         let limit = self.config.barrier_max();
         let why = match tokio::time::timeout(limit, self.care_for_voters(&status)).await {
             Ok(Ok(())) => None,
@@ -105,7 +105,7 @@ impl Node {
         self.forget_the_gone();
     }
 
-    /// Every member takes part in the meta group, as many vote as should, and nobody else.
+    /// Takes one step towards a meta group that contains exactly the cluster's members, with the right number of voters.
     async fn care_for_voters(&self, status: &GroupStatus) -> Result<(), ChangeError> {
         let (members, settings) = {
             let meta = self.meta.read();
@@ -130,7 +130,7 @@ impl Node {
         Ok(())
     }
 
-    /// Logs why the members of a group that this node leads do not become those that it should have; None = they do.
+    /// Logs why the membership change of a group is stuck. `None` means that it is making progress.
     pub(super) fn say_unchanged(&self, group: GroupId, why: Option<String>) {
         let line = Line::Unchanged(group);
         match why {
@@ -143,7 +143,7 @@ impl Node {
         }
     }
 
-    /// Replicas of session groups follow the members, one at a time.
+    /// Moves the replicas of session groups after membership changes, one replica at a time.
     fn move_replicas(&self) {
         let Some(life) = self.life() else { return };
         let moved = {
@@ -165,7 +165,7 @@ impl Node {
             from: numbers(moved.from),
             members: numbers(moved.to),
         };
-        // A second one for the same move is void.
+        // A duplicate proposal for the same move has no effect.
         drop(tokio::spawn(
             life.propose_meta(meta_command::Command::Place(place)),
         ));

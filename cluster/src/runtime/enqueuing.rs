@@ -1,5 +1,5 @@
-//! Messages on their way to the session groups. A small one is a command of its own. A large one goes ahead of its command in parts, and
-//! what its publisher sends to the same group behind it waits here for it.
+//! Sends messages to the session groups. A small message is a single command. A large message is sent in parts, followed by its
+//! command. Later messages from the same publisher to the same group wait here behind it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,18 +22,18 @@ use crate::id::GroupId;
 use crate::link::Lane;
 use crate::proposer::Reply;
 
-/// What may wait before publishers of large messages are held back: messages, and their bytes.
+/// The backlog, in messages and bytes, at which publishers of large messages get backpressure.
 const WAITING_MAX: (usize, usize) = (1 << 16, 256 << 20);
-/// A message for which a group has no room begins again after this.
+/// The retry delay when a group has no room for a large message.
 const AGAIN: Duration = Duration::from_millis(100);
 
 /// A message for the sessions of a group.
 pub(crate) struct Message {
     pub enqueue: Enqueue,
     pub since: Instant,
-    /// Hears that parts go on.
+    /// Is notified while the parts of a large message are sent.
     pub progress: Option<Arc<dyn Progress>>,
-    /// Called once a majority of the group has it on stable storage; never, if this start of the node ends before.
+    /// Called once a majority of the group has the message on stable storage. Never called if this incarnation ends first.
     pub done: Box<dyn FnOnce(EnqueueReply) + Send>,
 }
 
@@ -49,7 +49,7 @@ impl Message {
         self.bytes() > PART_BYTES
     }
 
-    /// What waits must not hold the buffer that it was read into.
+    /// Copies a small message, so that it does not keep the whole read buffer alive while it waits.
     fn compact(&mut self) {
         let is_large = self.is_large();
         if let Some(message) = self.enqueue.message.as_mut().filter(|_| !is_large) {
@@ -58,7 +58,7 @@ impl Message {
         }
     }
 
-    /// Its life passes while it waits.
+    /// Subtracts the waiting time from the message's expiry.
     fn age(&mut self) {
         let message = self.enqueue.message.as_mut();
         if let Some(left) = message.and_then(|message| message.expiry_ms.as_mut()) {
@@ -68,28 +68,28 @@ impl Message {
     }
 }
 
-/// A publisher, and the group to which a large message of it goes.
+/// The target group and the publisher of a large message.
 type Way = (GroupId, Bytes);
 
-/// Large messages of one start of this node, and what waits behind them.
+/// The large messages of one incarnation, and the messages queued behind them.
 pub(crate) struct Enqueuing {
     parting: Parting,
     lines: Mutex<Lines>,
-    /// The lines are not full any more.
+    /// Signals that the queues may have room again.
     room: Notify,
 }
 
 #[derive(Default)]
 struct Lines {
-    /// There is a line for each way as long as a large message goes there.
+    /// One queue per group and publisher. It exists only while a large message is being sent.
     all: BTreeMap<Way, VecDeque<Message>>,
-    /// Of all messages that wait or go in parts.
+    /// Totals over all messages that are queued or being sent in parts.
     messages: usize,
     bytes: usize,
 }
 
 impl Lines {
-    /// Says whether the line is new.
+    /// Appends a message. Returns true if this created the queue.
     fn push(&mut self, way: &Way, mut message: Message) -> bool {
         message.compact();
         self.messages += 1;
@@ -99,7 +99,7 @@ impl Lines {
         is_new
     }
 
-    /// The next message of a line, which ends where there is none.
+    /// Takes the next message, or removes the queue if it is empty.
     fn pop(&mut self, way: &Way) -> Option<Message> {
         let next = self.all.get_mut(way).and_then(VecDeque::pop_front);
         if next.is_none() {
@@ -119,7 +119,7 @@ impl Lines {
 }
 
 impl Enqueuing {
-    /// Has none. Within the cluster's runtime.
+    /// Must be called inside the cluster's runtime.
     pub fn new() -> Enqueuing {
         Enqueuing {
             parting: Parting::new(),
@@ -138,7 +138,7 @@ impl Enqueuing {
         }
     }
 
-    /// Tells the publisher of a large message that it goes on; and that of the last one behind it, whose connection may be another.
+    /// Reports progress for a large message, and for the last message behind it, which may come from another connection.
     fn progressed(&self, way: &Way, progress: Option<&Arc<dyn Progress>>) {
         let lines = self.lines.lock();
         let last = lines.all.get(way).and_then(VecDeque::back);
@@ -150,7 +150,7 @@ impl Enqueuing {
 }
 
 impl Life {
-    /// Has a session group take a message. Those of one publisher keep their order. Returns the lane that takes no more for now.
+    /// Sends a message to a session group, in order per publisher. Returns the lane if it is now full.
     pub(crate) fn enqueue(self: &Arc<Self>, group: GroupId, message: Message) -> Option<Lane> {
         let mut lines = self.enqueuing.lines.lock();
         let is_large = message.is_large();
@@ -185,7 +185,7 @@ impl Life {
         }
     }
 
-    /// Has a session group keep a QoS 2 publish. One that is large goes on when nobody waits for it any more.
+    /// Commits a QoS 2 publish in a session group. A large publish continues even if the future is dropped.
     pub(crate) fn post(
         self: &Arc<Self>,
         group: GroupId,
@@ -215,7 +215,7 @@ impl Life {
         })
     }
 
-    /// Says whether so much is proposed to the group that its publishers should wait.
+    /// Proposes the message. Returns true if the backlog for the group is full and publishers should wait.
     fn enqueue_now(&self, group: GroupId, message: Message) -> bool {
         let Message { enqueue, done, .. } = message;
         self.propose_message(group, Command::Enqueue(enqueue), move |reply| {
@@ -223,11 +223,11 @@ impl Life {
         })
     }
 
-    /// Sends what is in a line, until there is nothing.
+    /// Sends the messages of one queue until it is empty.
     async fn run_line(self: Arc<Self>, way: Way) {
         while let Some(large) = self.next_large(&way) {
             let bytes = large.bytes();
-            // Else this start of the node is over.
+            // An error means that this incarnation has ended.
             let _ = self.enqueue_in_parts(&way, large).await;
             self.enqueuing.lines.lock().forget(bytes);
             self.enqueuing.room.notify_waiters();
@@ -235,7 +235,7 @@ impl Life {
         self.enqueuing.room.notify_waiters();
     }
 
-    /// The next large message of a line. Those before it go at once; under the lock, so that none overtakes them.
+    /// Takes the next large message. Proposes the small messages before it under the lock, so that nothing overtakes them.
     fn next_large(&self, way: &Way) -> Option<Message> {
         let mut lines = self.enqueuing.lines.lock();
         loop {
@@ -281,7 +281,7 @@ impl Life {
                 total: std::mem::take(&mut total),
             };
             while !self.is_part_taken(group, part.clone()).await? {
-                // Those before it go on, or their nodes are gone; or this start of the node ends.
+                // The wait is finite: earlier messages complete, their nodes fail, or this incarnation ends.
                 progressed();
                 tokio::time::sleep(AGAIN).await;
             }
@@ -294,7 +294,7 @@ impl Life {
         })
     }
 
-    /// False = neither the group nor its proposer has room for it yet.
+    /// Proposes one part. Returns false if the group has no room for it yet, or if the proposal failed.
     async fn is_part_taken(&self, group: GroupId, part: MessagePart) -> Result<bool, Refused> {
         let Ok((_, reply)) = self.propose_payload(group, Command::Part(part)).await else {
             return Ok(false);

@@ -1,4 +1,4 @@
-//! What other nodes ask of this one.
+//! Handles requests from other nodes.
 
 use std::sync::{Arc, OnceLock};
 
@@ -22,7 +22,7 @@ use crate::membership::{Bootstrap, Grant};
 use crate::net::{Handler, Haste, InboundLink, PeerIdentity, check};
 use crate::raft::Death;
 
-/// Answers for a node, once that is made.
+/// The request handler. It is created before the node and rejects requests until the node is set.
 #[derive(Default)]
 pub(super) struct Inbound {
     node: OnceLock<Arc<Node>>,
@@ -103,7 +103,7 @@ fn answer(
 ) -> BoxFuture<'static, envelope::Body> {
     use envelope::Body as B;
     match request {
-        // These do in order what they do before they return.
+        // These two calls submit the request before they return, which preserves the request order.
         B::RaftRequest(request) => raft(&node, from.node_id, request),
         B::ProposeRequest(request) => propose(&node, request),
         B::RenewRequest(request) => Box::pin(renew(node, request)),
@@ -243,7 +243,7 @@ async fn read_index(node: Arc<Node>, request: ReadIndexRequest) -> envelope::Bod
 }
 
 impl Node {
-    /// This node belongs to a cluster from now on.
+    /// Saves the id of the cluster that this node now belongs to.
     pub(super) fn adopt(&self, cluster_id: u64) -> Result<(), crate::store::StoreError> {
         info!(
             cluster = format_args!("{cluster_id:016x}"),
@@ -312,7 +312,7 @@ impl Node {
         self.change_grant(|bootstrap| bootstrap.handle_ask(asked, expect).map(drop))
     }
 
-    /// A grant comes back. In a cluster it means nothing any more.
+    /// Handles a returned grant. Grants no longer matter once this node is in a cluster.
     fn release(&self, grant: Grant) -> Result<(), String> {
         if self.identity.cluster_id() != 0 {
             return Ok(());
@@ -323,7 +323,7 @@ impl Node {
         })
     }
 
-    /// What changes is on disk before anyone is told; on a full one nothing changes.
+    /// Writes a grant change to disk before any other node learns of it. If the disk is full, nothing changes.
     fn change_grant(
         &self,
         change: impl FnOnce(&mut Bootstrap) -> Result<(), String>,

@@ -1,5 +1,5 @@
-//! A node that is a cluster of one and goes into another cluster: whether it may, and what it writes down for its next start,
-//! which sets its data aside and joins with a new identity.
+//! Moves a single-node cluster into another cluster. This module checks the conditions and saves the join order. The next start
+//! moves the old data aside and joins with a new identity.
 
 use std::time::Duration;
 
@@ -12,66 +12,66 @@ use crate::store::StoreError;
 /// How long the node at the address may take to answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
-/// Why a node does not join another cluster.
+/// Why a node cannot join another cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// Nobody answers there.
+    /// No node answers at the address.
     #[error("{address} does not answer as a node: {why}")]
     Unreachable {
         /// host:port.
         address: String,
-        /// What happened.
+        /// The error of the probe.
         why: CallError,
     },
-    /// It is this node.
+    /// The address belongs to this node.
     #[error("{0} is this node itself")]
     Itself(String),
-    /// They do not understand each other.
+    /// The two nodes are incompatible.
     #[error("{0}")]
     Protocol(String),
-    /// There is nothing to join.
+    /// The other node has no cluster yet.
     #[error("the node at {0} is in no cluster yet: {1}")]
     NoCluster(String, &'static str),
-    /// It is in there.
+    /// This node is already in that cluster.
     #[error("this node is a member of that cluster already")]
     Member,
-    /// Its own cluster would be left with a hole.
+    /// This node's cluster has other members, which would lose this node.
     #[error(
         "this node is one of {0} members of its cluster: only a node that is alone can join another; `flotte ctl leave` it first"
     )]
     NotAlone(usize),
-    /// It would take the place of another.
+    /// This node would replace a running member with the same name.
     #[error(
         "that cluster has a member of this name, which is up: {0}; give this node another `node.name`"
     )]
     NameTaken(String),
-    /// This start of it is over, or not there yet.
+    /// This node is not Up yet, or its incarnation has ended.
     #[error("this node is not up")]
     NotUp,
-    /// It is not written down.
+    /// The join order could not be saved.
     #[error(transparent)]
     Disk(#[from] StoreError),
 }
 
-/// What a node would join, and give up.
+/// The cluster that a node would join, and the data that the node would lose.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinPlan {
     /// The other cluster.
     pub cluster_id: u64,
-    /// Where it was found, and where its other members are.
+    /// The probed address, followed by the addresses of the cluster's members.
     pub addresses: Vec<String>,
-    /// Retained messages that this node holds.
+    /// The number of retained messages on this node.
     pub retained: usize,
 }
 
 impl Node {
-    /// Looks at the cluster at an address, and at whether this node may join it.
+    /// Probes the cluster at an address and checks whether this node may join it.
     pub(crate) async fn plan_join(&self, address: &str) -> Result<JoinPlan, JoinError> {
         if self.life().is_none() {
             return Err(JoinError::NotUp);
         }
         let hello = Hello {
-            // As the node that it is to be: one of its own cluster would be told nothing.
+            // Probe as an empty node. A member of a different cluster would be rejected.
             cluster_id: 0,
             cluster_level: 0,
             ..self.identity.hello()
@@ -96,13 +96,13 @@ impl Node {
         })
     }
 
-    /// Writes down that the next start of this node sets its data aside and joins there. From then on there is no way back.
+    /// Saves the join order, which cannot be undone. At its next start, this node moves its data aside and joins.
     pub(crate) fn mark_join(&self, plan: &JoinPlan) -> Result<(), JoinError> {
         Ok(self.store.mark_join(&plan.addresses)?)
     }
 }
 
-/// What the answer of the node at `address` means for one that introduces itself as `hello`.
+/// Decides from the probe answer of `address` whether the node described by `hello` may join.
 fn judge(
     address: &str,
     hello: &Hello,
@@ -175,7 +175,7 @@ mod tests {
     fn a_plan_holds_all_members() {
         let plan = judged("new", &answer(hello(1, 1, "n1"))).unwrap();
         assert_eq!((plan.cluster_id, plan.addresses.len()), (1, 3), "{plan:?}");
-        // The name of one that is down is taken over, as a machine that was replaced does.
+        // A node may take the name of a Down member, as a replacement machine does.
         assert!(judged("n3", &answer(hello(1, 1, "n1"))).is_ok());
     }
 

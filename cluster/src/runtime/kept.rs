@@ -1,4 +1,4 @@
-//! What the session groups keep of clients, page by page, for operators.
+//! Statistics and paged lists of the clients in the session groups, for operators.
 
 use bytes::Bytes;
 use flotte_proto::{ClientsResponse, KeptClient, KeptPage};
@@ -9,34 +9,34 @@ use super::node::Replica;
 use crate::group::{Client, Counts, GroupMachine, GroupState, Sums, Usage};
 use crate::id::GroupId;
 
-/// Clients that are looked at under one lock: entries wait to be applied meanwhile.
+/// How many clients are scanned under one lock. The replica cannot apply entries during the scan.
 const LOOK: usize = 1_000;
-/// Most clients of a page.
+/// The maximum number of clients per page.
 const PAGE_MAX: usize = 1_000;
-/// Bytes of a page, but for its last client: consensus shares the stream with it.
+/// The byte limit of a page, not counting its last client. Pages share the stream with consensus.
 const PAGE_BYTES_MAX: usize = 128 << 10;
 
-/// What is known of the sessions that a group keeps.
+/// Session statistics of one group.
 #[derive(Debug, Clone, Copy)]
 pub struct LedSessions {
-    /// Which one it is.
+    /// The session group.
     pub group: GroupId,
-    /// Copies since it began.
+    /// Message copies, counted since the group was created.
     pub copies: Counts,
-    /// What the sessions are and hold.
+    /// Totals over the sessions and their contents.
     pub sums: Sums,
-    /// Messages of which parts have come: how many, and their bytes.
+    /// The number and bytes of partly received large messages.
     pub coming: (usize, u64),
-    /// How many there are.
+    /// The number of sessions.
     pub sessions: usize,
-    /// About what the group keeps; a message counts in each queue that holds it.
+    /// The approximate size of the group's state. A message counts once for each queue that holds it.
     pub bytes: u64,
     /// Entries that the slowest replica lacks.
     pub lag: u64,
 }
 
 impl Node {
-    /// How much the replicas on this node keep of clients.
+    /// The quota usage of all clients in the local replicas.
     pub(crate) fn usage(&self) -> Usage {
         let mut all = Usage::default();
         let machines = self.machines();
@@ -46,7 +46,7 @@ impl Node {
         all
     }
 
-    /// The sessions of each group that this node leads. Every group has one leader, so nodes add up to the whole.
+    /// Session statistics for each group that this node leads. Each group has one leader, so the nodes' figures add up.
     pub(crate) fn led(&self) -> Vec<LedSessions> {
         let groups = self.groups.read().clone();
         let is_led = |replica: &Replica| replica.group.status().leader == Some(self.id);
@@ -69,7 +69,7 @@ impl Node {
         .collect()
     }
 
-    /// A page of the clients that the replicas on this node know; may take a while where few are of the user that is asked for.
+    /// Lists a page of the clients in the local replicas. May be slow if few clients belong to the requested user.
     pub(crate) fn kept_page(&self, page: &KeptPage) -> ClientsResponse {
         if let Some(id) = &page.client {
             let machines = self.machines();
@@ -109,9 +109,9 @@ impl Node {
     }
 }
 
-/// The first of a group, and whether there are more.
+/// Returns the first matching clients of a group, and whether there are more.
 fn page_of(machine: &GroupMachine, page: &KeptPage, limit: usize) -> (Vec<KeptClient>, bool) {
-    // An empty name means clients without one.
+    // An empty name selects the clients without a user.
     let user = page.user.as_deref().filter(|name| !name.is_empty());
     let is_wanted = |client: &Client| page.user.is_none() || client.user.as_deref() == user;
     let (mut found, mut after) = (Vec::new(), page.after.to_vec());

@@ -1,5 +1,5 @@
-//! Orders to other nodes to end what they hold for a client: sent by the control stream and, where that is cut, through
-//! lease answers; repeated until answered or the node is no more.
+//! A kick orders a node to end a client's connection or session. Kicks use the control stream, or lease answers if that stream is
+//! cut. A kick is retried until the node answers or is gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,34 +17,34 @@ use crate::id::{GroupId, NodeRef};
 use crate::meta::MetaMachine;
 use crate::net::Network;
 
-/// CONNACK waits this long for the former connection; after that the epoch fences.
+/// How long CONNACK waits for the previous connection to close. After that, the epoch fences the previous connection.
 const FORMER_WAIT: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_millis(100);
-/// A call without an answer goes through lease answers from then on, too.
+/// After this timeout, the kick is also relayed through lease answers.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Kicks that wait for a lease answer to carry them.
+/// The maximum number of kicks that wait to be relayed.
 const RELAYED_MAX: usize = 256;
 
-/// What became of a kick.
+/// The result of a kick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// The node has ended what it held. How the connection ended is in its Close, which it has proposed.
+    /// The node has executed the kick. It has proposed a Close, which reports how the connection ended.
     Ended,
-    /// The node, or this start of the one that asks, is no more.
+    /// The target node is gone, or the local incarnation has ended.
     Gone,
 }
 
-/// The node of a former connection.
+/// The state of the kick for a previous connection.
 #[derive(Debug)]
 pub enum Former {
-    /// It was waited for.
+    /// The kick finished in time.
     Known(Answer),
-    /// It has not answered yet.
+    /// The node has not answered yet.
     Silent(JoinHandle<Answer>),
 }
 
 impl Former {
-    /// Its answer; a node that says nothing for so long counts as gone.
+    /// Waits for the answer. A node that does not answer within `limit` counts as gone.
     pub async fn answer(self, limit: Duration) -> Answer {
         match self {
             Former::Known(answer) => answer,
@@ -56,7 +56,7 @@ impl Former {
     }
 }
 
-/// Sends and carries out kicks for one start of this node. Cheap to clone.
+/// Sends and executes kicks for one incarnation. Cheap to clone.
 #[derive(Clone)]
 pub struct Kicks {
     inner: Arc<Inner>,
@@ -68,18 +68,18 @@ struct Inner {
     meta: Arc<MetaMachine>,
     local: Arc<dyn Local>,
     relay: Mutex<Relayed>,
-    /// Wakes all that wait for a relayed kick.
+    /// Wakes all tasks that wait for a relayed kick.
     relayed: Notify,
-    /// Opens come from the workers; their kicks outlive them.
+    /// Opens run on worker threads. Their kicks must outlive them, so kicks run on the cluster's runtime.
     runtime: tokio::runtime::Handle,
     shutdown: CancellationToken,
 }
 
 #[derive(Default)]
 struct Relayed {
-    /// Wanted from nodes that cannot be reached.
+    /// Kicks for nodes that this node cannot reach.
     wanted: Vec<WireKick>,
-    /// Carried out here for nodes that cannot reach us; told in the next renewals.
+    /// Relayed kicks that this node has executed. The next renewal reports them.
     done: Vec<WireKick>,
 }
 
@@ -107,7 +107,7 @@ impl Kicks {
         }
     }
 
-    /// Ends what a committed Open found: waits a while for the former connection, and for nothing else.
+    /// Kicks the connection and session that a committed Open displaced. Waits only for the connection, with a timeout.
     pub async fn former(
         &self,
         group: GroupId,
@@ -131,7 +131,7 @@ impl Kicks {
         })
     }
 
-    /// Ends the session that a home still holds. The task is done when that is so, or this start of the node is over.
+    /// Ends a session that a home still holds. The task finishes when the session or this incarnation has ended.
     pub fn end_session(
         &self,
         group: GroupId,
@@ -164,18 +164,18 @@ impl Kicks {
         })
     }
 
-    /// Where tasks run that outlive the connection which they are for.
+    /// The runtime for tasks that outlive their connection.
     pub(super) fn runtime(&self) -> &tokio::runtime::Handle {
         &self.inner.runtime
     }
 
-    /// What goes with the next renewal: kicks wanted and kicks carried out.
+    /// Returns the requested kicks and the executed kicks for the next renewal.
     pub(super) fn for_renewal(&self) -> (Vec<WireKick>, Vec<WireKick>) {
         let mut relay = self.inner.relay.lock();
         (relay.wanted.clone(), std::mem::take(&mut relay.done))
     }
 
-    /// What came with a lease answer: kicks to be carried out, and those carried out elsewhere.
+    /// Handles a lease answer. This node must execute `kicks`; `kicked` lists the kicks that were executed.
     pub(super) fn handle_lease(&self, kicks: Vec<WireKick>, kicked: Vec<WireKick>) {
         for kick in kicks {
             let inner = Arc::clone(&self.inner);
@@ -204,7 +204,7 @@ impl Kicks {
 }
 
 impl Inner {
-    /// Resolves when the owner has ended it, or is no more.
+    /// Resolves when the owner has executed the kick or is gone.
     async fn kick(&self, group: GroupId, client: Bytes, owner: Owner, session: bool) -> Answer {
         let node = node_ref(owner);
         if node == self.me {
@@ -232,7 +232,7 @@ impl Inner {
             session,
         };
         let mut answer = Answer::Gone;
-        // One that this replica has not heard of yet is a newer start: it is there.
+        // An incarnation that the local replica does not know yet is newer, so it does not count as gone.
         while !self.meta.read().is_gone(node) {
             let request = envelope::Body::KickRequest(KickRequest {
                 kick: Some(kick.clone()),
@@ -252,7 +252,7 @@ impl Inner {
         answer
     }
 
-    /// Waits a while for a lease answer that says it was carried out.
+    /// Queues a kick for relaying and waits briefly. Returns true if a lease answer confirmed the kick.
     async fn relayed(&self, kick: &WireKick) -> bool {
         let answered = self.relayed.notified();
         let first = {

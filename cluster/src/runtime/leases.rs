@@ -1,5 +1,5 @@
-//! The tasks that run the two sides of the lease: the keeper at every node (idle where it does not lead meta), and the
-//! renewer of each start of this node.
+//! The tasks for both sides of the lease. The keeper runs on every node, but is active only on the meta leader. Each incarnation
+//! runs one renewer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +23,9 @@ use crate::meta::MetaMachine;
 use crate::net::{CallError, Haste};
 use crate::raft::{Group, GroupStatus, ReadError};
 
-/// Renewals that wait for the keeper; each node has at most a few under way.
+/// The capacity of the keeper's queue. Each node has only a few renewals in flight.
 const QUEUE: usize = 1_024;
-/// Renewals of one node that wait for their answers.
+/// The maximum number of renewals in flight per node.
 const UNDER_WAY_MAX: usize = 16;
 
 /// Pause after a round that no quorum answered.
@@ -33,17 +33,17 @@ const READ_AGAIN: Duration = Duration::from_millis(20);
 
 type Asked = oneshot::Sender<RenewResponse>;
 
-/// A node that the keeper declares Down, and the term of the meta group in which it led: in a later one that says nothing,
-/// as another leader may have answered the node since.
+/// A node that the keeper declares Down, and the meta term of that decision. The decision is invalid in later terms, because
+/// another leader may have renewed the node's lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Condemned {
     pub node: NodeRef,
     pub term: u64,
-    /// It still renewed, but did not reach another node.
+    /// The node still renewed its lease, but its link to another node was cut.
     pub cut: bool,
 }
 
-/// Where renewals are handed in. Cheap to clone.
+/// A handle to the keeper task. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Leases {
     queue: mpsc::Sender<(RenewRequest, Asked)>,
@@ -84,7 +84,7 @@ impl Leases {
         Leases { queue }
     }
 
-    /// Hands a renewal in. None = no answer can come.
+    /// Submits a renewal. Resolves to `None` if the queue is full or the keeper drops the request.
     pub fn renew(&self, request: RenewRequest) -> BoxFuture<'static, Option<RenewResponse>> {
         let (asked, response) = oneshot::channel();
         match self.queue.try_send((request, asked)) {
@@ -116,7 +116,7 @@ impl KeeperService {
         loop {
             let leads = term_led(&status.borrow_and_update(), self.me);
             if leads != led {
-                // Another node may have led, and answered, between two terms of this one.
+                // Reset on each new term: another node may have led and granted leases in between.
                 led = leads;
                 self.kicks = Relay::default();
                 self.core.handle_leadership(false, boot_ns());
@@ -149,7 +149,7 @@ impl KeeperService {
                 Ok(()) = status.changed() => {}
                 _ = tick.tick() => for node in self.core.handle_tick(boot_ns()) {
                     let term = led.unwrap_or(0);
-                    // A full queue holds the same nodes already; the next tick tells again.
+                    // `try_send` may fail: a full queue already holds these nodes, and the next tick retries.
                     let cut = self.core.is_cut(node.node);
                     let _ = self.down.try_send(Condemned { node, term, cut });
                 },
@@ -197,8 +197,8 @@ impl KeeperService {
     }
 }
 
-/// The library gives a round of a quorum no longer than a heartbeat, which a busy machine misses at times: a node is not to
-/// lose its lease for that. Every round begins after the renewals that wait for it arrived.
+/// Retries the quorum round. The Raft library times a round out after one heartbeat, and a busy machine sometimes needs longer.
+/// That must not cost a node its lease. Every round starts after the renewals that wait for it arrived.
 async fn read_index(group: Group) -> Option<u64> {
     loop {
         match group.read_index(Haste::MayWait).await {
@@ -221,7 +221,7 @@ async fn wait_for<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
     }
 }
 
-/// Renews the lease of one start of this node until it is told that it is Down.
+/// Renews the lease of one incarnation until the incarnation is declared Down.
 pub(super) struct RenewerTask {
     pub node: Arc<Node>,
     pub me: NodeRef,
@@ -231,7 +231,6 @@ pub(super) struct RenewerTask {
 }
 
 impl RenewerTask {
-    /// Resolves when this start is Down.
     pub async fn run(self) {
         let down_after = self.node.config().node_down_after;
         let mut renewer = Renewer::new(u64::try_from(down_after.as_nanos()).unwrap_or(u64::MAX));
@@ -288,22 +287,22 @@ impl RenewerTask {
         }
     }
 
-    /// The first lease of a start is none that was lost, nor is one of a node that leaves.
+    /// Tells whether the lease was lost. This is false before an incarnation's first lease and during shutdown.
     fn has_lost_it(&self) -> bool {
         self.lease.lost_for_ns().is_some() && !self.node.leaving.is_cancelled()
     }
 
-    /// A node that has no room even for the entries of others counts as Down: each SUBACK would wait until it has applied them.
+    /// A follower with a full journal stops renewing and goes Down. It cannot apply entries, so it would block every SUBACK.
     fn follows(&self) -> bool {
         self.node.meta_group().is_leader() || self.node.host.journal.has_room(0)
     }
 
-    /// What our own replica says: a leader that has not applied our Up yet says Down too.
+    /// Asks the local replica, because a leader also answers Down if it has not applied our Up yet.
     fn is_up(&self) -> bool {
         self.node.meta().read().is_up(self.me)
     }
 
-    /// The nodes that are Up and that this one does not reach.
+    /// The Up nodes that this node cannot reach.
     fn unreachable(&self) -> Vec<u64> {
         let meta = self.node.meta().read();
         let others = meta.up_nodes().map(|up| up.node);

@@ -1,5 +1,4 @@
-//! Members that go: on their own (their replicas move first), because somebody wants them gone, or because they were away for
-//! too long.
+//! Removes members: gracefully after their replicas have moved, by force, or because they were Down for too long.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,24 +14,24 @@ use crate::config::barrier_max;
 use crate::id::NodeId;
 use crate::membership::{holds_nothing, needed_by};
 
-/// So many T a member is down that is leaving and holds nothing, until it is taken for one that has left.
+/// A leaving member without replicas counts as having left once it has been Down for this many T.
 const SILENT_TS: u32 = 5;
 
-/// Why a member does not leave.
+/// Why a member cannot leave.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LeaveError {
     /// There is no member of this name.
     #[error("`{0}` is no member of the cluster")]
     Unknown(String),
-    /// It would leave nobody behind.
+    /// No member would remain.
     #[error("`{0}` is the last member: there is nobody to leave its sessions to")]
     Last(String),
-    /// It would not see its own end.
+    /// A node cannot remove itself by force, because it could not confirm its own removal.
     #[error(
         "`{0}` is the node that was asked, and cannot say when it is gone: ask another node to remove it"
     )]
     Itself(String),
-    /// It cannot do its part.
+    /// The member is Down, so it cannot hand over its replicas.
     #[error(
         "`{0}` is down and cannot hand over what it holds: start it, or remove it with --force"
     )]
@@ -42,25 +41,25 @@ pub enum LeaveError {
     Needed {
         /// The member.
         name: String,
-        /// Which group, in words.
+        /// A description of the affected group.
         why: String,
     },
-    /// The cluster, which knows more than the node that was asked, refuses it.
+    /// The meta group rejected the request. Its state may be newer than this node's replica.
     #[error("`{name}` cannot be asked to leave now: {why}")]
     Refused {
         /// The member.
         name: String,
-        /// Why, in words.
+        /// The reason for the rejection.
         why: String,
     },
-    /// No quorum, or it took too long. It may have been asked to leave nevertheless.
+    /// There was no quorum, or the request timed out. The request may still have taken effect.
     #[error("the cluster did not answer in time; ask again")]
     NoAnswer,
 }
 
 impl Node {
-    /// Has a member leave, this one or another. Resolves once the cluster knows; the rest takes as long as its replicas take to
-    /// move. With `force` it goes at once, up or down, and this resolves when it is gone.
+    /// Asks any member to leave, and resolves once the request is committed. The member's replicas move afterwards. With `force`,
+    /// removes the member whether it is Up or Down, and resolves when it is removed.
     pub(crate) async fn leave(&self, name: &str, force: bool) -> Result<(), LeaveError> {
         let id = self.judge_leave(name, force)?;
         let leaving = Leaving {
@@ -80,7 +79,7 @@ impl Node {
                 }
             }
         };
-        // It is declared down after T, and forgotten then.
+        // The member is declared Down after T, and is then removed.
         let longest = self.meta.read().longest_down_after_ms();
         let longest = Duration::from_millis(longest.into());
         let t = self.config.node_down_after.max(longest);
@@ -89,7 +88,7 @@ impl Node {
         gone.map_err(|_| LeaveError::NoAnswer)
     }
 
-    /// Has a member that is leaving stay after all.
+    /// Cancels the leave of the named member.
     pub(crate) async fn stay(&self, name: &str) -> Result<(), LeaveError> {
         let (id, _) = self.member(name)?;
         let stays = Leaving {
@@ -146,7 +145,7 @@ impl Node {
         let Ok(Ok((_, reply))) = asked else {
             return Err(LeaveError::NoAnswer);
         };
-        // This node's replica may not know yet what others were asked for a moment ago.
+        // The meta group checks again, because the local replica may not know of a recent request at another node.
         match RefusedReply::decode(reply) {
             Ok(refused) if !refused.reason.is_empty() => Err(LeaveError::Refused {
                 name: name.to_owned(),
@@ -156,7 +155,7 @@ impl Node {
         }
     }
 
-    /// Resolves when this node is to leave and the cluster needs nothing of it any more: it holds no replica and has no vote.
+    /// Waits until this node is leaving and has neither a replica nor a vote.
     pub(crate) async fn may_go(&self) {
         let mut membership = self.meta.membership();
         let mut status = self.meta_group.watch();
@@ -174,7 +173,7 @@ impl Node {
         std::future::pending().await
     }
 
-    /// Resolves when this node is not to leave, or no longer.
+    /// Waits until this node is not marked as leaving.
     pub(crate) async fn stays(&self) {
         let mut membership = self.meta.membership();
         loop {
@@ -197,8 +196,8 @@ impl Node {
         self.is_leaving() && holds_nothing(self.id, self.meta.read().placement())
     }
 
-    /// The last act of a member that leaves: its id is refused from then on, and its data directory starts no node any more.
-    /// False = it does not leave, or was to stay in the last moment, or the cluster does not know yet.
+    /// The last step of leaving: the cluster bans this node's id, and the data directory can no longer start a node. Returns
+    /// false if the node is not ready to leave, the leave was cancelled, or the commit is not confirmed.
     pub(super) async fn leave_for_good(&self) -> bool {
         let Some(life) = self.life().filter(|_| self.holds_nothing()) else {
             return false;
@@ -209,11 +208,11 @@ impl Node {
         if let Ok(Ok((index, reply))) = &forgotten
             && RefusedReply::decode(reply.clone()).is_ok_and(|refused| !refused.reason.is_empty())
         {
-            // Its own replica says so, too, then.
+            // Wait until the local replica also shows that the node stays.
             self.meta_applied(*index).await;
             return false;
         }
-        // Where the answer was lost, this node's own replica may know.
+        // If the reply was lost, the local replica may still show the removal.
         let is_member = self.meta.read().members().contains_key(&self.id);
         let has_left = matches!(forgotten, Ok(Ok(_))) || !is_member;
         if has_left {
@@ -226,8 +225,8 @@ impl Node {
         has_left
     }
 
-    /// As the leader of the meta group: removes members that were expelled, such that were down for too long, and such that
-    /// had handed over all they held and could not say any more that they have left.
+    /// Runs on the meta leader. Removes Down members that were expelled, that have been Down for too long, or that handed over
+    /// all their replicas but failed before they could commit their leave.
     pub(super) fn forget_the_gone(self: &Arc<Self>) {
         let Some(life) = self.life() else { return };
         let now = self.meta.time().now_ms();

@@ -1,4 +1,4 @@
-//! One start (incarnation) of this node, from its Up to its end: all that names the incarnation is made anew with it.
+//! One incarnation of this node, from its Up to its end. Every part that names the incarnation is created anew with it.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,38 +36,38 @@ use crate::raft::Death;
 /// How long a proposal may take before it counts as lost and is sent again.
 const PROPOSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// One start of this node.
+/// One incarnation of this node.
 pub struct Life {
     /// This node and its incarnation.
     pub me: NodeRef,
-    /// Meta index of its Up.
+    /// The meta index of this incarnation's Up.
     pub up_index: u64,
     pub(crate) links: Links,
     pub(crate) barrier: Barriers,
     pub(crate) reads: Reads,
     pub(crate) kicks: Kicks,
-    /// Retained messages that go in parts.
+    /// Retained messages that are sent in parts.
     pub(super) retaining: Parting,
     pub(super) enqueuing: Enqueuing,
     /// Receiving ends of the links from all nodes; held while a frame is delivered.
     pub(super) receiver: Mutex<Receiver>,
-    /// What other nodes keep for this one: of the newest incarnation that sent something.
+    /// Tracks the shared messages that each other node keeps for this node. Holds only a sender's newest incarnation.
     pub(super) keeps: Mutex<BTreeMap<NodeId, (u64, Arc<Keeps>)>>,
     /// One proposer for each group; proposals for groups that do not exist yet are refused.
     pub(super) proposers: BTreeMap<GroupId, Proposer>,
-    /// The same for the messages to each session group.
+    /// A second proposer for each session group, used for messages.
     pub(super) messages: BTreeMap<GroupId, Proposer>,
     pub(super) settling: Settling,
     pub(super) session_groups: u32,
-    /// What the Opens that are under way may add, by group.
+    /// The quota that Opens in flight may use, by group.
     pub(super) opening: BTreeMap<GroupId, Arc<Users>>,
-    /// Groups whose replica here has been where its group was at some time since this start.
+    /// The groups whose local replica has caught up at least once in this incarnation.
     pub(super) caught_up: watch::Sender<BTreeSet<GroupId>>,
     pub(super) shutdown: CancellationToken,
 }
 
 impl Life {
-    /// What a start of another node keeps for this one. None = there was a newer start.
+    /// The shared messages that `sender` keeps for this node. Returns `None` if the sender has a newer incarnation.
     pub(super) fn keeps_of(&self, sender: NodeRef) -> Option<Arc<Keeps>> {
         let mut all = self.keeps.lock();
         let known = all.get(&sender.node);
@@ -82,10 +82,10 @@ impl Life {
         Some(keeps)
     }
 
-    /// Members changed: ends the links to and from all that are gone, and lets go of what these had begun to send.
+    /// Handles a membership change: closes the links to and from gone nodes, and drops their partly received messages.
     pub(super) fn handle_members(&self, meta: &MetaMachine) {
         self.links.handle_members();
-        // One lock at a time: publishes are delivered under that of the receiver, and read the routes.
+        // Take one lock at a time to avoid a deadlock: delivery holds the receiver lock and then reads the routes.
         let mut senders = self.receiver.lock().senders();
         {
             let meta = meta.read();
@@ -138,7 +138,7 @@ impl Life {
         )
     }
 
-    /// The same for whoever does not wait: `done` is called once it is applied, or never.
+    /// Proposes a session command with a callback. `done` is called once the command is applied, or never.
     pub(crate) fn propose_session_then(
         &self,
         group: GroupId,
@@ -153,7 +153,7 @@ impl Life {
         }
     }
 
-    /// Proposes a message, beside all else that is proposed to the group. As [`Proposer::propose_then`].
+    /// Proposes a message through the group's separate message proposer. Works like [`Proposer::propose_then`].
     pub(super) fn propose_message(
         &self,
         group: GroupId,
@@ -169,7 +169,7 @@ impl Life {
         proposer.propose_then(command.encode_to_vec().into(), |(_, reply)| done(reply))
     }
 
-    /// As [`Life::propose_session`], beside all else that is proposed to the group.
+    /// Works like [`Life::propose_session`], but uses the group's separate message proposer.
     pub(super) fn propose_payload(
         &self,
         group: GroupId,
@@ -196,7 +196,7 @@ impl Life {
         self.messages.get(&group).is_some_and(Proposer::is_full)
     }
 
-    /// Whether messages wait for a session group that goes on taking them.
+    /// Tells whether there is a message backlog for a session group that is still making progress.
     pub(crate) fn has_moving_backlog(&self) -> bool {
         self.messages.values().any(Proposer::has_moving_backlog)
     }
@@ -216,7 +216,7 @@ impl Life {
         }
     }
 
-    /// What is proposed to each group and not answered, for metrics.
+    /// The unanswered proposals of each group, for metrics.
     pub(super) fn proposals(&self) -> Vec<(GroupId, Pending)> {
         let proposers = self.proposers.iter();
         let pending = proposers.map(|(group, one)| {
@@ -233,7 +233,7 @@ impl Life {
 }
 
 impl Node {
-    /// Hands a batch to the leader of a group here, unless it is of a start that is no more, or not all replicas could apply it.
+    /// Passes a batch to the local leader. Rejects it if its incarnation has ended or some replica could not apply it.
     pub(super) fn take_batch(
         &self,
         group: GroupId,
@@ -261,13 +261,13 @@ impl Node {
     }
 }
 
-/// The way of one proposer's batches to the leader of its group.
+/// Sends one proposer's batches to the leader of its group.
 pub(super) struct ToLeader {
     pub node: Arc<Node>,
     pub group: GroupId,
-    /// The leader as an answer named it, where this node has no replica that knows.
+    /// The leader named in an earlier response. Used if no local replica knows the leader.
     pub hint: Arc<Mutex<Option<NodeId>>>,
-    /// Ends the life that the proposer belongs to.
+    /// Cancelling this token ends the proposer's incarnation.
     pub life: CancellationToken,
 }
 
@@ -301,7 +301,7 @@ impl Route for ToLeader {
                         Ok(envelope::Body::ProposeResponse(response)) => Some(response),
                         _ => None,
                     },
-                    // What a former leader still says comes too late to wait for.
+                    // The group has a new leader, so stop waiting for the previous one.
                     () = succeeded => None,
                 }
             })

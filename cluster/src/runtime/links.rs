@@ -1,4 +1,4 @@
-//! The links of one start of this node to all others: who gets what is decided elsewhere; here it gets there.
+//! The outgoing links of one incarnation. They transport messages and never make routing decisions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,48 +18,48 @@ use crate::log_limit::LogLimit;
 use crate::meta::MetaMachine;
 use crate::net::{Network, OutboundLink};
 
-/// What a link holds before it pushes back.
+/// How much a link holds before it applies backpressure.
 const LIMITS: LinkLimits = LinkLimits {
     messages: 100_000,
     bytes: 64 << 20,
-    // One of the greatest, and no second beside it.
+    // Room for exactly one message of the maximum size.
     large_bytes: 256 << 20,
-    // More than one member's queue holds by default: so one that never acknowledges uses up only its own.
+    // More than a member's default queue limit, so a member that never acknowledges fills only its own queue.
     kept_messages: 100_000,
     kept_bytes: 128 << 20,
 };
-/// Who waits for a node that is gone is told so this many at a time.
+/// When a node is gone, its waiters are notified in batches of this size.
 const TOLD_AT_ONCE: usize = 256;
-/// How often those who wait for large messages of others are told that these go on.
+/// How often progress is reported to publishers that wait behind other publishers' large messages.
 const WAITING: Duration = Duration::from_secs(1);
 /// Pause between attempts to connect.
 const RETRY: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// All outgoing links of one start of this node.
+/// All outgoing links of one incarnation.
 pub struct Links {
     network: Network,
     meta: Arc<MetaMachine>,
     /// By node; at most one per member.
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
-    /// Pushes come from the workers; the links run with the cluster.
+    /// Worker threads push messages, but the link tasks run on the cluster's runtime.
     runtime: tokio::runtime::Handle,
     shutdown: CancellationToken,
 }
 
-/// Who waits for a QoS 1/2 message.
+/// Waits until a QoS 1/2 message is placed.
 type Waiter = Arc<dyn Placement>;
 
 struct Peer {
     node: NodeRef,
     sender: Mutex<Sender<Waiter>>,
     meter: Meter,
-    /// There is something to send.
+    /// Signals that there is something to send.
     work: Notify,
-    /// A lane that was full has room again, or the end.
+    /// Signals that a full lane has room again, or that the link has ended.
     room: Notify,
     ended: CancellationToken,
-    /// When those who wait in the lane of large messages were last told that it goes on.
+    /// When progress was last reported to the waiters in the lane for large messages.
     told: Mutex<Option<Instant>>,
 }
 
@@ -78,7 +78,7 @@ impl Links {
         }
     }
 
-    /// Hands a message to the link to one incarnation of a node; makes the link where there is none.
+    /// Queues a message on the link to one incarnation of a node. Creates the link if needed.
     pub fn push(
         &self,
         to: NodeRef,
@@ -107,7 +107,7 @@ impl Links {
         pushed
     }
 
-    /// Resolves when a lane of the link has room, or the link is no more.
+    /// Waits until a lane of the link has room, or the link has ended.
     pub async fn room(&self, to: NodeRef, lane: Lane) {
         let Some(peer) = self
             .peers
@@ -127,7 +127,7 @@ impl Links {
         }
     }
 
-    /// Members changed: ends the links to all that are gone. Whoever waits there is told so.
+    /// Handles a membership change: ends the links to gone nodes and notifies their waiters.
     pub(super) fn handle_members(&self) {
         let peers: Vec<Arc<Peer>> = self.peers.read().values().cloned().collect();
         for peer in peers {
@@ -135,7 +135,7 @@ impl Links {
         }
     }
 
-    /// A link to a node that is gone would hold what waits there until its publishers give up.
+    /// Without this, a link to a gone node would hold its messages until their publishers time out.
     fn end_if_gone(&self, peer: &Arc<Peer>) {
         if !self.meta.read().is_gone(peer.node) {
             return;
@@ -157,7 +157,7 @@ impl Links {
         peers.values().for_each(|peer| peer.end());
     }
 
-    /// What waits on each link, for metrics.
+    /// The backlog of each link, for metrics.
     pub fn queued(&self) -> Vec<(NodeId, Queued)> {
         self.peers
             .read()
@@ -206,7 +206,7 @@ impl Links {
         let name = self.meta.read().name_of(to.node);
         self.runtime
             .spawn(task.instrument(info_span!("link", to = name)));
-        // Matched before its Down was applied, and here only after the links heard of that.
+        // The message may have been matched before the node's Down, but pushed after the links handled that Down.
         self.end_if_gone(&peer);
         Some(peer)
     }
@@ -224,7 +224,7 @@ impl Peer {
                 .for_each(|(waiter, placed)| waiter.placed(node, placed));
             return;
         }
-        // Each shared delivery looks for another member: others of this thread have their turns meanwhile.
+        // Each shared delivery must find another member. Yield in between, so that other tasks on this thread can run.
         tokio::spawn(async move {
             for (number, (waiter, placed)) in waiters.into_iter().enumerate() {
                 waiter.placed(node, placed);
@@ -235,13 +235,12 @@ impl Peer {
         });
     }
 
-    /// The next frame; none while there is nothing to send.
     fn poll_frame(&self) -> Option<LinkFrame> {
         let mut sender = self.sender.lock();
         let messages = sender.poll_frame();
         let parts: Vec<Part> = sender.poll_part().into_iter().collect();
         let confirmed = sender.confirmed();
-        // Of QoS 0 this is all that is ever heard.
+        // QoS 0 is never acknowledged, so the room that it frees must be detected here.
         let has_room = sender.poll_room();
         drop(sender);
         if has_room {
@@ -272,7 +271,7 @@ impl Peer {
         self.tell(sender, placed, progressed);
     }
 
-    /// Tells all whom a reply concerns, without the lock.
+    /// Releases the lock, then notifies the waiters that a reply affects.
     fn tell(
         &self,
         mut sender: MutexGuard<'_, Sender<Waiter>>,
@@ -299,7 +298,7 @@ impl Peer {
         }
     }
 
-    /// Whether it is time to tell those who wait, there may be many, that others go on.
+    /// Rate-limits the progress reports to waiting publishers, because there may be many of them.
     fn tells_waiting(&self) -> bool {
         let mut told = self.told.lock();
         let is_due = told.is_none_or(|at| at.elapsed() >= WAITING);
@@ -331,11 +330,11 @@ async fn run(peer: Arc<Peer>, network: Network) {
         }
     };
     ended.run_until_cancelled(forever).await;
-    // A push that came between the end and now.
+    // Notify the waiters of any push that raced with the end of the link.
     peer.end();
 }
 
-/// Sends and settles until the stream fails; says why it did.
+/// Sends frames and handles replies until the stream fails. Returns the reason for the failure.
 async fn converse(peer: &Peer, mut stream: OutboundLink, pause: &mut Duration) -> String {
     if stream.peer.incarnation != peer.node.incarnation {
         return format!(
@@ -428,7 +427,7 @@ mod tests {
         )
     }
 
-    /// A link that nobody runs.
+    /// A link without a running task.
     fn peer(node: NodeRef, limits: LinkLimits) -> Arc<Peer> {
         Arc::new(Peer {
             node,
@@ -474,7 +473,7 @@ mod tests {
     #[tokio::test]
     async fn a_push_that_comes_after_the_down_of_its_node_waits_for_nothing() {
         let shutdown = CancellationToken::new();
-        // Both are members, and neither has come Up with incarnation 0, nor ever will.
+        // Node 2 is a member that will never be Up with incarnation 0. Node 3 is not known yet, so it is not gone.
         let meta = Arc::new(a_founded_machine(2));
         let links = Links::new(network(&shutdown).await, meta, shutdown.clone());
         let (gone, on_its_way) = (NodeId(2), NodeId(3));

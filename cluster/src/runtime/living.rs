@@ -1,4 +1,4 @@
-//! The lives of a node: comes Up with a new incarnation, serves until it is declared Down, and begins again.
+//! The life cycle of a node: it comes Up with a new incarnation, serves until it is declared Down, and starts again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,13 +32,13 @@ use crate::link::Receiver;
 use crate::proposer::{Budget, Proposer};
 use crate::raft::Death;
 
-/// How often a node looks whether it has a lease, and asks others whether it is a member where it has had none for as long.
+/// How often a node checks its lease. After this long without a lease, it asks other nodes whether it is still a member.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Pause before a node that could not come Up tries again.
 const AGAIN: Duration = Duration::from_millis(200);
 
 impl Node {
-    /// Lives until the process ends, or says that it leaves: a start behind its last word would be Up and never serve.
+    /// Runs incarnations until shutdown begins. An incarnation after the node's final command would be Up but never serve.
     pub(super) async fn live(self: Arc<Self>, downs: mpsc::Receiver<Condemned>) {
         let time = Arc::clone(self.meta.time());
         self.keep_time(self.meta_group.clone(), time, self.shutdown.clone());
@@ -52,18 +52,18 @@ impl Node {
         if let Err(e) = self.enter().await {
             return self.die(Death::Disk(e.to_string()));
         }
-        // Whoever is where this node was told to look may belong to another cluster, or have moved.
+        // The nodes at the configured addresses may belong to another cluster, or may have moved.
         let looking = Arc::clone(&self);
         tokio::spawn(async move { looking.find_again().await });
         self.progress("waiting for the cluster to take this node in");
         if !self.meta_group.is_initialized().await.unwrap_or(true) {
             self.ask_to_join().await;
         }
-        // A leader may be there before the cluster is founded: an Up before that would be one of a stranger.
+        // A leader may exist before the founding is committed. An Up at that time would come from a non-member.
         if self.founded_without_it().await {
             return self.die_banned(BANNED);
         }
-        // The first was drawn at the start of the process: those who hear it know the newest address by it.
+        // The first incarnation was allocated at process start, because peers use it to recognize the newest address.
         let mut incarnation = self.identity.incarnation();
         loop {
             let me = NodeRef {
@@ -102,8 +102,8 @@ impl Node {
         }
     }
 
-    /// Resolves once others say that this node is no member any more, which nobody would tell it by the log: they are asked
-    /// while it has no lease.
+    /// Resolves once other nodes report this node as banned. A removed node gets no more log entries, so it must ask. It asks
+    /// only while it has no lease.
     async fn outcast(&self) {
         let mut look = beat::interval(LOOK_EVERY);
         let mut unleased = 0;
@@ -116,8 +116,8 @@ impl Node {
         }
     }
 
-    /// Waits until this node's replica knows of the cluster. True = the others say that it is no member any more: nobody would
-    /// ever tell it by the log.
+    /// Waits until the local replica has applied the founding. Returns true if other nodes report this node as banned instead;
+    /// the node would never learn that from the log.
     async fn founded_without_it(&self) -> bool {
         loop {
             tokio::select! {
@@ -129,8 +129,8 @@ impl Node {
         }
     }
 
-    /// After a Down for a cut link: waits until every node that is Up is reached and reaches this one, which another Down of one of
-    /// them ends, too. One way is not enough: it would be taken down again T later.
+    /// After a Down for a cut link, waits until every other node is either Down or connected in both directions. With only one
+    /// direction, this node would be declared Down again after T.
     async fn reach_all(&self) {
         let mut connections = self.network.changes();
         let mut callers = self.network.caller_changes();
@@ -163,7 +163,7 @@ impl Node {
         }
     }
 
-    /// Commits Up, applies it here, and makes all that names the incarnation.
+    /// Commits an Up, waits until it is applied locally, and creates the parts of the new incarnation.
     async fn begin(
         self: &Arc<Self>,
         me: NodeRef,
@@ -241,7 +241,7 @@ impl Node {
         Proposer::start(me, line, budget.clone(), Arc::new(route), shutdown.clone())
     }
 
-    /// Serves until this start is over, then ends everything that belonged to it.
+    /// Serves until this incarnation ends, then stops everything that belonged to it.
     async fn serve(self: &Arc<Self>, life: Arc<Life>, lowest: watch::Sender<u64>) {
         info!(
             node = self.config.node_name,
@@ -280,7 +280,7 @@ impl Node {
         }
     }
 
-    /// Resolves when this node's own replica says that this start is not Up; ends links to others that are not, too.
+    /// Resolves when the local replica no longer lists this incarnation as Up. Until then, ends the links to gone nodes.
     async fn superseded(&self, life: &Life) {
         let mut membership = self.meta.membership();
         loop {
@@ -295,7 +295,7 @@ impl Node {
         }
     }
 
-    /// Runs the duties of leaders for every session group that this node holds, now or later.
+    /// Runs the leader duties for every current and future local replica of a session group.
     fn spawn_session_duties(self: &Arc<Self>, life: &Arc<Life>) -> tokio::task::JoinHandle<()> {
         let (node, life) = (Arc::clone(self), Arc::clone(life));
         tokio::spawn(async move {
@@ -337,7 +337,7 @@ impl Node {
     }
 }
 
-/// The groups whose replica is not the one that was there at the last look: it came, or it went and came back meanwhile.
+/// The groups whose local replica is new since the last check. This includes replicas that were removed and added again.
 fn newcomers(
     running: &mut BTreeMap<GroupId, u64>,
     held: BTreeMap<GroupId, u64>,

@@ -1,5 +1,5 @@
-//! Whether newcomers are where they say. Otherwise one request could put a member that is Down out for ever, by its name, or have the
-//! cluster wait for a node that there is not.
+//! Verifies that a joining node answers at its advertised address. Otherwise a single request could ban a Down member by taking
+//! its name, or make the cluster wait for a node that does not exist.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,28 +10,28 @@ use tokio::sync::watch;
 
 use super::Node;
 
-/// For an answer to a newcomer. It is half of what that one waits for this node's, so that it hears why it is refused.
+/// How long a join request waits for the check. This is half the newcomer's timeout, so it learns why it is rejected.
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
-/// For finding it: its name may take a while to resolve. It asks again meanwhile.
+/// The probe timeout. The newcomer's name may be slow to resolve. The newcomer retries its request in the meantime.
 const FIND_WITHIN: Duration = Duration::from_secs(5);
-/// How long it counts as found.
+/// How long a successful check stays valid.
 const KEPT: Duration = Duration::from_secs(10);
-/// Newcomers at once; further ones ask again.
+/// The maximum number of tracked newcomers. Further newcomers must retry.
 const NEWCOMERS_MAX: usize = 64;
 
-/// Newcomers that are looked for, or were found lately: by id and process.
+/// Newcomers that are being probed or were verified recently, by node id and process.
 #[derive(Debug, Default)]
 pub(super) struct Newcomers(Mutex<BTreeMap<(u64, u64), Newcomer>>);
 
 #[derive(Debug)]
 struct Newcomer {
     since: Instant,
-    /// None = it is looked for.
+    /// `None` while the probe is in flight.
     found: watch::Receiver<Option<bool>>,
 }
 
 impl Node {
-    /// An error = it is not there, or not found yet.
+    /// Verifies a newcomer's address. Fails if the newcomer does not answer there, or if the probe is still in flight.
     pub(super) async fn meet(&self, hello: &Hello) -> Result<(), String> {
         let (name, address) = (&hello.name, &hello.advertise);
         let mut found = self.look_for(hello).ok_or("too many nodes ask to join")?;
@@ -45,11 +45,11 @@ impl Node {
         }
     }
 
-    /// None = too many are looked for.
+    /// Starts a probe or reuses a recent one. Returns `None` if there are too many newcomers.
     fn look_for(&self, hello: &Hello) -> Option<watch::Receiver<Option<bool>>> {
         let who = (hello.node_id, hello.process);
         let mut newcomers = self.newcomers.0.lock();
-        // One that was not found is looked for anew when it asks again.
+        // Forget failed probes, so that the newcomer's next request starts a new probe.
         newcomers.retain(|_, one| one.since.elapsed() < KEPT && *one.found.borrow() != Some(false));
         if let Some(known) = newcomers.get(&who) {
             return Some(known.found.clone());

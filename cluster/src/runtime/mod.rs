@@ -1,5 +1,4 @@
-//! Runs the cores: tasks, timers and calls around them. Everything here is IO and order; what is decided is decided in
-//! the cores.
+//! The tasks, timers and calls that drive the pure cores. This module does the IO and ordering; the cores decide.
 
 mod afar;
 mod asking;

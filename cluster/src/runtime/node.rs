@@ -1,4 +1,4 @@
-//! One node's part in the cluster: what lives as long as the process, and what it is made of.
+//! The cluster state and components of a node that live as long as the process.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,26 +38,26 @@ pub struct Replica {
     pub(super) group: Group,
     pub(super) machine: Arc<GroupMachine>,
     pub(super) leader: Leader,
-    /// Cancelled when this node is to hold it no longer.
+    /// Cancelled when the replica is removed from this node.
     pub(super) stop: CancellationToken,
-    /// Its own: that of the next one of the same group is another.
+    /// A random id that distinguishes this replica from later local replicas of the same group.
     pub(super) token: u64,
 }
 
-/// Log lines that come again for as long as their cause lasts.
+/// Keys of rate-limited log lines, which repeat while their cause lasts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Line {
-    /// The members of a group do not change.
+    /// The membership change of a group is stuck.
     Unchanged(GroupId),
-    /// No cluster is founded, and why.
+    /// A cluster cannot be founded, for this reason.
     NotFounded(String),
-    /// Leadership of meta is to go, as this node has no lease.
+    /// This node gives up the meta leadership because it has no lease.
     MetaGivenUp,
-    /// A replica of a group is to move, to these nodes.
+    /// A group is moving to these nodes.
     Moves(GroupId, Vec<NodeId>),
-    /// A member is to be forgotten.
+    /// A member is being removed.
     Forgotten(NodeId),
-    /// A link of another node is refused.
+    /// A link from this peer was rejected.
     LinkRefused(NodeId),
 }
 
@@ -67,9 +67,9 @@ pub struct Node {
     pub(super) id: NodeId,
     pub(super) identity: Arc<Identity>,
     pub(super) store: Store,
-    /// What all groups of this node share.
+    /// Resources that all groups of this node share.
     pub(super) host: Host,
-    /// Where payloads of long queues are.
+    /// The directory for the payloads of long queues.
     pub(super) payloads: PayloadDir,
     pub(super) network: Network,
     pub(super) meta: Arc<MetaMachine>,
@@ -78,28 +78,28 @@ pub struct Node {
     pub(super) leases: Leases,
     pub(super) lease: Arc<Lease>,
     pub(super) local: Arc<dyn Local>,
-    /// The current start of this node, while it is Up.
+    /// The current incarnation, while the node is Up.
     pub(super) life: RwLock<Option<Arc<Life>>>,
     pub(super) groups: RwLock<BTreeMap<GroupId, Replica>>,
-    /// How clients here get what session groups keep for them.
+    /// Lets local clients read their durable sessions.
     pub(super) afar: Afar,
-    /// Knows whom to ask for a cluster.
+    /// Provides the addresses to probe for a cluster.
     pub(super) discovery: Discovery,
     /// Decides who founds the cluster while this node is empty.
     pub(super) bootstrap: Mutex<Bootstrap>,
     pub(super) newcomers: Newcomers,
-    /// What the node is busy with or lacks, for people.
+    /// What the node is doing or waiting for, as text for operators.
     pub(super) progress: Mutex<String>,
     pub(super) lines: Mutex<LogLimit<Line>>,
-    /// Raised whenever this node comes Up or is no more.
+    /// Incremented whenever an incarnation comes Up or ends.
     pub(super) lives: watch::Sender<u64>,
     pub(super) drains: Drains,
-    /// What it lacked of late, for the log.
+    /// Recent losses of the lease or of a quorum, for logging.
     pub(super) outages: Outages,
-    /// This node was a member, and has left for good.
+    /// This node has left the cluster permanently.
     pub(super) left: AtomicBool,
     pub(super) disk: Disk,
-    /// Cancelled before this node says its last word in the log: no start of it comes Up behind that.
+    /// Cancelled before this node proposes its final command, so that no new incarnation comes Up afterwards.
     pub(super) leaving: CancellationToken,
     pub(super) started_ms: AtomicU64,
     pub(super) shutdown: CancellationToken,
@@ -146,7 +146,7 @@ impl Node {
         &self.leases
     }
 
-    /// The current start, while it is Up.
+    /// The current incarnation, while the node is Up.
     pub(crate) fn life(&self) -> Option<Arc<Life>> {
         self.life.read().clone()
     }
@@ -159,7 +159,7 @@ impl Node {
             if self.life().is_some() && self.lease.held() {
                 return;
             }
-            // The lease follows the Up within a renewal.
+            // Poll for the lease: it arrives with the first renewal after the Up.
             let _ =
                 tokio::time::timeout(std::time::Duration::from_millis(20), lives.changed()).await;
         }
@@ -168,12 +168,12 @@ impl Node {
     /// Resolves when this node has applied a meta index.
     pub(crate) async fn meta_applied(&self, index: u64) {
         if self.meta_group.wait_applied(index).await.is_err() {
-            // The process ends.
+            // The meta group has stopped, so the process is exiting.
             futures::future::pending::<()>().await;
         }
     }
 
-    /// The leader of a group as this node's replica knows it, and where batches for it are handed in here.
+    /// Returns the group's leader according to the local replica, and the local handle that accepts the group's batches.
     pub(super) fn leader_of(&self, group: GroupId) -> (Option<NodeId>, Option<Leader>) {
         if group == GroupId::META {
             return (
@@ -187,7 +187,7 @@ impl Node {
         }
     }
 
-    /// The highest epoch of a session group that this node has seen; none where it holds no replica.
+    /// The highest epoch that this node has seen in a session group, or `None` without a local replica.
     pub(crate) fn last_epoch(&self, group: GroupId) -> Option<u64> {
         let groups = self.groups.read();
         groups
@@ -195,14 +195,14 @@ impl Node {
             .map(|replica| replica.machine.last_epoch())
     }
 
-    /// The state of a session group here, once it has applied an index. None = there is no replica of it.
+    /// Returns a session group's local state once it has applied `index`, or `None` without a local replica.
     pub(crate) async fn replica_at(&self, group: GroupId, index: u64) -> Option<Arc<GroupMachine>> {
         let replica = self.groups.read().get(&group).cloned()?;
         replica.group.wait_applied(index).await.ok()?;
         Some(replica.machine)
     }
 
-    /// The same at once; none, too, where the replica has not applied the index.
+    /// Like `replica_at`, but does not wait: returns `None` if the replica has not applied `index` yet.
     pub(crate) fn replica_beyond(&self, group: GroupId, index: u64) -> Option<Arc<GroupMachine>> {
         let groups = self.groups.read();
         let replica = groups.get(&group)?;
@@ -210,7 +210,7 @@ impl Node {
         is_there.then(|| Arc::clone(&replica.machine))
     }
 
-    /// The replica of a session group here, if there is one.
+    /// The state of a session group's local replica, if there is one.
     pub(crate) fn machine_of(&self, group: GroupId) -> Option<Arc<GroupMachine>> {
         let groups = self.groups.read();
         groups
@@ -218,14 +218,14 @@ impl Node {
             .map(|replica| Arc::clone(&replica.machine))
     }
 
-    /// The session groups with a replica here.
+    /// The states of all local replicas of session groups.
     pub(crate) fn machines(&self) -> Vec<Arc<GroupMachine>> {
         let groups = self.groups.read();
         let machines = groups.values().map(|replica| &replica.machine);
         machines.cloned().collect()
     }
 
-    /// Resolves when this node's replica knows that another node leads the group.
+    /// Resolves when the local replica sees a leader other than `leader`.
     pub(super) fn succeeded(
         &self,
         group: GroupId,
@@ -250,7 +250,7 @@ impl Node {
         }
     }
 
-    /// A node to ask about a group of which this one has no replica, or one that nobody speaks to: another one with each call.
+    /// Picks a random other node with a replica of the group. Used if the local replica is missing or knows no leader.
     pub(super) fn any_replica_of(&self, group: GroupId) -> Option<NodeId> {
         let meta = self.meta.read();
         let members: Vec<NodeId> = match group {
@@ -265,17 +265,17 @@ impl Node {
         others.get(turn % others.len().max(1)).copied()
     }
 
-    /// The process has to end: nothing this node could still do would be right.
+    /// Gives up the lease and raises a fatal error, because this node can no longer act correctly.
     pub(crate) fn die(&self, death: Death) {
         self.lease.retire();
         self.host.fatal.raise(death);
     }
 
-    /// This node is no member any more, and never will be again: its data directory starts no node from now on, as each start
-    /// would draw a higher number and might be taken for a newer one in the end.
+    /// Stops a permanently banned node and marks its data directory as unusable. Otherwise each restart would raise the
+    /// incarnation, until the cluster might mistake it for a newer one.
     pub(super) fn die_banned(&self, why: impl Into<String>) {
         if self.leaving.is_cancelled() {
-            // It is on its way out: what it still proposes behind its last word is refused, too.
+            // During shutdown this is expected: proposals after the node's final command are rejected too.
             return;
         }
         let why = why.into();
@@ -293,17 +293,16 @@ impl Node {
         *self.progress.lock() = what.into();
     }
 
-    /// Whether a line that comes again and again is to be logged now, and for how many times.
+    /// Rate-limits a repeating log line. Returns the number of occurrences if the line should be logged now.
     pub(super) fn is_due(&self, line: Line) -> Option<u64> {
         self.lines.lock().handle(line, Instant::now())
     }
 
-    /// The name of a member, for people; its id where it is none.
+    /// The display name of a member, or the id of a non-member.
     pub(super) fn name_of(&self, id: NodeId) -> String {
         self.meta.read().name_of(id)
     }
 
-    /// Several names in one line.
     pub(super) fn names_of<'a>(&self, ids: impl IntoIterator<Item = &'a NodeId>) -> String {
         let names: Vec<String> = ids.into_iter().map(|id| self.name_of(*id)).collect();
         names.join(", ")
@@ -319,8 +318,8 @@ impl Node {
         }
     }
 
-    /// Tells the network where members are, and writes it down for the next start. Those that are members no more are not
-    /// called again: others may be at their addresses.
+    /// Passes the members' addresses to the network and saves them for the next start. Forgets removed members, because other
+    /// nodes may now use their addresses.
     pub(super) fn take_addresses<'a>(&self, members: impl Iterator<Item = &'a Member>) {
         let mut known: BTreeMap<NodeId, String> = self
             .store
@@ -349,7 +348,7 @@ impl Node {
         if known != before {
             let list: Vec<_> = known.into_iter().collect();
             match self.store.set_addresses(&list) {
-                // It is tried again with the next look at the members.
+                // The next membership check retries the write.
                 Err(e) if e.is_full() => {}
                 Err(e) => self.die(Death::Disk(e.to_string())),
                 Ok(()) => {}
@@ -357,7 +356,7 @@ impl Node {
         }
     }
 
-    /// Wall clock at which this process took up its part, in ms.
+    /// The wall-clock time at which this node started, in ms.
     pub(super) fn started_ms(&self) -> u64 {
         self.started_ms.load(Ordering::Relaxed)
     }

@@ -1,5 +1,5 @@
-//! What this node lacks to serve, for its log: the lease, and quorums of groups. Each begin and each end of an outage is logged, but
-//! no more than one begin a minute for the same thing; the others are counted. The core is pure: `now` is an argument.
+//! Logs the start and end of outages: a lost lease, or a lost quorum of a group. At most one start per minute is logged for each
+//! cause; the others are counted. The core is pure: `now` is an argument.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,38 +15,38 @@ use crate::beat;
 use crate::id::GroupId;
 use crate::log_limit::LogLimit;
 
-/// How often quorums are looked at. One that lacks at two looks is lost: a connection that is made anew is no outage.
+/// How often quorums are checked. A quorum is lost only after two failed checks, so a reconnect is not an outage.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What may be missing.
+/// Something that the node needs in order to serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Need {
     Lease,
-    /// The lease, for so short a time that it was back when it was looked at.
+    /// The lease, for a loss so short that it ended before the next check.
     LeaseAtOnce,
     Quorum(GroupId),
 }
 
-/// An outage that is not over.
+/// An ongoing outage.
 #[derive(Debug, Clone, Copy)]
 struct Outage {
     since: Instant,
-    /// Its begin stands in the log, and so will its end.
+    /// The start was logged, so the end will be logged too.
     logged: bool,
 }
 
-/// What a look comes to.
+/// The log line that a check produces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Line {
-    /// It is missing; how often it was since the last line, this time included.
+    /// An outage has started. Holds the number of outages since the last line, including this one.
     Lost(u64),
-    /// It is there again, after this time.
+    /// The outage has ended after this duration.
     Back(Duration),
-    /// It is there, and was missing so often since the last line, each time but for a moment.
+    /// There is no outage now, but there were this many short ones since the last line.
     WasLost(u64),
 }
 
-/// What is missing now, and what was logged of late.
+/// The ongoing outages and the rate limit for their log lines.
 #[derive(Debug, Default)]
 pub(super) struct Outages(Mutex<Core>);
 
@@ -57,7 +57,7 @@ struct Core {
 }
 
 impl Core {
-    /// It is missing. Says so as often as it is looked at.
+    /// Records that `need` is missing. May be called at every check.
     fn handle_missing(&mut self, need: Need, now: Instant) -> Option<Line> {
         if self.missing.contains_key(&need) {
             return None;
@@ -71,13 +71,13 @@ impl Core {
         times.map(Line::Lost)
     }
 
-    /// It is there, and was missing since the last look. That is apart from outages, so that it does not hide them.
+    /// Records a short lease loss between two checks. It has its own rate limit, so that it cannot hide longer outages.
     fn handle_moment(&mut self, now: Instant) -> Option<Line> {
         let times = self.limit.handle(Need::LeaseAtOnce, now);
         times.map(Line::WasLost)
     }
 
-    /// It is there.
+    /// Records that `need` is available.
     fn handle_there(&mut self, need: Need, now: Instant) -> Option<Line> {
         let outage = self.missing.remove(&need)?;
         outage
@@ -85,7 +85,7 @@ impl Core {
             .then(|| Line::Back(now.saturating_duration_since(outage.since)))
     }
 
-    /// What was not logged when it happened, and may be now.
+    /// Returns a line that the rate limit suppressed earlier and allows now.
     fn poll(&mut self, now: Instant) -> Option<(Need, Line)> {
         let (need, times) = self.limit.poll(now)?;
         let line = match self.missing.get_mut(&need) {
@@ -100,12 +100,12 @@ impl Core {
 }
 
 impl Node {
-    /// The lease is held, and was not for a moment.
+    /// Records that the lease had expired and is held again.
     pub(super) fn note_lease_moment(self: &Arc<Self>) {
         let now = Instant::now();
         let mut core = self.outages.0.lock();
         if core.missing.contains_key(&Need::Lease) {
-            // A long one, which ends.
+            // This is the end of a longer outage that is already recorded.
             drop(core);
             return self.note_lease(true);
         }
@@ -117,7 +117,7 @@ impl Node {
         }
     }
 
-    /// The lease is looked at: whether it is held.
+    /// Records the result of a lease check.
     pub(super) fn note_lease(self: &Arc<Self>, held: bool) {
         let now = Instant::now();
         let mut core = self.outages.0.lock();
@@ -149,7 +149,7 @@ impl Node {
         }
     }
 
-    /// Looks at the quorums of all groups with a replica here, for ever.
+    /// Periodically checks the quorums of all groups with a local replica. Never returns.
     pub(super) async fn watch_quorums(self: Arc<Self>) {
         let mut looks = beat::interval(LOOK);
         let mut lacking: Vec<GroupId> = Vec::new();
@@ -166,7 +166,7 @@ impl Node {
         }
     }
 
-    /// `lost` have had no quorum for a while; who is not `lacking` has one.
+    /// The `lost` groups have had no quorum for two checks. Groups that are not in `lacking` have a quorum now.
     fn note_quorums(self: &Arc<Self>, lost: &[GroupId], lacking: &[GroupId]) {
         let now = Instant::now();
         let (mut begin, mut back, mut after) = (Vec::new(), Vec::new(), Duration::ZERO);

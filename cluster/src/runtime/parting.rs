@@ -1,5 +1,5 @@
-//! What one start of this node knows of messages that are too large for one command. They go into the log in parts, one at a time for
-//! each message, so that what others propose goes between them.
+//! Schedules an incarnation's messages that are too large for one command. They enter the log in parts. Each message has only one
+//! part in flight, so that other proposals can go in between.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,22 +9,22 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::handle::Refused;
 
-/// Messages that go in parts at once; the next ones wait. So at most that many parts of the proposer's window are theirs.
+/// How many messages are sent in parts at once; further messages wait. This limits their share of the proposer's window.
 const AT_ONCE: usize = 3;
-/// How often the publisher of a message that waits for its turn is told that all is well.
+/// How often progress is reported to a publisher whose message waits for its turn.
 const WAITING: Duration = Duration::from_secs(1);
 
-/// Turns and numbers of those that go in parts.
+/// Assigns turns and numbers to large messages.
 pub(crate) struct Parting {
-    /// They go on when nobody waits for them any more: what has begun is in the state of all replicas.
+    /// Runs transfers to the end even if their caller is gone, because all replicas already hold the first parts.
     pub runtime: tokio::runtime::Handle,
     turns: Arc<Semaphore>,
-    /// Number of the last one.
+    /// The last assigned message number.
     last: AtomicU64,
 }
 
 impl Parting {
-    /// Has none. Within the cluster's runtime.
+    /// Must be called inside the cluster's runtime.
     pub fn new() -> Parting {
         Parting {
             runtime: tokio::runtime::Handle::current(),
@@ -33,12 +33,12 @@ impl Parting {
         }
     }
 
-    /// One that no message of this start has had.
+    /// Returns a message number that is unique within this incarnation.
     pub fn next_number(&self) -> u64 {
         self.last.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Waits until a message may go. It goes for as long as it has its turn.
+    /// Waits until a message may be sent. Hold the permit for the whole transfer.
     pub async fn turn(
         &self,
         progressed: &(dyn Fn() + Sync),
@@ -47,7 +47,7 @@ impl Parting {
         loop {
             match tokio::time::timeout(WAITING, &mut turn).await {
                 Ok(turn) => return turn.map_err(|_| Refused::NotServing),
-                // Those before it go on, or this start of the node ends.
+                // The wait is finite: earlier messages complete, or this incarnation ends.
                 Err(_) => progressed(),
             }
         }

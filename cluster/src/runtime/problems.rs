@@ -1,38 +1,38 @@
-//! What is the matter, in words for whoever was woken by it: what comes first stops clients, what comes last can wait. Pure: it
-//! is told what this node knows, which may be old where it does not hear of the others.
+//! Describes the cluster's problems for the operator on call, the most urgent first. This module is pure. Its input is this
+//! node's view, which may be outdated if the node is cut off.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::status::{GroupStatus, NodeStatus, State};
 use crate::id::{GroupId, NodeId};
 
-/// What a node knows when it is asked.
+/// A node's current view of the cluster.
 #[derive(Debug)]
 pub(super) struct View<'a> {
     pub me: NodeId,
     /// Wall clock.
     pub now_ms: u64,
     pub state: State,
-    /// What it is busy with or lacks on its way Up.
+    /// What the node is doing or waiting for before it comes Up.
     pub progress: String,
-    /// What keeps it from finding others.
+    /// The discovery error, if any.
     pub trouble: Option<String>,
-    /// For how long it has not had the lease that it had, in ms.
+    /// The time since the node lost its lease, in ms.
     pub unleased_ms: Option<u64>,
     pub nodes: &'a [NodeStatus],
     pub groups: &'a [GroupStatus],
-    /// Groups whose replica here has not caught up since this start.
+    /// The groups whose local replica has not caught up in this incarnation.
     pub behind: &'a [GroupId],
-    /// Replicas that lack entries of a group that this node leads, and how many.
+    /// Lagging replicas of the groups that this node leads, each with its number of missing entries.
     pub lagging: &'a [(GroupId, NodeId, u64)],
-    /// How many replicas each node still holds, of those that are placed.
+    /// The number of replicas assigned to each node.
     pub replicas: &'a BTreeMap<NodeId, usize>,
-    /// Where the disk of this node is full: the bytes that are free, and those that should be.
+    /// Set if this node's disk is full: the free bytes and the required free bytes.
     pub full: Option<(u64, u64)>,
 }
 
 impl View<'_> {
-    /// One sentence for each; none = nothing is the matter.
+    /// Returns one sentence per problem.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         self.this_node(&mut problems);
@@ -77,7 +77,7 @@ impl View<'_> {
         }
     }
 
-    /// As part of a sentence.
+    /// The reason why this node has no lease, as part of a sentence.
     pub fn why_unleased(&self) -> String {
         let meta = self.groups.iter().find(|group| group.id == GroupId::META);
         if meta.is_some_and(|meta| self.lacks_quorum(meta)) {
@@ -95,7 +95,7 @@ impl View<'_> {
         }
     }
 
-    /// Whether this node reaches too few of its voters.
+    /// Tells whether this node reaches too few of the group's voters.
     pub fn lacks_quorum(&self, group: &GroupStatus) -> bool {
         let missing = self.missing(group);
         match &group.joint {
@@ -104,7 +104,7 @@ impl View<'_> {
         }
     }
 
-    /// Short as a change is, one that was cut off and is not finished costs the group its tolerance.
+    /// Reports voter changes. They are normally short, but an interrupted change reduces the group's fault tolerance.
     fn changing(&self, problems: &mut Vec<String>) {
         let names = |ids: &BTreeSet<NodeId>| {
             let names: Vec<String> = ids.iter().map(|id| self.name(*id)).collect();
@@ -121,7 +121,7 @@ impl View<'_> {
         }
     }
 
-    /// Groups of whose voters this node reaches too few; those that lack the same ones in one sentence.
+    /// Reports groups without a reachable quorum or without a leader.
     fn quorums(&self, problems: &mut Vec<String>) {
         problems.extend(self.lost_quorums(|_| true));
         let groups = self.groups.iter().filter(|group| group.leader.is_none());
@@ -141,7 +141,7 @@ impl View<'_> {
         }
     }
 
-    /// A sentence for groups that lack the same voters, of those that are `meant`.
+    /// Describes the lost quorums of the groups that `meant` selects. Groups that miss the same voters share a sentence.
     pub fn lost_quorums(&self, meant: impl Fn(GroupId) -> bool) -> Vec<String> {
         let mut lacking: BTreeMap<(Vec<NodeId>, Vec<NodeId>), Vec<GroupId>> = BTreeMap::new();
         for group in self.groups.iter().filter(|group| meant(group.id)) {
@@ -221,7 +221,7 @@ impl View<'_> {
         }
     }
 
-    /// Nodes with another T than this one: the longer one of a node and of the leader counts, so that nothing but time is lost.
+    /// Reports nodes with a different T. This only costs time, because the leader uses the longer of its T and the node's T.
     fn times(&self, problems: &mut Vec<String>) {
         let mine = self.nodes.iter().find(|node| node.id == self.me);
         let Some(mine) = mine.map(|me| me.down_after_ms).filter(|ms| *ms > 0) else {
@@ -276,7 +276,7 @@ impl View<'_> {
     }
 }
 
-/// As people say it: the two greatest units.
+/// Formats a duration with its two largest units.
 fn duration(ms: u64) -> String {
     let seconds = ms / 1_000;
     match seconds {
@@ -287,7 +287,7 @@ fn duration(ms: u64) -> String {
     }
 }
 
-/// "the meta group and groups 1-3, 7".
+/// Formats a list of groups, for example "the meta group and groups 1-3, 7".
 pub(super) fn groups_named(groups: &[GroupId]) -> String {
     let all: BTreeSet<u32> = groups.iter().map(|group| group.0).collect();
     let mut ranges: Vec<(u32, u32)> = Vec::new();
@@ -378,7 +378,7 @@ mod tests {
     }
 
     impl Known {
-        /// As node 3 puts it.
+        /// The problems as node 3 reports them.
         fn problems(&self) -> Vec<String> {
             let view = View {
                 me: NodeId(3),
@@ -479,7 +479,7 @@ mod tests {
         assert!(problems[1].contains("cannot connect"), "{problems:?}");
     }
 
-    /// Two of three voters are there, and one of the two that had to agree before is not.
+    /// With node 1 down, the three new voters still have a majority, but the two old voters do not.
     #[test]
     fn voters_that_change_are_named_and_both_have_to_have_a_majority() {
         let mut known = known();

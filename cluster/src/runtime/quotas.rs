@@ -1,5 +1,5 @@
-//! How much a session group may keep, as this node sees it: the limits, less what its replicas of other groups hold and what it is
-//! opening there itself.
+//! Computes the quota of a session group: the configured limits minus the usage of the other groups. That usage comes from the
+//! local replicas and from this node's Opens in flight.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::{Life, Node};
 use crate::group::{Usage, Users, usage_of_open};
 use crate::id::GroupId;
 
-/// An Open under way: what it may add counts until this is dropped.
+/// Reserves quota for an Open in flight, until it is dropped.
 pub struct Opening {
     users: Arc<Users>,
     user: Option<Arc<str>>,
@@ -32,8 +32,8 @@ impl Drop for Opening {
 }
 
 impl Node {
-    /// What a group may keep of all clients, and of those of a user. The group itself knows what it has; groups without a replica here
-    /// are not seen.
+    /// The quota of a group, for all clients and for one user. The group accounts for its own usage. Stored data of groups
+    /// without a local replica is not counted.
     pub(crate) fn limits_of(&self, life: &Life, group: GroupId, user: Option<&str>) -> Limits {
         let max = self.config().kept;
         let (mut all, mut of_user) = (max.all, max.user);

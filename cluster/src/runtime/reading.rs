@@ -1,4 +1,4 @@
-//! What other nodes read of the sessions that session groups keep: they serve clients of groups of which they have no replica.
+//! Serves reads of durable sessions to nodes that have no replica of their client's group.
 
 use std::io;
 use std::sync::Arc;
@@ -16,18 +16,18 @@ use super::node::{Node, Replica};
 use crate::group::{GroupState, KeptCopy, SessionNo};
 use crate::id::{GroupId, NodeId};
 
-/// Copies of one answer, and their bytes: consensus shares the stream with it.
+/// The limits of one response: copies and bytes. Responses share the stream with consensus.
 const COPIES: (usize, u64) = (256, 64 << 10);
-/// A larger payload comes in pieces of this size, each in an answer of its own.
+/// Larger payloads are sent in pieces of this size, one piece per response.
 const PIECE_BYTES: usize = 256 << 10;
-/// Bytes of the subscriptions of one answer, but for the last one.
+/// The byte limit for the subscriptions in one response, not counting the last subscription.
 const SUBSCRIPTIONS_BYTES: usize = 64 << 10;
-/// After this time a question for news is answered without any: so the caller knows that there is somebody.
+/// A long poll for news gets an empty response after this time, so the caller knows that this node is alive.
 pub(super) const NEWS_EVERY: Duration = Duration::from_secs(5);
-/// How long the replica may take to apply what the caller has seen.
+/// How long the replica may take to apply the index that the caller has seen.
 pub(super) const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 
-/// Answers a node about its clients.
+/// Answers another node's request about the sessions of its clients.
 pub(super) async fn read_sessions(node: Arc<Node>, from: NodeId, request: SessionsRequest) -> Body {
     let group = GroupId(request.group);
     let replica = node.groups.read().get(&group).cloned();
@@ -69,7 +69,7 @@ pub(super) async fn read_sessions(node: Arc<Node>, from: NodeId, request: Sessio
     })
 }
 
-/// None = the client was opened elsewhere since, or its session is over.
+/// Returns `None` if the client has a newer connection, or if its session has ended.
 fn session_of(state: &GroupState, client: &[u8], epoch: u64) -> Option<SessionNo> {
     let client = state.client(client)?;
     client.session.filter(|_| client.epoch == epoch)

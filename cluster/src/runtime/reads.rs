@@ -1,4 +1,4 @@
-//! ReadIndex of the meta group for whoever asks on this node: one under way at a time, for all that asked before it began.
+//! Batches ReadIndex requests to the meta group. One round is in flight at a time, for all requests made before it started.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const QUEUE: usize = 4_096;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(20);
 
-/// Where to ask. Cheap to clone.
+/// A handle to the ReadIndex task. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Reads {
     asks: mpsc::Sender<oneshot::Sender<u64>>,
@@ -30,7 +30,7 @@ impl Reads {
         Reads { asks }
     }
 
-    /// A meta index that the leader confirmed by a quorum round begun after this call.
+    /// Returns a meta index that the leader confirmed in a quorum round that started after this call.
     pub async fn read_index(&self) -> Result<u64, Refused> {
         let (ask, answer) = oneshot::channel();
         self.asks.send(ask).await.map_err(|_| Refused::NotServing)?;
@@ -56,7 +56,7 @@ async fn run(node: Arc<Node>, mut waiting: mpsc::Receiver<oneshot::Sender<u64>>)
     }
 }
 
-/// An index of a group that its leader confirmed by a quorum round begun after this call; none where that cannot be had now.
+/// Returns an index that the group's leader confirmed in a quorum round that started after this call, or `None` on failure.
 pub(super) async fn read_index(node: &Node, group: &Group) -> Option<u64> {
     let leader = group.status().leader?;
     if leader == node.id() {

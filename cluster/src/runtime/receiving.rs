@@ -1,5 +1,5 @@
-//! What other nodes send over their links to this one: taken while this node has the lease, from the newest connection of a
-//! node that is there, and from nobody else.
+//! Receives messages on the links from other nodes. Messages are accepted only while this node holds its lease, and only from the
+//! newest connection of a node that is not gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::id::NodeRef;
 use crate::link::{Arrival, Connection, Keeps, Receiver, Resumed, bytes_of, received_bytes};
 use crate::net::{InboundLink, PeerIdentity};
 
-/// How long a link may say nothing after its handshake: its first frame is under way by then.
+/// The timeout for a link's first frame, which the sender writes right after the handshake.
 const FIRST_FRAME_MAX: Duration = Duration::from_secs(10);
 
-/// Receives publishes of one node until the stream ends, the node is gone, or has another connection.
+/// Receives publishes from one node until the stream ends, or the node is gone or opens a newer connection.
 pub(super) async fn receive(node: Arc<Node>, from: PeerIdentity, mut link: InboundLink) {
     let refuse = |why: String| LinkReply {
         refused: why,
@@ -74,7 +74,7 @@ pub(super) async fn receive(node: Arc<Node>, from: PeerIdentity, mut link: Inbou
             return;
         };
         if !settled.is_empty() {
-            // All of these were delivered before.
+            // The settled messages were all delivered earlier, so this acknowledgement covers them.
             reply.acked = life.receiver.lock().last(sender);
             reply.settled = settled;
         }
@@ -85,8 +85,8 @@ pub(super) async fn receive(node: Arc<Node>, from: PeerIdentity, mut link: Inbou
     }
 }
 
-/// Waits while this node has no lease: its clients may be elsewhere by now and must get nothing more here, least of all
-/// what waited in a socket while the node was frozen. False where this start of the node is over.
+/// Waits while this node has no lease. Its clients may have moved and must get no more messages here, especially not those that
+/// waited in a socket while the node was frozen. Returns false if this incarnation has ended.
 async fn under_lease(node: &Node, life: &Life) -> bool {
     if !node.lease.held() {
         tokio::select! {
@@ -109,19 +109,19 @@ fn judge_link(node: &Node, life: &Life, sender: NodeRef, to: u64) -> Result<(), 
     if !meta.members().contains_key(&sender.node) {
         return Err("it is from no member".to_owned());
     }
-    // One that is higher than recorded is not gone: this replica has not applied its Up yet.
+    // An incarnation above the recorded one is not gone: the local replica has not applied its Up yet.
     if meta.is_gone(sender) {
         return Err(gone());
     }
     Ok(())
 }
 
-/// A connection begins. Returns the first reply, too.
+/// Registers a new connection and returns it with the first reply.
 fn accept(node: &Node, life: &Life, sender: NodeRef) -> Result<(Caller, LinkReply), String> {
     let keeps = life.keeps_of(sender).ok_or_else(gone)?;
     let name = node.name_of(sender.node);
     let (from, first) = Caller::begin((sender, name), keeps, &life.receiver.lock());
-    // It may have gone just before there was a connection to be ended.
+    // Check again: a Down just before the registration found no connection to close.
     if node.meta.read().is_gone(sender) {
         return Err(gone());
     }
@@ -132,17 +132,17 @@ fn gone() -> String {
     "it is from a node that is down or superseded".to_owned()
 }
 
-/// None = this stream is over.
+/// Delivers a frame. Returns `None` if the stream must close.
 fn deliver(node: &Node, life: &Life, from: &Caller, frame: LinkFrame) -> Option<LinkReply> {
     let mut receiver = life.receiver.lock();
-    // What was on its way when it went comes too late: its wills may be out.
+    // Drop late frames from a gone node, because the wills of its clients may already be published.
     if node.meta.read().is_gone(from.sender) {
         return None;
     }
     from.deliver(&mut receiver, &*node.local, frame)
 }
 
-/// One connection of another node.
+/// One link connection from another node.
 struct Caller {
     sender: NodeRef,
     name: String,
@@ -151,7 +151,7 @@ struct Caller {
 }
 
 impl Caller {
-    /// Begins one. The first reply says what came of all that earlier ones brought.
+    /// Starts a connection. The first reply reports the outcome of the messages from earlier connections.
     fn begin(
         (sender, name): (NodeRef, String),
         keeps: Arc<Keeps>,
@@ -178,14 +178,14 @@ impl Caller {
         (from, first)
     }
 
-    /// None = this stream is over: there is a newer one, or none should be, or something is missing.
+    /// Returns `None` if the stream must close: a newer connection exists, the sender is gone, or data is missing.
     fn deliver(
         &self,
         receiver: &mut Receiver,
         local: &dyn Local,
         frame: LinkFrame,
     ) -> Option<LinkReply> {
-        // It waited for the lease, perhaps: what it holds comes again on the newer connection, which was told of all before.
+        // The frame may have waited for the lease. A newer connection knows what was delivered, and resends the rest.
         if !self.keeps.handle_frame(&self.connection, frame.confirmed)
             || !receiver.takes_from(self.sender)
         {
@@ -219,7 +219,7 @@ impl Caller {
                     }
                 }
                 Arrival::Repeat => {
-                    // Acknowledged again below, so this has to be said again, too.
+                    // The duplicate is acknowledged again below, so `not_placed` must be repeated too.
                     if self.keeps.is_not_placed(sequence) {
                         reply.not_placed.push(sequence);
                     }
@@ -255,7 +255,7 @@ mod tests {
         incarnation: 1,
     };
 
-    /// Clients that take all but shared messages.
+    /// A fake broker that places every message except shared ones.
     #[derive(Default)]
     struct Clients(Mutex<Vec<String>>);
 
@@ -341,7 +341,7 @@ mod tests {
     fn a_former_connection_delivers_nothing_once_the_next_has_begun() {
         let mut rig = Rig::default();
         let (old, _) = rig.connect();
-        // In hand while the lease is gone. The other node loses the connection meanwhile.
+        // This frame waits for the lease. Meanwhile the sender loses the connection.
         let frame = || vec![shared(1, "share"), message(2, "plain"), message(0, "zero")];
         let (new, first) = rig.connect();
         assert_eq!(first.acked, 0);

@@ -1,6 +1,6 @@
-//! Kicks between nodes that cannot reach each other, passed on in lease answers by the leader of meta. All of it is what nodes want
-//! by their last renewals, so that what is not wanted any more is forgotten; lost with the leadership, as the node that wants a
-//! kick repeats it.
+//! The meta leader relays kicks in lease answers between nodes that cannot reach each other. The state reflects only each node's
+//! last renewal, so kicks that are no longer requested are forgotten. A change of leader loses the state. That is safe, because
+//! the requesting node repeats its kicks.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +8,19 @@ use flotte_proto::{Kick, RenewRequest};
 
 use crate::id::NodeId;
 
-/// Kicks that one node may have under way here.
+/// The maximum number of pending kicks per node.
 const EACH_MAX: usize = 256;
 
-/// What is wanted, and what of it is done.
 #[derive(Debug, Default)]
 pub(super) struct Relay {
-    /// By the node that wants them; to be carried out by their `node_id`.
+    /// Kicks by requesting node. A kick's `node_id` names the node that must execute it.
     wanted: BTreeMap<NodeId, Vec<Kick>>,
-    /// Carried out, and still wanted by someone; told to everyone.
+    /// Executed kicks that some node still requests. They are reported to all nodes.
     kicked: Vec<Kick>,
 }
 
 impl Relay {
-    /// A renewal came: takes the kicks that its node wants and those that it carried out.
+    /// Takes the requested kicks and the executed kicks from a renewal.
     pub fn take(&mut self, request: &mut RenewRequest) {
         let node = NodeId(request.node_id);
         let mut wanted = std::mem::take(&mut request.kicks);
@@ -42,13 +41,13 @@ impl Relay {
         self.forget();
     }
 
-    /// Members changed: what nodes wanted that are no more is forgotten.
+    /// Forgets the requests of nodes that are no longer Up.
     pub fn keep(&mut self, is_up: impl Fn(NodeId) -> bool) {
         self.wanted.retain(|node, _| is_up(*node));
         self.forget();
     }
 
-    /// For a node to carry out.
+    /// The kicks that `node` must execute.
     pub fn for_node(&self, node: NodeId) -> Vec<Kick> {
         let mut kicks: Vec<Kick> = Vec::new();
         for kick in self.wanted.values().flatten() {
@@ -60,7 +59,7 @@ impl Relay {
         kicks
     }
 
-    /// For everyone, as who wants to know may be more than one.
+    /// The executed kicks. All nodes get them, because several nodes may wait for the same kick.
     pub fn kicked(&self) -> Vec<Kick> {
         self.kicked.clone()
     }

@@ -1,5 +1,5 @@
-//! The replicas of session groups on this node: started where one is placed here, stopped where it is not any more; and, where
-//! this node leads a group, its members changed to those that should be.
+//! Starts and stops the local replicas of session groups according to the placement. If this node leads a group, it also changes
+//! the group's members to match the placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,30 +19,30 @@ use crate::meta::Placed;
 use crate::net::Haste;
 use crate::raft::{Death, Group, GroupConfig, InitializeError, NodeInfo};
 
-/// How often the members of groups are compared with what they should be, besides every change in meta.
+/// How often the members of groups are compared with the placement. Every membership change in meta also triggers a check.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// The same while a group that this node leads is on its way.
+/// The check interval while a group that this node leads is moving.
 const LOOK_SOON: Duration = Duration::from_millis(20);
-/// The same while this node, which is Up, has no lease.
+/// The check interval while this node is Up but has no lease.
 const LOOK_UNLEASED: Duration = Duration::from_millis(100);
-/// How long a node leads groups on without a lease.
+/// How long a node keeps leading groups without a lease.
 const UNLEASED_MAX: Duration = Duration::from_millis(250);
-/// How often it tries to give them to others: they may have none either, and give them back.
+/// The maximum number of handover attempts. The other nodes may have no lease either, and hand the groups back.
 const GIVEN_UP_MAX: u32 = 3;
-/// Entries that a replica may lack and counts as caught up.
+/// A replica counts as caught up if it lags by at most this many entries.
 pub(super) const LAG_MAX: u64 = 1_000;
 
-/// How long a node that is Up has had no lease, and what it did about it.
+/// Tracks how long an Up node has had no lease, and its handover attempts.
 #[derive(Debug, Default)]
 struct Unleased {
     since: Option<Instant>,
     given_up: u32,
-    /// When it last tried to give up meta.
+    /// The time of the last attempt to hand over the meta group.
     meta_given_up: Option<Instant>,
 }
 
 impl Unleased {
-    /// Whether what this node leads is to be led by others.
+    /// Tells whether this node should hand over its session groups now.
     fn handle_look(&mut self, is_leased: bool, now: Instant) -> bool {
         if is_leased {
             *self = Self::default();
@@ -54,7 +54,7 @@ impl Unleased {
         is_due
     }
 
-    /// Whether meta is to be led by another node, if this one leads it: each time that `patience` has passed once more.
+    /// Tells whether this node should hand over the meta group now. Returns true once per `patience` without a lease.
     fn handle_meta_look(&mut self, patience: Duration, now: Instant) -> bool {
         let Some(since) = self.meta_given_up.or(self.since) else {
             return false;
@@ -68,7 +68,7 @@ impl Unleased {
 }
 
 impl Node {
-    /// Holds the replicas that are placed on this node, and has the groups that it leads follow their placement.
+    /// Keeps the local replicas, and the members of the groups that this node leads, in line with the placement.
     pub(super) async fn run_groups(self: Arc<Self>) {
         let mut membership = self.meta.membership();
         let mut unleased = Unleased::default();
@@ -89,8 +89,8 @@ impl Node {
             }
             self.clear_leftovers(&placement).await;
             let is_leased = self.life().is_none() || self.lease.held();
-            // A node that went for a cut link, or lost its lease, is not reached by one that is Up, whose clients would wait for it
-            // and who would not hear that a client of its own is elsewhere: others lead then.
+            // After a cut link or a lost lease, some Up node cannot reach this node. Its clients would wait for this leader, and
+            // it would not learn when they are taken over. So other nodes must lead.
             let is_cut = members.get(&self.id).is_some_and(|me| me.cut && !me.up);
             let is_lost = unleased.handle_look(is_leased, Instant::now());
             if self.is_draining() || self.disk.sends_on() {
@@ -119,8 +119,8 @@ impl Node {
         }
     }
 
-    /// The leader of meta declares everyone Down but itself. Where it has no lease though a quorum answers it, as its own replica stays
-    /// behind, every SUBACK would wait for it: another one leads then.
+    /// Hands over the meta group if this leader has a quorum but no lease, which means that its own replica lags. The meta leader
+    /// never declares itself Down, so every SUBACK would wait for it.
     async fn give_up_meta(&self) {
         if !self.meta_group.is_leader() {
             return;
@@ -144,7 +144,7 @@ impl Node {
         let is_placed = placed.members.contains(&self.id);
         match held {
             None if is_placed => self.start_replica(id, placed).await,
-            // While the group moves, whoever goes still takes part.
+            // An outgoing replica still takes part until the move is finished.
             Some(replica) if !is_placed && !placed.moving => {
                 info!(group = %id, "its replica here is no more");
                 self.groups.write().remove(&id);
@@ -153,7 +153,7 @@ impl Node {
                     life.caught_up.send_if_modified(|all| all.remove(&id));
                 }
                 replica.stop.cancel();
-                // With a snapshot of now it is not far behind should it come back here. Its log goes once it has stopped.
+                // A fresh snapshot helps the replica catch up if it returns. Its log is deleted after it has stopped.
                 if !self.disk.is_full()
                     && let Err(error) = replica.group.compact().await
                 {
@@ -175,9 +175,9 @@ impl Node {
         let group = group.await.map_err(|e| e.to_string())?;
         let is_first = placed.first.contains(&self.id);
         if is_first && !group.is_initialized().await.map_err(|e| e.to_string())? {
-            // All first members initialise with exactly the same list; that of a node that lost its disk has another id.
+            // All initial members use exactly the same list. A node that lost its disk has a new id, so it is not listed.
             match group.initialize(self.infos(&placed.first)).await {
-                // Another of its members was faster and has reached this one.
+                // `NotEmpty` means that another member was faster and has already contacted this replica.
                 Ok(()) | Err(InitializeError::NotEmpty) => {}
                 Err(e) => return Err(e.to_string()),
             }
@@ -199,7 +199,7 @@ impl Node {
             token: rand::random(),
         };
         self.groups.write().insert(id, replica);
-        // Whoever watches for new groups looks again.
+        // Wake the tasks that watch for new replicas.
         self.meta.touch_membership();
         Ok(())
     }
@@ -213,9 +213,8 @@ impl Node {
         ids.iter().map(info).collect()
     }
 
-    /// Changes the members of a group that this node leads to those that should be: new ones get the log first, then they
-    /// vote, then the others go. Each step is a commit of the group; it is looked at again until all is done. Says whether
-    /// there is something left to do here soon.
+    /// Takes one step to match a led group's members to its placement. New members first get the log, then become voters; then
+    /// the old members are removed. Each step is a commit of the group. Returns true if the caller should call again soon.
     async fn follow(
         &self,
         id: GroupId,
@@ -234,9 +233,9 @@ impl Node {
         if status.leader != Some(self.id) || is_there && !placed.moving {
             return false;
         }
-        // A commit may take as long as there is no quorum, and other groups shall not wait for this one.
+        // Without a quorum, a commit would wait forever and block the other groups.
         let limit = self.config.barrier_max();
-        // A later placement may be on its way here; after a start this one may be very old.
+        // A newer placement may be committed already. After a restart, the local placement may be very old.
         let is_current = tokio::time::timeout(limit, self.is_placed_so(id, placed));
         if is_current.await != Ok(true) {
             return false;
@@ -257,7 +256,7 @@ impl Node {
         goes_on
     }
 
-    /// Whether this is the placement of a group still, by all that was committed until now.
+    /// Checks with a ReadIndex that `placed` is still the group's committed placement.
     async fn is_placed_so(&self, id: GroupId, placed: &Placed) -> bool {
         let Some(life) = self.life() else {
             return false;
@@ -277,7 +276,7 @@ impl Node {
         };
         let told = life.propose_meta(meta_command::Command::Settled(settled));
         if let Ok(Ok((index, _))) = tokio::time::timeout(self.config.barrier_max(), told).await {
-            // So that it is not told again.
+            // Wait for the local replica, so that the next check does not propose this again.
             self.meta_applied(index).await;
         }
     }

@@ -1,5 +1,5 @@
-//! Retained messages on their way into the log. A payload that is too large for one command goes there in parts, one at a
-//! time for each message, so that what others propose goes between them.
+//! Proposes retained messages. A payload that is too large for one command enters the log in parts. Each message has only one
+//! part in flight, so that other proposals can go in between.
 
 use std::sync::Arc;
 
@@ -14,12 +14,12 @@ use super::node::Node;
 use crate::assemblies::cut;
 use crate::handle::{Progress, Refused};
 
-/// Bytes of the properties of a message, which go in one command: the leader takes no batch of 6 MiB.
+/// The byte limit for a message's properties. They must fit into one command, and the leader rejects batches of 6 MiB.
 pub(crate) const PROPERTIES_MAX: usize = 5 << 20;
-/// What became of a message, at its meta index.
+/// The meta index and the result of a retained message.
 pub(crate) type Outcome = Result<(u64, retain_reply::Result), Refused>;
 
-/// Proposes a message as one command, in order of the calls. Resolves once it is applied on this node.
+/// Proposes a message as one command, in call order. Resolves once this node has applied it.
 pub(crate) fn propose(
     node: &Arc<Node>,
     life: &Life,
@@ -34,7 +34,7 @@ pub(crate) fn propose(
     })
 }
 
-/// Proposes a message with its payload in parts, beginning when this is polled first. Resolves as [`propose`].
+/// Proposes a message with its payload in parts, starting at the first poll. Resolves like [`propose`].
 pub(crate) fn propose_in_parts(
     node: Arc<Node>,
     life: Arc<Life>,
@@ -54,7 +54,7 @@ pub(crate) fn propose_in_parts(
     })
 }
 
-/// One message that goes in parts.
+/// The transfer of one large message.
 struct Going {
     node: Arc<Node>,
     life: Arc<Life>,
@@ -74,7 +74,7 @@ impl Going {
             messages_max: retain.messages_max,
             bytes_max: retain.bytes_max,
         };
-        // Of what this replica knows has no room nothing is sent. The state has the last word.
+        // Send nothing if the local replica already shows no room. The state machine makes the final decision.
         let has_room = self.node.meta().read().has_room_for(&begin);
         let number = self.life.retaining.next_number();
         if has_room.unwrap_or(false) && self.send(number, begin, payload).await? {
@@ -84,7 +84,7 @@ impl Going {
         refuse(&self.node, &self.life, retain).await
     }
 
-    /// False = there is no room for it.
+    /// Sends all parts. Returns false if there is no room for the message.
     async fn send(&self, number: u64, begin: RetainBegin, payload: Bytes) -> Result<bool, Refused> {
         let (mut begin, mut offset) = (Some(begin), 0);
         for data in cut(payload) {
@@ -112,8 +112,8 @@ impl Going {
     }
 }
 
-/// What the limits refuse: where its publisher does not hear of it, what was retained before goes, and nothing takes its
-/// place.
+/// Rejects a message that exceeds the limits. If the publisher does not learn of the rejection (`evict`), the topic's previous
+/// retained message is deleted.
 pub(crate) fn refuse(
     node: &Arc<Node>,
     life: &Life,

@@ -1,4 +1,4 @@
-//! Runs the [`Duties`] of the leader of a session group: tells them what happens, and does what they say.
+//! Runs the [`Duties`] of a session group's leader: passes events to them and executes their orders.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,10 +17,10 @@ use crate::group::FiredWill;
 use crate::handle::WillPlaced;
 use crate::id::{GroupId, NodeRef};
 
-/// How late a timer may be.
+/// The maximum delay of a timer.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The duties for one group during one start of this node.
+/// Runs the duties for one group during one incarnation.
 pub(super) struct DutiesTask {
     pub node: Arc<Node>,
     pub life: Arc<Life>,
@@ -29,12 +29,12 @@ pub(super) struct DutiesTask {
     pub shutdown: CancellationToken,
 }
 
-/// Orders that are under way.
+/// Orders in flight.
 type UnderWay = FuturesUnordered<BoxFuture<'static, Step>>;
 
 enum Step {
     Done(Done),
-    /// A will is on all its ways, and not at the end of them.
+    /// A will is routed, but not yet placed everywhere.
     Sent(u64, WillPlaced),
 }
 
@@ -78,7 +78,7 @@ impl DutiesTask {
         }
     }
 
-    /// Only the leader acts, only while its node is Up and under its lease.
+    /// Only the leader acts, and only while its node is Up and holds the lease.
     fn serves(&self) -> bool {
         self.replica.group.status().leader == Some(self.node.id()) && self.node.lease().held()
     }
@@ -89,7 +89,7 @@ impl DutiesTask {
 
     fn poll(&self, duties: &mut Duties, began: Instant) -> Vec<Order> {
         let meta = self.node.meta();
-        // By one clock: those of two groups may differ.
+        // Take both times from the meta group, because the state times of two groups may differ.
         let meta_now_ms = meta.time().now_ms();
         let open_ms = meta_now_ms.saturating_sub(meta.read().open_since_ms());
         let now_ms = self.replica.machine.time().now_ms();
@@ -109,9 +109,9 @@ impl DutiesTask {
         duties.poll_tick(&state, meta.routes(), now_ms)
     }
 
-    /// Begins to do what is to be done. None = nobody waits for it.
+    /// Starts an order. Returns `None` if its completion needs no report.
     fn begin(&self, order: Order) -> Option<BoxFuture<'static, Step>> {
-        // Where a proposal fails, this start of the node is over.
+        // Proposal errors are ignored: they mean that this incarnation has ended.
         match order {
             Order::Propose(commands) => {
                 let commands = commands.into_iter();
@@ -151,7 +151,7 @@ impl DutiesTask {
     fn publish(&self, will_key: WillKey, fired: FiredWill) -> BoxFuture<'static, Step> {
         let key = will_key.key;
         let machine = Arc::clone(&self.replica.machine);
-        // Its client may be back since: another node publishes it then.
+        // If the client has reconnected in the meantime, its new node publishes the will.
         let wanted = move || {
             let now = machine.time().now_ms();
             machine.read().outbox().is_left_to_leader(key, now)

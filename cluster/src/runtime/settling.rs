@@ -1,5 +1,5 @@
-//! What clients have acknowledged of the queues that session groups keep for them: gathered for a moment and told the groups in few
-//! commands. What is lost of it is sent again, which QoS 1 allows; QoS 2 goes on only once its group knows.
+//! Batches the clients' acknowledgements for replicated queues into few commands. If an acknowledgement is lost, the message is
+//! sent again, which QoS 1 allows. A QoS 2 delivery continues only after the group's commit.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -18,38 +18,38 @@ use super::life::Life;
 use crate::group::Follower;
 use crate::id::GroupId;
 
-/// How long acknowledgements are gathered: each command costs every replica. The owner may send on meanwhile, up to its reach.
+/// The batching delay; each command is work for every replica. Meanwhile a connection may keep sending, up to its reach.
 const GATHER: Duration = Duration::from_millis(50);
-/// The same where a group gives a member of a shared subscription more only once it knows of them.
+/// The batching delay for shared subscriptions. It is shorter, because a member gets more messages only after the commit.
 const GATHER_SHARED: Duration = Duration::from_millis(10);
-/// So many runs make one command.
+/// A batch with this many runs is proposed at once.
 const RUNS_MAX: usize = 4_096;
 
-/// What the groups do not know yet.
+/// Acknowledgements that are not proposed yet.
 #[derive(Default)]
 pub(crate) struct Settling {
     groups: BTreeMap<GroupId, Mutex<Unsettled>>,
-    /// There is something.
+    /// Signals a new acknowledgement.
     news: Notify,
-    /// It may wait for less than others.
+    /// Signals that the shorter delay for shared subscriptions applies.
     shared: Notify,
-    /// Somebody waits for it.
+    /// Signals that the batch must be proposed at once.
     urgent: Notify,
 }
 
 #[derive(Default)]
 struct Unsettled {
-    /// Bounded by what is under way to clients.
+    /// Bounded by the messages in flight to clients.
     clients: HashMap<Whose, Runs, RandomState>,
-    /// Tells who waits for what was proposed before.
+    /// The task that notifies the waiters of the previous batch.
     telling: Option<JoinHandle<()>>,
     runs: usize,
 }
 
-/// Whose copies they are.
+/// Identifies the connection and the queue that acknowledgements belong to.
 #[derive(PartialEq, Eq, Hash)]
 struct Whose {
-    /// As a member of this shared subscription; empty = of its own queue.
+    /// The shared subscription, or empty for the client's own queue.
     share: Bytes,
     client: Bytes,
     epoch: u64,
@@ -58,11 +58,11 @@ struct Whose {
 #[derive(Default)]
 struct Runs {
     runs: Vec<SettledRun>,
-    /// How many of its own queue these are.
+    /// The number of copies in `runs`. Counted only for the client's own queue.
     copies: usize,
-    /// QoS 2 messages that the client has, and who sends their PUBREL.
+    /// The QoS 2 messages that the client has received, and the connection that sends their PUBREL.
     received: Option<(Vec<u64>, Weak<dyn Follower>)>,
-    /// Retained messages that the client has.
+    /// The progress of retained replays.
     replayed: Vec<Replayed>,
 }
 
@@ -74,7 +74,8 @@ impl Settling {
         }
     }
 
-    /// Notes what became of messages of one connection, which may be `reach` ahead of its group. `follower` hears when its group knows of those received.
+    /// Records message outcomes for a connection, which may send `reach` messages ahead of its group. `follower` is notified once
+    /// the group has committed the received QoS 2 messages.
     pub fn add(
         &self,
         group: GroupId,
@@ -97,7 +98,7 @@ impl Settling {
             .or_default();
         let before = runs.runs.len();
         runs.copies += settled.len();
-        // Else the client would soon wait for the end of the gathering, and what it has acknowledged would fill its queue.
+        // Propose at half the reach. Otherwise the client would stall, and acknowledged messages would fill its queue.
         let mut is_urgent = runs.copies >= reach as usize / 2;
         for (sequence, fate) in settled {
             runs.push(*sequence, *fate);
@@ -119,7 +120,7 @@ impl Settling {
         }
     }
 
-    /// Notes how far replays of one connection are.
+    /// Records the progress of a connection's retained replays.
     pub fn add_replayed(
         &self,
         group: GroupId,
@@ -144,7 +145,7 @@ impl Settling {
 }
 
 impl Settling {
-    /// Notes what became of a message that a member of a shared subscription was given. The group waits for that where it is `urgent`.
+    /// Records the outcome of a shared message. `is_urgent` skips the batching delay, because the group is waiting.
     pub fn add_shared(
         &self,
         group: GroupId,
@@ -193,7 +194,7 @@ impl Runs {
 }
 
 impl Life {
-    /// Tells the groups until this start of the node is over.
+    /// Proposes batches until this incarnation ends.
     pub(super) async fn run_settling(self: Arc<Self>) {
         let shutdown = self.shutdown.clone();
         let forever = async {
@@ -215,12 +216,12 @@ impl Life {
         shutdown.run_until_cancelled(forever).await;
     }
 
-    /// Proposes what is gathered for a group, before whatever is proposed next.
+    /// Proposes a group's pending acknowledgements now, ahead of any later command.
     pub(crate) fn settle_now(&self, group: GroupId) {
         let Some(unsettled) = self.settling.groups.get(&group) else {
             return;
         };
-        // Held meanwhile, so that what is told of a client comes in order.
+        // Hold the lock while proposing, so that a client's acknowledgements stay in order.
         let mut unsettled = unsettled.lock();
         if unsettled.clients.is_empty() {
             return;
@@ -256,11 +257,11 @@ impl Life {
             if let Some(telling) = telling {
                 let _ = telling.await;
             }
-            // Else this start of the node is over.
+            // An error means that this incarnation has ended.
             let Ok(Ok(reply)) = reply.map(|(_, reply)| SettleReply::decode(reply)) else {
                 return;
             };
-            // The next connection may have sent the message again: behind a PUBREL the client would take it for a new one.
+            // No PUBREL after a takeover: the next connection may have resent the message, which would then look new.
             waiting.retain(|(place, _)| reply.elsewhere.binary_search(place).is_err());
             for (_, (sequences, follower)) in waiting {
                 if let Some(follower) = follower.upgrade() {

@@ -1,5 +1,5 @@
-//! What the leader of a session group does for the shared subscriptions that it keeps: takes QoS 2 messages into the sessions of the members
-//! chosen for them, ends the membership of clients whose session has ended in another group, and keeps the routes right. It begins anew on
+//! The duties of a session group's leader for its shared subscriptions. The leader moves QoS 2 messages into the sessions of the
+//! chosen members, removes members whose session has ended in another group, and maintains the routes. The work restarts after
 //! each election.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,16 +26,16 @@ use crate::group::{Absent, parse_filter};
 use crate::handle::Refused;
 use crate::id::GroupId;
 
-/// How often members that are away are looked at, and routes compared.
+/// How often offline members and routes are checked.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Messages that are on their ways into sessions at once.
+/// The maximum number of messages in flight to sessions.
 const MOVES_MAX: usize = 256;
-/// Members that one question to another node names.
+/// The maximum number of members in one request to another node.
 const ASKED_MAX: usize = 500;
-/// Members that are looked at with one look.
+/// The maximum number of offline members per check.
 const ABSENT_MAX: usize = 10_000;
 
-/// The duties for the shared subscriptions of one group during one start of this node.
+/// The duties for the shared subscriptions of one group during one incarnation.
 pub(super) struct Sharing {
     pub node: Arc<Node>,
     pub life: Arc<Life>,
@@ -43,14 +43,14 @@ pub(super) struct Sharing {
     pub replica: Replica,
 }
 
-/// What one leader has under way.
+/// The leader's work in progress.
 struct UnderWay {
     keys: BTreeSet<u64>,
     /// Bounded by [`MOVES_MAX`].
     answered: mpsc::Sender<MovedCopy>,
-    /// Members that the last looks have seen.
+    /// The position among the offline members at which the next check starts.
     looked_at: usize,
-    /// Other nodes are asked about members.
+    /// The task that asks other nodes about members.
     asking: Option<JoinHandle<()>>,
 }
 
@@ -87,7 +87,7 @@ impl Sharing {
                     let mut copies = vec![first];
                     copies.extend(std::iter::from_fn(|| answers.try_recv().ok()));
                     under_way.keys.retain(|key| copies.iter().all(|copy| copy.key != *key));
-                    // Repeated until the group has it, or this start of the node is over.
+                    // The proposer retries until the command is committed or this incarnation ends.
                     drop(self.life.propose_session(self.group, Command::Moved(Moved { copies })));
                 }
                 _ = look.tick() => if leads {
@@ -102,7 +102,7 @@ impl Sharing {
         self.replica.group.status().leader == Some(self.node.id()) && self.node.lease().held()
     }
 
-    /// Takes messages into sessions. One that another leader has taken there comes under the same key, and is dropped.
+    /// Moves messages into sessions. A message that a previous leader already moved has the same key and is dropped.
     fn move_next(&self, under_way: &mut UnderWay) {
         let now = self.replica.machine.time().now_ms();
         let room = MOVES_MAX - under_way.keys.len();
@@ -123,7 +123,7 @@ impl Sharing {
                 let taken = !reply.unmatched;
                 let _ = answered.try_send(MovedCopy { key, taken });
             };
-            // Few are on their ways at once.
+            // No backpressure is needed: only a few messages are in flight.
             let _ = self.life.enqueue(
                 group,
                 Message {
@@ -136,7 +136,7 @@ impl Sharing {
         }
     }
 
-    /// Ends the membership of clients that are away and have no such subscription any more, as a replica of their group has it.
+    /// Removes offline members that no longer have the subscription, according to a replica of their session group.
     fn end_former(&self, under_way: &mut UnderWay) {
         let absent: Vec<_> = {
             let state = self.replica.machine.read();
@@ -170,7 +170,7 @@ impl Sharing {
         }
     }
 
-    /// Whoever joined a share may have failed before it set the route.
+    /// Sets missing routes. A member's node may have failed after the join, before it set the route.
     fn set_missing(&self) {
         let all: Vec<(String, GroupWants)> = {
             let state = self.replica.machine.read();
@@ -200,7 +200,7 @@ impl Sharing {
         }
     }
 
-    /// The leader before this one may have failed before it withdrew a route.
+    /// Withdraws routes that have no queue. The previous leader may have failed before it withdrew them.
     fn withdraw_unknown(&self) {
         let mut routes = Vec::new();
         let meta = self.node.meta().read();
@@ -228,7 +228,7 @@ fn end_member(life: &Life, group: GroupId, member: Absent) {
     drop(life.propose_session(group, Command::LeaveShare(member.ends())));
 }
 
-/// The same as [`Sharing::end_former`] for clients of groups without a replica here.
+/// Works like [`Sharing::end_former`], for clients of groups without a local replica.
 async fn end_former_afar(
     node: Arc<Node>,
     life: Arc<Life>,
@@ -245,7 +245,7 @@ async fn end_former_afar(
             let ask = Ask::Subscribers(SubscribersAsked { all: all.collect() });
             let answer = node.ask_replica(their_group, (0, ask), APPLIED_WITHIN);
             let answer = life.shutdown.run_until_cancelled(answer).await;
-            // Who is not told of is asked about at a later look.
+            // If there is no answer, a later check asks about these members again.
             let former = answer.flatten().map_or(Vec::new(), |answer| answer.former);
             for place in former {
                 if let Some(one) = members.get(place as usize) {
@@ -264,7 +264,7 @@ fn is_missing(node: &Node, filter: &SubscriptionFilter, group: GroupId, wants: G
     known(node, filter, group, wants).is_none()
 }
 
-/// The meta index of the route that serves a share, if there is one that is new enough.
+/// The meta index of the route to a shared queue, if that route exists and is recent enough.
 fn known(
     node: &Node,
     filter: &SubscriptionFilter,
@@ -291,7 +291,7 @@ fn set(group: GroupId, filter: &SubscriptionFilter, wants: GroupWants) -> meta_c
 }
 
 impl Life {
-    /// Sets the route to the queue of a share, unless it is there. Resolves to the meta index that did.
+    /// Sets the route to a shared queue if it is missing. Resolves to the route's meta index.
     pub(crate) async fn route_share(
         &self,
         node: &Node,

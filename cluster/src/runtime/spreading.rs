@@ -17,7 +17,7 @@ use crate::membership::{Handovers, preferred_leader};
 use crate::raft::Group;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The next leader has to apply within this time what this node has applied. Else clients would wait for it.
+/// The next leader must reach this node's applied index within this time. Otherwise clients would wait for it.
 const APPLIED_WITHIN: Duration = Duration::from_millis(250);
 
 impl Node {
@@ -42,7 +42,7 @@ impl Node {
         self.shutdown.run_until_cancelled(forever).await;
     }
 
-    /// The preferred leader of a group that this node leads in its place, if it serves clients and has the log.
+    /// If this node leads a group in place of its preferred leader, returns that leader once it serves and has caught up.
     fn fit_leader(&self, group: &Group) -> Option<(GroupId, NodeId)> {
         let heir = preferred_leader(group.id(), group.status().voters.iter().copied())?;
         let is_settled = || {
@@ -59,7 +59,7 @@ impl Node {
         is_fit.then_some((group.id(), heir))
     }
 
-    /// A replica answers a question only when it has applied the index in it. This question is empty.
+    /// Sends an empty query as a test: a replica answers only after it has applied the index in the query.
     async fn keeps_up(&self, group: &Group, heir: NodeId) -> bool {
         let request = Body::SessionsRequest(SessionsRequest {
             group: group.id().0,

@@ -1,5 +1,4 @@
-//! From an open data directory to a member of a cluster: storage, network, the meta group, and, where the node is empty,
-//! the way into a cluster.
+//! Starts a node: opens the storage, the network and the meta group. An empty node then founds or joins a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -43,13 +42,13 @@ use crate::store::{Store, StoreError};
 pub(super) const PROBE_EVERY: Duration = Duration::from_millis(250);
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why a node does not start.
+/// Why a node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The journal in it cannot be used.
+    /// The journal cannot be used.
     #[error("journal: {0}")]
     Journal(#[from] JournalError),
     /// The cluster port cannot be bound.
@@ -58,10 +57,10 @@ pub enum StartError {
     /// The meta group cannot be opened.
     #[error("meta group: {0}")]
     Group(#[from] crate::raft::StartError),
-    /// The DNS server of the configuration cannot be used.
+    /// The configured DNS server cannot be used.
     #[error("DNS server: {0}")]
     Names(NameError),
-    /// No files for messages that wait can be made in the data directory.
+    /// Files for queued messages cannot be created in the data directory.
     #[error("the directory \"payloads\" in the data directory cannot be used: {0}")]
     Payloads(io::Error),
     /// The snapshots in the data directory cannot be used.
@@ -69,8 +68,8 @@ pub enum StartError {
     Snapshots(#[from] SnapshotError),
 }
 
-/// Opens the data directory, binds the cluster port and begins to look for a cluster, to found or to return to. The node
-/// serves once [`Cluster::me`] says so.
+/// Opens the data directory, binds the cluster port, and starts to found, join or rejoin a cluster. The node is Up once
+/// [`Cluster::me`] returns a value.
 pub async fn start(
     mut config: Config,
     local: Arc<dyn Local>,
@@ -160,7 +159,7 @@ pub async fn start(
     Ok(Cluster::new(node))
 }
 
-/// Binds the cluster port and calls on the nodes that were known when this one last ran.
+/// Binds the cluster port and connects to the peers saved by the previous run.
 async fn open_network(
     config: &Config,
     store: &Store,
@@ -195,10 +194,10 @@ async fn open_network(
 }
 
 impl Node {
-    /// Finds or founds the cluster, if this node is in none.
+    /// Joins or founds a cluster if this node has none.
     pub(super) async fn enter(self: &Arc<Self>) -> Result<(), StoreError> {
         if !self.store.founders()?.is_empty() {
-            // It was founding when it stopped; the others have granted and wait.
+            // Resume an interrupted founding. The other founders have given their grants and are waiting.
             return self.found(&self.known_founders().await?).await;
         }
         while self.identity.cluster_id() == 0 {
@@ -228,21 +227,21 @@ impl Node {
         Ok(())
     }
 
-    /// Asks every address to be found by, this node's own among them perhaps.
+    /// Probes every known address. One of them may be this node's own address.
     pub(super) async fn probe_all(&self, ask: probe_request::Ask) -> Vec<(String, ProbeResponse)> {
         let request = ProbeRequest {
             ask: ask.into(),
             ..self.introduction()
         };
         let mut addresses = self.discovery.addresses().await;
-        // Where members were when this node last heard of them.
+        // Add the last known addresses of the members.
         let known = self.store.addresses().unwrap_or_default();
         addresses.extend(known.into_iter().map(|(_, address)| address));
         self.probe_these(addresses, request).await
     }
 
-    /// As long as fewer than expected answer where the configuration says, those that others have heard of count, too: lists may
-    /// overlap and name some only.
+    /// Probes the known addresses. If fewer nodes answer than expected, also probes the addresses learned from other nodes,
+    /// because each node's join list may be incomplete.
     async fn probe_expected(&self) -> Vec<(String, ProbeResponse)> {
         let mut probed = self.probe_all(probe_request::Ask::Nothing).await;
         let expected = usize::try_from(self.config.expect()).unwrap_or(usize::MAX);
@@ -299,7 +298,7 @@ impl Node {
 
     async fn ask(&self, nodes: &BTreeSet<NodeId>, probed: &[(String, ProbeResponse)]) {
         self.progress("collecting the grants to found a cluster");
-        // Its own first: where another has that, no one else is asked.
+        // Take this node's own grant first. If another node holds it, ask nobody else.
         let asked = self.bootstrap.lock().asks_for();
         if nodes.contains(&self.id) && self.grant(asked, self.config.expect()).is_err() {
             return;
@@ -326,7 +325,7 @@ impl Node {
         Ok(())
     }
 
-    /// Sends a request about grants, each with its attempt.
+    /// Sends a grant or release request to each node in `grants`, with its attempt number.
     async fn probe_some(
         &self,
         grants: &BTreeMap<NodeId, u64>,
@@ -356,7 +355,7 @@ impl Node {
             .collect()
     }
 
-    /// The founders as they answer now; all of them are needed, as they were before.
+    /// Probes until all saved founders answer. A resumed founding needs the same nodes as the first attempt.
     async fn known_founders(&self) -> Result<Vec<Hello>, StoreError> {
         let founders: BTreeSet<NodeId> = self.store.founders()?.into_iter().collect();
         loop {
@@ -374,10 +373,10 @@ impl Node {
         }
     }
 
-    /// Founds the cluster with exactly these. Its id is that of the founder, which granted nodes know.
+    /// Founds the cluster with exactly these nodes. The cluster id is the founder's id, which the granting nodes know.
     async fn found(self: &Arc<Self>, founders: &[Hello]) -> Result<(), StoreError> {
         let ids: Vec<NodeId> = founders.iter().map(|hello| NodeId(hello.node_id)).collect();
-        // Those that it only heard of it would not find again, should it stop before the cluster stands.
+        // Save the founders' addresses: after a crash, nodes known only through other nodes could not be found.
         let reached = ids
             .iter()
             .copied()
@@ -407,7 +406,7 @@ impl Node {
         self.store.set_founders(&[])
     }
 
-    /// As incarnation 0, which no other batch of this node ever has. A repeat changes nothing.
+    /// Commits the founding as incarnation 0, which no other batch of this node uses. A duplicate has no effect.
     async fn commit_found(self: &Arc<Self>, founders: &[Hello], ids: &[NodeId]) {
         let config = &self.config;
         let (groups, factor) = (config.session_groups, config.replication_factor);
@@ -455,7 +454,7 @@ impl Node {
         }
     }
 
-    /// Becomes a member of a cluster that exists: asks until its leader agreed.
+    /// Joins an existing cluster. Retries until the leader accepts this node.
     async fn join(&self, cluster_id: u64) -> Result<(), StoreError> {
         self.adopt(cluster_id)?;
         self.progress("asking to join the cluster");

@@ -1,4 +1,4 @@
-//! What a node knows of itself and of the cluster, for people and dashboards.
+//! A node's view of itself and of the cluster, for operators and dashboards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,113 +17,113 @@ use crate::proposer::Pending;
 use crate::raft::{Joint, Role};
 use crate::room::Usage;
 
-/// How this node stands.
+/// The state of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// It serves.
+    /// The node serves clients.
     Up,
-    /// It has not come Up yet.
+    /// The node has not come Up yet.
     Joining,
-    /// It was Up, but holds no lease.
+    /// The node came Up, but holds no lease.
     NoQuorum,
-    /// It has left its cluster for good, and ends.
+    /// The node has left its cluster permanently and is exiting.
     Left,
 }
 
-/// One node as this one sees it.
+/// This node's view of one member.
 #[derive(Debug, Clone)]
 pub struct NodeStatus {
-    /// Its id.
+    /// The member's id.
     pub id: NodeId,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Where others reach it.
+    /// The member's advertised address.
     pub address: String,
-    /// Its last start.
+    /// The member's latest incarnation.
     pub incarnation: u64,
     /// Up or Down.
     pub up: bool,
-    /// Since when, ms since the epoch.
+    /// When the member went Up or Down, in ms since the Unix epoch.
     pub since_ms: u64,
-    /// It is to leave the cluster.
+    /// The member is leaving the cluster.
     pub leaving: bool,
-    /// It sends its clients away.
+    /// The member is sending its clients to other nodes.
     pub draining: bool,
-    /// It leads the meta group.
+    /// The member leads the meta group.
     pub leader: bool,
-    /// It votes in the meta group.
+    /// The member votes in the meta group.
     pub voter: bool,
-    /// This node's control stream to it stands.
+    /// This node's control stream to the member is connected.
     pub connected: bool,
-    /// The highest feature level that it knows.
+    /// The highest feature level that the member supports.
     pub feature_level: FeatureLevel,
-    /// Its T in ms, as it said when it last came up; 0 = not yet.
+    /// The member's T in ms, from its last Up. 0 if it has not reported one yet.
     pub down_after_ms: u32,
 }
 
 /// One group as this node's replica sees it.
 #[derive(Debug, Clone)]
 pub struct GroupStatus {
-    /// Its id.
+    /// The group's id.
     pub id: GroupId,
-    /// This node's part in it.
+    /// This node's role in the group.
     pub role: Role,
-    /// Its term.
+    /// The current Raft term.
     pub term: u64,
-    /// Who leads it.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
     /// Last index known to be committed.
     pub committed: u64,
     /// Last index applied here.
     pub applied: u64,
-    /// Who votes in it; while that changes, the old and the new voters.
+    /// The voters. During a change, this includes both the old and the new voters.
     pub voters: Vec<NodeId>,
     /// The old and the new voters, while they change.
     pub joint: Option<Arc<Joint>>,
 }
 
-/// What a node knows.
+/// A node's view of itself and of the cluster.
 #[derive(Debug, Clone)]
 pub struct Status {
-    /// 0 = none yet.
+    /// The cluster's id, or 0 if the node has no cluster yet.
     pub cluster_id: u64,
     /// This node.
     pub node_id: NodeId,
-    /// Its name.
+    /// This node's name.
     pub node_name: String,
-    /// Its start; 0 before the first Up.
+    /// This node's current incarnation, which may not be Up yet.
     pub incarnation: u64,
     /// How long this process has run.
     pub uptime: Duration,
-    /// How it stands.
+    /// This node's state.
     pub state: State,
-    /// How long it may still serve.
+    /// The remaining time of the serve lease.
     pub lease_left: Duration,
     /// All members.
     pub nodes: Vec<NodeStatus>,
-    /// All groups with a replica here.
+    /// All groups with a local replica.
     pub groups: Vec<GroupStatus>,
-    /// Groups whose replica here has not caught up since this start.
+    /// The groups whose local replica has not caught up in this incarnation.
     pub behind: Vec<GroupId>,
-    /// What is the matter, in words; empty = nothing.
+    /// One sentence per problem. Empty if the cluster is healthy.
     pub problems: Vec<String>,
-    /// Routes to nodes, to their members of shared subscriptions, and to session groups.
+    /// The numbers of routes to nodes, to members of shared subscriptions, and to session groups.
     pub routes: (usize, usize, usize),
-    /// Retained messages and their bytes.
+    /// The number and bytes of retained messages.
     pub retained: (usize, u64),
-    /// Those of which parts have come, and what they will add to the bytes.
+    /// The number of partly received retained messages, and the bytes that they will add.
     pub retained_coming: (usize, u64),
-    /// What waits on each link.
+    /// The backlog of each link.
     pub links: Vec<(NodeId, Queued)>,
-    /// Bytes that are held for other nodes, of large messages that are not whole.
+    /// The bytes of partly received large messages, by sending node.
     pub link_parts: Vec<(NodeId, usize)>,
-    /// What this node has proposed to each group and is not answered.
+    /// This node's unanswered proposals, by group.
     pub proposals: Vec<(GroupId, Pending)>,
-    /// What all members understand.
+    /// The feature level that all members support.
     pub feature_level: FeatureLevel,
-    /// The disk of this node.
+    /// This node's disk usage.
     pub disk: Usage,
-    /// There is too little room on it: retained messages and new clients are refused.
+    /// The disk is full, so retained messages and new clients are rejected.
     pub disk_full: bool,
 }
 
@@ -253,12 +253,12 @@ impl Node {
         fatal.into_iter().chain(view.problems()).collect()
     }
 
-    /// Why it has no lease, for people.
+    /// Describes why this node has no lease.
     pub(super) fn why_unleased(self: &Arc<Self>) -> String {
         self.viewed(|view| view.why_unleased())
     }
 
-    /// The groups with a replica here of which this node does not reach a quorum.
+    /// The groups with a local replica in which this node cannot reach a quorum.
     pub(super) fn without_quorum(self: &Arc<Self>) -> Vec<GroupId> {
         let is_reached = |id: &NodeId| *id == self.id || self.network.connected(*id);
         if self.meta.read().members().keys().all(is_reached) {
@@ -270,7 +270,7 @@ impl Node {
         })
     }
 
-    /// Who is missing in them, for people.
+    /// Describes which voters are missing in these groups.
     pub(super) fn why_without_quorum(self: &Arc<Self>, groups: &[GroupId]) -> Vec<String> {
         match groups.is_empty() {
             true => Vec::new(),
@@ -278,7 +278,7 @@ impl Node {
         }
     }
 
-    /// Looks at nodes and groups only.
+    /// Calls `look` with a reduced view that holds only the nodes and groups.
     fn viewed<T>(self: &Arc<Self>, look: impl FnOnce(&View<'_>) -> T) -> T {
         let status = self.status();
         look(&View {
@@ -297,7 +297,7 @@ impl Node {
         })
     }
 
-    /// Who lacks much of the groups that this node leads.
+    /// The replicas that lag far behind in the groups that this node leads.
     fn lagging(&self) -> Vec<(GroupId, NodeId, u64)> {
         let groups = self.all_groups();
         let lagging = groups.iter().flat_map(|group| {
@@ -307,12 +307,12 @@ impl Node {
         lagging.collect()
     }
 
-    /// Ends in good order. Clients are gone already. Says whether this node has left the cluster for good.
+    /// Shuts down gracefully, after the clients are gone. Returns whether this node has left the cluster permanently.
     pub(crate) async fn shutdown(self: &Arc<Self>) -> bool {
         self.leaving.cancel();
         if let Some(life) = self.life() {
             self.hand_over(self.all_groups(), Heirs::Any).await;
-            // Whoever did not close in time is served no more: others count on that once the Down is committed.
+            // Stop serving any remaining clients. Other nodes rely on this once the Down is committed.
             self.lease.retire();
             if self.leave_for_good().await {
                 self.stop().await;
@@ -325,7 +325,7 @@ impl Node {
                 cut: false,
             };
             let gone = life.propose_meta(flotte_proto::meta_command::Command::Down(down));
-            // Others need not wait T then; alone, nobody has to know.
+            // A committed Down saves the other nodes from waiting for T. A single node need not wait for the commit.
             if self.meta.read().members().len() > 1 {
                 let _ = tokio::time::timeout(Duration::from_secs(1), gone).await;
             }

@@ -1,5 +1,5 @@
-//! State time between processes: a replica whose process does not carry its group's time gets it from the leader; a leader that does not
-//! asks the others whether they do, before it stamps anything.
+//! Passes state time between processes. A replica that does not carry its group's time gets it from the leader. A leader that
+//! does not carry the time asks the other replicas before it stamps any entry.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,22 +17,22 @@ use crate::net::{Haste, Network};
 use crate::raft::{Group, Role};
 use crate::state_time::{Stamp, StateTime, Survey, Told, Verdict};
 
-/// Pause before a node that did not answer is asked again, and a leader that does not carry the time itself yet.
+/// The retry delay if a node did not answer, or if the leader does not carry the time yet.
 const AGAIN: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Has one replica carry its group's time.
+/// The task that obtains the state time for one replica.
 struct Keeping {
     me: NodeId,
     group: Group,
     time: Arc<StateTime>,
     network: Network,
-    /// A silent node may carry it for so long; after that it counts as down.
+    /// How long to wait for a silent node that might carry the time. After that, the node counts as down.
     silent_max: Duration,
 }
 
 impl Node {
-    /// Has the replica of a group carry its time, as soon as it can be known; ends then, or with `shutdown`.
+    /// Starts a task that obtains the group's state time. The task ends once the replica carries the time, or on `shutdown`.
     pub(super) fn keep_time(
         &self,
         group: Group,
@@ -49,7 +49,7 @@ impl Node {
         tokio::spawn(async move { shutdown.run_until_cancelled(keeping.run()).await });
     }
 
-    /// What this node knows of a group's time.
+    /// Answers another node's request for a group's state time.
     pub(super) fn tell_time(&self, id: GroupId) -> envelope::Body {
         let known = match id {
             GroupId::META => Some((self.meta_group.applied(), Arc::clone(self.meta.time()))),
@@ -92,7 +92,7 @@ impl Keeping {
         }
     }
 
-    /// What the leader says, once all that it had applied by then is applied here: what is applied later says more.
+    /// Gets the leader's time and waits for the leader's applied index, so that all entries applied later are newer.
     async fn follow(&self, leader: NodeId) -> Stamp {
         loop {
             if let Some((response, at)) = self.ask(leader).await
@@ -105,7 +105,7 @@ impl Keeping {
         }
     }
 
-    /// Asks all others, once all that was committed before is applied here.
+    /// Waits until all committed entries are applied locally, then asks all other replicas for the time.
     async fn lead(&self, voters: &[NodeId], learners: &[NodeId]) -> Stamp {
         while !self.has_applied_all().await {
             tokio::time::sleep(AGAIN).await;
@@ -150,7 +150,7 @@ impl Keeping {
                 if from_ms == 0 {
                     debug!(%group, clocks_ms, "a group begins: state time is that of the voters' clocks");
                 } else if silent.is_empty() && group != GroupId::META {
-                    // Said of all of them by that of the meta group.
+                    // The meta group already logs this at info level for all groups.
                     debug!(%group, from_ms, clocks_ms, "all replicas were down");
                 } else if silent.is_empty() {
                     info!(%group, from_ms, clocks_ms, "all replicas were down: state time goes on by the clocks of the voters");

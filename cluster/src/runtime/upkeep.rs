@@ -1,6 +1,5 @@
-//! Keeps the journal short, and sees to it that a full disk does not end this node. All groups share the segments of the journal,
-//! so that one that writes little would keep all that the others have written since: whoever's entries are the oldest is
-//! snapshotted, and they go.
+//! Keeps the journal short and the node alive when the disk is full. All groups share the journal's segments, so one old entry of
+//! a quiet group would keep all later segments. The groups with the oldest entries are therefore snapshotted and purged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,37 +19,37 @@ use crate::meta::Placed;
 use crate::raft::Group;
 use crate::room::{Room, Usage};
 
-/// How often the disk is looked at where it may soon be full, and where that much is free beyond what has to be.
+/// How often the disk is checked. The longer interval applies while `PLENTY` bytes are free beyond the required space.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 const LOOK_SELDOM: Duration = Duration::from_secs(1);
 const PLENTY: u64 = 2 << 30;
-/// A node whose disk is full keeps its clients for so long: others may be full a moment later, and room may come back.
+/// How long a node with a full disk keeps its clients. Space may be freed, or the other disks may fill up too.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How often it asks then whether there is room elsewhere.
+/// How often a node with a full disk then asks whether other nodes have space.
 const ASK_EVERY: Duration = Duration::from_secs(2);
-/// How long a node may take to say so.
+/// The timeout for that request.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
-/// A snapshot needs a little more than the last one took.
+/// Extra space for a snapshot, which may be a little larger than the previous one.
 const MARGIN: u64 = 256 << 10;
-/// So much has to be given back by a snapshot that is written for that alone.
+/// The minimum saving for a snapshot that is written only to free space.
 const SHRUNK_BYTES: u64 = 64 << 20;
 
-/// The disk of this node, as it was when it was looked at last.
+/// The state of this node's disk at the last check.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     is_full: AtomicBool,
-    /// This node sends its clients to others, as there is room there.
+    /// This node is sending its clients to other nodes that have disk space.
     sends_on: AtomicBool,
     usage: Mutex<Usage>,
 }
 
 impl Disk {
-    /// What needs room is to be refused.
+    /// Tells whether requests that need disk space must be rejected.
     pub(crate) fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
     }
 
-    /// Others are to lead and to serve, for want of room here.
+    /// Tells whether clients and leaderships should move to other nodes because this disk is full.
     pub(super) fn sends_on(&self) -> bool {
         self.sends_on.load(Ordering::Relaxed)
     }
@@ -65,7 +64,7 @@ impl Node {
     pub(super) async fn run_upkeep(self: Arc<Self>) {
         let forever = async {
             let mut room = Room::default();
-            // When it will be asked whether there is room elsewhere.
+            // The next time to ask whether other nodes have space.
             let mut ask = None;
             loop {
                 self.look_at_disk(&mut room).await;
@@ -83,7 +82,7 @@ impl Node {
         self.shutdown.run_until_cancelled(forever).await;
     }
 
-    /// Sooner where the disk may soon be full, or the journal is too long already.
+    /// Waits for the next disk check. The wait is shorter if the disk may soon be full or the journal is too long.
     async fn wait_for_look(&self) {
         let (usage, limits) = (self.disk.usage(), &self.config.disk);
         let has_plenty = usage.free > limits.enough(&usage) + PLENTY;
@@ -104,7 +103,7 @@ impl Node {
         let is_here = |id| groups.iter().any(|group| group.id() == id);
         let files = self.host.snapshots.bytes_of(is_here);
         let former: u64 = groups.iter().map(Group::former_snapshot_bytes).sum();
-        // Behind the files: what was removed meanwhile is free.
+        // Read the free space after the file sizes, so that a file deleted in between counts as free.
         let (free, total) = match self.store.space() {
             Ok(space) => space,
             Err(error) => return debug!(%error, "the disk does not say how much room there is"),
@@ -132,14 +131,14 @@ impl Node {
         show(&usage, room);
         shrink_snapshots(&groups, room).await;
         self.shorten_journal(&groups, &usage).await;
-        // Beside that snapshots find room, else it would be lent again at once.
+        // Leave space for snapshots. Otherwise the reserve would be lent out again at once.
         let spare = free.saturating_sub(2 * (usage.largest + MARGIN));
         if let Err(error) = self.store.keep_reserve((free, total), spare) {
             debug!(%error, "no room is reserved");
         }
     }
 
-    /// Goes as far as half of what is allowed, so that there is a pause before the next snapshots.
+    /// Shortens the journal to half of its limit, so that the next snapshots are not due at once.
     async fn shorten_journal(&self, groups: &[Group], usage: &Usage) {
         let max = self.config.disk.journal_max(usage);
         if usage.journal <= max {
@@ -152,13 +151,13 @@ impl Node {
         for (id, upto) in self.host.journal.pinning(max / 2) {
             if let Some(group) = groups.iter().find(|group| group.id() == id) {
                 debug!(group = %id, upto, bytes = usage.journal, max, "its entries keep the journal long");
-                // One that has stopped is left to whoever stopped it.
+                // If the group has stopped, the code that stopped it cleans up.
                 let _ = group.release(upto).await;
             }
         }
     }
 
-    /// Clients of a node whose disk is full go to others that have room; where there are none, they stay.
+    /// Sends this node's clients to nodes that have disk space. If there is no such node, the clients stay.
     async fn send_on(&self) {
         let others = self.serving().into_iter().map(|(id, _)| id);
         let others = others.filter(|id| *id != self.id);
@@ -187,16 +186,16 @@ impl Node {
         matches!(answer, Ok(envelope::Body::LoadResponse(load)) if !load.full)
     }
 
-    /// Takes back that clients and leaderships go elsewhere.
+    /// Stops sending clients and leaderships to other nodes.
     async fn keep_clients(&self) {
         if self.disk.sends_on.swap(false, Ordering::Relaxed) {
             self.tell_draining().await;
         }
     }
 
-    /// Removes what the logs of replicas hold that have moved away: nobody else would ever purge them.
+    /// Deletes the logs of replicas that have moved away. Nothing else would ever purge them.
     pub(super) async fn clear_leftovers(&self, placement: &BTreeMap<GroupId, Placed>) {
-        // Before this node is Up its replica of meta may be one of long ago.
+        // Before this node is Up, its meta replica may be far out of date.
         if self.life().is_none() {
             return;
         }
@@ -219,7 +218,7 @@ impl Node {
     }
 }
 
-/// What was deleted gives no room back before the next snapshot, and deletions alone would not be worth one for long.
+/// Snapshots groups that have shrunk. Only a snapshot frees deleted data, and deletions alone rarely trigger one.
 async fn shrink_snapshots(groups: &[Group], room: &Room) {
     let is_worth_it = |group: &&Group| {
         let live = group.live_bytes();
@@ -231,7 +230,7 @@ async fn shrink_snapshots(groups: &[Group], room: &Room) {
     };
     for group in groups.iter().filter(is_worth_it) {
         debug!(group = %group.id(), "its snapshot is much longer than what it holds now");
-        // One that has stopped is left to whoever stopped it.
+        // If the group has stopped, the code that stopped it cleans up.
         let _ = group.snapshot().await;
     }
 }

@@ -1,5 +1,5 @@
-//! What a node says while it waits for others: after five seconds, and then once a minute, what each address answers, and which
-//! key of the configuration is why.
+//! Logs why a node is still waiting for other nodes: first after five seconds, then once a minute. The log line shows the answer
+//! from each address and the configuration key that causes the wait.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,22 +13,22 @@ use super::node::Node;
 use super::start::PROBE_TIMEOUT;
 use crate::net::{Stranger, check};
 
-/// A node that starts with the others finds them in less.
+/// Nodes that start together find each other in less than this time.
 const FIRST: Duration = Duration::from_secs(5);
 const EVERY: Duration = Duration::from_secs(60);
 
-/// What an address answers.
+/// The result of probing an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Answer {
     /// This node.
     Itself,
-    /// A node that waits, too, and how many nodes it expects; 0 = it only joins.
+    /// Another waiting node, with the number of nodes that it expects. 0 means that it only joins.
     Waits(u32),
     /// A member of a cluster that this node is in, or can join.
     Member,
-    /// A node that this one cannot be in a cluster with, and why.
+    /// An incompatible node, with the reason.
     Unfit(String),
-    /// No node.
+    /// No node answers at the address.
     No(Stranger),
 }
 
@@ -62,7 +62,7 @@ impl std::fmt::Display for Answer {
 }
 
 impl Node {
-    /// Tells whom this node waits for, whenever it is not up for long.
+    /// Logs what this node is waiting for, whenever it has not been Up for a while.
     pub(super) async fn tell_waits(self: Arc<Self>) {
         let mut lives = self.lives.subscribe();
         let mut pause = FIRST;
@@ -120,7 +120,7 @@ impl Node {
     }
 }
 
-/// Why nodes that are in no cluster found none, where the configuration is why. `expect` is what this one expects.
+/// Explains why no cluster is founded, if the configuration is the cause. `expect` is this node's `bootstrap_expect`.
 fn why(expect: u32, answers: &BTreeMap<String, Answer>) -> Option<String> {
     let waiting = answers.values().filter_map(|answer| match answer {
         Answer::Waits(expect) => Some(*expect),

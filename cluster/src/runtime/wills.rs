@@ -1,5 +1,5 @@
-//! Publishing wills: the leader of a group publishes those of clients that are away. The node that opens a client which is back publishes
-//! those that its former connections left, before anything that the client publishes now.
+//! Publishes the wills of a reconnected client's previous connections, before any new publish of that client. The client's new
+//! node does this. The wills of offline clients are published by the group's leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,33 +19,33 @@ use crate::group::{FiredWill, UNHEARD_MS};
 use crate::handle::{Refused, Wanted, WillPlaced};
 use crate::id::GroupId;
 
-/// How long a former owner has to say how its connection ended.
+/// How long the previous owner may take to report how its connection ended.
 const UNHEARD: Duration = Duration::from_millis(UNHEARD_MS);
-/// A former owner that has ended its connection has proposed how; the group is asked again after this, and then less and less often.
+/// The initial and maximum delay between polls of the group for the Close that the previous owner has proposed.
 const ASK_AGAIN: Duration = Duration::from_millis(5);
 const ASK_SELDOM: Duration = Duration::from_millis(100);
-/// A will that could not be published, as the meta group did not answer, is tried again after this.
+/// The retry delay if a will could not be published because the meta group did not answer.
 const RETRY: Duration = Duration::from_millis(100);
-/// Where it took longer than this to retain a will, the group is asked whether the client is still here. Twice as long with each attempt: a
-/// slow disk must not hold it back for ever.
+/// If retaining a will takes longer than this, the node asks the group whether it still owns the client. The limit doubles with
+/// each attempt, so that a slow disk cannot block the will forever.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// A client that is back, and whose former connections left wills.
+/// A reconnected client whose previous connections left wills.
 pub struct Returned {
     /// This node.
     pub node: Arc<Node>,
-    /// The start of it that opened the client.
+    /// The incarnation that opened the client.
     pub life: Arc<Life>,
-    /// That of the client.
+    /// The client's session group.
     pub group: GroupId,
-    /// Its id.
+    /// The client id.
     pub client: Bytes,
-    /// Of its new connection.
+    /// The epoch of the new connection.
     pub epoch: u64,
 }
 
 impl Returned {
-    /// Publishes the wills, whatever becomes of the new connection. Resolves once they are on their ways.
+    /// Publishes the wills, even if the new connection closes. Resolves once they are routed.
     pub fn publish(
         self,
         wills: ReturnedWills,
@@ -71,7 +71,7 @@ impl Returned {
             Ok(placed) => (placed, Ok(())),
             Err(refused) => (Vec::new(), Err(refused)),
         };
-        // The connection may be over by now.
+        // The connection may have closed by now.
         let _ = routed.send(result);
         let (life, group) = (&self.life, self.group);
         let done = placed.into_iter().map(|(key, placed)| async move {
@@ -82,7 +82,7 @@ impl Returned {
         join_all(done).await;
     }
 
-    /// An error: another node publishes them, or this start of the node is over.
+    /// Routes all wills. Fails if another node has taken them over, or if this incarnation has ended.
     async fn route_all(
         &self,
         mut wills: ReturnedWills,
@@ -107,7 +107,7 @@ impl Returned {
         }
     }
 
-    /// Waits until it is known of each will whether it is to be published.
+    /// Waits until the group has decided for each will whether it must be published.
     async fn heard(
         &self,
         mut wills: ReturnedWills,
@@ -124,7 +124,7 @@ impl Returned {
         Ok(wills)
     }
 
-    /// An error: the client was opened elsewhere since, or this start of the node is over.
+    /// Fetches the next wills. Fails if the client has connected elsewhere, or if this incarnation has ended.
     async fn ask(&self, is_over: bool, after: u64) -> Result<ReturnedWills, Refused> {
         let take = TakeWills {
             client: self.client.clone(),
@@ -157,14 +157,14 @@ impl Returned {
                 return Ok(placed);
             }
             tokio::time::sleep(RETRY).await;
-            // The client may be elsewhere by now, and have said there that it is back.
+            // The client may have moved to another node and published its online status there.
             self.ask(false, u64::MAX).await?;
             fresh *= 2;
         }
     }
 }
 
-/// What the node of the former connection says of how that one ended.
+/// The wait for the previous owner's report of how its connection ended.
 struct Word {
     former: Option<Former>,
     is_gone: bool,
@@ -180,20 +180,20 @@ impl Word {
         }
     }
 
-    /// Waits until the node has ended the connection, is gone, or has had its time.
+    /// Waits until the previous owner has closed the connection, is gone, or has timed out.
     async fn listen(&mut self) {
         if let Some(former) = self.former.take() {
             self.is_gone = former.answer(UNHEARD).await == Answer::Gone;
         }
     }
 
-    /// Whether nobody says anything any more.
+    /// Tells whether a report can no longer be expected.
     fn is_over(&self) -> bool {
         self.is_gone || Instant::now() >= self.until
     }
 }
 
-/// A will is placed everywhere. Where that is not committed it is published again under the same key, and dropped where it was seen.
+/// Commits that a will is placed. Without this commit the will is published again, and nodes drop duplicates by its key.
 pub(super) async fn done(life: &Life, group: GroupId, key: u64) {
     let done = Command::WillDone(WillDone { key });
     let _ = life.propose_session(group, done).await;

@@ -1,4 +1,4 @@
-//! A whole node in this process, without a broker, whose journal may be a few MiB long.
+//! Tests with a whole in-process node. It has no broker, and its journal is limited to a few MiB.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Instant;
@@ -18,7 +18,7 @@ use crate::level::FeatureLevel;
 const MB: u64 = 1 << 20;
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// There are no clients.
+/// A fake broker without clients.
 struct Nobody;
 
 impl Local for Nobody {
@@ -109,7 +109,7 @@ fn update(payload: usize) -> Retain {
     }
 }
 
-/// As it was at the last look, before it was cut short.
+/// The journal size at the last disk check, before that check shortened the journal.
 fn journal(node: &Cluster) -> u64 {
     node.status().disk.journal
 }
@@ -127,7 +127,7 @@ async fn the_journal_stays_short_while_one_topic_is_updated_and_the_other_groups
             assert_eq!(outcome.unwrap().1, retain_reply::Result::Stored);
         }
         longest = longest.max(journal(&alone));
-        // No more than a few MB between two looks.
+        // Write at most a few MB between two disk checks.
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
     assert!(longest < 32 * MB, "{longest} bytes while the load goes on");
@@ -138,13 +138,13 @@ async fn the_journal_stays_short_while_one_topic_is_updated_and_the_other_groups
     }
     assert_eq!(alone.status().retained.0, 1);
     alone.shutdown().await;
-    // What the next start reads.
+    // Check how much the next start has to read.
     let journal = Journal::open(&dir.path().join("journal"), limits().journal).unwrap();
     assert!(journal.stats().bytes < 12 * MB, "{journal:?}");
 }
 
-/// A node that starts replays the meta group, and sees placements of long ago on the way. One thread: nothing starts the replica again
-/// in the middle of the test.
+/// A starting node replays the meta log and sees outdated placements. The test uses one thread, so that no task restarts the
+/// replica in the middle of the test.
 #[tokio::test]
 async fn a_placement_of_long_ago_removes_no_log() {
     let dir = tempfile::tempdir().unwrap();
