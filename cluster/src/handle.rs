@@ -1,4 +1,4 @@
-//! All that the broker sees of the cluster. What the cluster asks of the broker stands in `local`.
+//! The broker's interface to the cluster. The cluster's interface to the broker is in `local`.
 
 mod clients;
 mod local;
@@ -38,27 +38,27 @@ pub use operators::{Load, Shed, Unanswered};
 pub use sessions::{KeptSession, Subscribed};
 pub use shares::{SharePart, ShareTerms};
 
-/// Why the cluster did not do what was asked.
+/// Why the cluster rejected a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// This node does not serve right now: no quorum, not Up, or shutting down. It may well soon.
+    /// This node has no quorum, is not Up, or is shutting down. A retry may succeed soon.
     #[error("this node does not serve now")]
     NotServing,
-    /// It took longer than an election and 2 T.
+    /// The request took longer than two elections plus 2 T.
     #[error("the cluster did not answer in time")]
     TimedOut,
     /// The client has a newer connection at another node.
     #[error("the client has connected elsewhere since")]
     Overtaken,
-    /// The client of another user is connected under its identifier.
+    /// Another user's client is connected with the same client id.
     #[error("the client identifier is in use by another user")]
     Taken,
-    /// As much is kept for the clients of its user, or for all, as may be.
+    /// A limit on stored sessions or wills is reached, for the client's user or for all clients.
     #[error("there is no room for more sessions or wills")]
     Full(KeptLimit),
 }
 
-/// The cluster, as one node of it. Cheap to clone.
+/// One node's handle to the cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Cluster {
     node: Arc<Node>,
@@ -79,32 +79,32 @@ impl Cluster {
         self.node.lease()
     }
 
-    /// The disk of this node is full: it refuses what needs room.
+    /// Tells whether this node's disk is full. The node then rejects requests that need disk space.
     pub fn is_full(&self) -> bool {
         self.node.disk().is_full()
     }
 
-    /// This node and its current start; none while it is not Up.
+    /// This node and its current incarnation, or `None` while the node is not Up.
     pub fn me(&self) -> Option<NodeRef> {
         self.node.life().map(|life| life.me)
     }
 
-    /// Longest that a barrier or a commit takes where nothing is broken.
+    /// The longest time that a barrier or a commit takes in a healthy cluster.
     pub fn barrier_max(&self) -> Duration {
         self.node.config().barrier_max()
     }
 
-    /// Resolves when this node is Up; at once where it is.
+    /// Waits until this node is Up and holds its lease.
     pub async fn up(&self) {
         self.node.up().await;
     }
 
-    /// Resolves when this node is Up and its replicas have what their groups had committed when they were asked.
+    /// Waits until this node is Up and each local replica has applied the commit index that its leader reported.
     pub async fn caught_up(&self) {
         self.node.caught_up().await;
     }
 
-    /// host:port under which others reach this node.
+    /// The host:port at which other nodes reach this node.
     pub fn advertise(&self) -> String {
         self.node.advertise()
     }
@@ -119,7 +119,7 @@ impl Cluster {
         self.node.meta().epochs().of_topic(topic)
     }
 
-    /// Where a topic goes beyond this node; this node may or may not be among them.
+    /// The remote destinations of a topic. The result may also include this node.
     pub fn destinations(&self, topic: &str) -> Destinations {
         let meta = self.node.meta().read();
         if meta.routes().lead_beyond(self.node.id()) {
@@ -129,12 +129,12 @@ impl Cluster {
         }
     }
 
-    /// Where a topic goes, this node included, as its replica has it.
+    /// All destinations of a topic according to the local replica, including this node.
     pub fn routes(&self, topic: &str) -> Destinations {
         self.node.meta().read().routes().destinations(topic)
     }
 
-    /// The nodes with members of one shared subscription, sorted; this one as far as its routes are committed.
+    /// The nodes with members of a shared subscription, sorted. This node appears only once its route is committed.
     pub fn share_members(
         &self,
         group: &ShareName,
@@ -144,7 +144,7 @@ impl Cluster {
         meta.routes().share_members(group, filter)
     }
 
-    /// Sends a publish to another node. With `waiter` it is QoS 1/2, kept until placed, and the waiter is told.
+    /// Sends a publish to another node. With a `waiter` (QoS 1/2), the link keeps it until it is placed and reports that.
     pub fn forward(
         &self,
         to: NodeRef,
@@ -162,23 +162,23 @@ impl Cluster {
         }
     }
 
-    /// Resolves when the lane of a link that answered [`Pushed::Full`] has room again, or its node is gone.
+    /// After [`Pushed::Full`], waits until the link's lane has room again or the target node is gone.
     pub async fn link_room(&self, to: NodeRef, lane: Lane) {
         if let Some(life) = self.node.life() {
             life.links.room(to, lane).await;
         }
     }
 
-    /// The route of a filter, or share, to this start of this node in its replica: 1, or its members as bits, and the
-    /// meta index that set it. None as long as the node is not Up.
+    /// Looks up this incarnation's route for a filter or shared subscription in the local replica. Returns the route's wants or
+    /// members as bits (0 if there is no route), and the meta index that set it. Returns `None` while the node is not Up.
     pub fn own_route(&self, filter: &SubscriptionFilter) -> Option<(u32, u64)> {
         let me = self.me()?;
         let meta = self.node.meta().read();
         Some(meta.routes().route_of(filter, me))
     }
 
-    /// Announces or withdraws the route of a filter to this node, as far as all members understand it. Calls take effect in the order in which they were
-    /// made; the future resolves to the meta index that set it, once it is applied on this node.
+    /// Announces or withdraws this node's route for a filter, within what all members understand. Calls take effect in order. The
+    /// future resolves to the meta index of the change, once this node has applied it.
     pub fn set_route(
         &self,
         filter: &TopicFilter,
@@ -193,7 +193,7 @@ impl Cluster {
         self.propose_meta(command)
     }
 
-    /// Announces the members that this node has of a shared subscription. As [`Cluster::set_route`].
+    /// Announces this node's members of a shared subscription. Works like [`Cluster::set_route`].
     pub fn set_share(
         &self,
         group: &str,
@@ -225,7 +225,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until every node that is Up has applied a meta index, which this node need not have applied yet.
+    /// Waits until every Up node, including this node, has applied a meta index.
     pub async fn barrier(&self, index: u64) -> Result<(), Refused> {
         let life = self.life()?;
         let limit = self.node.config().barrier_max();
@@ -238,9 +238,9 @@ impl Cluster {
             .map_err(|_| Refused::TimedOut)?
     }
 
-    /// Proposes a retained message under the limits of this node, in order of the calls; one of more than [`PART_BYTES`] not
-    /// before this is polled, and `progress` hears of it then as it goes. Resolves once it is applied on this node, to its
-    /// meta index and what became of it; what is too large is refused at once.
+    /// Proposes a retained message under this node's limits, in call order. A message above [`PART_BYTES`] starts only when the
+    /// future is polled, and reports to `progress`. Resolves to the meta index and the result once this node has applied the
+    /// message. An oversized message is rejected at once.
     pub fn retain(
         &self,
         retain: Retain,
@@ -273,7 +273,7 @@ impl Cluster {
         }
     }
 
-    /// A meta index from a ReadIndex begun after this call, applied on this node when it resolves.
+    /// Returns a meta index from a ReadIndex round that started after this call. Waits until this node has applied the index.
     pub async fn read_index(&self) -> Result<u64, Refused> {
         let life = self.life()?;
         let index = life.reads.read_index().await?;
@@ -281,8 +281,8 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Visits retained messages that match a filter and have not expired, each with what is left of its life in ms (none =
-    /// it stays), in order, up to `limit`, from after a topic. Returns where to go on.
+    /// Visits up to `limit` unexpired retained messages that match a filter, in order, starting after the topic `after`. `visit`
+    /// also gets the remaining lifetime in ms, or `None` for no expiry. Returns `after` for the next page.
     pub fn retained_page(
         &self,
         filter: &TopicFilter,
@@ -302,17 +302,17 @@ impl Cluster {
             .page(filter, after, limit, visit)
     }
 
-    /// What all members understand, and no longer do not: what came with a later level is not used yet.
+    /// The feature level that all members support. It never decreases. Features of higher levels must not be used yet.
     pub fn feature_level(&self) -> FeatureLevel {
         self.node.meta().read().feature_level()
     }
 
-    /// What is known of the cluster, for people and dashboards.
+    /// This node's view of the cluster, for operators and dashboards.
     pub fn status(&self) -> Status {
         self.node.status()
     }
 
-    /// Resolves when this node has to die: the storage failed or an entry cannot be understood. Says why.
+    /// Waits for a fatal error, such as a storage failure or an unsupported log entry. The process must then exit.
     pub async fn fatal(&self) -> Death {
         self.node.fatal().await
     }

@@ -1,4 +1,4 @@
-//! What the broker asks of the session groups: to let a client in, to end its connection or its session, and how much they keep.
+//! The broker's requests to the session groups: admit a client, close its connection, or end its session.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,14 +14,14 @@ use super::{Cluster, KeptSession, Refused};
 use crate::level::FeatureLevel;
 use crate::runtime::{Opening, Returned};
 
-/// A CONNECT that arrived, and what this node had seen by then: a connection that another node opened later is newer.
+/// The arrival time of a CONNECT, and the highest epoch that this node had seen by then. Higher epochs are newer connections.
 #[derive(Debug, Clone, Copy)]
 pub struct Arrived {
     displaces: u64,
     at: Instant,
 }
 
-/// So long after it arrived a CONNECT may still displace a connection that is newer than all that its node had seen then.
+/// For this long after its arrival, a CONNECT may still displace a connection that its node had not seen yet.
 const CONTEST: Duration = Duration::from_secs(2);
 
 /// A committed CONNECT.
@@ -29,24 +29,24 @@ const CONTEST: Duration = Duration::from_secs(2);
 pub struct Opened {
     /// Fences everything this connection commits.
     pub epoch: u64,
-    /// The session goes on: this node holds it.
+    /// The client resumes an existing session.
     pub session_present: bool,
-    /// Which start of the node it belongs to.
+    /// The incarnation that owns the connection.
     pub incarnation: u64,
-    /// Former connections of the client left wills. Resolves once these are on their ways; nothing that the client publishes may be
-    /// routed before. An error: they are not, as the client is elsewhere or this start of the node is over.
+    /// Set if previous connections left wills. Resolves once the wills are routed; the client's publishes must wait until then.
+    /// An error means that they were not routed: the client connected elsewhere, or this incarnation ended.
     pub wills: Option<oneshot::Receiver<Result<(), Refused>>>,
-    /// A will that waited for the client's return is dropped, so that the new one has to come if the client is not let in after all and
-    /// stays away.
+    /// This CONNECT dropped a will that waited for the client's return. So the new will must be published if the client is
+    /// rejected after all and does not return.
     pub drops_will: bool,
-    /// The session, where its group keeps it.
+    /// The durable session, if the session group stores one.
     pub kept: Option<KeptSession>,
-    /// What former connections of the client have published may still be on its way: see [`flotte_proto::Origin`].
+    /// Publishes of the client's previous connections may still be in flight: see [`flotte_proto::Origin`].
     pub overtakes: bool,
 }
 
 impl Cluster {
-    /// The CONNECT of a client arrived just now.
+    /// Records the arrival of a client's CONNECT.
     pub fn arrived(&self, client: &[u8]) -> Arrived {
         let life = self.node.life();
         let seen = life.and_then(|life| self.node.last_epoch(life.group_of(client)));
@@ -56,9 +56,8 @@ impl Cluster {
         }
     }
 
-    /// Commits a CONNECT and has the former connection of the client closed, waiting for that at most 500 ms. Once it is not
-    /// `wanted` any more, nothing is proposed that would displace a connection elsewhere; what was proposed before may be
-    /// committed nevertheless.
+    /// Commits a CONNECT and waits up to 500 ms for the client's previous connection to close. Once `wanted` returns false, no
+    /// new proposal displaces a connection on another node. An earlier proposal may still be committed.
     pub async fn open(
         &self,
         open: Open,
@@ -102,14 +101,14 @@ impl Cluster {
             open.displaces = reply.conflict;
         };
         drop(opening);
-        // Whether it is still wanted or not: what it displaced is not the connection of its client any more.
+        // Kick even if this CONNECT is no longer wanted: the committed Open has already displaced the previous connection.
         let former = life.kicks.former(group, &open.client, &reply).await;
         let kept = match reply.kept {
             true => {
                 let (here, who) = ((&self.node, &life), (&open.client, reply.epoch));
                 let reach = open.queue.map_or(0, |limits| limits.reach);
                 let kept = KeptSession::open(here, (group, index), who, reach).await;
-                // Else a client that is not let in would count as connected, and its session would never expire.
+                // Close on failure. Otherwise the rejected client would count as connected, and its session would never expire.
                 Some(kept.inspect_err(|_| drop(self.close(unopened(&open, &reply))))?)
             }
             false => None,
@@ -135,7 +134,7 @@ impl Cluster {
         })
     }
 
-    /// Commits the end of a connection. It is retried until the group has it or this start of the node is no more.
+    /// Commits the end of a connection. Retries until the commit succeeds or this incarnation ends.
     pub fn close(&self, mut close: Close) -> BoxFuture<'static, Result<(), Refused>> {
         if self.feature_level() < FeatureLevel::KEPT_SESSIONS {
             (close.sent_end, close.unsettled) = (None, false);
@@ -144,13 +143,13 @@ impl Cluster {
             return Box::pin(async { Err(Refused::NotServing) });
         };
         let group = life.group_of(&close.client);
-        // What the client has acknowledged it is not sent again.
+        // Propose pending acknowledgements first, so that acknowledged messages are not sent again.
         life.settle_now(group);
         let reply = life.propose_session(group, Command::Close(close));
         Box::pin(async move { reply.await.map(|_| ()) })
     }
 
-    /// Ends the session of a client as if its expiry had passed; with `away` only if it is not connected. False = there was none to end.
+    /// Ends a session as if it had expired; with `away`, only if its client is offline. Returns whether a session ended.
     pub async fn purge(&self, client: Bytes, away: bool) -> Result<bool, Refused> {
         self.end_session(Purge {
             client,
@@ -160,7 +159,7 @@ impl Cluster {
         .await
     }
 
-    /// Ends the session of a client that is away since this connection.
+    /// Ends a client's session if the client has been offline since the connection with this epoch.
     pub async fn purge_left(&self, client: Bytes, epoch: u64) -> Result<bool, Refused> {
         self.end_session(Purge {
             client,
@@ -180,7 +179,7 @@ impl Cluster {
     }
 }
 
-/// The end of a connection that was committed, and whose session could not be read.
+/// Builds the Close for a committed connection whose session could not be read.
 fn unopened(open: &Open, reply: &OpenReply) -> Close {
     Close {
         client: open.client.clone(),

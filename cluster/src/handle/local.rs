@@ -1,4 +1,4 @@
-//! What the cluster asks of the broker: how it acts on the clients of this node, and whom it tells of their publishes.
+//! The cluster's interface to the broker: actions on local clients, and callbacks about their publishes.
 
 use bytes::Bytes;
 use flotte_proto::{ClientsRequest, ClientsResponse, Forward, WillKey};
@@ -11,57 +11,57 @@ use crate::link::{Kept, Placed};
 
 /// How the cluster acts on the clients of this node. Calls must not block.
 pub trait Local: Send + Sync + 'static {
-    /// Puts a publish from another node into the outbound queues here. Says whether each share pick found a member.
-    /// The other node keeps a shared message for the case that this one goes, as long as `kept` lives.
+    /// Puts a publish from another node into the local outbound queues. Returns whether every share pick found a member. While
+    /// `kept` lives, the sender keeps its copy of a shared message in case this node fails.
     fn deliver(&self, publish: Forward, kept: Option<Kept>) -> bool;
-    /// A frame of publishes was delivered: write to the sockets.
+    /// Writes to the client sockets. Called after a frame of publishes was delivered.
     fn flush(&self);
-    /// Ends the connection that this node holds for a client at or below an epoch (0x8E), and its session where asked;
-    /// `done` is called when that is so, at once where there is none.
+    /// Closes the client's local connection (0x8E) if its epoch is at most the kick's epoch, and ends the session if requested.
+    /// Calls `done` afterwards, or at once if there is nothing to end.
     fn kick(&self, kick: Kick, done: Box<dyn FnOnce() + Send>);
-    /// Publishes a will under its key. Resolves once it is on all its ways, before anything that this node routes later; none where
-    /// that failed. `wanted` is asked right before: another node may publish it by then.
+    /// Publishes a will under its key. Resolves once the will is routed, ahead of all later messages from this node, or to `None`
+    /// on failure. Checks `wanted` right before routing, because another node may have taken over the will.
     fn publish_will(
         &self,
         will: FiredWill,
         key: WillKey,
         wanted: Wanted,
     ) -> BoxFuture<'static, Option<WillPlaced>>;
-    /// This incarnation is no more: ends all connections and sessions, without wills. Resolves when that is done.
+    /// Ends all connections and sessions, without wills, because this incarnation has ended. Resolves when all are ended.
     fn reset(&self) -> BoxFuture<'static, ()>;
-    /// Answers what an operator asks about the clients here.
+    /// Answers an operator's query about the local clients.
     fn clients(&self, request: ClientsRequest) -> BoxFuture<'static, ClientsResponse>;
-    /// How many clients there are. With `shed` it begins to send those away that are too many.
+    /// Returns the client counts. With `shed`, also starts to disconnect the surplus clients.
     fn load(&self, shed: Option<Shed>) -> Load;
 }
 
-/// Whether something is still to be done.
+/// Tells whether an operation is still needed.
 pub type Wanted = Box<dyn Fn() -> bool + Send>;
-/// Resolves once a will is placed everywhere: to false where that is not known, as this start of the node is over.
+/// Resolves to true once a will is placed everywhere, or to false if this incarnation ends before that is known.
 pub type WillPlaced = BoxFuture<'static, bool>;
 
-/// An order to end what a node holds for a client.
+/// An order to close a client's connection on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kick {
-    /// The client.
+    /// The client id.
     pub client: Bytes,
-    /// Whatever is at or below this epoch.
+    /// The kick applies to this epoch and all lower epochs.
     pub epoch: u64,
     /// End the session too.
     pub session: bool,
 }
 
-/// Who waits for a QoS 1/2 publish to be placed at another node.
+/// A waiter for a QoS 1/2 publish that was forwarded to another node.
 pub trait Placement: Send + Sync {
-    /// Called once for each node it was forwarded to; for a share pick a second time, with [`Placed::Lost`], if the node
-    /// goes before the member has acknowledged it. Must not block.
+    /// Called once for each target node. For a share pick it is called again, with [`Placed::Lost`], if the node fails before the
+    /// member acknowledges the message. Must not block.
     fn placed(&self, node: NodeRef, placed: Placed);
-    /// It is large, and some more of it has arrived there. Must not block.
+    /// Called when more of a large message has arrived at the target node. Must not block.
     fn progressed(&self) {}
 }
 
-/// Who wants to know that something that takes long goes on.
+/// Receives progress reports from a slow operation.
 pub trait Progress: Send + Sync {
-    /// Some more of it is done. Must not block.
+    /// Called when the operation has made progress. Must not block.
     fn progressed(&self);
 }

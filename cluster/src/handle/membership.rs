@@ -1,36 +1,36 @@
-//! How nodes come and go, and send their clients away.
+//! Joining and leaving a cluster, draining a node, and shutting it down.
 
 use super::{Cluster, JoinError, JoinPlan, LeaveError};
 use crate::id::NodeId;
 
 impl Cluster {
-    /// Has the member of this name leave: its replicas move to others first; [`Cluster::may_go`] resolves on it when that is
-    /// done. With `force` it is gone when this resolves, up or down; refused where a group would lose its majority.
+    /// Asks the named member to leave. Its replicas move first, then [`Cluster::may_go`] resolves on that member. With `force`,
+    /// waits until the member is removed, whether it is Up or Down. That fails if a group would lose its majority.
     pub async fn leave(&self, name: &str, force: bool) -> Result<(), LeaveError> {
         self.node.leave(name, force).await
     }
 
-    /// Looks at the cluster at host:port, and at whether this node, a cluster of its own, may join it.
+    /// Probes the cluster at host:port and checks whether this node, a single-node cluster, may join it.
     pub async fn plan_join(&self, address: &str) -> Result<JoinPlan, JoinError> {
         self.node.plan_join(address).await
     }
 
-    /// Writes down that the next start of this node sets its data aside and joins there, with a new identity.
+    /// Saves the join order. At its next start, this node moves its data aside and joins with a new identity.
     pub fn mark_join(&self, plan: &JoinPlan) -> Result<(), JoinError> {
         self.node.mark_join(plan)
     }
 
-    /// Has a member that is leaving stay after all.
+    /// Cancels the leave of the named member.
     pub async fn stay(&self, name: &str) -> Result<(), LeaveError> {
         self.node.stay(name).await
     }
 
-    /// Resolves when this node is not to leave, or no longer.
+    /// Waits until this node is not marked as leaving.
     pub async fn stays(&self) {
         self.node.stays().await;
     }
 
-    /// Whether this node is to leave, as far as it knows.
+    /// Tells whether the local replica marks this node as leaving.
     pub fn is_leaving(&self) -> bool {
         self.node.is_leaving()
     }
@@ -40,31 +40,30 @@ impl Cluster {
         self.node.config().node_name.clone()
     }
 
-    /// From now on no clients are referred to this node, and it leads nothing that others can lead. Resolves once the others
-    /// know, or do not answer in time.
+    /// Starts a drain: no clients are redirected to this node, and it hands over every leadership that it can. Resolves once the
+    /// change is committed, or after a timeout.
     pub async fn drain(&self) {
         self.node.drain().await;
     }
 
-    /// Takes a drain back: clients are referred to this node again, and it may lead. Resolves once the others know, or do not answer in
-    /// time.
+    /// Cancels a drain, so this node may get clients and lead again. Resolves after the commit or a timeout.
     pub async fn undrain(&self) {
         self.node.undrain().await;
     }
 
-    /// host:port of other nodes for clients of such a listener, of those of `only` unless that is empty; none of a node that
-    /// drains, leaves or is down.
+    /// Returns the host:port of a matching listener on each other node, for redirects. A non-empty `only` restricts the nodes.
+    /// Nodes that are draining, leaving or Down are skipped.
     pub fn elsewhere(&self, listener: &str, protocol: &str, only: &[NodeId]) -> Vec<String> {
         self.node.elsewhere(listener, protocol, only)
     }
 
-    /// Resolves when this node is to leave and the cluster needs nothing of it any more.
+    /// Waits until this node is leaving and the cluster no longer needs it.
     pub async fn may_go(&self) {
         self.node.may_go().await;
     }
 
-    /// Ends in good order: leaderships are handed over, storage is flushed. Clients must be gone before. True = this node was to leave
-    /// the cluster, and has left it for good.
+    /// Shuts down gracefully: hands over leaderships and flushes storage. Disconnect the clients first. Returns true if this node
+    /// was leaving and has now left the cluster permanently.
     pub async fn shutdown(&self) -> bool {
         self.node.shutdown().await
     }

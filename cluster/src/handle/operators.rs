@@ -1,4 +1,4 @@
-//! What operators ask of all nodes by any one of them: how many clients each has, and who they are.
+//! Operator queries about the clients of all nodes. Any node can run them.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,9 @@ use crate::id::{GroupId, NodeId};
 /// An order to send clients to other nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shed {
-    /// So many stay.
+    /// The number of clients that stay.
     pub keep: u64,
-    /// The others go to these.
+    /// The nodes to which the other clients are redirected.
     pub to: Vec<NodeId>,
 }
 
@@ -26,24 +26,24 @@ impl From<flotte_proto::Shed> for Shed {
     }
 }
 
-/// How a node is doing.
+/// The client load of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Load {
     /// Connected clients.
     pub clients: u64,
-    /// Connections that are over, which the cluster does not know yet.
+    /// Closed connections whose end is not committed yet.
     pub closing: u64,
-    /// Some of them are being sent away.
+    /// The node is currently sending clients to other nodes.
     pub sheds: bool,
 }
 
-/// Why a node does not say what it was asked.
+/// Why a node did not answer a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unanswered {
-    /// It is not reached, or did not answer in time.
+    /// The node is unreachable, or the request timed out.
     #[error("does not answer")]
     NotReached,
-    /// Its version does not know the question.
+    /// The node's version does not support the query.
     #[error(
         "is of an older version, which tells other nodes nothing of its clients: ask it itself"
     )]
@@ -51,22 +51,22 @@ pub enum Unanswered {
 }
 
 impl Cluster {
-    /// The nodes that serve clients and go on doing so, by id, with their names.
+    /// The ids and names of the nodes that are Up and neither draining nor leaving, sorted by id.
     pub fn serving(&self) -> Vec<(NodeId, String)> {
         self.node.serving()
     }
 
-    /// The others that are Up, and end or are to be without clients.
+    /// The other Up nodes that are draining or leaving.
     pub fn others_leaving(&self) -> Vec<NodeId> {
         self.node.others_leaving()
     }
 
-    /// How another node, or this one, is doing; with `shed` it begins to send clients away. None = it does not answer.
+    /// Returns the load of any node, or `None` if it does not answer. With `shed`, the node starts to disconnect clients.
     pub async fn load(&self, node: NodeId, shed: Option<Shed>) -> Option<Load> {
         self.node.load(node, shed).await
     }
 
-    /// The nodes that keep each session group.
+    /// The nodes that hold a replica of each session group.
     pub fn replicas(&self) -> BTreeMap<GroupId, Vec<NodeId>> {
         let meta = self.node.meta().read();
         let placement = meta.placement().iter();
@@ -75,17 +75,17 @@ impl Cluster {
             .collect()
     }
 
-    /// How much the session groups keep of clients, by their replicas on this node.
+    /// The quota usage of all clients in the local replicas of the session groups.
     pub fn usage(&self) -> Usage {
         self.node.usage()
     }
 
-    /// What the session groups keep of clients, by their replicas on this node. Blocks for a while where there are many.
+    /// Lists a page of the clients in the local replicas. May block for a while if there are many clients.
     pub fn kept(&self, page: &KeptPage) -> ClientsResponse {
         self.node.kept_page(page)
     }
 
-    /// The subscriptions of a client whose session a replica on this node keeps.
+    /// The subscriptions of a durable session, if a local replica stores that session.
     pub fn kept_subscriptions(&self, client: &[u8]) -> Option<Vec<Subscription>> {
         self.node.machines().iter().find_map(|machine| {
             let state = machine.read();

@@ -1,4 +1,4 @@
-//! Sessions that the session groups keep, as the node of their client uses them; and messages on their way to all such sessions.
+//! Access to a durable session from its client's node, and enqueuing of messages for durable sessions.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -21,37 +21,36 @@ use crate::id::GroupId;
 use crate::link::Lane;
 use crate::runtime::{Beginning, Distant, Life, Message, Node, Whose};
 
-/// Copies that are read at once, and their bytes.
+/// The limits of one page: copies and bytes.
 const PAGE: (usize, u64) = (256, 256 << 10);
-/// How long the replica here may take to apply an Open before another node is asked.
+/// How long to wait for the local replica to apply an Open before reading from another node.
 const NEAR_WITHIN: Duration = Duration::from_millis(500);
 
-/// A session that its group keeps, for the connection which has it. The group's replica on this node is where it is read, or another node
-/// where there is none.
+/// A connection's handle to its durable session. Reads from the local replica, or from another node if there is none.
 pub struct KeptSession {
     node: Arc<Node>,
     life: Arc<Life>,
     group: GroupId,
     client: Bytes,
     epoch: u64,
-    /// Of its Open: what is read is not older.
+    /// The log index of the Open. Reads never see an older state.
     index: u64,
-    /// So many copies may be sent before the group knows that the first is done.
+    /// How many copies may be sent before the group has settled the first of them.
     reach: u32,
-    /// What was here when it began.
+    /// The local replica at the time of the Open.
     near: Option<Arc<GroupMachine>>,
-    /// Made once there is no replica here.
+    /// The remote reader. Created on demand when there is no local replica.
     afar: OnceLock<Arc<Distant>>,
-    /// What it was when it was opened.
+    /// The state of the session at the time of the Open.
     beginning: Beginning,
 }
 
-/// What became of a change of subscriptions.
+/// The result of a subscription change.
 #[derive(Debug, Clone, Copy)]
 pub struct Subscribed {
-    /// That of the group.
+    /// The log index of the change in the session group.
     pub index: u64,
-    /// The meta index of the routes that serve them, if there are any.
+    /// The highest meta index of the routes for these subscriptions, if they need routes.
     pub routed: Option<u64>,
 }
 
@@ -66,7 +65,7 @@ impl std::fmt::Debug for KeptSession {
 }
 
 impl KeptSession {
-    /// The session of a client that was opened at this index of its group.
+    /// Loads the session of a client whose Open has this log index.
     pub(super) async fn open(
         (node, life): (&Arc<Node>, &Arc<Life>),
         (group, index): (GroupId, u64),
@@ -102,23 +101,23 @@ impl KeptSession {
         Ok(kept)
     }
 
-    /// Takes what its client had subscribed to when it was opened.
+    /// Takes the subscriptions that the session had when it was opened.
     pub fn take_subscriptions(&mut self) -> Vec<Subscription> {
         std::mem::take(&mut self.beginning.subscriptions)
     }
 
-    /// Packet ids of QoS 2 publishes of the client that were on their ways then, and not released.
+    /// Packet ids of the client's QoS 2 publishes that were not yet released when the session was opened.
     pub fn begun(&self) -> &[u16] {
         &self.beginning.begun
     }
 
-    /// From now on this one hears when there is more for the client.
+    /// Registers `follower` to be notified of new messages for the client.
     pub fn follow(&self, follower: Weak<dyn Follower>) {
         let followers = self.node.followers(self.group);
         followers.insert(&self.client, self.epoch, follower);
     }
 
-    /// What waits for the client from a sequence on, as far as it may be sent now and is here. The follower hears when there is more.
+    /// Returns queued copies from sequence `from` that are available and may be sent now. The follower is notified of more.
     pub fn page(&self, from: u64) -> Vec<KeptCopy> {
         let Some(machine) = self.machine() else {
             return self.afar().page(from);
@@ -133,7 +132,7 @@ impl KeptSession {
         })
     }
 
-    /// One past the sequence of the last message that waits; higher where that is not known here.
+    /// One past the sequence of the last queued message, or `u64::MAX` without a local replica.
     pub fn end(&self) -> u64 {
         let Some(machine) = self.machine() else {
             return u64::MAX;
@@ -143,7 +142,7 @@ impl KeptSession {
         session.map_or(0, |number| state.sessions().queue_end(number))
     }
 
-    /// How many messages have this sequence or a later one; none where that is not known here.
+    /// Counts the queued messages from sequence `from` on. Returns `None` if no local replica has the session.
     pub fn count_from(&self, from: u64) -> Option<u64> {
         let machine = self.machine()?;
         let state = machine.read();
@@ -151,14 +150,14 @@ impl KeptSession {
         Some(state.sessions().count_from(number, from))
     }
 
-    /// One past the sequence of the last message that waited when the client was opened.
+    /// One past the sequence of the last queued message at the time of the Open.
     pub fn waited_end(&self) -> u64 {
         self.beginning.end
     }
 
-    /// Whether the client was given all that waited when it was opened, if it was given what is before this sequence.
+    /// Tells whether the sequences below `next` cover everything that was queued at the time of the Open.
     pub fn has_had_all(&self, next: u64) -> bool {
-        // The last ones may be settled, and do not come.
+        // The last messages may already be settled, so `next` may never reach the end.
         next >= self.beginning.end
             || match self.machine() {
                 Some(_) => self.page(next).is_empty(),
@@ -166,8 +165,7 @@ impl KeptSession {
             }
     }
 
-    /// The replica here, if it has what there was when the session was opened. One that was here then may be gone, and another one have
-    /// come.
+    /// The local replica, if it has applied the Open. The original replica may have been removed or replaced.
     fn machine(&self) -> Option<Arc<GroupMachine>> {
         match &self.near {
             Some(machine) if !machine.is_retired() => Some(Arc::clone(machine)),
@@ -187,13 +185,13 @@ impl KeptSession {
         })
     }
 
-    /// What is left of a life that ends at this state time, in ms. Of what another node has sent it is known already.
+    /// The ms left until this state time. Copies read from another node already hold their remaining lifetime.
     pub fn left_ms(&self, expires_at_ms: u64) -> u64 {
         let now_ms = self.machine().map_or(0, |machine| machine.time().now_ms());
         expires_at_ms.saturating_sub(now_ms)
     }
 
-    /// Messages were acknowledged, or will not be sent. `follower` hears when the group knows of those that are received.
+    /// Records acknowledged or dropped messages. `follower` is notified once the group has committed the received QoS 2 ones.
     pub fn settle(&self, settled: &[(u64, Fate)], follower: &Weak<dyn Follower>) {
         let who = (&self.client, self.epoch);
         self.life
@@ -201,14 +199,13 @@ impl KeptSession {
             .add(self.group, who, settled, self.reach, follower);
     }
 
-    /// The client has retained messages by its subscriptions, as far as this says.
+    /// Records how far the client has received the retained replay of each subscription.
     pub fn replayed(&self, replayed: impl Iterator<Item = Replayed>) {
         let who = (&self.client, self.epoch);
         self.life.settling().add_replayed(self.group, who, replayed);
     }
 
-    /// Puts a retained message into the queue, for a subscription. Resolves to one past its sequence; to none where it has to be tried
-    /// again.
+    /// Queues a retained message for a subscription. Resolves to one past its sequence, or `None` if the caller must retry.
     pub fn replay(
         &self,
         message: Publication,
@@ -217,7 +214,7 @@ impl KeptSession {
     ) -> BoxFuture<'static, Result<Option<u64>, Refused>> {
         let enqueue = Enqueue {
             message: Some(message),
-            // A large one holds up none of other clients.
+            // Order is kept per publisher, so a large message does not delay other clients.
             publisher: self.client.clone(),
             to: Some(Addressee {
                 client: self.client.clone(),
@@ -237,7 +234,7 @@ impl KeptSession {
                 let _ = done.send(reply);
             }),
         };
-        // The caller has few on their ways.
+        // No backpressure is needed: the caller has only a few messages in flight.
         let _ = self.life.enqueue(self.group, message);
         Box::pin(async move {
             let reply = reply.await.map_err(|_| Refused::NotServing)?;
@@ -248,7 +245,7 @@ impl KeptSession {
         })
     }
 
-    /// Changes the subscriptions, in order of the calls.
+    /// Changes the subscriptions. Calls take effect in order.
     pub fn subscribe(
         &self,
         set: Vec<Subscription>,
@@ -281,8 +278,8 @@ impl KeptSession {
         })
     }
 
-    /// The client publishes at QoS 2. Resolves once that is not lost with this node: to the key under which it goes on, and below
-    /// which key all is done. None = it did before.
+    /// Commits a QoS 2 publish of the client, so that it survives a failure of this node. Resolves to the message's key and the
+    /// floor below which all keys are done, or to `None` for a duplicate.
     pub fn post(
         &self,
         packet_id: u16,
@@ -313,21 +310,21 @@ impl KeptSession {
         })
     }
 
-    /// If too much waits for the group: the client should not be read until this resolves.
+    /// Returns a future if the backlog for the group is full. Do not read from the client until it resolves.
     pub fn room(&self) -> Option<BoxFuture<'static, ()>> {
         let (life, group) = (Arc::clone(&self.life), self.group);
         life.is_full(group)
             .then(|| Box::pin(async move { life.message_room(group).await }) as _)
     }
 
-    /// A QoS 2 publish under this key is where it is to be.
+    /// Reports that the QoS 2 publish with this key is placed.
     pub fn posted(&self, key: u64) {
         let done = Command::WillDone(flotte_proto::WillDone { key });
         drop(self.life.propose_session(self.group, done));
     }
 
-    /// Its client is to be told that this publish was refused: it goes to nobody any more. `done` is called once the group knows, as the
-    /// client may use the packet id again from then on; never, if this start of the node ends before.
+    /// Cancels a rejected QoS 2 publish, so that it goes to no more subscribers. Calls `done` after the commit, because only then
+    /// may the client reuse the packet id. Never calls `done` if this incarnation ends first.
     pub fn refuse(&self, key: u64, packet_id: u16, done: impl FnOnce() + Send + 'static) {
         self.posted(key);
         let release = Release {
@@ -339,8 +336,8 @@ impl KeptSession {
         self.life.propose_session_then(self.group, release, done);
     }
 
-    /// PUBREL came for these packet ids. Resolves once the group knows: they may be used again. Never, where the connection was taken
-    /// over before: the next message under such an id would pass for a repeat.
+    /// Commits the PUBREL for these packet ids, so that the client may reuse them. Never resolves if the connection was taken
+    /// over first: the ids are still in use, and a new message with such an id would look like a duplicate.
     pub fn release(&self, packet_ids: Vec<u32>) -> BoxFuture<'static, Result<(), Refused>> {
         let release = Release {
             client: self.client.clone(),
@@ -354,7 +351,7 @@ impl KeptSession {
             let (_, reply) = reply.await?;
             let reply = ReleaseReply::decode(reply).map_err(|_| Refused::NotServing)?;
             if reply.elsewhere {
-                // The order to end the connection is on its way, and says why.
+                // A kick is in flight. It will close the connection with the right reason.
                 std::future::pending::<()>().await;
             }
             Ok(())
@@ -372,7 +369,7 @@ impl Drop for KeptSession {
     }
 }
 
-/// The meta index of the route of a filter to a session group, which is set first if need be. This node may not have applied it yet.
+/// Sets a filter's route to a session group if needed, and returns its meta index. This node may not have applied it yet.
 async fn route(
     node: &Node,
     life: &Life,
@@ -400,10 +397,10 @@ async fn route(
 }
 
 impl Cluster {
-    /// Has a session group put a message into the queues of all its sessions that want it; those of one publisher keep their order.
-    /// `done` is called once a majority of its replicas has it on stable storage; never, if this start of the node ends before.
-    /// `progress` hears of a large one as it goes. Returns a lane that is full: its publisher should be read no more before
-    /// [`Cluster::group_room`].
+    /// Puts a message into the queues of all matching sessions of a group. Messages of one publisher keep their order. Calls
+    /// `done` once a majority of the replicas has the message on stable storage, or never if this incarnation ends first. A large
+    /// message reports to `progress`. If a lane is full, returns that lane: do not read from the publisher until
+    /// [`Cluster::group_room`] resolves.
     pub fn enqueue(
         &self,
         group: GroupId,
@@ -427,14 +424,14 @@ impl Cluster {
         }
     }
 
-    /// Whether messages of this node wait for a session group that goes on taking them.
+    /// Tells whether this node has a message backlog for a session group that is still making progress.
     pub fn has_moving_backlog(&self) -> bool {
         self.node
             .life()
             .is_some_and(|life| life.has_moving_backlog())
     }
 
-    /// The sessions of each group that this node leads: those of all nodes are all that the cluster keeps.
+    /// Session statistics for each group that this node leads. The sum over all nodes covers the whole cluster.
     pub fn led_sessions(&self) -> Vec<LedSessions> {
         self.node.led()
     }

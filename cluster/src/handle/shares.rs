@@ -1,4 +1,4 @@
-//! Shared subscriptions whose queues the session groups keep, as the node of a member uses them.
+//! Access to the replicated queue of a shared subscription from a member's node.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -16,12 +16,12 @@ use crate::group::{Follower, GroupMachine, KeptCopy, ShareQueue, Shares};
 use crate::id::GroupId;
 use crate::runtime::{Distant, Life, Node, Whose};
 
-/// Copies that are read at once, and their bytes.
+/// The limits of one page: copies and bytes.
 const PAGE: (usize, u64) = (256, 256 << 10);
-/// A member that takes fewer messages at once waits for the next ones soon.
+/// A window up to this size runs out quickly, so the member's acknowledgements are proposed without delay.
 const FEW: u32 = 32;
 
-/// The part that one connection has in a shared subscription. It ends with this.
+/// One connection's membership in a shared subscription. The connection leaves when this is dropped.
 pub struct SharePart {
     node: Arc<Node>,
     life: Arc<Life>,
@@ -31,31 +31,31 @@ pub struct SharePart {
     share: Bytes,
     client: Bytes,
     epoch: u64,
-    /// Number up to which it was read.
+    /// One past the number of the last copy that was read.
     read_end: AtomicU64,
-    /// What is left to say at its end.
+    /// The member has joined, so it must propose a LeaveShare at the end.
     leaves: AtomicBool,
-    /// Its session ends with the connection.
+    /// The client's session ends with this connection.
     is_last: AtomicBool,
     is_narrow: AtomicBool,
-    /// Made once there is no replica here.
+    /// The remote reader. Created on demand when there is no local replica.
     afar: OnceLock<Arc<Distant>>,
 }
 
-/// On which terms a client takes part.
+/// The parameters with which a client joins a shared subscription.
 #[derive(Debug, Clone, Copy)]
 pub struct ShareTerms {
-    /// As granted.
+    /// The granted subscription options.
     pub options: SubscribeOptions,
-    /// Of the subscription; 0 = none.
+    /// The subscription identifier, or 0 for none.
     pub id: u32,
-    /// So many messages it takes at once.
+    /// The maximum number of messages in flight to this member.
     pub window: u32,
-    /// Its session outlives its connection, and a group keeps it.
+    /// The client has a durable session in a session group.
     pub is_durable: bool,
-    /// Of the queue.
+    /// The limits of the shared queue.
     pub limits: QueueLimits,
-    /// The same.
+    /// How the shared queue chooses a member.
     pub strategy: ShareStrategy,
 }
 
@@ -75,12 +75,12 @@ impl SharePart {
         &self.filter
     }
 
-    /// Whether it has joined and not left.
+    /// Tells whether the client has joined and has not left yet.
     pub fn is_member(&self) -> bool {
         self.leaves.load(Ordering::Acquire)
     }
 
-    /// From now on this one hears when there is more.
+    /// Registers `follower` to be notified of new messages for this member.
     pub fn follow(&self, follower: Weak<dyn Follower>) {
         let followers = self.node.followers(self.group);
         followers.insert(&self.follower(), self.epoch, follower);
@@ -109,8 +109,8 @@ impl SharePart {
         Shares::follower_of(&self.share, &self.client)
     }
 
-    /// Takes part, or on other terms from now on. Resolves to the meta index of the route that serves it; none where no group keeps a
-    /// queue, and the nodes serve all members.
+    /// Joins the shared subscription, or updates the terms. Resolves to the meta index of the route to the queue. Resolves to
+    /// `None` if no group keeps a queue; the nodes then serve all members directly.
     pub fn join(&self, terms: ShareTerms) -> BoxFuture<'static, Result<Option<u64>, Refused>> {
         self.leaves.store(true, Ordering::Release);
         self.is_narrow.store(terms.window <= FEW, Ordering::Relaxed);
@@ -125,7 +125,7 @@ impl SharePart {
             limits: Some(terms.limits),
             strategy: terms.strategy.into(),
         };
-        // What it gave back before comes first.
+        // Messages that the member has returned must reach the group before the join.
         self.life.settle_now(self.group);
         let reply = self
             .life
@@ -146,7 +146,7 @@ impl SharePart {
         })
     }
 
-    /// What it was given and has not read. A copy without a message is in the session of the client. For one caller at a time.
+    /// Returns the member's unread copies. A copy without a message was moved to the client's session. One caller at a time.
     pub fn next(&self) -> Vec<KeptCopy> {
         let from = self.read_end.load(Ordering::Acquire);
         let page = match self.machine() {
@@ -163,13 +163,13 @@ impl SharePart {
         page
     }
 
-    /// What is left of a life that ends at this state time, in ms. Of what another node has sent it is known already.
+    /// The ms left until this state time. Copies read from another node already hold their remaining lifetime.
     pub fn left_ms(&self, expires_at_ms: u64) -> u64 {
         let now = self.machine().map_or(0, |machine| machine.time().now_ms());
         expires_at_ms.saturating_sub(now)
     }
 
-    /// What became of one of them; nothing once it has left.
+    /// Records the outcome of a copy. Does nothing after the member has left.
     pub fn settle(&self, number: u64, fate: Fate) {
         if !self.is_member() {
             return;
@@ -180,12 +180,12 @@ impl SharePart {
         settling.add_shared(self.group, whose, (number, fate), is_urgent);
     }
 
-    /// The client has unsubscribed, and completes what it was sent [MQTT-3.10.4-3].
+    /// Leaves after an UNSUBSCRIBE. The client still completes the deliveries in flight [MQTT-3.10.4-3].
     pub fn unsubscribe(&self) {
         self.leave(true);
     }
 
-    /// The session ends with its connection.
+    /// Records that the session ends with this connection.
     pub fn is_last(&self) {
         self.is_last.store(true, Ordering::Release);
     }
@@ -199,7 +199,7 @@ impl SharePart {
         if let Some(afar) = self.afar.get() {
             afar.end();
         }
-        // What it has done goes to nobody else.
+        // Settle first, so that acknowledged messages do not go to another member.
         self.life.settle_now(self.group);
         let leave = LeaveShare {
             share: self.share.clone(),
@@ -223,7 +223,7 @@ impl Drop for SharePart {
 }
 
 impl Cluster {
-    /// The part of a connection in a shared subscription; it begins with [`SharePart::join`]. None = this node does not serve.
+    /// Creates a connection's membership, which starts with [`SharePart::join`]. Returns `None` if this node is not Up.
     pub fn share_part(
         &self,
         filter: &SubscriptionFilter,
@@ -249,15 +249,14 @@ impl Cluster {
         })
     }
 
-    /// Whether a session group keeps the queue of a shared subscription, and which; true = for QoS 0, too.
+    /// The session group that keeps the queue of a shared subscription, if any, and whether the queue also takes QoS 0.
     pub fn share_keeper(&self, filter: &SubscriptionFilter) -> Option<(GroupId, bool)> {
         let meta = self.node.meta().read();
         let keeper = meta.routes().keeper(filter.share.as_ref()?, &filter.filter);
         keeper.map(|(group, wants, _, _)| (group, wants == flotte_proto::Wants::All))
     }
 
-    /// The queues of shared subscriptions as the replicas on this node have them, with the group of each and the age of its first message in
-    /// ms.
+    /// Lists the shared queues in the local replicas, each with its group and the age of its oldest message in ms.
     pub fn share_queues(&self) -> Vec<(GroupId, ShareQueue, u64)> {
         let mut all = Vec::new();
         for machine in self.node.machines() {
@@ -271,7 +270,7 @@ impl Cluster {
         all
     }
 
-    /// Resolves to shared subscriptions of which that has changed. For one caller.
+    /// Waits for shared subscriptions whose replicated queue was created or ended. Supports only one caller.
     pub async fn changed_shares(&self) -> Vec<SubscriptionFilter> {
         self.node.meta().changed_shares().await
     }
