@@ -1,6 +1,6 @@
-//! What the leader of a session group does besides answering, as steps without IO: it takes clients offline whose nodes are gone, fires what
-//! is due, publishes wills, tells former homes what is over, and keeps the routes to the group right. It begins anew with each election and
-//! depends on nothing that it saw before.
+//! The background work of a session group's leader, as a pure core without IO. The leader takes the clients of gone nodes
+//! offline, fires timers, publishes wills, notifies previous homes of ended sessions, and maintains the routes to the group. The
+//! work restarts after each election and needs no memory of earlier events.
 
 mod publishing;
 mod routing;
@@ -20,29 +20,29 @@ use routing::Routing;
 use sweeping::Sweeping;
 use telling::{Telling, homes_gone};
 
-/// Commands of one round.
+/// The maximum number of timer commands in one round, and also of Offline commands.
 const ROUND_MAX: usize = 1_000;
 
-/// What is to be done. Whoever does it says so by a [`Done`].
+/// An action for the runtime, which reports completion with a [`Done`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Order {
-    /// Propose these to the group: [`Done::Proposed`].
+    /// Propose these commands to the group, then report [`Done::Proposed`].
     Propose(Vec<Command>),
-    /// Publish a will under its key: [`Done::Sent`] once it is on all its ways. Once it is placed everywhere, propose WillDone; after that, or
-    /// where it cannot be published: [`Done::Published`].
+    /// Publish a will under its key, and report [`Done::Sent`] once it is routed. Propose WillDone once it is placed everywhere.
+    /// Report [`Done::Published`] after that, or if publishing fails.
     Publish(WillKey, FiredWill),
-    /// Have a home end what it holds of a client: [`Done::Told`] once it has, or is no more.
+    /// Ask a previous home to end a client's session. Report [`Done::Told`] once the home has answered or is gone.
     Tell(Ended),
-    /// This node is such a home. Nobody waits for it.
+    /// End a client's session on this node, its previous home. Needs no report.
     End(Ended),
-    /// Propose these to the meta group: [`Done::Routed`].
+    /// Propose these routes to the meta group, then report [`Done::Routed`].
     Route(Vec<SetGroupRoute>),
 }
 
-/// What became of an [`Order`].
+/// The completion of an [`Order`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Done {
-    /// The commands are committed, and applied here.
+    /// The proposed commands are committed and applied locally.
     Proposed,
     Sent(u64),
     Published(u64),
@@ -50,32 +50,32 @@ pub enum Done {
     Routed,
 }
 
-/// What a step is decided by.
+/// The inputs of one step.
 pub struct View<'a> {
     pub state: &'a GroupState,
-    /// State time of the group as it passes.
+    /// The current state time of the group.
     pub now_ms: u64,
     /// For how long this node has been Up.
     pub up_ms: u64,
-    /// For how long clients could connect to some node.
+    /// For how long at least one node has been accepting clients.
     pub open_ms: u64,
-    /// Whether a start of a node was Up and never is again.
+    /// Tells whether an incarnation has ended permanently.
     pub is_gone: &'a dyn Fn(NodeRef) -> bool,
 }
 
-/// The duties for one group during one start of this node. Tell it what happened (`handle_*`), then take what is to be done (`poll*`).
+/// The leader duties for one group during one incarnation. Pass events to `handle_*`, then fetch orders with `poll*`.
 #[derive(Debug)]
 pub struct Duties {
     group: GroupId,
     me: NodeRef,
-    /// After a stop of all nodes one that is not back yet may count as up from before for this long.
+    /// After a restart of all nodes, a node that has not returned may still be recorded as Up for this long.
     settled_after_ms: u64,
     leads: bool,
-    /// There may be clients whose nodes are gone. That comes by elections and changes of members, not with time.
+    /// A search for clients of gone nodes is needed. Events such as elections and membership changes set this, no timer does.
     reconciles: bool,
-    /// A round is under way.
+    /// A round of proposals is in flight.
     proposes: bool,
-    /// This node holds what is over.
+    /// Ended sessions that this node still holds.
     own: Vec<Ended>,
     publishing: Publishing,
     telling: Telling,
@@ -100,7 +100,7 @@ impl Duties {
         }
     }
 
-    /// Whether this node leads the group, is Up, and has its lease: else it does nothing for the others.
+    /// `leads` means that this node leads the group, is Up and holds its lease. Otherwise it only ends its own sessions.
     pub fn handle_leadership(&mut self, leads: bool) {
         if leads && !self.leads {
             self.reconciles = true;
@@ -114,7 +114,7 @@ impl Duties {
         self.reconciles = true;
     }
 
-    /// Entries were applied here, whoever leads.
+    /// Handles entries that the local replica has applied, on leaders and followers alike.
     pub fn handle_applied(&mut self, applied: Applied, is_gone: impl Fn(NodeRef) -> bool) {
         // An Open may be committed long after its node went Down: nothing else would ever take that client offline.
         self.reconciles |= applied.openers.into_iter().any(is_gone);
@@ -135,9 +135,9 @@ impl Duties {
         }
     }
 
-    /// What is to be done now. Call it whenever something happened.
+    /// Returns the orders that are due. Call it after every event.
     pub fn poll(&mut self, view: &View<'_>) -> Vec<Order> {
-        // A home whose own replica knows waits for nobody.
+        // A home that learns of the end from its own replica does not wait for the leader.
         let own = std::mem::take(&mut self.own).into_iter();
         let mut orders: Vec<Order> = own.map(Order::End).collect();
         if !self.leads {
@@ -156,7 +156,7 @@ impl Duties {
         orders
     }
 
-    /// What is to be done from time to time: call it ten times a second.
+    /// Returns the periodic orders. Call it ten times a second.
     pub fn poll_tick(&mut self, state: &GroupState, routes: &Routes, now_ms: u64) -> Vec<Order> {
         if !self.leads {
             return Vec::new();

@@ -1,5 +1,5 @@
-//! Wills, and QoS 2 publishes whose nodes are gone, on their way from the outbox of a group to those who subscribe. Those of one client go one
-//! after the other, as it published them.
+//! Schedules the messages in a group's outbox: wills, and QoS 2 publishes of nodes that are gone. The messages of one client are
+//! published one after the other, in their original order.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use flotte_proto::WillKey;
 use crate::group::{FiredWill, Outbox};
 use crate::id::GroupId;
 
-/// So many are being published at once.
+/// The maximum number of messages in flight.
 const AT_ONCE: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Publishing {
-    /// By key; true = it is on all its ways. At most [`AT_ONCE`].
+    /// Messages in flight by key, at most [`AT_ONCE`]. The value is true once the message is routed.
     under_way: BTreeMap<u64, bool>,
 }
 
@@ -28,7 +28,7 @@ impl Publishing {
         self.under_way.remove(&key);
     }
 
-    /// Those that are to be published now.
+    /// Returns the messages to publish now.
     pub fn poll(
         &mut self,
         group: GroupId,

@@ -1,6 +1,6 @@
-//! The routes to a session group, as the meta group has them: each is to say what the sessions of the group want for its filter. The node of a
-//! client sets what it needs for its SUBACK. The leader of the group withdraws what nobody wants any more, and compares all from time to time:
-//! nodes die between two steps, and commands overtake each other.
+//! Keeps the routes to a session group consistent with the group's subscriptions. A client's node sets the routes that its SUBACK
+//! needs. The group's leader withdraws unused routes. It also compares all routes periodically, because nodes can fail between
+//! two steps and commands can overtake each other.
 
 use std::collections::VecDeque;
 
@@ -11,38 +11,38 @@ use crate::group::{GroupState, Unwanted, parse_filter};
 use crate::id::GroupId;
 use crate::meta::Routes;
 
-/// A route stays for so long after the last session that wanted it: many come back.
+/// How long a route stays after its last subscriber has left. Many clients subscribe again soon.
 const LINGER_MS: u64 = 1_000;
-/// Filters that wait for their withdrawal. Others are found by the next comparison.
+/// The maximum number of filters queued for withdrawal. The next comparison finds the rest.
 const UNWANTED_MAX: usize = 100_000;
-/// Filters of one step: the state of the group and that of meta are locked meanwhile.
+/// Filters per step. A step holds the locks of the group state and the meta state.
 const STEP: usize = 1_000;
-/// Between two comparisons, or so many times what the last one took.
+/// The minimum pause between comparisons. The pause is also at least `PAUSE_TIMES` the duration of the last comparison.
 const PAUSE_MS: u64 = 5_000;
 const PAUSE_TIMES: u64 = 10;
 
 #[derive(Debug)]
 pub(super) struct Routing {
     group: GroupId,
-    /// What nobody wants any more, and since when it waits here.
+    /// Filters without subscribers, each with the state time at which it was queued.
     unwanted: VecDeque<(u64, Unwanted)>,
-    /// Those that came since the last step.
+    /// Filters that lost their subscribers since the last step.
     came: Vec<Unwanted>,
     comparison: Comparison,
     /// State time at which the comparison began.
     began_ms: u64,
-    /// Proposals are under way.
+    /// Route proposals are in flight.
     sets: bool,
 }
 
-/// How far a comparison of all is.
+/// The progress of a full comparison.
 #[derive(Debug, Clone, Copy)]
 enum Comparison {
-    /// The next one begins at this state time.
+    /// The next comparison starts at this state time.
     Pause(u64),
-    /// Does all that is wanted have its route? So far in the tree of the group.
+    /// Checks that every subscribed filter has a route. Holds the position in the group's tree.
     Wanted(usize),
-    /// Is what has a route wanted? So far in the tree of meta.
+    /// Checks that every route has a subscriber. Holds the position in the meta group's tree.
     Routed(usize),
 }
 
@@ -58,7 +58,7 @@ impl Routing {
         }
     }
 
-    /// This node leads from now on.
+    /// Restarts the work when this node becomes the leader.
     pub fn begin(&mut self) {
         self.unwanted.clear();
         self.comparison = Comparison::Pause(0);
@@ -73,7 +73,7 @@ impl Routing {
         self.sets = false;
     }
 
-    /// The next step: routes that are to be set or withdrawn.
+    /// Runs the next step and returns the routes to set or withdraw.
     pub fn poll(&mut self, state: &GroupState, routes: &Routes, now_ms: u64) -> Vec<SetGroupRoute> {
         let came = self.came.drain(..).map(|unwanted| (now_ms, unwanted));
         self.unwanted.extend(came);
@@ -128,7 +128,7 @@ impl Routing {
     }
 }
 
-/// What is to be proposed, so that the route of a filter says what the sessions want.
+/// Returns the command that corrects a filter's route, if the route differs from the subscriptions.
 fn difference(
     group: GroupId,
     filter: &str,
@@ -142,7 +142,7 @@ fn difference(
         Some((wants, version, _)) => (wants, version),
         None => (Wants::Nothing, 0),
     };
-    // A route of a later index says more than this replica of the group knows.
+    // Keep a route with a higher version: it reflects entries that this replica has not applied yet.
     let version_here = state.index();
     (known != wants && version <= version_here).then_some(SetGroupRoute {
         group: group.0,

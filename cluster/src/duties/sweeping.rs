@@ -1,26 +1,26 @@
-//! The leader looks for queues that nobody reads and that hold expired messages. Else these would take room, and count as queued, until
-//! their client returns.
+//! The leader searches for expired messages in queues that nobody reads. Otherwise these messages would use space and count as
+//! queued until their client returns.
 
 use flotte_proto::DropExpired;
 
 use crate::group::Sessions;
 
-/// Between two steps of a search, and between two searches.
+/// The pause between two steps of a search, and (below) between two searches.
 const STEP_MS: u64 = 50;
 const PAUSE_MS: u64 = 1_000;
-/// Shared subscriptions of one command; the next search finds the others.
+/// The maximum number of shared subscriptions per command. The next search finds the rest.
 const SHARES_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct Sweeping {
-    /// Where the next step begins among the sessions.
+    /// The position among the sessions at which the next step starts.
     from: usize,
-    /// State time of that step.
+    /// The state time at which the next step is due.
     next_ms: u64,
 }
 
 impl Sweeping {
-    /// The next step, if it is due and finds something.
+    /// Runs the next step if it is due. Returns a command if the step found expired messages.
     pub fn poll(&mut self, sessions: &Sessions, now_ms: u64) -> Option<DropExpired> {
         if now_ms < self.next_ms || sessions.counts().queued() == 0 {
             return None;

@@ -1,5 +1,5 @@
-//! Former homes that are told what is over: by the state, so that a new leader does so, too. A home whose connection ended thereby commits that
-//! itself; for those that had none the leader commits that they were told.
+//! Notifies previous homes of ended sessions. Pending notices are replicated, so a new leader sends them too. A home that closes
+//! a connection commits the close itself. For a home without a connection, the leader commits a Told.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,14 @@ use flotte_proto::{HomeGone, Told};
 use crate::group::{Ended, GroupState, Untold};
 use crate::id::NodeRef;
 
-/// Orders to one home that are under way at once.
+/// The maximum number of notices in flight to one home.
 const AT_ONCE: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Telling {
-    /// Homes that have not answered; at most [`AT_ONCE`] of each.
+    /// Unanswered notices, at most [`AT_ONCE`] per home.
     under_way: BTreeSet<Ended>,
-    /// Homes that have, and what they ended.
+    /// Answered notices.
     told: Vec<Ended>,
 }
 
@@ -27,14 +27,14 @@ impl Telling {
         }
     }
 
-    /// Those that are to be told now.
+    /// Returns the notices to send now.
     pub fn poll(&mut self, untold: &Untold, now_ms: u64) -> Vec<Ended> {
         let due = untold.due(now_ms, &self.under_way, AT_ONCE);
         self.under_way.extend(due.iter().cloned());
         due
     }
 
-    /// What there is to commit for homes that said nothing themselves.
+    /// Returns Told commands for answered notices whose homes committed nothing themselves.
     pub fn take_told(&mut self, untold: &Untold) -> Vec<Command> {
         let told = std::mem::take(&mut self.told).into_iter();
         let silent = told.filter(|ended| untold.contains(ended));
@@ -49,7 +49,7 @@ impl Telling {
     }
 }
 
-/// What there is to commit for homes that are no more: nobody tells them anything.
+/// Returns HomeGone commands for homes that are gone and so cannot be notified.
 pub(super) fn homes_gone(state: &GroupState, is_gone: &dyn Fn(NodeRef) -> bool) -> Vec<Command> {
     let gone = state.homes().into_iter().filter(|home| is_gone(*home));
     let commands = gone.map(|home| {

@@ -1,4 +1,4 @@
-//! Steps of a leader's duties: what happened, and what is to be done therefore.
+//! Step tests of the leader duties: pass in events, then check the orders.
 
 use flotte_proto::session_command::Command;
 use flotte_proto::{
@@ -47,7 +47,7 @@ impl Rig {
         }
     }
 
-    /// Has the group apply commands of another node, in one entry.
+    /// Applies commands from another node in one entry.
     fn apply(&mut self, commands: Vec<Command>) {
         self.sequence += 1;
         let encode = |command| SessionCommand {
@@ -89,7 +89,7 @@ impl Rig {
         })
     }
 
-    /// Lets time pass, and the meta group do what is proposed to it. Returns that.
+    /// Advances the time and applies the proposed route changes. Returns those changes.
     fn route(&mut self, ms: u64) -> Vec<(String, Wants)> {
         let mut set = Vec::new();
         for _ in 0..ms / 100 {
@@ -317,7 +317,7 @@ fn a_withdrawal_that_a_newer_route_has_overtaken_changes_nothing() {
     assert!(routes.set_group(&filter, GROUP, (Wants::Nothing, 10), 3));
 }
 
-/// Its withdrawal may be on its way.
+/// The withdrawal of the older route may be in flight.
 #[test]
 fn a_route_from_before_a_subscription_does_not_serve_it() {
     let mut routes = Routes::default();
