@@ -1,5 +1,5 @@
-//! Bytes to packets and packets to bytes. The decoder keeps the version of its connection and
-//! nothing else: what has not arrived yet stays in the caller's buffer.
+//! Decodes and encodes packets. The decoder remembers the protocol version but buffers nothing: an incomplete packet stays in the
+//! caller's buffer.
 
 use bytes::{Buf, BufMut, BytesMut};
 
@@ -9,29 +9,28 @@ use crate::packet::{Body, Connect, FixedHeader, FrameSize, Packet, PacketType, V
 use crate::property::Context;
 use crate::wire::{Reader, VARINT_MAX, put_varint, varint_len};
 
-/// Reads the packets of one connection. After an error it is of no more use, as the connection
-/// has to end.
+/// Decodes the packets of one connection. Do not use it after an error: the connection must be closed.
 #[derive(Debug, Clone)]
 pub struct Decoder {
-    /// Unknown until CONNECT says it.
+    /// `None` until CONNECT is received.
     version: Option<Version>,
-    /// Of a whole packet with its header, in bytes.
+    /// In bytes, including the header.
     max_packet_size: usize,
     sender: Sender,
 }
 
-/// Who sends what is decoded.
+/// The role of the peer that sends the packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sender {
     Client,
-    /// A client that passes messages on between brokers, and says so.
+    /// A client that declared itself a bridge between brokers.
     Bridge,
     Server,
 }
 
 impl Decoder {
-    /// A decoder for a server: it reads what a client sends, CONNECT first, and takes the version
-    /// from there. A packet larger than `max_packet_size` bytes is refused.
+    /// Creates a decoder for a server. It expects CONNECT first and takes the version from that packet. Packets larger than
+    /// `max_packet_size` bytes are rejected.
     pub const fn new(max_packet_size: usize) -> Self {
         Self {
             version: None,
@@ -40,34 +39,31 @@ impl Decoder {
         }
     }
 
-    /// From now on, a packet larger than this many bytes is refused.
+    /// Sets the size limit for the following packets, in bytes.
     pub const fn set_max_packet_size(&mut self, max_packet_size: usize) {
         self.max_packet_size = max_packet_size;
     }
 
-    /// Makes it a decoder for a client, which knows the version that it asked for and reads what
-    /// a server sends.
+    /// Switches to the client role: the decoder then reads a server's packets in the version that the client requested.
     pub fn set_version(&mut self, version: Version) {
         self.version = Some(version);
         self.sender = Sender::Server;
     }
 
-    /// The version; known as soon as a CONNECT has named it, even one that is refused for what
-    /// comes after.
+    /// The protocol version from CONNECT. It is known even if the rest of that packet was rejected.
     pub const fn version(&self) -> Option<Version> {
         self.version
     }
 
-    /// Whether the client said in CONNECT that it is a bridge; in 3.x only.
+    /// Whether the client declared itself a bridge in CONNECT (3.x only).
     pub fn is_bridge(&self) -> bool {
         self.sender == Sender::Bridge
     }
 
-    /// Takes one packet from the head of `src`; `None` when it is not all there yet. Payload and
-    /// strings are not copied: they share the buffer of `src`.
+    /// Takes one packet from the front of `src`. Returns `None` if the packet is incomplete. Payload and strings are not copied:
+    /// they share the buffer of `src`.
     ///
-    /// A packet that must be refused for its type, flags or length is so as soon as that much has
-    /// arrived.
+    /// An invalid type, flag or length is rejected at once, without waiting for the body.
     pub fn decode(&mut self, src: &mut BytesMut) -> Result<Option<Packet>, DecodeError> {
         let Some((header, size)) = self.peek_frame(src)? else {
             return Ok(None);
@@ -103,16 +99,16 @@ impl Decoder {
         Ok(Some(packet))
     }
 
-    /// How many bytes the packet at the head of `src` still misses, to make room for them. `None`
-    /// when its length is not known yet, when it is all there, or when it will be refused; hence
-    /// never more than the largest packet.
+    /// Returns how many bytes of the first packet in `src` are missing, so that the caller can reserve space. Returns `None` if
+    /// the length is not known yet, the packet is complete, or its header will be rejected. So the result never exceeds the size
+    /// limit.
     pub fn missing(&self, src: &BytesMut) -> Option<usize> {
         let (_, size) = self.peek_frame(src).ok()??;
         let missing = size.total().checked_sub(src.len())?;
         (missing > 0).then_some(missing)
     }
 
-    /// Reads and checks the fixed header; `None` when it is not all there.
+    /// Reads and checks the fixed header. Returns `None` if it is incomplete.
     fn peek_frame(&self, src: &[u8]) -> Result<Option<(FixedHeader, FrameSize)>, DecodeError> {
         let Some((first, after_first)) = src.split_first() else {
             return Ok(None);
@@ -152,7 +148,7 @@ impl Decoder {
     }
 }
 
-/// [MQTT-1.5.5-1]; 3.x does not ask for the shortest form.
+/// 5.0 requires the shortest encoding of the length [MQTT-1.5.5-1]; 3.x does not.
 fn check_length(size: FrameSize, version: Version) -> Result<(), Malformed> {
     if version == Version::V5 && !size.is_minimal() {
         return Err(Malformed::VarInt);
@@ -162,8 +158,8 @@ fn check_length(size: FrameSize, version: Version) -> Result<(), Malformed> {
 
 /// Appends a packet to `dst`. On an error nothing is written.
 ///
-/// 3.x has no properties, and fewer reason codes: what a version cannot say is left out, and a
-/// CONNACK that it cannot say at all is an error. A CONNECT is written in its own version.
+/// 3.x has no properties and fewer reason codes. Fields that the version lacks are omitted. A CONNACK whose reason has no 3.x
+/// return code is an error. A CONNECT is written in its own version.
 pub fn encode(packet: &Packet, version: Version, dst: &mut BytesMut) -> Result<(), EncodeError> {
     encode_body(packet.body(), version, dst)
 }
@@ -182,7 +178,7 @@ pub fn encode_publish(
     encode_body(parts, version, dst)
 }
 
-/// As [`encode_publish`], without the payload: that is to follow, from where it is.
+/// Like [`encode_publish`], but omits the payload. The caller sends the payload next, without copying it.
 pub fn encode_publish_head(
     parts: &PublishParts<'_>,
     version: Version,
@@ -213,8 +209,8 @@ fn encode_body<B: Body + ?Sized>(
     Ok(())
 }
 
-/// Checks a packet and writes its fixed header; makes room for the body, but for the last `left_out` bytes. Says where the
-/// whole packet will end.
+/// Checks a packet, writes its fixed header and reserves space for the body, except for the last `left_out` bytes. Returns the
+/// offset in `dst` where the whole packet will end.
 fn begin_frame<B: Body + ?Sized>(
     body: &B,
     version: Version,

@@ -1,20 +1,18 @@
-//! What can be wrong with a packet. Each error knows the reason code with which a 5.0 server
-//! answers it; a 3.x server closes the connection without a word.
+//! Codec errors. Each decode error maps to the reason code that a 5.0 server sends; a 3.x server just closes the connection.
 
 use crate::packet::{PacketType, Version};
 use crate::property::{Context, PropertyId};
 use crate::reason::ReasonCode;
 use crate::text::TextError;
 
-/// Why what the peer sent is no packet. The peer erred, and the connection must end
-/// [MQTT-4.13.1-1], [MQTT-4.8.0-1] of 3.1.1.
+/// The peer sent an invalid packet. The connection must be closed: [MQTT-4.13.1-1], [MQTT-4.8.0-1] of 3.1.1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The CONNECT asks for a protocol name or level that is not served. Answer in the form of
+    /// CONNECT has an unsupported protocol name or level. Reply in the version given by
     /// [`answer_version`](DecodeError::answer_version).
     #[error("protocol level {level} under this protocol name is not served")]
     UnsupportedVersion {
-        /// The protocol level asked for.
+        /// The requested protocol level.
         level: u8,
     },
     /// The packet is larger than the limit of the decoder.
@@ -36,13 +34,13 @@ pub enum DecodeError {
     Protocol(#[from] Violation),
 }
 
-/// What makes a packet malformed (5.0, section 1.2).
+/// Why a packet is malformed (5.0, section 1.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     /// The packet type does not exist in this version.
     #[error("packet type {0} is reserved")]
     PacketType(u8),
-    /// The flags of the fixed header are not those of the packet type.
+    /// The flags of the fixed header are invalid for the packet type.
     #[error("{packet} with flags {flags:#06b}")]
     Flags {
         /// The packet type.
@@ -59,7 +57,7 @@ pub enum Malformed {
     /// Bytes are left over after the last field.
     #[error("{0} bytes too many at the end of the packet")]
     TrailingBytes(usize),
-    /// A string breaks the rules of strings.
+    /// A string is not a valid MQTT string.
     #[error(transparent)]
     Text(#[from] TextError),
     /// The flags of CONNECT contradict each other or use reserved bits.
@@ -74,17 +72,17 @@ pub enum Malformed {
     /// There is no such property.
     #[error("{0:#04x} is no property")]
     UnknownProperty(u32),
-    /// The property does not belong into this packet.
+    /// The property is not allowed in this packet.
     #[error("{property} in {context}")]
     MisplacedProperty {
         /// The property.
         property: PropertyId,
-        /// Where it stood.
+        /// Where the property appeared.
         context: Context,
     },
 }
 
-/// What makes a well-formed packet a protocol error.
+/// Why a well-formed packet is a protocol error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// The first packet of a client is not CONNECT.
@@ -93,28 +91,28 @@ pub enum Violation {
     /// A client sends CONNECT again.
     #[error("a second CONNECT")]
     SecondConnect,
-    /// A client sends what only a server may send.
+    /// A client sends a packet that only a server may send.
     #[error("{0} from a client")]
     NotFromClient(PacketType),
-    /// A packet id is 0, or is missing where one must be.
+    /// A packet id is 0, or a required packet id is missing.
     #[error("packet id 0")]
     ZeroPacketId,
-    /// SUBSCRIBE, UNSUBSCRIBE or their answers hold no entry.
+    /// SUBSCRIBE, UNSUBSCRIBE, SUBACK or UNSUBACK has no entries.
     #[error("{0} without an entry")]
     Empty(PacketType),
-    /// A property stands twice where it may stand once.
+    /// A property that may appear only once is repeated.
     #[error("{0} more than once")]
     RepeatedProperty(PropertyId),
     /// A property has a value outside its range.
     #[error("{0} out of range")]
     PropertyValue(PropertyId),
-    /// A property without which the packet has no meaning is missing.
+    /// A required property is missing.
     #[error("{0} is missing")]
     MissingProperty(PropertyId),
     /// A client sends a subscription identifier in PUBLISH.
     #[error("a subscription identifier in PUBLISH from a client")]
     SubscriptionIdFromClient,
-    /// The reason code is none of those of the packet.
+    /// The reason code is not allowed in this packet.
     #[error("reason code {code:#04x} in {context}")]
     ReasonCode {
         /// The packet.
@@ -122,7 +120,7 @@ pub enum Violation {
         /// The code.
         code: u8,
     },
-    /// CONNACK refuses and announces a session.
+    /// CONNACK rejects the connection but sets Session Present.
     #[error("session present in a refusing CONNACK")]
     SessionPresent,
     /// A subscription asks for QoS 3.
@@ -134,7 +132,7 @@ pub enum Violation {
     /// A shared subscription with No Local.
     #[error("no local on a shared subscription")]
     NoLocalOnShared,
-    /// PUBLISH names no topic, neither by name nor by alias.
+    /// PUBLISH has neither a topic name nor an alias.
     #[error("PUBLISH without a topic")]
     EmptyTopic,
     /// CONNECT of 3.x has a password and no user name.
@@ -142,7 +140,7 @@ pub enum Violation {
     PasswordWithoutUserName,
 }
 
-/// Why a packet cannot be written. Our side erred; nothing was written.
+/// Why a packet cannot be encoded. The fault is on our side; nothing was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
     /// A field does not fit its two-byte length.
@@ -162,7 +160,7 @@ pub enum EncodeError {
     /// 3.x has no CONNACK return code for the reason: the connection is closed without CONNACK.
     #[error("no return code says {0}")]
     NoReturnCode(ReasonCode),
-    /// The receiver would have to refuse the packet.
+    /// The receiver would have to reject the packet.
     #[error("the packet breaks a rule: {0}")]
     Invalid(#[from] DecodeError),
 }
@@ -179,9 +177,8 @@ impl DecodeError {
         }
     }
 
-    /// In whose form a CONNACK answers an unsupported version, `None` for any other error: 5.0
-    /// when the client asked for level 5 or a later one [MQTT-3.1.2-2], 3.1.1 (return code 1) below
-    /// that. Bridges mark their level with the bit 0x80, which does not count.
+    /// The version for the CONNACK that rejects an unsupported version; `None` for any other error. Level 5 and above get 5.0
+    /// [MQTT-3.1.2-2]; lower levels get 3.1.1 (return code 1). The bridge bit 0x80 of the level is ignored.
     pub const fn answer_version(&self) -> Option<Version> {
         match self {
             Self::UnsupportedVersion { level } if *level & 0x7F >= 5 => Some(Version::V5),

@@ -1,5 +1,5 @@
-//! The properties of MQTT 5.0. One table says of each its number, its type, the packets that may
-//! carry it and whether it may stand there twice; reading, writing and all checks follow it.
+//! The properties of MQTT 5.0. One table lists each property's number and type, the packets that may carry it, and whether it may
+//! repeat. Decoding, encoding and all checks use this table.
 
 mod kind;
 mod list;
@@ -15,7 +15,7 @@ use crate::wire::Reader;
 use kind::Kind;
 pub use list::Properties;
 
-/// Where properties and reason codes stand: a packet, or the will inside CONNECT.
+/// Where properties and reason codes appear: a packet, or the will inside CONNECT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Context {
     /// CONNECT itself.
@@ -51,7 +51,7 @@ pub enum Context {
 }
 
 impl Context {
-    /// A set of just this one.
+    /// The bit for this context in a bit set.
     pub(crate) const fn bit(self) -> u16 {
         1 << self as u16
     }
@@ -79,7 +79,7 @@ impl fmt::Display for Context {
     }
 }
 
-/// A pair of strings whose meaning is the application's.
+/// A pair of strings whose meaning is defined by the application.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct UserProperty {
     /// The name; need not be unique.
@@ -108,7 +108,7 @@ macro_rules! properties {
             /// Every property.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// What the standard calls it, in lower case.
+            /// The name in the standard, in lower case.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$variant => $name,)*
@@ -144,7 +144,7 @@ macro_rules! properties {
                 }
             }
 
-            /// Bytes that the property takes, with its number.
+            /// The encoded size in bytes, including the property number.
             pub fn encoded_len(&self) -> usize {
                 1 + match self {
                     $(Self::$variant(value) => kind::$kind::encoded_len(value),)*
@@ -235,7 +235,7 @@ impl Property {
         Ok(property)
     }
 
-    /// The ranges that the types leave open.
+    /// Checks the value ranges that the types do not enforce.
     fn check_value(&self) -> Result<(), DecodeError> {
         let valid = match self {
             Self::PayloadFormat(format) => *format <= 1,
@@ -256,12 +256,12 @@ impl Property {
     }
 }
 
-/// Which properties a list has had so far.
+/// Bit set of the properties seen so far in a list.
 #[derive(Default)]
 struct Seen(u64);
 
 impl Seen {
-    /// Checks that the property may stand here (5.0, section 2.2.2.2), and there again.
+    /// Checks that the property is allowed in this context (5.0, section 2.2.2.2) and is not a forbidden repeat.
     fn admit(&mut self, id: PropertyId, context: Context) -> Result<(), DecodeError> {
         if id.contexts() & context.bit() == 0 {
             // [MQTT-3.3.4-6]

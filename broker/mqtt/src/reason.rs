@@ -1,5 +1,5 @@
-//! The reason codes of MQTT 5.0, used inside for every version; the codec maps them to what 3.x can
-//! say. One table holds each code, its name and the packets that may carry it.
+//! The reason codes of MQTT 5.0. The broker uses them for all versions, and the codec maps them to 3.x return codes. One table
+//! lists each code, its name and the packets that may carry it.
 
 use std::fmt;
 
@@ -16,17 +16,17 @@ macro_rules! reason_codes {
         }
 
         impl ReasonCode {
-            /// Every code, in rising order.
+            /// Every code, in ascending order.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// What the standard calls it, in lower case.
+            /// The name in the standard, in lower case.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$variant => $name,)*
                 }
             }
 
-            /// Whether the tables of the standard let this packet carry this code.
+            /// Whether the standard allows this code in this packet.
             pub const fn is_allowed_in(self, context: Context) -> bool {
                 let contexts = match self {
                     $(Self::$variant => $(Context::$packet.bit())|+,)*
@@ -94,15 +94,15 @@ reason_codes! {
     0xA2 WildcardSubscriptionsNotSupported "wildcard subscriptions not supported" in SubAck | Disconnect;
 }
 
-/// A byte that is no reason code of 5.0.
+/// A byte that is not a 5.0 reason code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0:#04x} is no reason code")]
 pub struct UnknownReasonCode(pub u8);
 
 impl ReasonCode {
-    /// What DISCONNECT calls 0x00.
+    /// The name of 0x00 in DISCONNECT.
     pub const NORMAL_DISCONNECTION: Self = Self::Success;
-    /// What SUBACK calls 0x00.
+    /// The name of 0x00 in SUBACK.
     pub const GRANTED_QOS_0: Self = Self::Success;
 
     /// The SUBACK code that grants this QoS.
@@ -114,19 +114,18 @@ impl ReasonCode {
         }
     }
 
-    /// The code as it stands in packets.
+    /// The value on the wire.
     pub const fn value(self) -> u8 {
         self as u8
     }
 
-    /// Whether the code says that the request failed.
+    /// Whether the code reports a failure.
     pub const fn is_error(self) -> bool {
         self.value() >= 0x80
     }
 
-    /// The CONNACK return code of 3.1 and 3.1.1 that says the same, 0 to 5. `None` when there is
-    /// none: then the server closes the connection without a CONNACK
-    /// ([MQTT-3.2.2-6] of 3.1.1).
+    /// The equivalent CONNACK return code of 3.1 and 3.1.1, 0 to 5. With `None`, the server closes the connection without a
+    /// CONNACK ([MQTT-3.2.2-6] of 3.1.1).
     pub const fn connack_return_code(self) -> Option<u8> {
         match self {
             Self::Success => Some(0),
@@ -210,7 +209,7 @@ mod tests {
         assert_eq!(count(Context::PubComp), 2);
         assert_eq!(count(Context::SubAck), 12);
         assert_eq!(count(Context::UnsubAck), 7);
-        // The table of DISCONNECT and 0x8C, which section 2.4 names for it.
+        // The codes in the DISCONNECT table, plus 0x8C, which section 2.4 also allows there.
         assert_eq!(count(Context::Disconnect), 30);
         assert_eq!(count(Context::Auth), 3);
     }

@@ -1,5 +1,5 @@
-//! Strings by the rules of MQTT: UTF-8 without U+0000, at most 65,535 bytes, shared and never
-//! copied unless asked for. It knows nothing of topics; what a string means is checked elsewhere.
+//! MQTT strings: UTF-8 without U+0000, at most 65,535 bytes. They share their buffer and are copied only on request. Other
+//! modules check their meaning, such as topic syntax.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -9,10 +9,10 @@ use std::ops::Deref;
 use bytes::Bytes;
 use bytestring::ByteString;
 
-/// The longest string that the two-byte length in front of it can announce, in bytes.
+/// The maximum string length in bytes, limited by the two-byte length prefix.
 pub const TEXT_BYTES_MAX: usize = u16::MAX as usize;
 
-/// Why some bytes are no MQTT string (clauses 1.5.4-1 and 1.5.4-2 of 5.0, 1.5.3 of 3.1.1).
+/// Why bytes are not a valid MQTT string (clauses 1.5.4-1 and 1.5.4-2 of 5.0, 1.5.3 of 3.1.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     /// More than [`TEXT_BYTES_MAX`] bytes.
@@ -21,13 +21,13 @@ pub enum TextError {
     /// Not UTF-8, or it encodes a surrogate.
     #[error("the string is not well-formed UTF-8")]
     NotUtf8,
-    /// It holds the character U+0000.
+    /// The string contains U+0000.
     #[error("the string contains U+0000")]
     Nul,
 }
 
-/// A string by the rules of MQTT. A clone shares the buffer, which may be a whole read buffer:
-/// what is kept for long should be [`compact`](ByteStr::compact).
+/// A valid MQTT string. A clone shares the buffer, which may be a whole read buffer. So call [`compact`](ByteStr::compact) before
+/// storing a string for long.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteStr(ByteString);
 
@@ -37,7 +37,7 @@ impl ByteStr {
         Self(ByteString::new())
     }
 
-    /// A string that lives as long as the process, without a copy.
+    /// Wraps a static string without copying it.
     pub fn from_static(text: &'static str) -> Result<Self, TextError> {
         check_text(text)?;
         Ok(Self(ByteString::from_static(text)))
@@ -48,12 +48,12 @@ impl ByteStr {
         &self.0
     }
 
-    /// The buffer under the string.
+    /// The underlying buffer.
     pub fn as_bytes(&self) -> &Bytes {
         self.0.as_bytes()
     }
 
-    /// The buffer under the string.
+    /// Converts the string into its underlying buffer.
     pub fn into_bytes(self) -> Bytes {
         self.0.into_bytes()
     }
@@ -66,15 +66,15 @@ impl ByteStr {
         Self(self.0.slice_ref(part))
     }
 
-    /// The same string in a buffer of its own, just as big as it is. It always copies, because a
-    /// buffer does not tell how much of it others still use.
+    /// Copies the string into its own buffer of exact size. It always copies, because `Bytes` does not reveal how much of its
+    /// allocation is used elsewhere.
     #[must_use]
     pub fn compact(&self) -> Self {
         Self(ByteString::from(self.as_str()))
     }
 }
 
-/// [MQTT-1.5.4-1] well-formed UTF-8 comes from the types; U+FEFF is kept as it is [MQTT-1.5.4-3].
+/// `str` guarantees well-formed UTF-8 [MQTT-1.5.4-1]. U+FEFF is kept unchanged [MQTT-1.5.4-3].
 fn check_text(text: &str) -> Result<(), TextError> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(TextError::TooLong(text.len()));
@@ -114,7 +114,7 @@ impl TryFrom<String> for ByteStr {
     }
 }
 
-// By the rule of `Borrow`, this must be the hash of `str`.
+// `Borrow` requires the same hash as `str`.
 impl Hash for ByteStr {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.as_str().hash(state);
@@ -171,8 +171,7 @@ impl fmt::Display for ByteStr {
     }
 }
 
-/// The name under which a client's session is known [MQTT-3.1.3-2]. May be empty only until the
-/// server has assigned one.
+/// Identifies a client's session [MQTT-3.1.3-2]. May be empty only until the server has assigned an id.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientId(ByteStr);
 
@@ -187,12 +186,12 @@ impl ClientId {
         &self.0
     }
 
-    /// The buffer under the id.
+    /// The underlying buffer.
     pub fn as_bytes(&self) -> &Bytes {
         self.0.as_bytes()
     }
 
-    /// The same id in a buffer of its own; see [`ByteStr::compact`].
+    /// Copies the id into its own buffer; see [`ByteStr::compact`].
     #[must_use]
     pub fn compact(&self) -> Self {
         Self(self.0.compact())

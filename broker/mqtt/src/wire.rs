@@ -1,5 +1,4 @@
-//! The data types of the wire (5.0, section 1.5): reading them from the body of one packet, and
-//! writing them.
+//! Reads and writes the data types of the wire format (5.0, section 1.5).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -12,7 +11,7 @@ pub(crate) const VARINT_MAX: u32 = 268_435_455;
 
 const VARINT_BYTES_MAX: usize = 4;
 
-/// What stands at the head of some bytes where a variable byte integer is expected.
+/// The result of reading a variable byte integer.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum VarInt {
     /// The bytes end before the integer does.
@@ -22,7 +21,7 @@ pub(crate) enum VarInt {
 }
 
 impl VarInt {
-    /// Reads the integer at the head of `src`. Padding is left for the caller to judge.
+    /// Reads the integer at the front of `src`. The caller decides whether to accept a padded encoding.
     pub(crate) fn peek(src: &[u8]) -> Result<Self, Malformed> {
         let mut value = 0;
         for (at, byte) in src.iter().take(VARINT_BYTES_MAX).enumerate() {
@@ -48,7 +47,7 @@ pub(crate) const fn varint_len(value: usize) -> usize {
     }
 }
 
-/// Writes a variable byte integer, which the caller knows to be in range.
+/// Writes a variable byte integer. The caller has checked its range.
 pub(crate) fn put_varint(dst: &mut BytesMut, value: usize) {
     debug_assert!(value <= VARINT_MAX as usize);
     let mut rest = value;
@@ -59,7 +58,7 @@ pub(crate) fn put_varint(dst: &mut BytesMut, value: usize) {
     dst.put_u8(rest as u8);
 }
 
-/// Writes a string or binary field, which the caller knows to fit.
+/// Writes a string or binary field. The caller has checked its length.
 pub(crate) fn put_field(dst: &mut BytesMut, field: &[u8]) {
     debug_assert!(field.len() <= usize::from(u16::MAX));
     dst.put_u16(field.len() as u16);
@@ -79,8 +78,7 @@ pub(crate) const fn check_field(field: &[u8]) -> Result<(), EncodeError> {
     Ok(())
 }
 
-/// Reads the body of one packet, or of one property list, from front to end. What it hands out
-/// shares the buffer.
+/// Reads a packet body or a property list from front to back. The returned values share the buffer.
 pub(crate) struct Reader {
     rest: Bytes,
 }
@@ -110,7 +108,7 @@ impl Reader {
         self.rest.try_get_u32().map_err(|_| Malformed::Truncated)
     }
 
-    /// [MQTT-1.5.5-1] only the shortest form counts. Inside packets only 5.0 has these.
+    /// Accepts only the shortest encoding [MQTT-1.5.5-1]. Only 5.0 has these integers inside a packet body.
     pub(crate) fn varint(&mut self) -> Result<u32, Malformed> {
         match VarInt::peek(&self.rest)? {
             VarInt::Incomplete => Err(Malformed::Truncated),
@@ -124,7 +122,7 @@ impl Reader {
         }
     }
 
-    /// [MQTT-2.3.1-1] of 3.1.1, [MQTT-2.2.1-3]: 0 is no packet id.
+    /// [MQTT-2.3.1-1] of 3.1.1, [MQTT-2.2.1-3]: packet id 0 is invalid.
     pub(crate) fn packet_id(&mut self) -> Result<PacketId, DecodeError> {
         let value = self.u16()?;
         Ok(PacketId::new(value).ok_or(Violation::ZeroPacketId)?)

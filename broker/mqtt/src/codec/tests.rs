@@ -1,4 +1,4 @@
-//! Tests of the decoder's state, and properties over arbitrary packets.
+//! Tests of the decoder's state, and property tests with arbitrary packets.
 
 mod strategy;
 

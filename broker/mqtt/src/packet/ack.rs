@@ -1,4 +1,4 @@
-//! PUBACK, PUBREC, PUBREL and PUBCOMP: four packets of one shape, hence one file and one body.
+//! PUBACK, PUBREC, PUBREL and PUBCOMP. The four packets have the same layout, so they share their code.
 
 use bytes::{BufMut, BytesMut};
 
@@ -22,7 +22,7 @@ macro_rules! acknowledgements {
         }
 
         impl $packet {
-            /// One with this reason and without properties.
+            /// Creates the packet without properties.
             pub const fn new(packet_id: PacketId, reason: ReasonCode) -> Self {
                 Self { packet_id, reason, properties: Properties::new() }
             }
@@ -55,13 +55,13 @@ macro_rules! acknowledgements {
 }
 
 acknowledgements! {
-    /// The receiver has taken over a QoS 1 message, or refused it.
+    /// The receiver has accepted or rejected a QoS 1 message.
     PubAck;
-    /// The receiver has taken over a QoS 2 message, or refused it.
+    /// The receiver has accepted or rejected a QoS 2 message.
     PubRec;
-    /// The sender of a QoS 2 message forgets it.
+    /// The sender releases a QoS 2 message and will not send it again.
     PubRel;
-    /// The receiver of a QoS 2 message has forgotten its id.
+    /// The receiver of a QoS 2 message has freed the packet id.
     PubComp;
 }
 
@@ -75,8 +75,7 @@ fn decode(
     Ok((packet_id, reason, properties))
 }
 
-/// Reads a reason code and properties at the end of a packet: in 5.0 both may be missing, or the
-/// properties alone; 3.x has neither.
+/// Reads the reason code and properties at the end of a packet. 5.0 may omit both, or only the properties; 3.x has neither.
 pub(super) fn read_reason(
     context: Context,
     version: Version,
@@ -115,7 +114,7 @@ pub(super) fn check_reason_code(reason: ReasonCode, context: Context) -> Result<
     Err(Violation::ReasonCode { context, code })
 }
 
-/// Checks what [`read_reason`] would refuse.
+/// Fails if [`read_reason`] would reject these values.
 pub(super) fn check_reason(
     reason: ReasonCode,
     properties: &Properties,
@@ -141,7 +140,7 @@ pub(super) fn reason_len(reason: ReasonCode, properties: &Properties, version: V
     }
 }
 
-/// Writes reason code and properties in the shortest form that says them.
+/// Writes the reason code and properties in the shortest valid form.
 pub(super) fn put_reason(
     reason: ReasonCode,
     properties: &Properties,

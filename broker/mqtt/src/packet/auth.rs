@@ -26,7 +26,7 @@ impl Auth {
         Ok(auth)
     }
 
-    /// The method must be named (5.0, section 3.15.2.2.2), except in the form that leaves all out.
+    /// The method is required (5.0, section 3.15.2.2.2), except in the short form: Success without properties.
     fn check_method(&self) -> Result<(), Violation> {
         let is_bare = self.reason == ReasonCode::Success && self.properties.is_empty();
         if is_bare || self.properties.auth_method().is_some() {

@@ -11,22 +11,22 @@ use crate::wire::Reader;
 
 const SESSION_PRESENT: u8 = 0b0000_0001;
 
-/// The return code of 3.x that promises least.
+/// The most general 3.x return code, used as a fallback.
 const SERVER_UNAVAILABLE: u8 = 3;
 
-/// The server accepts the connection or says why not.
+/// The server accepts or rejects the connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnAck {
-    /// Whether the server resumes a session. Not told in 3.1.
+    /// Whether the server resumes a session. 3.1 has no such flag.
     pub session_present: bool,
-    /// In 3.x written as the return code that comes nearest, where there is one.
+    /// In 3.x, this is encoded as the closest return code, if any.
     pub reason: ReasonCode,
-    /// What the server grants and assigns, in 5.0.
+    /// The server's limits and assigned values, in 5.0.
     pub properties: Properties,
 }
 
 impl ConnAck {
-    /// One that refuses.
+    /// Creates a CONNACK that rejects the connection.
     pub const fn refused(reason: ReasonCode) -> Self {
         Self {
             session_present: false,

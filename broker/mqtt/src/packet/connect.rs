@@ -1,4 +1,4 @@
-//! CONNECT, the only packet that says its version.
+//! CONNECT, the only packet that carries the protocol version.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -18,31 +18,31 @@ const WILL_RETAIN: u8 = 0b0010_0000;
 const PASSWORD: u8 = 0b0100_0000;
 const USER_NAME: u8 = 0b1000_0000;
 
-/// The client introduces itself.
+/// The client's request to connect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Connect {
-    /// The version that the whole connection speaks.
+    /// The protocol version for the whole connection.
     pub version: Version,
-    /// May be empty; whether the server then assigns one is not the codec's matter.
+    /// May be empty. The server, not the codec, decides whether to assign an id then.
     pub client_id: ByteStr,
     /// Clean Session in 3.x.
     pub clean_start: bool,
     /// In seconds; 0 switches it off.
     pub keep_alive_s: u16,
-    /// What is published when the connection ends badly.
+    /// The message to publish if the connection ends abnormally.
     pub will: Option<Will>,
-    /// Who connects.
+    /// The user name.
     pub username: Option<ByteStr>,
     /// Any bytes; in 3.x only together with a user name.
     pub password: Option<Bytes>,
-    /// In 5.0.
+    /// Empty in 3.x.
     pub properties: Properties,
 }
 
 /// The message that the server publishes for a client that is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Will {
-    /// Not yet checked to be a topic name.
+    /// Not yet validated as a topic name.
     pub topic: ByteStr,
     /// At most 65,535 bytes.
     pub payload: Bytes,
@@ -50,13 +50,12 @@ pub struct Will {
     pub qos: QoS,
     /// Whether it becomes a retained message.
     pub retain: bool,
-    /// Will delay and what goes on to subscribers, in 5.0.
+    /// The will delay and the properties forwarded to subscribers, in 5.0.
     pub properties: Properties,
 }
 
 impl Connect {
-    /// Reads the level at the head of a CONNECT, so that the caller knows it even when the rest
-    /// turns out to be malformed. The bytes stay where they are.
+    /// Reads the protocol level without consuming bytes. So the caller knows the level even if the rest of CONNECT is malformed.
     pub(crate) fn peek_level(body: &Bytes) -> Result<Level, DecodeError> {
         read_level(&mut Reader::new(body.clone()))
     }
@@ -98,7 +97,7 @@ impl Connect {
         Ok(connect)
     }
 
-    /// Authentication data belongs to a method (5.0, section 3.1.2.11.10).
+    /// Authentication data requires an authentication method (5.0, section 3.1.2.11.10).
     fn check_auth_data(&self) -> Result<(), Violation> {
         if self.properties.auth_data().is_some() && self.properties.auth_method().is_none() {
             return Err(Violation::MissingProperty(PropertyId::AuthMethod));
@@ -118,7 +117,7 @@ impl Connect {
     }
 }
 
-/// [MQTT-3.1.2-1], [MQTT-3.1.2-2]: name and level must be those of one version.
+/// [MQTT-3.1.2-1], [MQTT-3.1.2-2]: protocol name and level must belong to the same version.
 fn read_level(body: &mut Reader) -> Result<Level, DecodeError> {
     let name = body.binary()?;
     let level = body.u8()?;
@@ -127,7 +126,7 @@ fn read_level(body: &mut Reader) -> Result<Level, DecodeError> {
         .ok_or(DecodeError::UnsupportedVersion { level })
 }
 
-/// 3.1 does not use the reserved bit nor, without a will, the other bits of the will.
+/// 3.1 ignores the reserved bit. Without a will, it also ignores the other will bits.
 fn check_flags(flags: u8, version: Version) -> Result<(), DecodeError> {
     let malformed = Err(Malformed::ConnectFlags(flags).into());
     // [MQTT-3.1.2-14] of 3.1.1, [MQTT-3.1.2-12]
@@ -142,15 +141,14 @@ fn check_flags(flags: u8, version: Version) -> Result<(), DecodeError> {
     if flags & WILL == 0 && flags & (WILL_QOS | WILL_RETAIN) != 0 && version > Version::V3 {
         return malformed;
     }
-    // [MQTT-3.1.2-22] of 3.1.1; 5.0 takes a password alone [MQTT-3.1.2-19].
+    // [MQTT-3.1.2-22] of 3.1.1; 5.0 allows a password without a user name [MQTT-3.1.2-19].
     if flags & PASSWORD != 0 && flags & USER_NAME == 0 && version < Version::V5 {
         return Err(Violation::PasswordWithoutUserName.into());
     }
     Ok(())
 }
 
-/// In 3.1 the length of the packet has precedence over the flags of user name and password, which
-/// may be missing then.
+/// In 3.1 the packet length overrides the flags: user name and password may be missing although their flags are set.
 fn is_left_out(version: Version, body: &Reader) -> bool {
     version == Version::V3 && body.is_empty()
 }
@@ -198,7 +196,7 @@ impl Will {
     }
 }
 
-/// A CONNECT is always written in its own version; the version given with it does not count.
+/// A CONNECT is always written in its own version; the version argument is ignored.
 impl Body for Connect {
     fn packet_type(&self) -> PacketType {
         PacketType::Connect

@@ -9,17 +9,17 @@ use crate::property::{Context, Properties};
 use crate::reason::ReasonCode;
 use crate::wire::Reader;
 
-/// The sender closes the connection. In 3.x only a client sends it, and it says no more than that.
+/// The sender closes the connection. In 3.x only clients send this packet, and it has no fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disconnect {
-    /// Why; in 3.x always [`ReasonCode::NORMAL_DISCONNECTION`].
+    /// Always [`ReasonCode::NORMAL_DISCONNECTION`] in 3.x.
     pub reason: ReasonCode,
     /// Session expiry, reason string, user properties and server reference, in 5.0.
     pub properties: Properties,
 }
 
 impl Disconnect {
-    /// One with this reason and without properties.
+    /// Creates the packet without properties.
     pub const fn new(reason: ReasonCode) -> Self {
         Self {
             reason,

@@ -83,7 +83,7 @@ impl PacketType {
         }
     }
 
-    /// The type with this number; 0 is none.
+    /// The type with this number, or `None` outside 1 to 15.
     pub fn from_value(value: u8) -> Option<Self> {
         Self::ALL.get(usize::from(value).checked_sub(1)?).copied()
     }
@@ -96,7 +96,7 @@ impl PacketType {
         )
     }
 
-    /// The tabulated flags [MQTT-2.1.3-1], [MQTT-2.2.2-1] of 3.1.1; those of PUBLISH are its own.
+    /// The fixed flags of this type: [MQTT-2.1.3-1], [MQTT-2.2.2-1] of 3.1.1. PUBLISH has variable flags instead.
     pub(crate) const fn flags(self) -> u8 {
         match self {
             Self::PubRel | Self::Subscribe | Self::Unsubscribe => 0b0010,
@@ -104,8 +104,8 @@ impl PacketType {
         }
     }
 
-    /// Whether the type may come with these flags. 3.1 has DUP in the packets that 3.1 sends with
-    /// QoS 1, and does not use their RETAIN.
+    /// Whether these flags are valid for the type. 3.1 sends PUBREL, SUBSCRIBE and UNSUBSCRIBE at QoS 1, so they may have DUP;
+    /// their RETAIN is ignored.
     fn takes_flags(self, flags: u8, version: Option<Version>) -> bool {
         match (self, version) {
             (Self::Publish, _) => true,
@@ -161,12 +161,12 @@ impl FixedHeader {
 pub(crate) struct FrameSize {
     /// The first byte and the remaining length.
     pub(crate) header: usize,
-    /// What the remaining length says.
+    /// The value of the remaining length.
     pub(crate) body: usize,
 }
 
 impl FrameSize {
-    /// Reads the length that follows the first byte; `None` when it is not all there.
+    /// Reads the length that follows the first byte. Returns `None` if it is incomplete.
     pub(crate) fn peek(after_first: &[u8]) -> Result<Option<Self>, Malformed> {
         Ok(match VarInt::peek(after_first)? {
             VarInt::Incomplete => None,
@@ -181,7 +181,7 @@ impl FrameSize {
         self.header + self.body
     }
 
-    /// Whether the remaining length takes no byte more than it must.
+    /// Whether the remaining length uses the shortest encoding.
     pub(crate) fn is_minimal(self) -> bool {
         self.header == 1 + varint_len(self.body)
     }

@@ -1,6 +1,5 @@
-//! The packets: one model for all versions, one file per packet with its fields, its decoding and
-//! its encoding. What a version does not have is left out when it is written and has its neutral
-//! value when it was read.
+//! The packets: one model for all versions, and one file per packet with its fields, decoding and encoding. A field that a
+//! version lacks is omitted when encoding and gets its default value when decoding.
 
 mod header;
 mod id;
@@ -46,9 +45,9 @@ use crate::wire::Reader;
 /// A packet of any version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Packet {
-    /// The client introduces itself. Boxed, as it is large and comes once.
+    /// The client's request to connect. Boxed, because it is large and sent only once.
     Connect(Box<Connect>),
-    /// The server accepts or refuses.
+    /// The server accepts or rejects the connection.
     ConnAck(ConnAck),
     /// A message.
     Publish(Publish),
@@ -56,21 +55,21 @@ pub enum Packet {
     PubAck(PubAck),
     /// A QoS 2 message arrived.
     PubRec(PubRec),
-    /// A QoS 2 message may be forgotten by the receiver.
+    /// The receiver may free the packet id of a QoS 2 message.
     PubRel(PubRel),
     /// A QoS 2 message is done.
     PubComp(PubComp),
     /// The client asks for messages.
     Subscribe(Subscribe),
-    /// The server grants or refuses each filter.
+    /// The server grants or rejects each filter.
     SubAck(SubAck),
-    /// The client asks for no more messages.
+    /// The client removes subscriptions.
     Unsubscribe(Unsubscribe),
-    /// The server confirms.
+    /// The server acknowledges an UNSUBSCRIBE.
     UnsubAck(UnsubAck),
-    /// The client asks for a sign of life.
+    /// The client's keep-alive request.
     PingReq,
-    /// The server gives one.
+    /// The server's reply to PINGREQ.
     PingResp,
     /// The connection ends on purpose.
     Disconnect(Disconnect),
@@ -84,7 +83,7 @@ impl Packet {
         self.body().packet_type()
     }
 
-    /// Reads the body of a packet, all of it.
+    /// Decodes the whole body of a packet.
     pub(crate) fn decode(
         header: FixedHeader,
         version: Version,
@@ -112,9 +111,8 @@ impl Packet {
         })
     }
 
-    /// Reads a packet of the shortest form, which most are and which shares no bytes with the read
-    /// buffer: a ping, or an acknowledgement of nothing but its id, the same in all versions.
-    /// `None` when it is not one.
+    /// Fast path for the most common packets: pings, and acknowledgements with only a packet id. They are the same in all
+    /// versions and share no bytes with the read buffer. Returns `None` for any other packet.
     pub(crate) fn decode_bare(
         packet_type: PacketType,
         body: &[u8],
@@ -136,7 +134,6 @@ impl Packet {
         Some(id.map(acknowledgement))
     }
 
-    /// What the packet is made of, to be encoded.
     pub(crate) fn body(&self) -> &dyn Body {
         match self {
             Self::Connect(packet) => &**packet,
@@ -167,13 +164,13 @@ pub(crate) trait Body {
         self.packet_type().flags()
     }
 
-    /// Checks all that could make the packet impossible to write or refused by its receiver.
+    /// Fails if the packet cannot be encoded or the receiver would reject it.
     fn check(&self, version: Version) -> Result<(), EncodeError>;
 
     /// The remaining length.
     fn body_len(&self, version: Version) -> usize;
 
-    /// Writes just `body_len` bytes of a packet that has been checked.
+    /// Writes exactly `body_len` bytes. The packet must have passed `check`.
     fn put_body(&self, version: Version, dst: &mut BytesMut);
 }
 

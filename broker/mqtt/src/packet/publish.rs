@@ -1,4 +1,4 @@
-//! PUBLISH: the packet, and the hot path that writes one from its parts.
+//! PUBLISH: the packet, and the hot path that encodes it from borrowed parts.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -13,20 +13,20 @@ const QOS: u8 = 0b0110;
 const QOS_SHIFT: u8 = 1;
 const DUP: u8 = 0b1000;
 
-/// A message on its way to the other side. Its strings and payload share the read buffer.
+/// A packet that carries a message. Its strings and payload share the read buffer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Publish {
     /// Whether the packet may have been sent before.
     pub dup: bool,
-    /// How hard the sender tries.
+    /// The delivery guarantee.
     pub qos: QoS,
-    /// From a client: to be kept for later subscribers.
+    /// From a client: whether to retain the message for later subscribers.
     pub retain: bool,
-    /// Not yet checked to be a topic name; empty when an alias stands for it.
+    /// Not yet validated as a topic name. Empty if an alias replaces it.
     pub topic: ByteStr,
-    /// There with QoS 1 and 2 only.
+    /// Present only at QoS 1 and 2.
     pub packet_id: Option<PacketId>,
-    /// In 5.0.
+    /// Empty in 3.x.
     pub properties: Properties,
     /// Any bytes.
     pub payload: Bytes,
@@ -45,14 +45,13 @@ pub struct PublishParts<'a> {
     pub topic: &'a str,
     /// Needed with QoS 1 and 2; not written with QoS 0 [MQTT-2.2.1-2].
     pub packet_id: Option<PacketId>,
-    /// The properties of the message. Not written, as all that follows, in 3.x.
+    /// The properties of the message. 3.x omits them, and also the next three fields.
     pub properties: &'a Properties,
-    /// The identifiers of the subscriptions that this delivery serves, besides those in
-    /// `properties`.
+    /// The identifiers of the matching subscriptions, written in addition to any in `properties`.
     pub subscription_ids: &'a [u32],
-    /// The alias of the topic, besides one in `properties`.
+    /// The topic alias, written in addition to any in `properties`.
     pub topic_alias: Option<u16>,
-    /// What is left of the lifetime in seconds, instead of the one in `properties`.
+    /// The remaining lifetime in seconds. It overrides the expiry in `properties`.
     pub message_expiry_s: Option<u32>,
     /// Any bytes.
     pub payload: &'a [u8],
@@ -89,8 +88,8 @@ impl Publish {
         })
     }
 
-    /// The same packet in a buffer of its own, one for topic and payload, so that it does not hold
-    /// a read buffer. For a message that is kept.
+    /// Copies topic and payload into one new buffer and compacts the properties. Use it before storing a message, so that the
+    /// message does not keep a read buffer alive.
     #[must_use]
     pub fn compact(self) -> Self {
         let mut own = BytesMut::with_capacity(self.topic.len() + self.payload.len());
@@ -99,7 +98,7 @@ impl Publish {
         let mut payload = own.freeze();
         let topic = payload.split_to(self.topic.len());
         Self {
-            // The bytes are those of a string, so this never falls back.
+            // The bytes came from a valid string, so the fallback is never used.
             topic: ByteStr::try_from(topic).unwrap_or(self.topic),
             payload,
             properties: self.properties.compact(),
@@ -131,7 +130,7 @@ pub(super) fn check_flags(flags: u8, version: Version) -> Result<QoS, Malformed>
     };
     // [MQTT-3.3.1-4]
     let qos = QoS::try_from((flags & QOS) >> QOS_SHIFT).map_err(|_| malformed)?;
-    // [MQTT-3.3.1-2], [MQTT-4.3.1-1]; 3.1 says nothing of the kind.
+    // [MQTT-3.3.1-2], [MQTT-4.3.1-1]; 3.1 has no such rule.
     if flags & DUP != 0 && qos == QoS::AtMostOnce && version > Version::V3 {
         return Err(malformed);
     }
@@ -148,7 +147,7 @@ fn check_topic(topic: &str, has_alias: bool) -> Result<(), Violation> {
 }
 
 impl PublishParts<'_> {
-    /// All of the body but the payload, which is its end.
+    /// Writes the body except for the payload, which comes last.
     pub(crate) fn put_head(&self, version: Version, dst: &mut BytesMut) {
         put_field(dst, self.topic.as_bytes());
         if let (Some(packet_id), true) = (self.packet_id, self.qos > QoS::AtMostOnce) {
@@ -165,7 +164,7 @@ impl PublishParts<'_> {
         }
     }
 
-    /// Properties of the message that are written: all, but for a lifetime that is overridden.
+    /// The properties of the message, without an overridden expiry.
     fn own_properties(&self) -> impl Iterator<Item = &Property> {
         let overridden = self.message_expiry_s.is_some();
         let is_written =
@@ -213,7 +212,7 @@ impl Body for PublishParts<'_> {
         flag(DUP, self.dup) | self.qos.value() << QOS_SHIFT | flag(RETAIN, self.retain)
     }
 
-    /// The properties of the message itself are trusted: they were read as those of a PUBLISH.
+    /// Trusts the properties of the message: they were validated for PUBLISH when they were decoded.
     fn check(&self, version: Version) -> Result<(), EncodeError> {
         check_flags(self.flags(), version)?;
         check_field(self.topic.as_bytes())?;

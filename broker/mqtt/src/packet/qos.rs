@@ -1,6 +1,6 @@
 //! Quality of service levels.
 
-/// How hard the sender tries. The delivery QoS is the lower of two: `published.min(granted)`.
+/// The delivery guarantee. A message is delivered at the lower of two levels: `published.min(granted)`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum QoS {

@@ -14,7 +14,7 @@ use crate::wire::Reader;
 pub struct SubAck {
     /// The id of the SUBSCRIBE [MQTT-3.8.4-2].
     pub packet_id: PacketId,
-    /// One for each filter, in their order [MQTT-3.9.3-1]. 3.x knows one failure, 0x80.
+    /// One code per filter, in the same order [MQTT-3.9.3-1]. 3.x has only one failure code, 0x80.
     pub reasons: Vec<ReasonCode>,
     /// Reason string and user properties, in 5.0.
     pub properties: Properties,

@@ -18,24 +18,24 @@ const RESERVED: u8 = 0b1100_0000;
 /// The client asks for the messages of some topics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subscribe {
-    /// Comes back in SUBACK.
+    /// SUBACK repeats this id.
     pub packet_id: PacketId,
     /// Subscription identifier and user properties, in 5.0.
     pub properties: Properties,
-    /// At least one; not yet checked to be topic filters.
+    /// At least one entry; not yet validated as topic filters.
     pub filters: Vec<(ByteStr, SubscribeOptions)>,
 }
 
-/// How a subscription wants its messages. 3.x has the QoS alone.
+/// The options of a subscription. 3.x has only the QoS.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct SubscribeOptions {
-    /// The greatest QoS to deliver with.
+    /// The maximum QoS for deliveries.
     pub qos: QoS,
-    /// Whether the client's own messages stay away.
+    /// Whether the client's own messages are excluded.
     pub no_local: bool,
     /// Whether forwarded messages keep the RETAIN flag of their publisher.
     pub retain_as_published: bool,
-    /// When the retained messages come.
+    /// When retained messages are sent.
     pub retain_handling: RetainHandling,
 }
 

@@ -1,4 +1,4 @@
-//! What the tests of the packets share: literal bytes both ways.
+//! Helpers for packet tests that encode to and decode from literal bytes.
 
 use bytes::BytesMut;
 
@@ -58,7 +58,7 @@ pub(crate) fn encoded(
     result.map(|()| written)
 }
 
-/// The packet is written as these bytes, and read from them.
+/// Asserts that the packet encodes to these bytes and decodes from them.
 pub(crate) fn both_ways(packet: impl Into<Packet>, version: Version, bytes: &[u8]) {
     let packet = packet.into();
     let written = encoded(packet.clone(), version).unwrap();

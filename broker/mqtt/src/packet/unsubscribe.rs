@@ -8,12 +8,12 @@ use crate::property::{Context, Properties};
 use crate::text::ByteStr;
 use crate::wire::{Reader, field_len, put_field};
 
-/// The client gives up some of its subscriptions.
+/// The client removes some of its subscriptions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unsubscribe {
-    /// Comes back in UNSUBACK.
+    /// UNSUBACK repeats this id.
     pub packet_id: PacketId,
-    /// At least one; not yet checked to be topic filters.
+    /// At least one entry; not yet validated as topic filters.
     pub filters: Vec<ByteStr>,
     /// User properties, in 5.0.
     pub properties: Properties,

@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Version {
-    /// MQTT 3.1, whose CONNECT names itself `MQIsdp`.
+    /// MQTT 3.1, with the protocol name `MQIsdp`.
     V3 = 3,
     /// MQTT 3.1.1.
     V4 = 4,
@@ -39,7 +39,7 @@ impl Version {
     }
 }
 
-/// The protocol level of a CONNECT: a version, and whether the client says that it is a bridge.
+/// The protocol level of a CONNECT: a version and the bridge flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Level {
     pub(crate) version: Version,
@@ -47,15 +47,15 @@ pub(crate) struct Level {
 }
 
 impl Level {
-    /// What bridges of 3.x add to their level. No standard knows it; mosquitto's bridges say it, and the brokers that they are
-    /// made for understand it.
+    /// The bit that 3.x bridges set in their level. It is not standard, but mosquitto's bridges set it and compatible brokers
+    /// accept it.
     const BRIDGE: u8 = 0x80;
 
-    /// None = no version has this level.
+    /// Returns `None` if no version has this level.
     pub(crate) fn parse(level: u8) -> Option<Self> {
         let is_bridge = level & Self::BRIDGE != 0;
         let version = Version::from_level(level & !Self::BRIDGE)?;
-        // 5.0 has options of subscriptions for what it means.
+        // 5.0 uses subscription options instead of the bridge bit.
         (version < Version::V5 || !is_bridge).then_some(Self { version, is_bridge })
     }
 }

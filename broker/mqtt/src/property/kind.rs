@@ -1,4 +1,4 @@
-//! How the value of a property stands on the wire, one type per kind of value.
+//! The wire format of property values, with one type per kind of value.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -15,7 +15,7 @@ pub(super) trait Kind {
     fn encoded_len(value: &Self::Value) -> usize;
     fn put(value: &Self::Value, dst: &mut BytesMut);
 
-    /// The value in a buffer of its own.
+    /// Copies the value into its own buffer.
     fn compact(value: &Self::Value) -> Self::Value;
 }
 
@@ -202,7 +202,7 @@ impl Kind for Binary {
     }
 }
 
-/// Two strings, each by all rules of strings [MQTT-1.5.7-1].
+/// Two valid MQTT strings [MQTT-1.5.7-1].
 pub(super) enum Pair {}
 
 impl Kind for Pair {

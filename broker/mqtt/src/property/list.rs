@@ -8,17 +8,17 @@ use crate::packet::QoS;
 use crate::text::ByteStr;
 use crate::wire::{Reader, check_field, put_varint, varint_len};
 
-/// Up to here a list is left as it has grown.
+/// Lists up to this length keep their spare capacity.
 const USUAL_LEN_MAX: usize = 4;
 
-/// Properties in the order in which they stand in the packet. Empty, it takes 8 bytes and no
-/// allocation, which is what most packets have. Bounded by the size of the packet it came from.
+/// Properties in packet order. Most packets have none: an empty list takes 8 bytes and no allocation. The size of the source
+/// packet bounds the list.
 // A `Vec` alone would put 24 bytes into every packet and message.
 #[allow(clippy::box_collection)]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Properties(Option<Box<Vec<Property>>>);
 
-/// Getters of values that are copied: the first property of that kind.
+/// Defines getters that return a copy of the first value of a property.
 macro_rules! copied {
     ($($getter:ident $variant:ident $value:ty, $doc:literal;)*) => {
         $(#[doc = $doc]
@@ -31,7 +31,7 @@ macro_rules! copied {
     };
 }
 
-/// Getters of values that are borrowed: the first property of that kind.
+/// Defines getters that return a reference to the first value of a property.
 macro_rules! borrowed {
     ($($getter:ident $variant:ident $value:ty, $doc:literal;)*) => {
         $(#[doc = $doc]
@@ -45,37 +45,37 @@ macro_rules! borrowed {
 }
 
 impl Properties {
-    /// No properties.
+    /// Creates an empty list.
     pub const fn new() -> Self {
         Self(None)
     }
 
-    /// Whether there are none.
+    /// Whether the list is empty.
     pub fn is_empty(&self) -> bool {
         self.as_slice().is_empty()
     }
 
-    /// How many there are.
+    /// The number of properties.
     pub fn len(&self) -> usize {
         self.as_slice().len()
     }
 
-    /// All of them, in order.
+    /// All properties, in order.
     pub fn as_slice(&self) -> &[Property] {
         self.0.as_deref().map_or(&[], Vec::as_slice)
     }
 
-    /// All of them, in order.
+    /// Iterates over the properties in order.
     pub fn iter(&self) -> std::slice::Iter<'_, Property> {
         self.as_slice().iter()
     }
 
-    /// Appends one. Whether it may stand there is checked when the packet is encoded.
+    /// Appends a property. It is validated later, when the packet is encoded.
     pub fn push(&mut self, property: Property) {
         self.0.get_or_insert_default().push(property);
     }
 
-    /// Takes out every property with this number; says whether there was one.
+    /// Removes every property with this id. Returns whether any was removed.
     pub fn remove(&mut self, id: PropertyId) -> bool {
         let Some(list) = &mut self.0 else {
             return false;
@@ -136,8 +136,8 @@ impl Properties {
         })
     }
 
-    /// Those of a PUBLISH or a will that go on to the subscribers: payload format, message expiry,
-    /// content type, response topic, correlation data and user properties, in their order.
+    /// The properties of a PUBLISH or will that are forwarded to subscribers: payload format, message expiry, content type,
+    /// response topic, correlation data and user properties. Their order is preserved.
     // [MQTT-3.3.2-4], [MQTT-3.3.2-15], [MQTT-3.3.2-16], [MQTT-3.3.2-17], [MQTT-3.3.2-18],
     // [MQTT-3.3.2-20]
     #[must_use]
@@ -158,13 +158,13 @@ impl Properties {
         list.into()
     }
 
-    /// The same properties in buffers of their own, so that they do not hold a read buffer.
+    /// Copies the properties into their own buffers, so that they do not keep a read buffer alive.
     #[must_use]
     pub fn compact(&self) -> Self {
         self.iter().map(Property::compact).collect()
     }
 
-    /// What holding them costs in memory, roughly: a list of tiny properties is some times larger there than on the wire.
+    /// Approximate memory use in bytes. Tiny properties are several times larger in memory than on the wire.
     pub fn held_bytes(&self) -> usize {
         self.len() * size_of::<Property>() + self.encoded_len()
     }
@@ -174,8 +174,7 @@ impl Properties {
         self.iter().map(Property::encoded_len).sum()
     }
 
-    /// Writes the properties one after the other, without the length that stands before them in a
-    /// packet. Fails, and writes nothing, when a binary value is longer than 65,535 bytes.
+    /// Writes the properties without the length prefix. Fails and writes nothing if a binary value is longer than 65,535 bytes.
     pub fn encode(&self, dst: &mut BytesMut) -> Result<(), EncodeError> {
         self.check_fields()?;
         dst.reserve(self.encoded_len());
@@ -198,8 +197,7 @@ impl Properties {
         Ok(list)
     }
 
-    /// A long list of tiny properties must not keep what it took to grow: in memory they are some
-    /// times larger than on the wire as it is.
+    /// Frees the spare capacity of a long list. Tiny properties are already several times larger in memory than on the wire.
     fn give_back_spare(&mut self) {
         match &mut self.0 {
             Some(list) if list.len() > USUAL_LEN_MAX => list.shrink_to_fit(),
@@ -231,7 +229,7 @@ impl Properties {
         }
     }
 
-    /// Checks what [`read`](Self::read) would refuse.
+    /// Fails if [`read`](Self::read) would reject this list.
     pub(crate) fn check(&self, context: Context) -> Result<(), EncodeError> {
         let mut seen = Seen::default();
         for property in self {
@@ -241,7 +239,7 @@ impl Properties {
         self.check_fields()
     }
 
-    /// Checks that each value fits its length.
+    /// Checks that each binary value fits its two-byte length prefix.
     pub(crate) fn check_fields(&self) -> Result<(), EncodeError> {
         for property in self {
             if let Property::CorrelationData(bytes) | Property::AuthData(bytes) = property {

@@ -1,4 +1,4 @@
-//! What the acknowledgements of a client do to the copies that it was sent.
+//! Handles the client's acknowledgements of copies in flight.
 
 use bytes::BytesMut;
 
@@ -12,7 +12,7 @@ use crate::packet::{PacketId, QoS};
 use crate::reason::ReasonCode;
 
 impl Outbound {
-    /// PUBACK: a QoS 1 copy is done, or refused.
+    /// Handles PUBACK: the client accepted or rejected a QoS 1 copy.
     pub fn handle_puback(
         &mut self,
         id: PacketId,
@@ -30,7 +30,8 @@ impl Outbound {
         Ok(self.finish(done, delivery, reason, now_ms, dst))
     }
 
-    /// PUBREC: a QoS 2 copy is with the client, and PUBREL goes out; or it is refused.
+    /// Handles PUBREC: the client accepted or rejected a QoS 2 copy. An accepted copy gets PUBREL, but a stored copy only after
+    /// `handle_noted`.
     pub fn handle_pubrec(
         &mut self,
         id: PacketId,
@@ -72,7 +73,7 @@ impl Outbound {
         })
     }
 
-    /// PUBCOMP: a released QoS 2 copy is done, whatever the reason.
+    /// Handles PUBCOMP: a released QoS 2 copy is done, whatever the reason code.
     pub fn handle_pubcomp(
         &mut self,
         id: PacketId,
@@ -90,7 +91,7 @@ impl Outbound {
         Ok(self.finish(done, None, ReasonCode::Success, now_ms, dst))
     }
 
-    /// A copy is done: counts it and sends what the window now allows.
+    /// Counts a completed copy and sends the copies that now fit into the window.
     fn finish(
         &mut self,
         (range, sequence): (IdRange, u64),

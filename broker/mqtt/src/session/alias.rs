@@ -1,26 +1,26 @@
-//! Topic aliases towards a client: the first topics sent on a connection get one each, until the
-//! client's maximum or our own bound is reached. They never change within a connection.
+//! Outbound topic aliases. The first topics sent on a connection each get an alias, up to the client's maximum or our own limit.
+//! An alias never changes within a connection.
 
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
 
 use crate::topic::TopicName;
 
-/// The aliases of one connection; made anew for each. [MQTT-3.3.2-7]
+/// The aliases of one connection. Each connection starts with an empty table. [MQTT-3.3.2-7]
 #[derive(Debug)]
 pub(super) struct AliasTable {
     aliases: HashMap<TopicName, u16, RandomState>,
     max: u16,
 }
 
-/// How a topic may be written.
+/// The result of looking up a topic's alias.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Alias {
-    /// The client knows it: the topic may be left out.
+    /// The client knows this alias, so the topic may be omitted.
     Known(u16),
-    /// Free: sent along with the topic, it will be known.
+    /// An unused alias. Sending it with the topic assigns it.
     Free(u16),
-    /// All are taken.
+    /// No alias is available.
     None,
 }
 

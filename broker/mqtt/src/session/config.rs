@@ -1,20 +1,20 @@
-//! The limits of sessions, as the configuration sets them.
+//! The configured limits of sessions.
 
 /// The limits of an outbound half; shared by all sessions.
 #[derive(Debug, Clone)]
 pub struct OutboundConfig {
-    /// Copies held, those under way included.
+    /// The maximum number of copies held, including those in flight.
     pub queue_max_messages: usize,
-    /// Bytes of the copies held, a shared payload counting in each queue.
+    /// The maximum bytes of copies held. A shared payload counts in each queue.
     pub queue_max_bytes: usize,
     pub overflow: Overflow,
-    /// Whether QoS 0 is queued while the client is away.
+    /// Whether QoS 0 is queued while the client is offline.
     pub queue_qos0_offline: bool,
-    /// The greatest window, whatever the client's Receive Maximum.
+    /// The maximum window, even if the client's Receive Maximum is higher.
     pub inflight_max: u16,
-    /// Topic aliases used towards a client at most.
+    /// The maximum number of outbound topic aliases per client.
     pub topic_alias_max: u16,
-    /// Bytes waiting in the caller's buffer from which on publishes are queued instead.
+    /// Once the caller's buffer holds this many bytes, publishes are queued instead of written.
     pub dst_bytes_max: usize,
 }
 
@@ -35,9 +35,9 @@ impl Default for OutboundConfig {
 /// What a full queue does with the next copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Overflow {
-    /// The oldest that was never sent makes room: QoS 0 first, and for QoS 0 nothing else.
+    /// Drops the oldest unsent copy, QoS 0 first. A new QoS 0 copy can evict only QoS 0.
     DropOld,
-    /// The new one is dropped.
+    /// Drops the new copy.
     DropNew,
 }
 

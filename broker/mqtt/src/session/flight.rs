@@ -1,5 +1,5 @@
-//! All copies under way: the ordinary window, and one of its own for shared deliveries, whose
-//! packet ids are another range. Together they keep within the client's window.
+//! All copies in flight. Ordinary copies and `Aside` copies (such as shared deliveries) have separate windows with separate
+//! packet id ranges. Together they stay within the client's window.
 
 use super::message::Delivery;
 use super::queue::{Waiting, held_bytes};
@@ -9,9 +9,9 @@ use crate::packet::{PacketId, QoS};
 #[derive(Debug)]
 pub(super) struct Flight {
     ordinary: Window,
-    /// Made when the first shared delivery is sent.
+    /// The window of the `Aside` range, created on first use.
     shared: Option<Box<Window>>,
-    /// Of the copies whose message is still held.
+    /// Total size of the copies whose message is still held.
     bytes: usize,
 }
 
@@ -24,18 +24,17 @@ impl Flight {
         }
     }
 
-    /// Copies sent and not done.
+    /// The number of copies in flight.
     pub(super) fn len(&self) -> usize {
         let shared = self.shared.as_ref().map_or(0, |window| window.undone());
         usize::from(self.ordinary.undone()) + usize::from(shared)
     }
 
-    /// The same of ordinary ones.
     pub(super) fn ordinary_len(&self) -> usize {
         usize::from(self.ordinary.undone())
     }
 
-    /// PUBREC came for an ordinary copy, and PUBREL has to wait. Returns the copy if its message was still held.
+    /// Records PUBREC for an ordinary copy whose PUBREL must wait. Returns the copy if its message was still held.
     pub(super) fn receive(&mut self, sequence: u64) -> Option<Delivery> {
         self.ordinary.receive(sequence)
     }
@@ -62,7 +61,7 @@ impl Flight {
         self.ordinary.has_resends() || shared.is_some_and(|window| window.has_resends())
     }
 
-    /// A connection begins: everything has to be sent again.
+    /// Marks all copies for resending on a new connection.
     pub(super) fn rewind(&mut self) {
         self.ordinary.rewind();
         if let Some(shared) = &mut self.shared {
@@ -70,7 +69,7 @@ impl Flight {
         }
     }
 
-    /// The window that has something to send again.
+    /// The first window with pending resends.
     pub(super) fn resending(&mut self) -> Option<&mut Window> {
         if self.ordinary.has_resends() {
             return Some(&mut self.ordinary);
@@ -80,8 +79,7 @@ impl Flight {
             .filter(|window| window.has_resends())
     }
 
-    /// The packet id with which a copy will be sent for the first time, and the sequence it has or
-    /// gets now.
+    /// Returns the sequence and packet id for the first send of a copy.
     pub(super) fn place(&mut self, waiting: &Waiting) -> (u64, PacketId) {
         if waiting.range == IdRange::Aside {
             let shared = self.shared();
@@ -90,7 +88,7 @@ impl Flight {
         (waiting.sequence, self.ordinary.packet_id(waiting.sequence))
     }
 
-    /// Takes in what was sent for the first time.
+    /// Records a copy that was sent for the first time.
     pub(super) fn push(&mut self, range: IdRange, sequence: u64, slot: Slot) {
         if let Slot::Published(delivery) = &slot {
             self.bytes += delivery.message.held_bytes();
@@ -101,12 +99,12 @@ impl Flight {
         }
     }
 
-    /// PUBREL of an ordinary copy may go out, if it has not: under this id.
+    /// Releases an ordinary copy whose PUBREL was waiting, and returns the packet id for that PUBREL.
     pub(super) fn handle_noted(&mut self, sequence: u64) -> Option<PacketId> {
         self.ordinary.handle_noted(sequence)
     }
 
-    /// The window and sequence of a packet id that is under way.
+    /// The window and sequence of a packet id in flight.
     pub(super) fn locate(&mut self, id: PacketId) -> Option<(&mut Window, u64)> {
         if let Some(sequence) = self.ordinary.sequence_of(id) {
             return Some((&mut self.ordinary, sequence));
@@ -116,13 +114,12 @@ impl Flight {
         Some((shared, sequence))
     }
 
-    /// The message of a copy that a window returned is no longer held.
+    /// Subtracts a copy that a window returned from the byte count.
     pub(super) fn release_bytes(&mut self, delivery: Option<&Delivery>) {
         self.bytes -= held_bytes(delivery);
     }
 
-    /// Takes out the shared copies that were not acknowledged and may go to another member, where
-    /// `is_wanted` says so: QoS 1, in order.
+    /// Removes the unacknowledged shared QoS 1 copies that match `is_wanted`, in order. They may go to another member.
     pub(super) fn take_shared_qos1(
         &mut self,
         is_wanted: impl Fn(&Delivery) -> bool,
@@ -142,8 +139,8 @@ impl Flight {
         taken
     }
 
-    /// Takes out the copies for which `is_unwanted` says so and whose message is still held: they are done. For a time
-    /// without a connection.
+    /// Completes and returns the copies that match `is_unwanted` and whose message is still held. Call it only while the client
+    /// is offline.
     pub(super) fn extract(&mut self, is_unwanted: impl Fn(&Delivery) -> bool) -> Vec<Delivery> {
         let mut taken = Vec::new();
         let shared = self.shared.as_deref_mut();
@@ -159,13 +156,13 @@ impl Flight {
         taken
     }
 
-    /// Whether one beside the line that is not of a shared subscription was sent and not acknowledged.
+    /// Whether a replayed retained message (an `Aside` copy that is not shared) is sent and unacknowledged.
     pub(super) fn holds_replayed(&self) -> bool {
         let mut published = self.shared.iter().flat_map(|window| window.published());
         published.any(|(_, copy)| copy.share.is_none())
     }
 
-    /// Of those beside the line: the first that is not done, and one past the last that was sent.
+    /// For the `Aside` range, returns the first unfinished sequence and one past the last sequence sent.
     pub(super) fn aside_progress(&self) -> (u64, u64) {
         let shared = self.shared.as_deref();
         shared.map_or((0, 0), |window| {
@@ -174,7 +171,7 @@ impl Flight {
         })
     }
 
-    /// The first ordinary sequence that was sent and is not done.
+    /// The first ordinary sequence in flight.
     pub(super) fn first_undone(&self) -> Option<u64> {
         self.ordinary.first_undone()
     }
@@ -184,7 +181,7 @@ impl Flight {
         self.ordinary.end()
     }
 
-    /// Asserts what must hold between calls. Linear; for tests.
+    /// Asserts the invariants, in linear time. For tests.
     pub(super) fn check_invariants(&self) {
         let mut bytes = 0;
         for window in [Some(&self.ordinary), self.shared.as_deref()]

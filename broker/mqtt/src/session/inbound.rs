@@ -1,6 +1,5 @@
-//! The inbound half of a session: what the client has published and we have not settled. It orders
-//! acknowledgements, tells repeated QoS 2 publishes, enforces the receive maximum and resolves
-//! topic aliases. It does not see topics' meaning or payloads.
+//! The inbound half of a session: tracks the client's unfinished publishes. It orders acknowledgements, detects repeated QoS 2
+//! publishes, enforces the receive maximum and resolves topic aliases. It never interprets topics or sees payloads.
 
 use std::collections::VecDeque;
 
@@ -17,20 +16,19 @@ use crate::topic::TopicName;
 /// Capacity that empty collections keep.
 const IDLE_CAPACITY: usize = 16;
 
-/// What a QoS 1 or 2 PUBLISH is.
+/// How the caller must handle a QoS 1 or 2 PUBLISH.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Begin {
-    /// Route it.
+    /// A new message: route it.
     New,
     /// QoS 2, routed before: complete its ticket with Success at once and do not route it again.
     Duplicate,
-    /// QoS 2, begun on an earlier connection, and how its routing ended was never heard. Route it
-    /// again, under the same key where there is one.
+    /// QoS 2, begun on a previous connection, with an unknown routing result. Route it again, under the same key if it has a key.
     Unsettled,
 }
 
-/// The place of one PUBLISH among the acknowledgements. Valid for the session, not only for the
-/// connection: completing it late settles the packet id all the same.
+/// The position of a PUBLISH in the order of acknowledgements. A ticket outlives its connection: completing it late still settles
+/// the packet id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ticket {
     sequence: u64,
@@ -39,7 +37,7 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// That of the PUBLISH.
+    /// The packet id of the PUBLISH.
     pub fn packet_id(&self) -> PacketId {
         self.id
     }
@@ -59,7 +57,7 @@ pub struct AckOut {
     pub reason: ReasonCode,
 }
 
-/// What a session has received.
+/// The state of the publishes received from a client.
 ///
 /// - Getters: [`outstanding`](Self::outstanding), [`is_full`](Self::is_full), [`begun`](Self::begun).
 /// - Input: [`connect`](Self::connect), [`disconnect`](Self::disconnect), [`start`](Self::start),
@@ -70,17 +68,16 @@ pub struct AckOut {
 pub struct Inbound {
     config: InboundConfig,
     version: Version,
-    /// Publishes of this connection not acknowledged yet, in order: acknowledgements leave in the
-    /// order in which their publishes came.
+    /// The unacknowledged publishes of this connection. Acknowledgements are sent in the order of the publishes.
     acks: Rare<VecDeque<Ack>>,
-    /// The sequence of the first of `acks`.
+    /// The sequence of the first entry in `acks`.
     first: u64,
     /// The sequence with which this connection began.
     connection_first: u64,
-    /// QoS 2 ids between PUBLISH and PUBREL; kept over connections. At most twice the receive
-    /// maximum in 5.0, at most all ids in 3.x.
+    /// QoS 2 ids between PUBLISH and PUBREL; they survive reconnects. Bounded by twice the receive maximum in 5.0, and by the
+    /// number of packet ids in 3.x.
     begun: Rare<HashMap<PacketId, Begun, RandomState>>,
-    /// What counts against the receive maximum on this connection.
+    /// The number of publishes that count against the receive maximum on this connection.
     outstanding: u32,
     /// Topics by alias, from 1; grown as the client sets them.
     aliases: Rare<Vec<Option<TopicName>>>,
@@ -90,8 +87,8 @@ pub struct Inbound {
 struct Ack {
     id: PacketId,
     qos: QoS,
-    /// Whether it is still to be taken off `outstanding`: not for QoS 2 repeated within a connection,
-    /// nor once the begun id counts instead.
+    /// Whether sending this acknowledgement decrements `outstanding`. `No` for a QoS 2 repeat within a connection, and once the
+    /// entry in `begun` counts instead.
     counted: Counted,
     /// Known once routing is complete.
     reason: Option<ReasonCode>,
@@ -105,9 +102,9 @@ enum Counted {
 
 #[derive(Debug, Clone, Copy)]
 struct Begun {
-    /// The first PUBLISH of this id on the latest connection that had one.
+    /// The sequence of the first PUBLISH with this id on the latest connection that used the id.
     sequence: u64,
-    /// Routed: whoever repeats the PUBLISH gets PUBREC only.
+    /// Routing is complete, so a repeated PUBLISH only gets PUBREC.
     is_settled: bool,
 }
 
@@ -126,7 +123,7 @@ impl Inbound {
         }
     }
 
-    /// That of a client which has published on former connections: these QoS 2 ids wait for their PUBREL.
+    /// Creates the inbound half of a resumed session. The QoS 2 ids in `begun` are waiting for PUBREL.
     pub fn resumed(config: InboundConfig, begun: impl IntoIterator<Item = PacketId>) -> Self {
         let mut inbound = Self::new(config);
         (inbound.first, inbound.connection_first) = (1, 1);
@@ -140,14 +137,14 @@ impl Inbound {
         inbound
     }
 
-    /// Publishes of this connection that count against the receive maximum: QoS 1 before PUBACK,
-    /// QoS 2 before PUBCOMP or a refusal.
+    /// The number of publishes on this connection that count against the receive maximum: QoS 1 until PUBACK, QoS 2 until PUBCOMP
+    /// or a rejection.
     pub fn outstanding(&self) -> usize {
         self.outstanding as usize
     }
 
-    /// Whether the caller should read no more until acknowledgements have left. It bounds what is
-    /// kept for clients that know no receive maximum, or repeat themselves.
+    /// Whether the caller should stop reading until acknowledgements are sent. This bounds memory for clients that have no
+    /// receive maximum or that repeat publishes.
     pub fn is_full(&self) -> bool {
         self.waiting() > usize::from(self.config.receive_maximum)
     }
@@ -157,24 +154,23 @@ impl Inbound {
         self.waiting() == 0
     }
 
-    /// QoS 2 ids between PUBLISH and PUBREL.
+    /// The number of QoS 2 ids between PUBLISH and PUBREL.
     pub fn begun(&self) -> usize {
         self.begun.get().map_or(0, HashMap::len)
     }
 
-    /// A connection begins; the last one is over.
+    /// Starts a new connection and ends the previous connection.
     pub fn connect(&mut self, version: Version) {
         self.disconnect();
         self.version = version;
     }
 
-    /// How many topic aliases the client may use, from now on.
+    /// Sets how many topic aliases the client may use.
     pub fn set_topic_alias_maximum(&mut self, maximum: u16) {
         self.config.topic_alias_maximum = maximum;
     }
 
-    /// The connection is over: what it had not acknowledged is not acknowledged any more, and its
-    /// aliases are forgotten [MQTT-3.3.2-7]. Begun QoS 2 ids stay.
+    /// Ends the connection: discards its pending acknowledgements and its aliases [MQTT-3.3.2-7]. Begun QoS 2 ids are kept.
     pub fn disconnect(&mut self) {
         self.first += self.waiting() as u64;
         self.connection_first = self.first;
@@ -183,7 +179,7 @@ impl Inbound {
         self.outstanding = 0;
     }
 
-    /// A QoS 1 or 2 PUBLISH arrived. Whatever it is, its ticket must be completed.
+    /// Registers a QoS 1 or 2 PUBLISH. The caller must always complete the ticket, even for a duplicate.
     pub fn start(&mut self, id: PacketId, qos: QoS) -> Result<(Ticket, Begin), SessionError> {
         debug_assert!(qos > QoS::AtMostOnce, "QoS 0 is not acknowledged");
         let former = match qos {
@@ -225,8 +221,8 @@ impl Inbound {
         Ok((Ticket { sequence, id, qos }, begin))
     }
 
-    /// The PUBLISH of this ticket was placed, or refused with an error. Acknowledgements that may
-    /// go out now come from [`poll_ack`](Self::poll_ack).
+    /// Records that the PUBLISH of this ticket was placed or rejected. Call [`poll_ack`](Self::poll_ack) next for the
+    /// acknowledgements that are ready.
     pub fn complete(&mut self, ticket: Ticket, reason: ReasonCode) {
         let is_freed = self.settle(ticket, reason);
         let place = ticket.sequence.checked_sub(self.first);
@@ -239,7 +235,7 @@ impl Inbound {
         );
         ack.reason = Some(reason);
         if ticket.qos == QoS::ExactlyOnce && !is_freed {
-            // From here on the begun id counts, if any.
+            // From now on, the entry in `begun` (if any) counts against the receive maximum.
             ack.counted = Counted::No;
         }
     }
@@ -289,8 +285,8 @@ impl Inbound {
         ReasonCode::Success
     }
 
-    /// What PUBREL of an id that is not begun is answered with. A client that has published on an earlier connection may
-    /// not have had our PUBCOMP: "not an error during recovery" (section 3.7.2.1 of 5.0), so it is told of none.
+    /// The reason code that answers a PUBREL with an unknown id. A client that published on a previous connection may have missed
+    /// our PUBCOMP. This is "not an error during recovery" (section 3.7.2.1 of 5.0), so that client gets Success.
     fn unknown_release(&self) -> ReasonCode {
         if self.connection_first > 0 {
             ReasonCode::Success
@@ -299,8 +295,7 @@ impl Inbound {
         }
     }
 
-    /// The topic of a PUBLISH that carries an alias: sets the alias where there is a topic, and
-    /// looks it up where there is none.
+    /// Returns the topic of a PUBLISH with an alias. Sets the alias if `topic` is given, and looks it up otherwise.
     pub fn resolve_alias(
         &mut self,
         alias: u16,
@@ -319,13 +314,13 @@ impl Inbound {
         if index >= aliases.len() {
             aliases.resize(index + 1, None);
         }
-        // A copy of its own: the name may pin a whole read buffer.
+        // Copy the name: it may pin a whole read buffer.
         let topic = topic.compact();
         aliases[index] = Some(topic.clone());
         Ok(topic)
     }
 
-    /// Asserts what must hold between calls. Linear; for tests.
+    /// Asserts the invariants, in linear time. For tests.
     pub fn check_invariants(&self) {
         let refused = |ack: &Ack| ack.reason.is_some_and(ReasonCode::is_error);
         let acks = self.acks.get().into_iter().flatten();
@@ -352,7 +347,7 @@ impl Inbound {
         self.acks.get().map_or(0, VecDeque::len)
     }
 
-    /// Records how the routing of a QoS 2 PUBLISH ended, and says whether that freed its id.
+    /// Records the routing result of a QoS 2 PUBLISH. Returns whether its id was freed.
     fn settle(&mut self, ticket: Ticket, reason: ReasonCode) -> bool {
         if ticket.qos != QoS::ExactlyOnce {
             return false;
@@ -376,12 +371,12 @@ impl Inbound {
 
     fn check_receive_maximum(&self, begin: Begin) -> Result<(), SessionError> {
         let max = self.config.receive_maximum;
-        // 3.x knows no such limit; its packet ids bound what is kept.
+        // 3.x has no receive maximum; the number of packet ids bounds the state.
         if self.version < Version::V5 {
             return Ok(());
         }
-        // [MQTT-3.3.4-7]. The quota begins anew with each connection, so as many ids again can
-        // wait for a PUBREL from before; a client sends those first [MQTT-4.4.0-1].
+        // [MQTT-3.3.4-7]. The quota resets with each connection, so up to `max` more ids from previous connections may wait for
+        // PUBREL. A client sends those PUBRELs first [MQTT-4.4.0-1].
         let is_over = self.outstanding() >= usize::from(max)
             || (begin == Begin::New && self.begun() >= 2 * usize::from(max));
         if is_over {

@@ -1,5 +1,5 @@
-//! The connection as the outbound half of a session sees it: what the client allows, its topic
-//! aliases, and the writing of packets by those rules. It keeps no message.
+//! The per-connection state of the outbound half: the client's limits and topic aliases. It encodes packets within those limits
+//! and queues no messages.
 
 use bytes::BytesMut;
 
@@ -14,20 +14,20 @@ use crate::packet::{Packet, PacketId, PubRel, PublishParts, QoS, Version};
 use crate::reason::ReasonCode;
 use crate::topic::{Mountpoint, TopicName};
 
-/// The greatest packet there can be: four bytes of remaining length, and what precedes them.
+/// The largest possible packet: the maximum remaining length plus a five-byte fixed header.
 const PACKET_BYTES_MAX: u32 = 268_435_455 + 5;
 
-/// What the client's CONNECT said about what it takes.
+/// The client's version and limits from CONNECT, and its mountpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     pub version: Version,
-    /// QoS 1 and 2 publishes it takes at once; 65,535 where the client did not say.
+    /// How many QoS 1 and 2 publishes the client accepts in flight; 65,535 if it set no limit.
     pub receive_maximum: u16,
-    /// Bytes of the greatest packet it takes.
+    /// The largest packet that the client accepts, in bytes.
     pub max_packet_size: Option<u32>,
-    /// The greatest topic alias it takes; 0 for none.
+    /// The highest topic alias that the client accepts; 0 for none.
     pub topic_alias_maximum: u16,
-    /// What all its topics lie below, unknown to it.
+    /// The prefix of all topics of this client. The client never sees it.
     pub mountpoint: Option<Mountpoint>,
 }
 
@@ -47,21 +47,21 @@ impl Peer {
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) version: Version,
-    /// The socket takes nothing for now: no PUBLISH is written.
+    /// The socket is full, so no PUBLISH is written.
     pub(super) congested: bool,
-    /// How far the sequences under way may reach.
+    /// The maximum span of the sequences in flight.
     window: u16,
     pub(super) packet_bytes_max: u32,
-    /// Of clients that do not get every topic as it is.
+    /// Set only if the client has topic aliases or a mountpoint.
     topics: Option<Box<Topics>>,
-    /// While it is there no PUBLISH is written.
+    /// A large payload that is being written. No PUBLISH is written until it is finished.
     pub(super) tail: Option<Box<Tail>>,
 }
 
-/// How topics are called towards a client.
+/// How topics are rewritten for a client.
 #[derive(Debug)]
 struct Topics {
-    /// Where the client takes aliases.
+    /// Set if the client accepts aliases.
     aliases: Option<AliasTable>,
     mountpoint: Option<Mountpoint>,
 }
@@ -101,12 +101,12 @@ impl Link {
         !self.congested && self.tail.is_none()
     }
 
-    /// Whether a PUBLISH that others encoded, with its topic and without aliases, can be sent as is.
+    /// Whether a pre-encoded PUBLISH, with its full topic and no alias, can be sent unchanged.
     pub(super) fn takes_frame(&self, frame: &[u8]) -> bool {
         self.topics.is_none() && frame.len() <= self.packet_bytes_max as usize
     }
 
-    /// Writes a PUBLISH, or nothing and why the copy cannot be sent to this client at all.
+    /// Writes a PUBLISH. If the copy can never be sent to this client, writes nothing and returns the reason.
     pub(super) fn write(
         &mut self,
         delivery: &Delivery,
@@ -160,13 +160,13 @@ impl Link {
         Ok(())
     }
 
-    /// What a topic is called towards the client.
+    /// Returns the topic as the client sees it, and its alias.
     fn called<'a>(&self, topic: &'a TopicName) -> Result<(&'a str, Alias), DropReason> {
         let Some(topics) = &self.topics else {
             return Ok((topic.as_str(), Alias::None));
         };
         let called = match &topics.mountpoint {
-            // The filter `m/#` matches `m` itself, for which there is no name below `m/`.
+            // The filter `m/#` also matches `m`, but `m` has no name below the mountpoint `m/`.
             Some(mountpoint) => mountpoint
                 .inside(topic.as_str())
                 .ok_or(DropReason::Unmounted)?,

@@ -13,8 +13,7 @@ use crate::property::Properties;
 use crate::text::ClientId;
 use crate::topic::{SubscriptionFilter, TopicName};
 
-/// What a held copy costs beside its contents, roughly: its place in a queue and its share of the
-/// message's own fields.
+/// Approximate overhead of a held copy: its queue slot and its share of the message's own fields.
 const COPY_BYTES: usize = 128;
 
 /// One application message on its way to subscribers.
@@ -22,13 +21,13 @@ const COPY_BYTES: usize = 128;
 pub struct Message {
     pub topic: TopicName,
     pub payload: Bytes,
-    /// Those that go on to subscribers, without the expiry.
+    /// The properties forwarded to subscribers, without the expiry.
     pub properties: Properties,
-    /// What the publisher chose; deliveries have their own.
+    /// The publisher's QoS. Each delivery has its own QoS.
     pub qos: QoS,
     pub retain: bool,
     pub publisher: ClientId,
-    /// When it is not worth delivering any more, on the clock of `now_ms`.
+    /// The expiry time, on the clock of `now_ms`.
     pub expires_at_ms: Option<u64>,
 }
 
@@ -37,41 +36,39 @@ impl Message {
         self.expires_at_ms.is_some_and(|at| at <= now_ms)
     }
 
-    /// What is left of the lifetime, in seconds, a begun second being a whole one: the value
-    /// received less the whole seconds spent waiting. [MQTT-3.3.2-6]
+    /// The remaining lifetime in seconds, rounded up: the received value minus the whole seconds spent waiting. [MQTT-3.3.2-6]
     pub fn expiry_left_s(&self, now_ms: u64) -> Option<u32> {
         let left_ms = self.expires_at_ms?.saturating_sub(now_ms);
         Some(u32::try_from(left_ms.div_ceil(1_000)).unwrap_or(u32::MAX))
     }
 
-    /// What one queue's hold on this message counts against its limit in bytes. A message shared
-    /// by many queues counts in each.
+    /// The size that counts against a queue's byte limit. A message shared by many queues counts in each.
     pub fn held_bytes(&self) -> usize {
         Self::held_bytes_of(&self.topic, &self.payload, &self.properties)
     }
 
-    /// What [`held_bytes`](Self::held_bytes) will be of a message that is still to be made.
+    /// Computes [`held_bytes`](Self::held_bytes) before the message is created.
     pub fn held_bytes_of(topic: &TopicName, payload: &Bytes, properties: &Properties) -> usize {
         COPY_BYTES + topic.as_str().len() + payload.len() + properties.held_bytes()
     }
 }
 
-/// One copy: a message and how one session gets it.
+/// One copy: a message and its delivery options for one session.
 #[derive(Debug, Clone)]
 pub struct Delivery {
     pub message: Arc<Message>,
-    /// The lower of the publisher's and the subscription's.
+    /// The lower of the publisher's QoS and the subscription's QoS.
     pub qos: QoS,
     /// The RETAIN flag to send.
     pub retain: bool,
-    /// Of the matching subscriptions, those that have one. [MQTT-3.3.4-3]
+    /// The identifiers of the matching subscriptions, if they have any. [MQTT-3.3.4-3]
     pub subscription_ids: SmallVec<[u32; 1]>,
-    /// Of a copy from a shared subscription, which may go to another member instead.
+    /// Set for a copy from a shared subscription. Such a copy may go to another member instead.
     pub share: Option<Arc<dyn SharedCopy>>,
 }
 
 impl Delivery {
-    /// A copy without a message, for where that does not matter.
+    /// A placeholder copy with an empty message, for cases where the message is not needed.
     pub fn of_nothing() -> Self {
         let nothing = || Message {
             topic: TopicName::try_from("-").expect("it is a name"),
@@ -93,35 +90,35 @@ impl Delivery {
     }
 }
 
-/// What a router hangs on a copy from a shared subscription. It is dropped with the copy, whatever became of that: so the
-/// router sees what a member has not done yet.
+/// Router state attached to a copy from a shared subscription. It is always dropped with the copy, so the router knows which
+/// copies a member has not finished.
 pub trait SharedCopy: Debug + Send + Sync {
-    /// Group and filter.
+    /// The share name and filter.
     fn filter(&self) -> &SubscriptionFilter;
 
-    /// What stands for the duty of whoever keeps the message for the case that this member goes: it moves on with the
-    /// message, and is dropped when all is done.
+    /// The guard that keeps the message available for redelivery if this member leaves. The guard moves with the message and is
+    /// dropped when delivery is finished.
     fn keeper(&self) -> Option<Keeper>;
 
-    /// Gives the message back to whoever handed it out, who finds another member for it. False = the caller has to.
+    /// Gives the message back to its source, which picks another member. Returns `false` if the caller must pick the member.
     fn goes_back(&self) -> bool {
         false
     }
 }
 
-/// Dropped when a message needs no longer be kept.
+/// A guard that is dropped when a message no longer needs to be kept.
 pub type Keeper = Arc<dyn Any + Send + Sync>;
 
-/// How well a client can take one more copy, best first.
+/// How ready a client is for one more copy, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Readiness {
-    /// It is sent at once.
+    /// The copy is sent at once.
     Ready,
-    /// It waits until the client has acknowledged something.
+    /// The window is full: the copy waits for an acknowledgement.
     Waiting,
-    /// The socket takes nothing for now.
+    /// The socket is full.
     Blocked,
-    /// The overflow policy has to decide.
+    /// The queue is full: the overflow policy applies.
     Full,
     /// The client is not connected.
     Away,
@@ -132,7 +129,7 @@ pub enum Readiness {
 pub(super) mod testing {
     use super::*;
 
-    /// The subscription of a copy, and nothing that keeps the message.
+    /// A `SharedCopy` with a filter and no keeper.
     #[derive(Debug)]
     pub(in crate::session) struct Tag(SubscriptionFilter);
 

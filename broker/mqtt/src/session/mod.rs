@@ -1,9 +1,8 @@
-//! The session state machine: what a client and the broker owe each other at QoS 1 and 2, in both
-//! directions. Pure: `now_ms` is an argument, output is bytes appended to a buffer of the caller's or
-//! small structs. It never routes, authorises, stores or touches a socket. Live and durable
-//! sessions share this code.
+//! The session state machine: the QoS 1 and 2 exchanges between a client and the broker, in both directions. It is pure: `now_ms`
+//! is an argument, and the output is small structs or bytes appended to the caller's buffer. It never routes, authorises, stores
+//! or touches a socket. Live and durable sessions share this code.
 //!
-//! A copy of a message on its way to the client ([`Outbound`]); QoS 0 ends with its first sending:
+//! The states of a copy sent to the client ([`Outbound`]). A QoS 0 copy is done once it is sent.
 //!
 //! ```text
 //!                                 enqueue
@@ -22,7 +21,7 @@
 //!                                 done ---> the window moves once nothing before it is undone
 //! ```
 //!
-//! A QoS 1 or 2 PUBLISH of the client's ([`Inbound`]):
+//! The states of a QoS 1 or 2 PUBLISH from the client ([`Inbound`]):
 //!
 //! ```text
 //!      start ---> routing ---> complete ---> settled ---> poll_ack, in the order of the starts
@@ -71,11 +70,10 @@ pub use tally::{DropReason, Tally};
 use crate::packet::PacketId;
 use crate::reason::ReasonCode;
 
-/// What ends the connection: in each case the client broke the protocol.
+/// A protocol violation by the client. It ends the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
-    /// An acknowledgement that does not belong to the state of the message, such as a PUBACK for
-    /// QoS 2.
+    /// An acknowledgement that does not match the state of the message, such as a PUBACK for QoS 2.
     #[error("packet {0} is not waiting for this acknowledgement")]
     UnexpectedAck(PacketId),
     /// More unacknowledged PUBLISHes than the server's Receive Maximum. [MQTT-3.3.4-7]
@@ -84,7 +82,7 @@ pub enum SessionError {
     /// Topic alias 0, or beyond the server's Topic Alias Maximum. [MQTT-3.2.2-17], [MQTT-3.3.2-8]
     #[error("topic alias {0} is out of range")]
     AliasOutOfRange(u16),
-    /// A topic alias that stands for nothing on this connection.
+    /// A topic alias that was not set on this connection.
     #[error("topic alias {0} is not set")]
     UnknownAlias(u16),
 }

@@ -1,5 +1,5 @@
-//! The outbound half of a session: queue, window, packet ids and the packets towards the client.
-//! It appends to a buffer of the caller's and never writes to a socket itself.
+//! The outbound half of a session: queue, window, packet ids and the packets sent to the client. It appends to the caller's
+//! buffer and never writes to a socket itself.
 
 use std::sync::Arc;
 
@@ -17,29 +17,29 @@ use super::window::Slot;
 use crate::packet::{PacketId, QoS, Version};
 use crate::reason::ReasonCode;
 
-/// What a session owes its client.
+/// The copies that are queued or in flight to a client.
 ///
 /// - Input: `handle_*`, [`connect`](Self::connect), [`disconnect`](Self::disconnect).
 /// - Commands: [`enqueue`](Self::enqueue), [`enqueue_frame`](Self::enqueue_frame),
 ///   [`expire`](Self::expire), [`end`](Self::end),
 ///   [`take_undelivered_shared`](Self::take_undelivered_shared),
 ///   [`take_unsent_shared`](Self::take_unsent_shared).
-/// - Output: bytes in `dst`, with the payload that [`tail_mut`](Self::tail_mut) tells of, and
-///   [`poll_send`](Self::poll_send) once there is room in it again.
+/// - Output: bytes in `dst`, plus the large payload from [`tail_mut`](Self::tail_mut). Call [`poll_send`](Self::poll_send) when
+///   `dst` has space again.
 ///
-/// Order: QoS 1/2 and QoS 0 are each first in, first out, so that the order per topic and QoS holds
-/// [MQTT-4.6.0-6]; QoS 0 passes QoS 1/2 that waits for the window. Replies to PUBREC are written at
-/// once whatever the room: a caller that reads no more while its buffer is full bounds them.
+/// Order: QoS 1/2 and QoS 0 each have a FIFO queue, which preserves the order per topic and QoS [MQTT-4.6.0-6]. QoS 0 overtakes
+/// QoS 1/2 copies that wait for the window. Replies to PUBREC are written even if the buffer is full. To bound them, the caller
+/// must stop reading while its buffer is full.
 #[derive(Debug)]
 pub struct Outbound {
     pub(super) config: Arc<OutboundConfig>,
-    /// None while the client is away.
+    /// `None` while the client is offline.
     pub(super) link: Option<Link>,
-    /// What was sent and is not done.
+    /// Copies that were sent and are not finished.
     pub(super) flight: Flight,
-    /// What was never sent.
+    /// Copies that were never sent.
     pub(super) queue: Queue,
-    /// Where the cluster keeps the lasting copies.
+    /// Set if the cluster stores this session's queue.
     pub(super) stored: Option<Box<StoredHalf>>,
 }
 
@@ -55,12 +55,12 @@ impl Outbound {
         }
     }
 
-    /// Copies held: waiting or under way.
+    /// The number of copies held: waiting or in flight.
     pub fn queued(&self) -> usize {
         self.queue.len() + self.flight.len()
     }
 
-    /// Copies sent at least once and not done.
+    /// The number of copies that were sent at least once and are not finished.
     pub fn inflight(&self) -> usize {
         self.flight.len()
     }
@@ -79,7 +79,7 @@ impl Outbound {
         self.link.as_ref().map(|link| link.version)
     }
 
-    /// Bytes of the greatest packet that the client takes, of whatever type [MQTT-3.1.2-24].
+    /// The largest packet of any type that the client accepts, in bytes [MQTT-3.1.2-24].
     pub fn packet_bytes_max(&self) -> usize {
         let link = self.link.as_ref();
         link.map_or(usize::MAX, |link| link.packet_bytes_max as usize)
@@ -98,16 +98,15 @@ impl Outbound {
         resends || first || self.queue.has_qos0()
     }
 
-    /// The client is there (again): everything under way is sent again in order, PUBLISH with DUP
-    /// or PUBREL [MQTT-4.4.0-1], then what waits, as far as window and buffer allow. A connection
-    /// that was there before is replaced.
+    /// Starts a connection, replacing any previous connection. Resends all copies in flight in order, as PUBLISH with DUP or as
+    /// PUBREL [MQTT-4.4.0-1]. Then sends waiting copies, as far as the window and buffer allow.
     pub fn connect(&mut self, peer: Peer, now_ms: u64, dst: &mut BytesMut) -> Tally {
         self.link = Some(Link::new(peer, &self.config));
         self.flight.rewind();
         self.poll_send(now_ms, dst)
     }
 
-    /// The client went; the session stays. Queued QoS 0 is dropped unless configured otherwise.
+    /// Ends the connection but keeps the session. Queued QoS 0 is dropped unless configured otherwise.
     pub fn disconnect(&mut self) -> Tally {
         self.link = None;
         let mut tally = Tally::default();
@@ -117,22 +116,22 @@ impl Outbound {
         tally
     }
 
-    /// The session ends: everything still held is dropped. Shared copies that go to other members
-    /// are taken out before, by [`take_undelivered_shared`](Self::take_undelivered_shared).
+    /// Ends the session and drops all copies. Call [`take_undelivered_shared`](Self::take_undelivered_shared) first to pass
+    /// shared copies to other members.
     pub fn end(&mut self) -> Tally {
         let mut tally = Tally::default();
-        // Stored copies stay where they are kept.
+        // Stored copies remain in the cluster, so they do not count as dropped.
         tally.drop_many(DropReason::SessionEnd, self.queued() - self.held_stored());
         *self = Self::new(Arc::clone(&self.config));
         tally
     }
 
-    /// Takes one copy: writes it if it can go now, else queues or drops it.
+    /// Writes a copy if it can be sent now; otherwise queues or drops it.
     pub fn enqueue(&mut self, delivery: Delivery, now_ms: u64, dst: &mut BytesMut) -> Enqueued {
         self.enqueue_at(Stage::New, delivery, now_ms, dst)
     }
 
-    /// The same for a copy that a former connection may have been sent: it goes out with DUP then.
+    /// Like `enqueue`, for a copy that may have been sent on a previous connection. Such a copy is sent with DUP.
     pub fn enqueue_at(
         &mut self,
         stage: Stage,
@@ -156,9 +155,9 @@ impl Outbound {
         Enqueued { outcome, tally }
     }
 
-    /// Takes one QoS 0 copy that the caller encoded for [`version`](Self::version), whole topic and
-    /// no alias: so a fan-out encodes once. Returns None, and does nothing, if it cannot go out as
-    /// it is; then [`enqueue`](Self::enqueue) decides.
+    /// Writes a QoS 0 PUBLISH that the caller encoded for [`version`](Self::version), with the full topic and no alias. This lets
+    /// a fan-out encode only once. Returns `None` and does nothing if the frame cannot be sent unchanged now; use
+    /// [`enqueue`](Self::enqueue) then.
     pub fn enqueue_frame(&mut self, frame: &[u8], dst: &mut BytesMut) -> Option<Tally> {
         let link = self.link.as_ref()?;
         if !link.takes_frame(frame) || self.queue.has_qos0() || !self.has_room(dst) {
@@ -171,14 +170,14 @@ impl Outbound {
         Some(tally)
     }
 
-    /// The socket takes no more: publishes are queued until it does.
+    /// The socket is full: publishes are queued until it is writable again.
     pub fn handle_congested(&mut self) {
         if let Some(link) = &mut self.link {
             link.congested = true;
         }
     }
 
-    /// The socket takes bytes again.
+    /// The socket is writable again: sending resumes.
     pub fn handle_writable(&mut self, now_ms: u64, dst: &mut BytesMut) -> Tally {
         if let Some(link) = &mut self.link {
             link.congested = false;
@@ -186,8 +185,8 @@ impl Outbound {
         self.poll_send(now_ms, dst)
     }
 
-    /// Writes what can go: resends, then what waits, QoS 1/2 and QoS 0 in turn. To be called when
-    /// bytes have left the buffer and [`wants_write`](Self::wants_write) says so.
+    /// Writes as much as possible, alternating between QoS 1/2 (resends first) and QoS 0. Call it when bytes have left the buffer
+    /// and [`wants_write`](Self::wants_write) is true.
     pub fn poll_send(&mut self, now_ms: u64, dst: &mut BytesMut) -> Tally {
         let mut tally = Tally::default();
         while self.has_room(dst) {
@@ -201,13 +200,13 @@ impl Outbound {
         tally
     }
 
-    /// Drops what expired while it waited. Linear; for a timer, as sending checks expiry anyway.
+    /// Drops expired waiting copies, in linear time. A timer is enough for this, because sending also checks expiry.
     pub fn expire(&mut self, now_ms: u64) -> Tally {
         let expired = self.queue.extract(|copy| copy.message.is_expired(now_ms));
         Tally::expired(expired.len())
     }
 
-    /// Asserts what must hold between calls. Linear; for tests.
+    /// Asserts the invariants, in linear time. For tests.
     pub fn check_invariants(&self) {
         self.flight.check_invariants();
         self.queue.check_invariants(self.flight.sent_end());
@@ -292,7 +291,7 @@ impl Outbound {
             window.advance();
             return true;
         };
-        // This connection's limit is lower than the one it was first sent under.
+        // This connection has a lower limit than the connection that first sent the copy.
         let delivery = window.complete(sequence);
         self.flight.release_bytes(delivery.as_ref());
         tally.drop_one(reason);
@@ -335,7 +334,7 @@ impl Outbound {
         true
     }
 
-    /// Sends a QoS 1 or 2 copy for the first time; the window allows it.
+    /// Sends a QoS 1 or 2 copy for the first time. The caller has checked the window.
     pub(super) fn send_first(
         &mut self,
         waiting: Waiting,
@@ -363,8 +362,7 @@ impl Outbound {
         Outcome::Sent
     }
 
-    /// Whether a copy may be sent for the first time [MQTT-4.9.0-2]. None may while resends are
-    /// left.
+    /// Whether a copy may be sent for the first time [MQTT-4.9.0-2]. Pending resends must go first.
     fn window_allows(&self, waiting: &Waiting) -> bool {
         let window = self.link.as_ref().map_or(0, Link::window);
         self.flight.span_before(waiting) < window && !self.flight.has_resends()
@@ -388,7 +386,7 @@ impl Outbound {
     }
 }
 
-/// QoS 0 ends with its first sending.
+/// A QoS 0 copy counts as delivered once it is written.
 fn send_qos0(
     link: &mut Link,
     delivery: &Delivery,
@@ -488,7 +486,7 @@ mod tests {
             self.dst.split().to_vec()
         }
 
-        /// What was written, as `payload/id`, a star for DUP, and `rel id` for PUBREL.
+        /// The written packets: `payload/id` for PUBLISH, with a star for DUP, and `rel id` for PUBREL.
         fn written(&mut self) -> Vec<String> {
             let mut decoder = Decoder::new(usize::MAX);
             decoder.set_version(self.outbound.version().unwrap());
@@ -879,7 +877,7 @@ mod tests {
         assert_eq!(tally.dropped(DropReason::Denied), 1);
         bench.connect(V5);
         assert_eq!(bench.written(), ["a/2*", "b/4"]);
-        // A late PUBREC is for nobody.
+        // A late PUBREC matches no copy.
         assert_eq!(
             bench.pubrec(1, ReasonCode::Success).outcome,
             AckOutcome::Unknown
@@ -1217,7 +1215,7 @@ mod tests {
         assert!(bench.outbound.is_empty() && bench.outbound.bytes() == 0);
     }
 
-    /// A client that is to go takes what stood in its line when that was decided, and not all that comes meanwhile.
+    /// A drain waits only for the copies that were queued when it began, not for later copies.
     #[test]
     fn what_stood_in_the_line_is_done_though_more_comes() {
         let mut bench = Bench::connected(OutboundConfig::default(), small_window(2));

@@ -1,14 +1,13 @@
-//! What the outbound half answers: small structs that say what became of a copy or what an
-//! acknowledgement meant.
+//! The results of the outbound half: the outcome of enqueuing a copy or of handling an acknowledgement.
 
 use super::message::Delivery;
 use super::tally::{DropReason, Tally};
 use crate::reason::ReasonCode;
 
-/// What became of a copy when it was enqueued.
+/// The outcome of enqueuing a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It is in the caller's buffer.
+    /// The copy was written to the caller's buffer.
     Sent,
     Queued,
     Expired,
@@ -19,18 +18,18 @@ pub enum Outcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Enqueued {
     pub outcome: Outcome,
-    /// Also counts the older copies that made room.
+    /// Also counts the older copies that were evicted.
     pub tally: Tally,
 }
 
-/// What an acknowledgement meant.
+/// The effect of an acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckOutcome {
     /// PUBACK or PUBCOMP: the copy is done.
     Completed,
-    /// PUBACK or PUBREC with an error: done too, and not to be sent again to anyone. [MQTT-4.8.2-6]
+    /// PUBACK or PUBREC with an error: the copy is done and must not be resent to any client. [MQTT-4.8.2-6]
     Refused(ReasonCode),
-    /// PUBREC: the client has the message; PUBREL was written.
+    /// PUBREC: the client has the message. PUBREL was written, or waits for `handle_noted` if the copy is stored.
     Released,
     /// No copy has this id.
     Unknown,
@@ -40,7 +39,7 @@ pub enum AckOutcome {
 #[derive(Debug)]
 pub struct Acked {
     pub outcome: AckOutcome,
-    /// The copy whose message is no longer held; none at PUBCOMP and at repeated packets.
+    /// The copy whose message is no longer held. `None` for PUBCOMP and for repeated packets.
     pub delivery: Option<Delivery>,
     pub tally: Tally,
 }

@@ -1,5 +1,5 @@
-//! The copies that were never sent: first in, first out for QoS 1/2 and for QoS 0, with what they
-//! count against the session's limits. Which copy goes when, and why, is decided elsewhere.
+//! The unsent copies: one FIFO queue for QoS 1/2 and one for QoS 0, with their size for the session's limits. Other modules
+//! decide when a copy is sent or dropped.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ use super::tally::DropReason;
 use super::window::IdRange;
 use crate::packet::QoS;
 
-/// Between two looks for what expired.
+/// The minimum time between two scans for expired copies.
 const EXPIRY_PAUSE_MS: u64 = 1_000;
 /// Capacity that an empty queue keeps.
 const IDLE_CAPACITY: usize = 8;
@@ -18,7 +18,7 @@ const IDLE_CAPACITY: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     lines: Rare<Lines>,
-    /// The next ordinary QoS 1 or 2 copy gets it.
+    /// The sequence for the next ordinary QoS 1 or 2 copy.
     next_sequence: u64,
 }
 
@@ -27,26 +27,26 @@ struct Lines {
     reliable: VecDeque<Waiting>,
     qos0: VecDeque<Delivery>,
     bytes: usize,
-    /// Nothing in it expires before this, on the clock of `now_ms`; 0 until it was looked through.
+    /// The earliest time for the next expiry scan, on the clock of `now_ms`; 0 before the first scan.
     expires_from_ms: u64,
-    /// The ordinary copies are kept elsewhere, and none is taken out here but to be sent.
+    /// The cluster stores the ordinary copies, so overflow and expiry scans never remove them here.
     is_stored: bool,
 }
 
 /// A QoS 1 or 2 copy that was never sent.
 #[derive(Debug)]
 pub(super) struct Waiting {
-    /// Meaningless for those beside the line, which get theirs when they are sent.
+    /// Unused for `Aside` copies: they get their sequence when they are sent.
     pub(super) sequence: u64,
     pub(super) range: IdRange,
     pub(super) stage: Stage,
-    /// What becomes of it in its turn instead of being sent.
+    /// If set, the copy is not sent. It is settled with this result when it reaches the front.
     pub(super) void: Option<Settled>,
     pub(super) delivery: Delivery,
 }
 
 impl Lines {
-    /// Counts a copy that is put in.
+    /// Updates the byte count and the expiry time for a new copy.
     fn add(&mut self, copy: &Delivery) {
         self.bytes += copy.message.held_bytes();
         if let Some(at) = copy.message.expires_at_ms {
@@ -61,7 +61,7 @@ impl Lines {
 }
 
 impl Queue {
-    /// A queue whose ordinary copies are kept elsewhere.
+    /// A queue whose ordinary copies are stored in the cluster.
     pub(super) fn stored() -> Self {
         let mut queue = Self::default();
         queue.lines.made().is_stored = true;
@@ -90,7 +90,6 @@ impl Queue {
         self.lines.get().is_some_and(|lines| !lines.qos0.is_empty())
     }
 
-    /// What the next ordinary copy gets.
     pub(super) fn next_sequence(&self) -> u64 {
         self.next_sequence
     }
@@ -102,7 +101,7 @@ impl Queue {
         Some(first?.sequence)
     }
 
-    /// Whether one waits beside the line that is not of a shared subscription.
+    /// Whether a replayed retained message (an `Aside` copy that is not shared) is waiting.
     pub(super) fn holds_replayed(&self) -> bool {
         let mut reliable = self
             .lines
@@ -112,7 +111,7 @@ impl Queue {
         reliable.any(|one| one.range == IdRange::Aside && one.delivery.share.is_none())
     }
 
-    /// How many wait beside the line.
+    /// The number of waiting `Aside` copies.
     pub(super) fn aside_len(&self) -> usize {
         let reliable = self
             .lines
@@ -165,7 +164,7 @@ impl Queue {
         Some(delivery)
     }
 
-    /// Takes out the copy that a new one of this QoS may push out.
+    /// Removes the oldest copy that a new copy of this QoS may evict.
     pub(super) fn pop_oldest(&mut self, qos: QoS) -> Option<Delivery> {
         match self.pop_qos0() {
             None if qos > QoS::AtMostOnce && !self.is_stored() => {
@@ -183,7 +182,7 @@ impl Queue {
         }
     }
 
-    /// Removes all QoS 0 copies and says how many there were.
+    /// Removes all QoS 0 copies and returns their number.
     pub(super) fn clear_qos0(&mut self) -> usize {
         let Some(lines) = self.lines.get_mut() else {
             return 0;
@@ -193,8 +192,7 @@ impl Queue {
         removed.len()
     }
 
-    /// Removes the copies for which `is_unwanted` says so and returns them: QoS 1/2 in order, then
-    /// QoS 0 in order.
+    /// Removes and returns the copies that match `is_unwanted`: QoS 1/2 in order, then QoS 0 in order. Stored copies stay.
     pub(super) fn extract(&mut self, is_unwanted: impl Fn(&Delivery) -> bool) -> Vec<Delivery> {
         let mut removed = Vec::new();
         let Some(lines) = self.lines.get_mut() else {
@@ -216,7 +214,7 @@ impl Queue {
         removed
     }
 
-    /// Those copies that are kept elsewhere will not be sent, where `is_denied` says so.
+    /// Marks the stored copies that match `is_denied`, so that they are not sent.
     pub(super) fn void_stored(&mut self, is_denied: impl Fn(&Delivery) -> bool) {
         let lines = self.lines.get_mut().filter(|lines| lines.is_stored);
         let waiting = lines.into_iter().flat_map(|lines| &mut lines.reliable);
@@ -227,8 +225,8 @@ impl Queue {
         }
     }
 
-    /// Removes what expired and says how many there were. Linear, but only when something may have expired and the last look
-    /// was a while ago, so that it can be called for every copy that finds the queue full.
+    /// Removes expired copies and returns their number. The linear scan runs only if a copy may have expired and the last scan
+    /// was a while ago. So it is cheap enough to call for every copy that finds the queue full.
     pub(super) fn drop_expired(&mut self, now_ms: u64) -> usize {
         let due = self.lines.get().map(|lines| lines.expires_from_ms);
         if due.is_none_or(|due| now_ms < due) {
@@ -243,7 +241,7 @@ impl Queue {
         expired.len()
     }
 
-    /// Asserts what must hold between calls; `sent_end` is one past the last sequence sent.
+    /// Asserts the invariants. `sent_end` is one past the last sequence sent.
     pub(super) fn check_invariants(&self, sent_end: u64) {
         let Some(lines) = self.lines.get() else {
             return;
@@ -256,7 +254,7 @@ impl Queue {
             .filter(|waiting| waiting.range == IdRange::Ordinary);
         let sequences: Vec<u64> = ordinary.map(|waiting| waiting.sequence).collect();
         assert!(sequences.windows(2).all(|pair| pair[0] < pair[1]));
-        // Those that are kept elsewhere have their numbers from there.
+        // Stored copies get their sequences from the cluster.
         let end = if lines.is_stored {
             u64::MAX
         } else {
@@ -274,7 +272,7 @@ pub(super) fn held_bytes<'a>(copies: impl IntoIterator<Item = &'a Delivery>) -> 
         .sum()
 }
 
-/// Gives an empty queue's memory back, but for what a trickle needs again and again.
+/// Frees the memory of an empty queue. A small allocation is kept, because light traffic reuses it.
 fn give_back<T>(queue: &mut VecDeque<T>) {
     if queue.is_empty() && queue.capacity() > IDLE_CAPACITY {
         *queue = VecDeque::new();

@@ -1,6 +1,6 @@
-//! A part of a session that most sessions never need.
+//! Lazy allocation for state that most sessions never need.
 
-/// One pointer until it is first written to.
+/// A value that takes only one pointer until the first write.
 #[derive(Debug)]
 pub(super) struct Rare<T>(Option<Box<T>>);
 
@@ -17,14 +17,14 @@ impl<T> Rare<T> {
         self.0.as_deref_mut()
     }
 
-    /// Gives its memory back.
+    /// Drops the value and frees its memory.
     pub(super) fn clear(&mut self) {
         self.0 = None;
     }
 }
 
 impl<T: Default> Rare<T> {
-    /// The part, made first if need be.
+    /// Returns the value, creating it if needed.
     pub(super) fn made(&mut self) -> &mut T {
         self.0.get_or_insert_default()
     }

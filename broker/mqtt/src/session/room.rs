@@ -1,16 +1,17 @@
-//! How much a session holds for its client, and what becomes of more.
+//! The queue limits of a session and its overflow policy.
 
 use super::config::Overflow;
 use super::message::Delivery;
 use super::outbound::Outbound;
 use super::tally::{DropReason, Tally};
 
-/// Copies in the queue above which no retained messages are replayed.
+/// The replay of retained messages pauses while this many copies are held.
 const REPLAYED_MAX: usize = 1_000;
 
 impl Outbound {
-    /// Makes room for one more copy by the overflow policy. What was ever sent is never removed, and a copy that would be alone
-    /// is always taken, one that is larger than the limit also beside others up to half of it: the packet size limit bounds it.
+    /// Applies the overflow policy and returns whether the new copy fits. Sent copies are never evicted. An empty session accepts
+    /// any copy. A copy above the byte limit is also accepted if the other copies use at most half of that limit; the packet size
+    /// limit bounds such a copy.
     pub(super) fn make_room(
         &mut self,
         delivery: &Delivery,
@@ -39,14 +40,14 @@ impl Outbound {
         true
     }
 
-    /// Whether a copy of this size leaves three quarters of the limits, or is alone.
+    /// Whether the session is empty, or stays within a quarter of its limits with a copy of this size.
     pub fn has_room_to_replay(&self, bytes: usize) -> bool {
         let config = &self.config;
         let messages_fit = self.queued() < (config.queue_max_messages / 4).min(REPLAYED_MAX);
         self.is_empty() || messages_fit && self.bytes() + bytes <= config.queue_max_bytes / 4
     }
 
-    /// Whether more than 80 % of the messages or of the bytes are there that may be.
+    /// Whether more than 80 % of the message limit or the byte limit is used.
     pub fn is_nearly_full(&self) -> bool {
         let is_above = |value: usize, max: usize| value as u64 * 5 > max as u64 * 4;
         is_above(self.queued(), self.config.queue_max_messages)
@@ -59,7 +60,7 @@ impl Outbound {
             _ if bytes > bytes_max => bytes_max.div_ceil(2),
             _ => bytes,
         };
-        // The limits of stored copies are applied where they are kept.
+        // The cluster applies the message limit to stored copies.
         let queued = self.queued() - self.held_stored();
         queued >= self.config.queue_max_messages || self.bytes() + counted > bytes_max
     }

@@ -1,6 +1,6 @@
-//! Copies that the cluster keeps for the client: they come with their sequence numbers, and what becomes of them is told to whoever keeps
-//! them. Other copies of such a session, from shared subscriptions and of retained messages, end with the connection; their packet ids are
-//! of another range.
+//! Stored copies: the copies that the cluster stores for a durable session. They arrive with their sequence numbers, and their
+//! outcomes are reported back to the cluster. The session's other copies (shared deliveries and retained messages) end with the
+//! connection and use a separate packet id range.
 
 use bytes::BytesMut;
 
@@ -14,46 +14,46 @@ use super::window::{IdRange, Slot};
 use crate::packet::QoS;
 use crate::reason::ReasonCode;
 
-/// Stored copies that wait for the window before no more are asked for.
+/// No more stored copies are requested while this many wait for the window.
 const AHEAD: usize = 64;
 
-/// How far a stored copy was on former connections.
+/// The progress of a stored copy on previous connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// It was never sent.
+    /// The copy was never sent.
     New,
-    /// The client may have been sent it.
+    /// The copy may have been sent.
     Repeated,
-    /// QoS 2: the client has it, and PUBREL is due. Its message does not matter any more.
+    /// QoS 2: the client has the message, and PUBREL is due. The message is no longer needed.
     Received,
 }
 
-/// What became of a stored copy.
+/// The outcome of a stored copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Settled {
-    /// The client has acknowledged it to the end, or refused it.
+    /// The client has fully acknowledged or rejected the copy.
     Delivered,
-    /// QoS 2: the client has it. PUBREL goes out once that is noted: see [`Outbound::handle_noted`].
+    /// QoS 2: the client has the message. PUBREL waits until the cluster has recorded this: see [`Outbound::handle_noted`].
     Received,
     Expired,
     Dropped(DropReason),
 }
 
-/// What a session knows of its stored copies.
+/// The session's local state for its stored copies.
 #[derive(Debug, Default)]
 pub(super) struct StoredHalf {
-    /// What was not told yet, in no order.
+    /// Outcomes not yet reported to the cluster, unordered.
     settled: Vec<(u64, Settled)>,
-    /// Copies that were put in and not sent.
+    /// The number of copies enqueued but not sent.
     pub(super) waiting: usize,
-    /// One past the last that was put in.
+    /// One past the last sequence enqueued.
     next: u64,
-    /// Whoever keeps the copies was told how far they were sent.
+    /// Sending has stopped, and `end_stored` has reported how far it got.
     is_ended: bool,
 }
 
 impl Outbound {
-    /// An outbound half whose lasting copies the cluster keeps.
+    /// Creates the outbound half of a session whose queue is stored in the cluster.
     pub fn stored(config: std::sync::Arc<super::OutboundConfig>) -> Self {
         let mut outbound = Self::new(config);
         outbound.stored = Some(Box::default());
@@ -61,18 +61,18 @@ impl Outbound {
         outbound
     }
 
-    /// Whether the next stored copies should be put in: the client is there, and few wait.
+    /// Whether to enqueue more stored copies: the client is connected and few copies are waiting.
     pub fn wants_stored(&self) -> bool {
         let is_short = |stored: &StoredHalf| stored.waiting < AHEAD && !stored.is_ended;
         self.link.is_some() && self.stored.as_deref().is_some_and(is_short)
     }
 
-    /// The sequence from which on stored copies were not put in.
+    /// The sequence of the next stored copy to enqueue.
     pub fn next_stored(&self) -> u64 {
         self.stored.as_ref().map_or(0, |stored| stored.next)
     }
 
-    /// Sends no more stored copies. Returns the sequence from which on none was sent: whoever keeps those may drop and renumber them.
+    /// Stops sending stored copies. Returns the first unsent sequence; the cluster may drop and renumber copies from there on.
     pub fn end_stored(&mut self) -> u64 {
         let end = self.stored_sent_end();
         if let Some(stored) = &mut self.stored {
@@ -82,7 +82,7 @@ impl Outbound {
         end
     }
 
-    /// The sequence from which on none was sent on this connection.
+    /// The first sequence not sent on this connection.
     fn stored_sent_end(&self) -> u64 {
         let first = self.queue.first_ordinary();
         first.unwrap_or_else(|| self.next_stored())
@@ -94,19 +94,19 @@ impl Outbound {
         first.unwrap_or_else(|| self.stored_sent_end())
     }
 
-    /// How many copies beside the line the client has acknowledged, without gaps, and how many there were.
+    /// Returns how many `Aside` copies the client has acknowledged without gaps, and their total number.
     pub fn aside_progress(&self) -> (u64, u64) {
         let (done, sent) = self.flight.aside_progress();
         (done, sent + self.queue.aside_len() as u64)
     }
 
-    /// Whether a copy is held that is neither a stored one nor of a shared subscription: those are of retained messages.
+    /// Whether a replayed retained message is held. Such a copy is neither stored nor shared.
     pub fn holds_replayed(&self) -> bool {
         self.stored.is_some() && (self.queue.holds_replayed() || self.flight.holds_replayed())
     }
 
-    /// Takes the next stored copy, in the order of their sequences. The limits of the session were applied where it is kept. `void`:
-    /// it is not to be sent, and this is what becomes of it; one of QoS 2 that may have been sent is released without being sent again.
+    /// Enqueues the next stored copy, in sequence order. The cluster has already applied the session's limits. If `void` is set,
+    /// the copy is not sent but settled with that outcome. A void QoS 2 copy that may have been sent before is released instead.
     pub fn enqueue_stored(
         &mut self,
         sequence: u64,
@@ -128,7 +128,7 @@ impl Outbound {
         });
     }
 
-    /// The turn of a stored copy has come, and it cannot be sent.
+    /// Settles a stored copy that reached the front of the queue but cannot be sent.
     fn skip_stored(&mut self, sequence: u64, is_begun: bool, settled: Settled) {
         if is_begun {
             self.flight
@@ -139,13 +139,13 @@ impl Outbound {
         }
     }
 
-    /// What became of stored copies since the last call.
+    /// Returns the outcomes of stored copies since the last call.
     pub fn take_settled(&mut self) -> Vec<(u64, Settled)> {
         let stored = self.stored.as_deref_mut();
         stored.map_or(Vec::new(), |stored| std::mem::take(&mut stored.settled))
     }
 
-    /// It is noted that the client has these QoS 2 copies: PUBREL goes out. [MQTT-4.3.3-4]
+    /// Sends PUBREL for these QoS 2 copies, after the cluster has recorded their PUBREC. [MQTT-4.3.3-4]
     pub fn handle_noted(&mut self, sequences: &[u64], dst: &mut BytesMut) -> Tally {
         let mut tally = Tally::default();
         for sequence in sequences {
@@ -156,7 +156,7 @@ impl Outbound {
         tally
     }
 
-    /// Where an ordinary copy that is put in gets its packet id from.
+    /// The packet id range for a new copy that is not stored.
     pub(super) fn range_of(&self, delivery: &Delivery) -> IdRange {
         match delivery.share.is_some() || self.stored.is_some() {
             true => IdRange::Aside,
@@ -175,7 +175,7 @@ impl Outbound {
         }
     }
 
-    /// A copy leaves the queue before its first sending, or for it. Says whether it is a stored one.
+    /// Updates the waiting count when a copy leaves the queue, sent or not. Returns whether it is a stored copy.
     pub(super) fn take_stored(&mut self, waiting: &Waiting) -> bool {
         let is_stored = self.stores(waiting.range);
         if let Some(stored) = self.stored.as_mut().filter(|_| is_stored) {
@@ -184,7 +184,7 @@ impl Outbound {
         is_stored
     }
 
-    /// PUBREC came for a stored copy: nothing is answered before that is noted.
+    /// Handles PUBREC for a stored copy. PUBREL waits until the cluster has recorded the PUBREC.
     pub(super) fn receive(&mut self, sequence: u64) -> Acked {
         let delivery = self.flight.receive(sequence);
         self.flight.release_bytes(delivery.as_ref());
@@ -198,7 +198,7 @@ impl Outbound {
         }
     }
 
-    /// Sends a stored copy for the first time on this connection, or tells why not.
+    /// Sends a stored copy for the first time on this connection, or records why it was skipped.
     pub(super) fn send_stored(
         &mut self,
         waiting: Waiting,
@@ -219,7 +219,7 @@ impl Outbound {
             // [MQTT-3.3.2-5]
             self.settle(sequence, Settled::Expired);
         } else if qos == QoS::AtMostOnce && stage == Stage::Repeated {
-            // At most once: a former connection may have written it.
+            // At most once: a previous connection may have sent the copy.
             self.settle(sequence, Settled::Delivered);
         } else if qos == QoS::AtMostOnce {
             let Some(link) = &mut self.link else { return };
@@ -233,12 +233,12 @@ impl Outbound {
         }
     }
 
-    /// Stored copies that were put in and not sent.
+    /// The number of stored copies enqueued but not sent.
     pub(super) fn stored_waiting(&self) -> usize {
         self.stored.as_ref().map_or(0, |stored| stored.waiting)
     }
 
-    /// Stored copies that are held here, sent or not.
+    /// The number of stored copies held here, sent or not.
     pub fn held_stored(&self) -> usize {
         match self.stored {
             Some(_) => self.stored_waiting() + self.flight.ordinary_len(),
@@ -291,7 +291,7 @@ mod tests {
             self.0.check_invariants();
         }
 
-        /// What was written: payload and id, a star for DUP; or the id of a PUBREL.
+        /// The written packets: payload and id for PUBLISH, with a star for DUP, and the id for PUBREL.
         fn written(&mut self) -> Vec<String> {
             let mut decoder = Decoder::new(usize::MAX);
             decoder.set_version(Version::V5);

@@ -1,30 +1,30 @@
-//! Large payloads towards the client: they are written from where they are, and not copied into the buffer of their packet.
+//! Large outbound payloads. They are written directly from the message and not copied into the write buffer.
 
 use bytes::Bytes;
 
 use super::outbound::Outbound;
 
-/// A payload of this size is not copied into the buffer behind the begin of its packet.
+/// Payloads of at least this size are not copied into the write buffer.
 pub const TAIL_BYTES: usize = 64 << 10;
 
-/// A payload on its way to the client from where it is: it belongs into the caller's buffer, and is not copied there.
+/// A payload that the caller must send as if it were in the write buffer at offset `at`.
 #[derive(Debug)]
 pub struct Tail {
-    /// Bytes of the buffer before it. The caller counts them down as they leave the buffer.
+    /// The number of buffered bytes before the payload. The caller decrements it as they are written.
     pub at: usize,
-    /// What is left of it. The caller takes away what it has written.
+    /// The rest of the payload. The caller removes the bytes that it has written.
     pub payload: Bytes,
-    /// Since when nothing of the packet was written, on the caller's clock; none = it has not looked since some was.
+    /// When writing the packet stalled, on the caller's clock. `None` if the caller has not checked since the last progress.
     pub stuck_since_ms: Option<u64>,
 }
 
 impl Outbound {
-    /// The payload that belongs into the buffer and stays where it is.
+    /// The large payload that is being written, if any.
     pub fn tail_mut(&mut self) -> Option<&mut Tail> {
         self.link.as_mut()?.tail.as_deref_mut()
     }
 
-    /// The payload that stood apart is written.
+    /// The large payload is fully written, so the next PUBLISH may follow.
     pub fn handle_tail_written(&mut self) {
         if let Some(link) = &mut self.link {
             link.tail = None;

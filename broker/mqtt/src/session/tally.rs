@@ -1,6 +1,5 @@
-//! What became of copies: the counts by which the law accepted = delivered + queued + expired +
-//! dropped{reason} is kept. Every operation returns what it changed; nothing is counted here over
-//! time.
+//! Counts the outcomes of copies, for the invariant accepted = delivered + queued + expired + dropped{reason}. Every operation
+//! returns its own changes; no running totals are kept here.
 
 use std::ops::AddAssign;
 
@@ -13,7 +12,7 @@ pub enum DropReason {
     QueueFull,
     /// The PUBLISH would exceed the client's Maximum Packet Size.
     TooLarge,
-    /// It makes no valid packet, such as one with a subscription identifier of 0.
+    /// The copy cannot be encoded, for example because a subscription identifier is 0.
     Invalid,
     /// The session ended with the copy still held.
     SessionEnd,
@@ -23,9 +22,9 @@ pub enum DropReason {
     ShareMoved,
     /// Its topic is not below the mountpoint of the client's listener.
     Unmounted,
-    /// A message for a shared subscription whose last member went meanwhile.
+    /// The last member of the shared subscription left before delivery.
     NoMember,
-    /// The client may not have it any more, by rules that changed or because the session is another user's.
+    /// The client is no longer authorised: the rules changed, or the session now belongs to another user.
     Denied,
 }
 
@@ -58,22 +57,22 @@ impl DropReason {
     }
 }
 
-/// What one operation did to copies.
+/// The counts of one operation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[must_use = "the accounting law holds only if every tally is counted"]
 pub struct Tally {
-    /// Taken in, whatever became of them.
+    /// All enqueued copies, whatever their outcome.
     pub accepted: u32,
-    /// QoS 0 handed to the socket; QoS 1 and 2 acknowledged to the end, or refused, by the client.
+    /// QoS 0 handed to the socket; QoS 1 and 2 fully acknowledged or rejected by the client.
     pub delivered: u32,
     /// Expired before they were first sent.
     pub expired: u32,
     dropped: [u32; DropReason::ALL.len()],
-    /// PUBLISH packets written by QoS, repetitions included.
+    /// PUBLISH packets written, by QoS, including resends.
     pub published: [u32; 3],
-    /// Their payloads in bytes, but for those that the caller encoded.
+    /// Payload bytes of those packets, except for frames that the caller encoded.
     pub payload_bytes: u64,
-    /// PUBREL packets written, repetitions included.
+    /// PUBREL packets written, including resends.
     pub released: u32,
 }
 
@@ -86,7 +85,7 @@ impl Tally {
         self.dropped.iter().sum()
     }
 
-    /// How the number of held copies changed: what was accepted less what left.
+    /// The change in the number of held copies: accepted minus delivered, expired and dropped.
     pub fn held_change(&self) -> i64 {
         let left = self.delivered + self.expired + self.dropped_total();
         i64::from(self.accepted) - i64::from(left)
@@ -99,7 +98,7 @@ impl Tally {
         tally
     }
 
-    /// A message that nobody takes any more, and that no session has counted.
+    /// Counts a message as accepted and dropped. For a message that has no recipient left and that no session has counted.
     pub fn unplaced(reason: DropReason) -> Self {
         let mut tally = Self::accepted_one();
         tally.drop_one(reason);
@@ -120,7 +119,6 @@ impl Tally {
         }
     }
 
-    /// One PUBLISH was written.
     pub(super) fn publish_one(&mut self, delivery: &Delivery) {
         self.published[delivery.qos as usize] += 1;
         self.payload_bytes += delivery.message.payload.len() as u64;

@@ -1,6 +1,5 @@
-//! The copies that were sent and are not done, by sequence number. A packet id is its sequence in
-//! another form, and a window is a distance between sequences, not a count: that is why a new
-//! owner of a session resends with the same ids though none was stored.
+//! The copies in flight, by sequence number. The packet id is derived from the sequence, and the window is a distance between
+//! sequences, not a count. So a new owner of a session resends with the same ids, although no id was stored.
 
 use std::collections::VecDeque;
 
@@ -8,43 +7,43 @@ use super::message::Delivery;
 use super::rare::Rare;
 use crate::packet::PacketId;
 
-/// How many packet ids a range has: the ordinary one 1..=32,767, the shared one 32,768..=65,534.
+/// The number of packet ids per range: `Ordinary` uses 1..=32,767, `Aside` uses 32,768..=65,534.
 const PACKET_IDS: u64 = 32_767;
-/// The greatest window: below the number of ids, so that an id says which sequence is meant.
+/// The maximum window. It is below the number of ids, so that an id maps to exactly one sequence.
 pub(super) const WINDOW_MAX: u16 = PACKET_IDS as u16 - 1;
-/// Slots kept allocated while nothing is under way.
+/// Slots kept allocated while nothing is in flight.
 const IDLE_SLOTS: usize = 8;
 
 /// Which packet ids a window uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum IdRange {
     Ordinary,
-    /// Copies beside the line: those of shared subscriptions, which another member may get instead, and all that the cluster does not
-    /// keep for a session whose other copies it does.
+    /// Copies outside the session's main sequence: shared deliveries, which another member may get instead, and all copies of a
+    /// durable session that the cluster does not store.
     Aside,
 }
 
-/// What became of a sequence within the window.
+/// The state of a sequence within the window.
 #[derive(Debug)]
 pub(super) enum Slot {
     /// PUBLISH was sent.
     Published(Delivery),
-    /// QoS 2: PUBREC came, and PUBREL waits until that is noted where the copy is kept.
+    /// QoS 2: PUBREC was received. PUBREL waits until the cluster has recorded this.
     Received,
     /// QoS 2: PUBREC came and PUBREL was sent; the message itself is no longer needed.
     Released,
-    /// Done, or never sent; waits for those before it.
+    /// Finished or never sent. The slot stays until all earlier slots are done.
     Done,
 }
 
 #[derive(Debug)]
 pub(super) struct Window {
     range: IdRange,
-    /// Copies that are not done; counts the slots other than Done.
+    /// The number of slots that are not `Done`.
     undone: u16,
-    /// The sequence of the first slot, which is never Done. Without slots: where it was last.
+    /// The sequence of the first slot, which is never `Done`. An empty window keeps its last position.
     first: u64,
-    /// The next sequence to send again on this connection; the end once all were.
+    /// The next sequence to resend on this connection. Equals `end()` when no resends are left.
     cursor: u64,
     slots: Rare<VecDeque<Slot>>,
 }
@@ -60,17 +59,16 @@ impl Window {
         }
     }
 
-    /// Which packet ids it uses.
     pub(super) fn range(&self) -> IdRange {
         self.range
     }
 
-    /// How many are sent and not done.
+    /// The number of copies in flight.
     pub(super) fn undone(&self) -> u16 {
         self.undone
     }
 
-    /// The first sequence that was sent and is not done.
+    /// The first sequence in flight.
     pub(super) fn first_undone(&self) -> Option<u64> {
         (self.len() > 0).then_some(self.first)
     }
@@ -80,8 +78,8 @@ impl Window {
         self.first + self.len() as u64
     }
 
-    /// How much of a client's window is used on this connection: the distance from the first that
-    /// is not done to the next to send.
+    /// How much of the client's window is used on this connection: the distance from the first unfinished sequence to the next
+    /// sequence to send.
     pub(super) fn span(&self) -> u64 {
         self.cursor - self.first
     }
@@ -94,13 +92,13 @@ impl Window {
         }
     }
 
-    /// Everything has to be sent again: a connection begins.
+    /// Marks all copies for resending on a new connection.
     pub(super) fn rewind(&mut self) {
         self.cursor = self.first;
     }
 
-    /// The next sequence to send again, its packet id and its state, if any is left. One that is
-    /// done by now is to be passed over like the others, as it too takes its part of the window.
+    /// The next sequence to resend, with its packet id and state. `Done` slots are returned too: they also use window space, so
+    /// the caller must advance past them.
     pub(super) fn next_resend(&self) -> Option<(u64, PacketId, &Slot)> {
         let slot = self.slots.get()?.get((self.cursor - self.first) as usize)?;
         Some((self.cursor, self.packet_id(self.cursor), slot))
@@ -110,12 +108,12 @@ impl Window {
         self.cursor < self.end()
     }
 
-    /// The one that `next_resend` returned was sent, or passed over.
+    /// Moves past the slot that `next_resend` returned.
     pub(super) fn advance(&mut self) {
         self.cursor += 1;
     }
 
-    /// Takes in what was sent for the first time. Sequences only grow; those left out are done.
+    /// Records a copy that was sent for the first time. Sequences must increase; skipped sequences count as done.
     pub(super) fn push(&mut self, sequence: u64, slot: Slot) {
         assert!(
             sequence >= self.end() && !self.has_resends(),
@@ -137,7 +135,7 @@ impl Window {
         PacketId::new(value).expect("ranges start above 0")
     }
 
-    /// The sequence of a packet id that is under way.
+    /// The sequence of a packet id in flight.
     pub(super) fn sequence_of(&self, id: PacketId) -> Option<u64> {
         let place = u64::from(id.value().checked_sub(self.range.base())?);
         if place >= PACKET_IDS {
@@ -156,18 +154,17 @@ impl Window {
         &slots[(sequence - self.first) as usize]
     }
 
-    /// Forgets the message of a QoS 2 copy, whose PUBREL is now what counts. Returns the copy if it
-    /// had not been released before.
+    /// Marks a QoS 2 copy as released: from now on only its PUBREL is resent. Returns the copy if its message was still held.
     pub(super) fn release(&mut self, sequence: u64) -> Option<Delivery> {
         held(self.replace(sequence, Slot::Released))
     }
 
-    /// The same before PUBREL may go out.
+    /// Like `release`, but PUBREL must wait for `handle_noted`.
     pub(super) fn receive(&mut self, sequence: u64) -> Option<Delivery> {
         held(self.replace(sequence, Slot::Received))
     }
 
-    /// PUBREL may go out, if it has not: under this id.
+    /// Releases a copy whose PUBREL was waiting, and returns the packet id for that PUBREL.
     pub(super) fn handle_noted(&mut self, sequence: u64) -> Option<PacketId> {
         let at = sequence.checked_sub(self.first)? as usize;
         let slot = self.slots.get_mut()?.get_mut(at)?;
@@ -178,8 +175,8 @@ impl Window {
         Some(self.packet_id(sequence))
     }
 
-    /// Ends a sequence and moves the window on if it was the first. Returns the copy if its message
-    /// was still held.
+    /// Marks a sequence as done and advances the window past leading `Done` slots. Returns the copy if its message was still
+    /// held.
     pub(super) fn complete(&mut self, sequence: u64) -> Option<Delivery> {
         let former = self.replace(sequence, Slot::Done);
         self.undone -= 1;
@@ -224,7 +221,6 @@ impl Window {
     }
 }
 
-/// The copy whose message a slot held.
 fn held(slot: Slot) -> Option<Delivery> {
     match slot {
         Slot::Published(delivery) => Some(delivery),

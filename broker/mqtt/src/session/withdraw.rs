@@ -1,13 +1,13 @@
-//! Copies that a client may no longer have: rules have changed since they were put in, or the session is another user's.
+//! Removes queued copies that the client may no longer receive: the rules changed, or the session now belongs to another user.
 
 use super::message::Delivery;
 use super::outbound::Outbound;
 use super::tally::{DropReason, Tally};
 
 impl Outbound {
-    /// Drops the copies that the client may not have: those that wait, and while it is away also those that it was sent and
-    /// has not acknowledged, so that they are not sent again. Returns the shared ones, but for QoS 2 that was sent: others may
-    /// have them, and the caller counts them as dropped here [MQTT-4.8.2-4], [MQTT-4.8.2-5].
+    /// Drops the waiting copies that match `is_denied`. If the client is offline, also drops matching unacknowledged copies, so
+    /// that they are not resent. Shared copies are returned for other members, except for sent QoS 2 copies [MQTT-4.8.2-4],
+    /// [MQTT-4.8.2-5]. The caller must count the returned copies as dropped here.
     pub fn withdraw(&mut self, is_denied: impl Fn(&Delivery) -> bool) -> (Vec<Delivery>, Tally) {
         self.queue.void_stored(&is_denied);
         let (mut shared, mut sent) = (Vec::new(), Vec::new());

@@ -1,24 +1,24 @@
-//! Topic filters: what a subscription asks for. [`TopicFilter::matches`] is the plain reading of
-//! section 4.7; the trees are tested against it.
+//! Topic filters of subscriptions. [`TopicFilter::matches`] is the reference implementation of section 4.7; the trees are tested
+//! against it.
 
 use std::fmt;
 
 use super::{TopicError, TopicName};
 use crate::text::ByteStr;
 
-/// A topic filter: 1 to 65,535 bytes of MQTT text with wildcards only where they may stand.
+/// A topic filter: 1 to 65,535 bytes of MQTT text, with wildcards only in valid positions.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TopicFilter(ByteStr);
 
 impl TopicFilter {
-    /// The same filter in a buffer of its own; see [`ByteStr::compact`].
+    /// Copies the filter into its own buffer; see [`ByteStr::compact`].
     #[must_use]
     pub fn compact(&self) -> Self {
         Self(self.0.compact())
     }
 
-    /// Takes a text that is valid MQTT text already. A `$share/...` text is parsed by
-    /// [`super::SubscriptionFilter`]; here it would be an ordinary filter.
+    /// Validates an MQTT string as a filter. Use [`super::SubscriptionFilter`] to parse `$share/...`; this function treats it as
+    /// an ordinary filter.
     pub fn parse(text: ByteStr) -> Result<Self, TopicError> {
         // [MQTT-4.7.3-1]
         if text.is_empty() {
@@ -60,7 +60,7 @@ impl TopicFilter {
         self.0.bytes().any(|byte| byte == b'+' || byte == b'#')
     }
 
-    /// Whether a message to `name` belongs to this filter. Linear in both; allocates nothing.
+    /// Whether this filter matches `name`. Linear in both lengths; allocates nothing.
     pub fn matches(&self, name: &TopicName) -> bool {
         // [MQTT-4.7.2-1]
         if name.starts_with_dollar() && self.0.starts_with(['+', '#']) {

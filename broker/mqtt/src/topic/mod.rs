@@ -22,8 +22,7 @@ pub use tree::TopicTree;
 
 use crate::reason::ReasonCode;
 
-/// Why a text is no topic name or no topic filter. The client erred; [`TopicError::reason`] is
-/// what it is told.
+/// Why a client's string is not a valid topic name or filter. [`TopicError::reason`] gives the matching reason code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TopicError {
     #[error("a topic name or filter has at least one character")]
@@ -45,7 +44,7 @@ pub enum TopicError {
 }
 
 impl TopicError {
-    /// The reason code for a refusal: 0x90 for names, 0x8F for filters.
+    /// The reason code for a rejection: 0x90 for a wildcard in a name, otherwise 0x8F.
     pub fn reason(self) -> ReasonCode {
         match self {
             Self::WildcardInName => ReasonCode::TopicNameInvalid,
@@ -60,7 +59,7 @@ impl TopicError {
     }
 }
 
-/// True where the standard keeps wildcards of the first level away from a topic. [MQTT-4.7.2-1]
+/// Whether a wildcard in the first level must not match this topic. [MQTT-4.7.2-1]
 fn is_hidden(topic: &str) -> bool {
     topic.starts_with('$')
 }

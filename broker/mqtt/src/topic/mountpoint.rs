@@ -1,5 +1,5 @@
-//! Mountpoints: a place in the tree of topics that is the whole tree to the clients of a listener. What they name gets the
-//! mountpoint put before it, what they are sent loses it.
+//! A mountpoint confines the clients of a listener to one topic subtree. It is prepended to the topics and filters that they
+//! send, and stripped from the topics that they receive.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use std::sync::Arc;
 use super::{SubscriptionFilter, TopicError, TopicFilter, TopicName};
 use crate::text::ByteStr;
 
-/// The begin of every topic of some clients: whole levels, the last `/` included.
+/// A topic prefix of whole levels, including the trailing `/`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Mountpoint(Arc<ByteStr>);
 
 impl Mountpoint {
-    /// Takes the name of the topic that everything is to lie below, with or without the last `/`.
+    /// Parses the prefix, with or without the trailing `/`.
     pub fn parse(text: &str) -> Result<Self, TopicError> {
         let name = TopicName::try_from(text)?;
         let text = text.strip_suffix('/').unwrap_or(text);
@@ -22,12 +22,12 @@ impl Mountpoint {
         Ok(Self(Arc::new(joined(text, "/")?)))
     }
 
-    /// The topic with this name to the clients here.
+    /// Prepends the mountpoint to a client's topic name.
     pub fn name(&self, name: &TopicName) -> Result<TopicName, TopicError> {
         TopicName::parse(joined(&self.0, name.as_str())?)
     }
 
-    /// The subscription that these clients mean. A share keeps its name.
+    /// Prepends the mountpoint to a client's filter. The share name is unchanged.
     pub fn filter(&self, theirs: &SubscriptionFilter) -> Result<SubscriptionFilter, TopicError> {
         Ok(SubscriptionFilter {
             share: theirs.share.clone(),
@@ -35,7 +35,7 @@ impl Mountpoint {
         })
     }
 
-    /// What a topic is called here; none for one that does not lie below.
+    /// Strips the mountpoint from a topic. Returns `None` if the topic is not below the mountpoint.
     pub fn inside<'a>(&self, topic: &'a str) -> Option<&'a str> {
         topic
             .strip_prefix(self.0.as_str())

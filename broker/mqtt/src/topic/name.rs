@@ -1,5 +1,4 @@
-//! Topic names: what a message is published to. A `TopicName` is valid by construction and is
-//! never normalised or altered. [MQTT-4.7.3-4]
+//! Topic names of messages. A `TopicName` is valid by construction and is never normalised or altered. [MQTT-4.7.3-4]
 
 use std::fmt;
 
@@ -11,7 +10,7 @@ use crate::text::ByteStr;
 pub struct TopicName(ByteStr);
 
 impl TopicName {
-    /// Takes a text that is valid MQTT text already.
+    /// Validates an MQTT string as a topic name.
     pub fn parse(text: ByteStr) -> Result<Self, TopicError> {
         // [MQTT-4.7.3-1]
         if text.is_empty() {
@@ -32,7 +31,7 @@ impl TopicName {
         &self.0
     }
 
-    /// The same name in a buffer of its own; see [`ByteStr::compact`].
+    /// Copies the name into its own buffer; see [`ByteStr::compact`].
     #[must_use]
     pub fn compact(&self) -> Self {
         Self(self.0.compact())

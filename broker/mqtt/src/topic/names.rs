@@ -1,5 +1,5 @@
-//! Topic names in order, read by filter in pages: the index of retained messages. It never visits
-//! subtrees that the filter cannot match, and bounds the work of one page.
+//! The index of retained messages: sorted topic names, queried by filter in pages. A query skips subtrees that the filter cannot
+//! match, and the work per page is bounded.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -11,13 +11,13 @@ use smallvec::SmallVec;
 
 use super::{TopicFilter, TopicName};
 
-/// Names looked at in one page for each one asked for, before the page ends early.
+/// A page ends early after examining this many names per requested item.
 const STEPS_PER_ITEM: usize = 8;
 const STEPS_MIN: usize = 256;
 
-/// What stands in a [`NameTree`]: it holds its own name, so that the tree needs no copy of it.
+/// A value in a [`NameTree`]. It holds its own name, so the tree needs no separate key.
 pub trait Named: 'static {
-    /// The bytes of the topic name it stands under; the same for as long as it is in the tree.
+    /// The bytes of the topic name. They must not change while the value is in the tree.
     fn name(&self) -> &[u8];
 }
 
@@ -36,7 +36,7 @@ impl<V: Named> NameTree<V> {
         }
     }
 
-    /// Puts a value under its name and returns the former one.
+    /// Inserts a value and returns the previous value with the same name.
     pub fn insert(&mut self, value: V) -> Option<V> {
         let former = self.set.replace(Item(value))?;
         Some(former.0)
@@ -46,7 +46,7 @@ impl<V: Named> NameTree<V> {
         self.take(name.as_str().as_bytes())
     }
 
-    /// Removes what stands under the name of another value.
+    /// Removes the value with the same name as `other`.
     pub fn remove_named_as(&mut self, other: &V) -> Option<V> {
         self.take(other.name())
     }
@@ -60,7 +60,7 @@ impl<V: Named> NameTree<V> {
         self.find(name.as_str().as_bytes())
     }
 
-    /// What stands under the name of another value.
+    /// The value with the same name as `other`.
     pub fn get_named_as(&self, other: &V) -> Option<&V> {
         self.find(other.name())
     }
@@ -83,10 +83,9 @@ impl<V: Named> NameTree<V> {
         self.set.iter().map(|item| &item.0)
     }
 
-    /// Visits, in order, at most `limit` values whose names `filter` matches and come after `after`
-    /// (which need not be there any more). Returns the cursor to pass as `after` for the next page,
-    /// or None when there is none. A page may hold fewer than `limit` values, even none, and still
-    /// have a next one: its work is bounded too.
+    /// Visits, in order, at most `limit` values whose names match `filter` and follow `after`. The name `after` need not exist
+    /// any more. Returns the cursor to pass as `after` for the next page, or `None` at the end. The work per page is bounded, so
+    /// even a short or empty page may have a next page.
     pub fn page(
         &self,
         filter: &TopicFilter,
@@ -135,16 +134,16 @@ impl<V: Named> Default for NameTree<V> {
 
 enum Verdict {
     Match,
-    /// No match, but the next name in order may be one.
+    /// No match, but the next name may match.
     Pass,
-    /// No match before the bytes left in the buffer.
+    /// No match before the key in the `seek` buffer.
     Seek,
     /// No match from here on.
     End,
 }
 
-/// Judges a name against a filter's levels, and where it does not match finds the least bytes at or
-/// behind which the next match can be. What it seeks is always greater than `name`.
+/// Compares a name with a filter's levels. For `Verdict::Seek`, it writes the smallest key that could match next into `seek`.
+/// That key is always greater than `name`.
 fn judge(filter: &[&[u8]], name: &[u8], seek: &mut Vec<u8>) -> Verdict {
     let starts_wild = matches!(filter.first(), Some(&(b"+" | b"#")));
     if starts_wild && name.starts_with(b"$") {
@@ -152,14 +151,14 @@ fn judge(filter: &[&[u8]], name: &[u8], seek: &mut Vec<u8>) -> Verdict {
         return seek_to(seek, b"", b"%");
     }
     let mut start = 0;
-    // Where the last level ends that a `+` took: the place that can still vary.
+    // The end of the last level matched by a `+`. Later matches can differ in that level.
     let mut plus_end = None;
     for wanted in filter {
         if *wanted == b"#" {
             return Verdict::Match;
         }
         if start > name.len() {
-            // The name is too short; names below it come directly behind it.
+            // The name is too short, but the names below it come next.
             return Verdict::Pass;
         }
         let rest = &name[start..];
@@ -188,17 +187,16 @@ fn seek_to(seek: &mut Vec<u8>, prefix: &[u8], level: &[u8]) -> Verdict {
     Verdict::Seek
 }
 
-/// Seeks behind the whole subtree of the name's part that the last `+` took, if there was one.
+/// Seeks past the whole subtree of the level that the last `+` matched. Without a `+`, the search ends.
 fn seek_behind(seek: &mut Vec<u8>, name: &[u8], plus_end: Option<usize>) -> Verdict {
     match plus_end {
-        // U+0001 is the least character that can follow other than a slash, which is ordered first.
+        // The slash sorts first, and U+0001 is the next smallest character.
         Some(end) => seek_to(seek, &name[..end], b"\x01"),
         None => Verdict::End,
     }
 }
 
-/// A topic name in level order: a slash is less than any other character. MQTT text has no NUL,
-/// so the slash can take its place.
+/// Compares topic names by level: a slash sorts before any other character. MQTT text has no NUL, so the slash can count as 0.
 fn level_order(a: &[u8], b: &[u8]) -> Ordering {
     let weight = |byte: u8| if byte == b'/' { 0 } else { byte };
     match a.iter().zip(b).find(|(a, b)| a != b) {
@@ -211,7 +209,7 @@ fn level_order(a: &[u8], b: &[u8]) -> Ordering {
 #[derive(Debug, Clone)]
 struct Item<V>(V);
 
-/// What values and borrowed names have in common, so that the set is searched without allocating.
+/// A common key type for values and borrowed names, so that lookups do not allocate.
 trait Leveled {
     fn bytes(&self) -> &[u8];
 }

@@ -1,8 +1,8 @@
-//! The text of one level as the nodes of the tree keep it. It knows nothing of wildcards.
+//! Stores the text of one topic level in a tree node. It does not interpret wildcards.
 
 const INLINE_BYTES: usize = 22;
 
-/// The text of one level: in the node where it is short, else in an allocation of its own.
+/// The text of one level: inline if it is short, otherwise on the heap.
 #[derive(Debug, Clone)]
 pub(super) enum Segment {
     Inline {

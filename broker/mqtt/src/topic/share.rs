@@ -1,5 +1,4 @@
-//! What a SUBSCRIBE names: a topic filter, or a share of one. Parses and prints `$share/NAME/FILTER`
-//! and knows nothing of who gets which message.
+//! The filter in a SUBSCRIBE, ordinary or shared. Parses and prints `$share/NAME/FILTER`; it never chooses recipients.
 
 use std::fmt;
 
@@ -13,7 +12,7 @@ const PREFIX: &str = "$share/";
 pub struct ShareName(ByteStr);
 
 impl ShareName {
-    /// Takes a text that is valid MQTT text already.
+    /// Validates an MQTT string as a share name.
     pub fn parse(text: ByteStr) -> Result<Self, TopicError> {
         // [MQTT-4.8.2-1], [MQTT-4.8.2-2]
         if text.is_empty() || text.contains(['/', '+', '#']) {
@@ -39,8 +38,7 @@ impl fmt::Debug for ShareName {
     }
 }
 
-/// The filter of one subscription. Two subscriptions of a session are the same one exactly when
-/// these are equal, so `a` and `$share/g/a` are two.
+/// The filter that identifies a subscription within a session. `a` and `$share/g/a` are different subscriptions.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SubscriptionFilter {
     pub share: Option<ShareName>,
@@ -70,7 +68,7 @@ impl SubscriptionFilter {
         })
     }
 
-    /// The same filter in buffers of its own; see [`ByteStr::compact`].
+    /// Copies the filter into its own buffers; see [`ByteStr::compact`].
     #[must_use]
     pub fn compact(&self) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! Topics for property tests: few distinct levels, so that names and filters meet often.
+//! Topics for property tests. They use few distinct levels, so that names and filters often match.
 
 use proptest::prelude::*;
 

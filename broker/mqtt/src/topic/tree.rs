@@ -1,6 +1,5 @@
-//! The matching tree: from topic filters to values, walked by topic. It is the heart of routing and
-//! the replicated route state itself. It never recurses, and a walk allocates nothing unless more
-//! than sixteen `+` branches wait at once.
+//! The matching tree: maps topic filters to values and finds the filters that match a topic. It is both the routing index and the
+//! replicated route state. It never recurses, and a walk allocates only if more than sixteen `+` branches are pending.
 
 use std::hash::{BuildHasher, Hasher};
 use std::mem;
@@ -15,10 +14,9 @@ use super::{TopicFilter, is_hidden};
 
 /// A map from topic filters to `V`, matched by topic.
 ///
-/// Nodes lie in one slab, one for each level of a filter that no other filter shares. A literal
-/// level is found through one hash table over (parent, level) for the whole tree; the wildcards of
-/// a node are direct links. So a step down costs one probe and one node, at a thousand filters as
-/// at a million, and a filter that shares its prefix costs one node and a few bytes of table.
+/// All nodes are in one slab. A node is one filter level, and filters with a common prefix share nodes. One hash table for the
+/// whole tree, keyed by (parent, level), finds literal children; wildcard children are direct links. So a step down costs one
+/// probe and one node, whatever the number of filters. A filter with a shared prefix costs one node and a few bytes of table.
 ///
 /// Matches come in an order that depends on the content alone. [`TopicTree::for_each`] follows the
 /// slab, whose order depends on the history: replicas may see different orders.
@@ -26,7 +24,7 @@ use super::{TopicFilter, is_hidden};
 pub struct TopicTree<V> {
     /// The root is node 0. Free nodes form a list through `plus`.
     nodes: Vec<Node>,
-    /// What filters have; as many as there are filters.
+    /// One value per filter.
     values: Values<V>,
     /// Ids of all nodes reached by a literal level, under the hash of parent and level.
     literals: HashTable<u32>,
@@ -38,7 +36,7 @@ pub struct TopicTree<V> {
 const ROOT: u32 = 0;
 /// No node.
 const NONE: u32 = u32::MAX;
-/// The parent of a node that is free.
+/// The `parent` value that marks a free node.
 const FREE: u32 = u32::MAX - 1;
 /// Slabs below this size are not worth compacting.
 const COMPACT_NODES_MIN: usize = 64;
@@ -53,12 +51,11 @@ struct Node {
     /// How many literal levels are below this node.
     literals: u32,
     segment: Segment,
-    /// The number of its value, or NO_VALUE.
+    /// The index into `values`, or NO_VALUE.
     value: u32,
 }
 
-/// Where a walk stands: a node, and where in the topic the next level starts. Past the topic's
-/// end there is no next level.
+/// The position of a walk: a node, and the offset of the topic's next level. An offset past the end means no level is left.
 type Place = (u32, usize);
 
 impl<V> TopicTree<V> {
@@ -66,8 +63,7 @@ impl<V> TopicTree<V> {
         Self::with_hasher(RandomState::default())
     }
 
-    /// A tree whose table is seeded by the caller. Levels come from clients: the seed must be one
-    /// they cannot know.
+    /// Creates a tree with the caller's hash seed. Clients choose the levels, so they must not be able to know the seed.
     pub fn with_hasher(hasher: RandomState) -> Self {
         Self {
             nodes: vec![Node::new(NONE, "")],
@@ -88,7 +84,7 @@ impl<V> TopicTree<V> {
         self.len() == 0
     }
 
-    /// Bytes of the slab and the table; levels longer than 22 bytes have their own on top.
+    /// Bytes allocated for the slabs and the table. Excludes the separate allocations of levels longer than 22 bytes.
     pub fn allocated_bytes(&self) -> usize {
         self.nodes.capacity() * size_of::<Node>()
             + self.values.allocated_bytes()
@@ -105,7 +101,7 @@ impl<V> TopicTree<V> {
         self.values.get_mut(self.nodes[id as usize].value)
     }
 
-    /// The value of a filter, made first if there is none.
+    /// Returns the value of a filter, inserting it first if needed.
     pub fn entry_or_insert_with(
         &mut self,
         filter: &TopicFilter,
@@ -127,7 +123,7 @@ impl<V> TopicTree<V> {
             .expect("the number of a node is that of its value")
     }
 
-    /// Takes a filter out, with the nodes that only it needed.
+    /// Removes a filter and the nodes that no other filter needs.
     pub fn remove(&mut self, filter: &TopicFilter) -> Option<V> {
         let id = self.find(filter)?;
         let value = self.take_value(id)?;
@@ -138,8 +134,8 @@ impl<V> TopicTree<V> {
 
     /// Visits the value of every filter that matches a topic, each once.
     pub fn for_each_match(&self, topic: &str, mut visit: impl FnMut(&V)) {
-        // `+` branches still to be walked. Each step down adds one at most, so the topic's levels
-        // bound it; the nodes of the tree bound the walk as a whole.
+        // Pending `+` branches. Each step down adds at most one, so the topic's level count bounds this stack. The number of
+        // nodes bounds the whole walk.
         let mut branches: SmallVec<[Place; 16]> = SmallVec::new();
         let mut next = Some((ROOT, 0));
         while let Some(place) = next {
@@ -155,8 +151,8 @@ impl<V> TopicTree<V> {
         self.for_some(0, usize::MAX, visit);
     }
 
-    /// Visits the filters of `count` nodes, beginning with node 0. Returns where the next call goes on; none = that was all. What
-    /// changes between two calls may be missed.
+    /// Visits the filters of `count` nodes, starting at node `from` (0 on the first call). Returns `from` for the next call, or
+    /// `None` at the end. Filters may be missed if the tree changes between calls.
     pub fn for_some(
         &self,
         from: usize,
@@ -174,12 +170,12 @@ impl<V> TopicTree<V> {
         (next < self.nodes.len()).then_some(next)
     }
 
-    /// All values, without the cost of writing their filters.
+    /// All values, without the cost of building their filter strings.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.values.iter()
     }
 
-    /// Keeps the filters for which `keep` says so.
+    /// Keeps only the filters for which `keep` returns true.
     pub fn retain(&mut self, mut keep: impl FnMut(&str, &mut V) -> bool) {
         let mut text = String::new();
         for id in 0..self.nodes.len() {
@@ -198,7 +194,7 @@ impl<V> TopicTree<V> {
         self.compact_if_sparse();
     }
 
-    /// Asserts what must hold between calls. Linear; for tests.
+    /// Asserts the invariants, in linear time. For tests.
     pub fn check_invariants(&self) {
         let free = self.nodes.iter().filter(|node| node.parent == FREE).count();
         assert_eq!(free, self.free_count);
@@ -239,8 +235,8 @@ impl<V> TopicTree<V> {
         );
     }
 
-    /// Visits what ends at a place and goes one level down. Returns the place below the literal level
-    /// and leaves the `+` branch for later.
+    /// Visits the filters that match at this position. Returns the position of the literal child, and pushes the `+` child onto
+    /// `branches`.
     fn step(
         &self,
         topic: &str,
@@ -251,7 +247,7 @@ impl<V> TopicTree<V> {
         let node = &self.nodes[at as usize];
         // [MQTT-4.7.2-1]
         let wildcards = at != ROOT || !is_hidden(topic);
-        // `#` takes the rest whatever it is, and none at all.
+        // `#` matches any number of remaining levels, including zero.
         if node.hash != NONE
             && wildcards
             && let Some(value) = self.value_of(node.hash)
@@ -336,7 +332,7 @@ impl<V> TopicTree<V> {
         }
         assert!(self.nodes.len() < FREE as usize, "node ids are 32 bits");
         if self.nodes.len() == self.nodes.capacity() {
-            // An eighth at a time: memory for large trees matters more than a few more copies.
+            // Grow by an eighth: for large trees, memory matters more than a few extra reallocations.
             self.nodes.reserve_exact((self.nodes.len() / 8).max(4));
         }
         self.nodes.push(node);
@@ -376,8 +372,7 @@ impl<V> TopicTree<V> {
         }
     }
 
-    /// Gives memory back once three quarters of the slab are free: moves the nodes together, so
-    /// that a removal costs constant time on average.
+    /// Compacts the slab once three quarters of it are free. This threshold keeps the amortised cost of a removal constant.
     fn compact_if_sparse(&mut self) {
         let live = self.nodes.len() - self.free_count;
         if self.nodes.len() < COMPACT_NODES_MIN || live > self.nodes.len() / 4 {

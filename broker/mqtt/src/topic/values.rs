@@ -1,9 +1,9 @@
-//! The values of the matching tree, apart from its nodes: many nodes have none.
+//! The values of the matching tree. They are stored separately, because many nodes have no value.
 
-/// Names no value.
+/// The index that means "no value".
 pub(super) const NO_VALUE: u32 = u32::MAX;
 
-/// A slab: values by number, and the numbers that are free again.
+/// A slab: values by index, with a free list.
 #[derive(Debug, Clone)]
 pub(super) struct Values<V> {
     slots: Vec<Option<V>>,
@@ -18,7 +18,6 @@ impl<V> Values<V> {
         }
     }
 
-    /// Number of values.
     pub(super) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
@@ -27,7 +26,7 @@ impl<V> Values<V> {
         self.slots.capacity() * size_of::<Option<V>>() + self.free.capacity() * size_of::<u32>()
     }
 
-    /// The value of this number; none of [`NO_VALUE`].
+    /// Returns `None` for [`NO_VALUE`].
     pub(super) fn get(&self, number: u32) -> Option<&V> {
         self.slots.get(number as usize)?.as_ref()
     }
@@ -40,7 +39,7 @@ impl<V> Values<V> {
         self.slots.get_mut(number as usize)?.as_mut()
     }
 
-    /// Takes a value in and says its number.
+    /// Inserts a value and returns its index.
     pub(super) fn insert(&mut self, value: V) -> u32 {
         if let Some(number) = self.free.pop() {
             self.slots[number as usize] = Some(value);
@@ -48,14 +47,14 @@ impl<V> Values<V> {
         }
         assert!(self.slots.len() < NO_VALUE as usize, "numbers are 32 bits");
         if self.slots.len() == self.slots.capacity() {
-            // As the nodes do.
+            // Grow by an eighth, like the node slab.
             self.slots.reserve_exact((self.slots.len() / 8).max(4));
         }
         self.slots.push(Some(value));
         (self.slots.len() - 1) as u32
     }
 
-    /// Takes a value out; its number is free again.
+    /// Removes a value and frees its index.
     pub(super) fn remove(&mut self, number: u32) -> Option<V> {
         let value = self.slots.get_mut(number as usize)?.take()?;
         self.free.push(number);

@@ -1,4 +1,4 @@
-//! Arbitrary packets that are valid in a version.
+//! Generates arbitrary packets that are valid in a given version.
 
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -68,7 +68,7 @@ fn property() -> impl Strategy<Value = Property> {
     prop_oneof![numbers, flags, texts]
 }
 
-/// Properties that may stand in this packet together.
+/// A property list that is valid in this context.
 pub(super) fn properties(context: Context) -> impl Strategy<Value = Properties> {
     vec(property(), 0..12).prop_map(move |list| {
         let mut properties = Properties::new();

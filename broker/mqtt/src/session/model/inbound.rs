@@ -1,4 +1,4 @@
-//! The inbound half against publishers, one that keeps to the protocol and one that does not.
+//! Tests the inbound half with a publisher that follows the protocol and a publisher that violates it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -35,16 +35,16 @@ fn inbound_op() -> impl Strategy<Value = InboundOp> {
     ]
 }
 
-/// A publisher that keeps to the protocol, and the tasks that route for it.
+/// A publisher that follows the protocol, and the tasks that route its messages.
 #[derive(Debug, Default)]
 struct Publisher {
-    /// The message of each QoS 2 id until PUBCOMP or a refusal, over connections.
+    /// The message of each QoS 2 id until PUBCOMP or a rejection. Survives reconnects.
     messages: BTreeMap<u16, usize>,
-    /// Of these, the ones whose PUBREC came: PUBREL is what comes next.
+    /// The ids in `messages` that got PUBREC and need PUBREL next.
     received: BTreeSet<u16>,
     /// Ids in use on this connection, which are not used again before they are free.
     in_use: BTreeSet<u16>,
-    /// Acknowledgements to come on this connection.
+    /// Acknowledgements expected on this connection.
     expected: VecDeque<(u16, AckKind)>,
     routing: Vec<(Ticket, Option<usize>)>,
     /// How often each QoS 2 message was placed.
@@ -129,7 +129,7 @@ impl Publisher {
         }
     }
 
-    /// The connection is lost, and with it some of the tasks that routed for it.
+    /// Loses the connection and some of its routing tasks.
     fn reconnect(&mut self, inbound: &mut Inbound, version: Version, number: usize) {
         inbound.connect(version);
         self.expected.clear();

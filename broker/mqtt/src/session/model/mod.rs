@@ -1,5 +1,5 @@
-//! Properties of the session: random operations against a peer that keeps its own books and is
-//! strict, so that each packet or answer it should not get fails the test.
+//! Property tests of the session. Random operations run against a strict model of the peer; any unexpected packet or result fails
+//! the test.
 
 mod inbound;
 mod outbound;

@@ -1,4 +1,4 @@
-//! The outbound half against a subscriber with a session.
+//! Tests the outbound half against a model subscriber with a session.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ enum Op {
         padding: usize,
         lifetime_ms: Option<u64>,
     },
-    /// The client answers one of the packets it has not answered; an error instead of success.
+    /// The client acknowledges one pending packet, with an error if `refuse` is set.
     Answer {
         which: usize,
         refuse: bool,
@@ -101,7 +101,7 @@ fn config() -> impl Strategy<Value = OutboundConfig> {
         )
 }
 
-/// What the client has not answered yet.
+/// An acknowledgement that the client has not sent yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Due {
     Ack,
@@ -114,11 +114,11 @@ enum Due {
 struct Client {
     peer: Peer,
     aliases: HashMap<u16, String>,
-    /// Answers not given on this connection, by packet id.
+    /// Pending acknowledgements on this connection, by packet id.
     due: BTreeMap<PacketId, Due>,
     /// Publishes of this connection that count against its receive maximum.
     quota_used: BTreeSet<PacketId>,
-    /// The message of each packet id that is not done from the client's view, over connections.
+    /// The message of each packet id that the client considers unfinished. Survives reconnects.
     known: BTreeMap<PacketId, u64>,
     /// The last number received for the first time, by topic, QoS and share.
     last: HashMap<(String, QoS, bool), u64>,
@@ -305,7 +305,7 @@ impl World {
                 for copy in taken {
                     assert!(copy.share.is_some());
                     let number = number_of(&copy.message.payload);
-                    // What QoS 2 was sent is never given to another.
+                    // A QoS 2 copy that was sent never goes to another member.
                     let was_sent = self.client.received.contains(&number);
                     assert!(!was_sent || copy.qos == QoS::AtLeastOnce);
                     self.client.known.retain(|_, known| *known != number);
@@ -374,7 +374,7 @@ impl World {
         acked.tally
     }
 
-    /// A patient client without limits takes all there is.
+    /// Reconnects without limits and acknowledges until the session is empty.
     fn drain(&mut self) {
         self.step(Op::Connect(Peer::unlimited(Version::V5)));
         while !self.outbound.is_empty() {
@@ -406,7 +406,7 @@ proptest! {
             world.step(op);
         }
         world.drain();
-        // Whatever was accepted reached the client or is accounted for otherwise.
+        // Every accepted copy was received, expired, dropped or moved.
         let gone = u64::from(world.total.expired + world.total.dropped_total()) + world.moved;
         prop_assert!(world.client.received.len() as u64 + gone >= world.enqueued);
         prop_assert_eq!(u64::from(world.total.accepted), world.enqueued);
