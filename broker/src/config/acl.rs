@@ -6,9 +6,9 @@ use super::section::section;
 use super::value::choice;
 
 choice! {
-    /// How the file is written.
+    /// The format of the ACL file.
     Format {
-        /// TOML, the first rule that fits decides.
+        /// TOML. The first matching rule decides.
         Flotte = "flotte",
         /// Lines of `user`, `topic` and `pattern`, as mosquitto's `acl_file`.
         Mosquitto = "mosquitto",
@@ -16,7 +16,7 @@ choice! {
 }
 
 choice! {
-    /// What a rule says, or what holds where none fits.
+    /// The decision of a rule, or the default if no rule matches.
     Effect {
         Allow = "allow",
         Deny = "deny",
@@ -24,26 +24,26 @@ choice! {
 }
 
 section! {
-    /// Who may publish and subscribe to what. Read again by a reload, also for clients that are connected.
+    /// Who may publish and subscribe to which topics. A reload also applies new rules to connected clients.
     "acl" {
-        /// The rules. In Flotte's own format tables `[[rule]]`, of which the first that fits decides: effect ("allow" or
-        /// "deny"); user, client, group, ip (all that is given has to fit; `*` and `?` match; user = "" means clients
-        /// without a user name; ip may be a network; a group is a list of user names in the table `[groups]`); action
-        /// ("publish", "subscribe" or "all"); topics (filters with %u and %c for user name and client identifier; none:
-        /// every topic); qos (a list); retain (true or false, publishes only). A wildcard in the first level does not
-        /// mean topics that begin with `$`. With action = "connect" a rule says who may use which client identifier:
-        /// clients (a list, in which `*` and `?` match and %u is the user name; none: every identifier). Where no such
-        /// rule fits, every identifier is allowed.
+        /// The ACL file. Flotte's own format has `[[rule]]` tables, and the first matching rule decides. The keys of a rule are:
+        /// effect ("allow" or "deny"); user, client, group, ip (all given keys must match; `*` and `?` are wildcards; user = ""
+        /// means clients without a user name; ip may be a network; a group is a list of user names in the table `[groups]`);
+        /// action ("publish", "subscribe" or "all"); topics (filters, with %u for the user name and %c for the client identifier;
+        /// unset: every topic); qos (a list); retain (true or false, publishes only). A wildcard in the first level does not
+        /// match topics that begin with `$`. A rule with action = "connect" controls who may use which client identifier. Its key
+        /// clients lists the identifiers (`*` and `?` are wildcards, %u is the user name; unset: every identifier). If no connect
+        /// rule matches, every identifier is allowed.
         file: Option<PathBuf> = None, reload Content;
-        /// How the file is written: "flotte", or "mosquitto" (its acl_file, with its meaning).
+        /// The format of the file: "flotte", or "mosquitto" (Mosquitto's acl_file, with the same meaning).
         format: Format = Format::Flotte;
-        /// What holds where no rule fits; unset: "deny" with a file, "allow" without one.
+        /// The decision if no rule matches. Unset: "deny" with a file, "allow" without a file.
         default: Option<Effect> = None;
     }
 }
 
 impl Config {
-    /// What holds where no rule fits.
+    /// The decision if no rule matches.
     pub fn effective_default(&self) -> Effect {
         self.default.unwrap_or(match self.file {
             Some(_) => Effect::Deny,

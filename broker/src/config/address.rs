@@ -1,4 +1,4 @@
-//! Where a port is opened: an address of this machine, or a name of it. A name is resolved when the node starts, not here.
+//! A bind address: an IP address or host name of this machine. Names are resolved when the node starts, not here.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,12 +8,12 @@ use std::str::FromStr;
 use super::types::HostPort;
 use super::value::{Raw, Refusal, Setting, quoted};
 
-/// An address with a port, or a name with one.
+/// An IP address or a host name, with a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Address {
-    /// Port 0 takes a free one.
+    /// Port 0 selects a free port.
     Ip(SocketAddr),
-    /// Any but `localhost`, which is 127.0.0.1.
+    /// Any host name except `localhost`, which is parsed as 127.0.0.1.
     Name(HostPort),
 }
 
@@ -31,12 +31,12 @@ impl Address {
         }
     }
 
-    /// Whether only this machine reaches it. Where a name leads is not known yet.
+    /// Whether the address is a loopback address. Always false for a host name, because names are not resolved yet.
     pub fn is_loopback(&self) -> bool {
         matches!(self, Self::Ip(address) if super::is_loopback(*address))
     }
 
-    /// Whether it is every address of this machine.
+    /// Whether this is the wildcard address, `0.0.0.0` or `[::]`.
     pub fn is_unspecified(&self) -> bool {
         matches!(self, Self::Ip(address) if address.ip().is_unspecified())
     }
@@ -57,7 +57,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// Text that is no address.
+/// The text is not a valid address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no address or name with a port")]
 pub struct NoAddress;
@@ -71,11 +71,11 @@ impl FromStr for Address {
             return Ok(Self::Ip(address));
         }
         match text.rsplit_once(':') {
-            // RFC 6761, 6.3: no question for a name server.
+            // RFC 6761, 6.3: `localhost` is resolved without DNS.
             Some((host, port)) if host.eq_ignore_ascii_case("localhost") => {
                 port.parse().map(Self::loopback).map_err(|_| NoAddress)
             }
-            // No name ends with a number (RFC 3696, 2): it is an IP address that was mistyped.
+            // The last label of a host name is never a number (RFC 3696, 2), so this is a mistyped IP address.
             Some((host, _)) if ends_with_a_number(host) => Err(NoAddress),
             _ => text.parse().map(Self::Name).map_err(|_| NoAddress),
         }

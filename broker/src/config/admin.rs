@@ -1,4 +1,4 @@
-//! `[admin]`: the port of people and of monitoring.
+//! `[admin]`: the HTTP port for operators and monitoring.
 
 use std::borrow::Cow;
 use std::path::PathBuf;
@@ -9,27 +9,27 @@ use super::types::Nothing;
 use super::value::{Raw, Refusal, Setting, quoted};
 use crate::host::Host;
 
-/// Where the admin port is when nothing is configured.
+/// The default address of the admin port.
 pub const DEFAULT_BIND: Address = Address::loopback(8080);
 
-/// What the admin port answers.
+/// Which endpoints the admin port serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exposure {
-    /// Everything: only this machine reaches it.
+    /// All endpoints, because only this machine can reach the port.
     Full,
-    /// Only /healthz, /readyz and /metrics: the network reaches it, and there are no tokens yet.
+    /// Only /healthz, /readyz and /metrics: the port is open to the network, and this version has no tokens.
     MonitoringOnly,
 }
 
 section! {
-    /// The port of people and of monitoring, HTTP.
-    /// On any other address than loopback it serves only /healthz, /readyz and /metrics until there are tokens.
+    /// The HTTP port for operators and monitoring.
+    /// This version has no tokens, so on a non-loopback address the port serves only /healthz, /readyz and /metrics.
     "admin" {
         /// The address and port.
         bind: Address = DEFAULT_BIND;
-        /// Further names by which this port is reached, as that of a proxy in front of it: `["flotte.example"]`. The API takes
-        /// `localhost`, IP addresses, and the names of nodes and in `cluster.advertise` anyway, and refuses any other (403), so that
-        /// no page of a stranger can use it.
+        /// Additional host names of this port, such as the name of a reverse proxy: `["flotte.example"]`. The API always accepts
+        /// `localhost`, IP addresses, node names and the names in `cluster.advertise`. It rejects other names (403), so that a
+        /// third-party web page cannot use the API.
         hosts: Vec<Host> = Vec::new();
     }
     later {

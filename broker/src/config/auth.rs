@@ -8,11 +8,11 @@ use super::types::{Nothing, Present};
 use super::value::choice;
 
 choice! {
-    /// A way to prove who one is.
+    /// An authentication method.
     Method {
         /// Lines of user and hash in a file.
         PasswordFile = "password-file",
-        /// The certificate that the client showed to the listener, checked there.
+        /// The client's TLS certificate. The listener verifies it.
         Certificate = "certificate",
     }
     later { "jwt", "http", "scram" }
@@ -21,21 +21,21 @@ choice! {
 section! {
     /// Who may connect.
     "auth" {
-        /// Whether clients without a user name are taken. Unset: on loopback, as long as no method is configured.
+        /// Whether clients without a user name are accepted. Unset: only on loopback, and only if no method is configured.
         allow_anonymous: Option<bool> = None;
-        /// The methods that are asked, in order. Unset: those that have a table here.
+        /// The authentication methods to try, in order. Unset: the methods that have a table in this section.
         chain: Option<Vec<Method>> = None;
-        /// Lines of `user:hash`, made with `flotte passwd`; bcrypt and mosquitto_passwd's $6$ and $7$ are read, too. Read
-        /// again by a reload: clients whose user is gone are closed; a password that changed counts at the next CONNECT.
+        /// A file of `user:hash` lines, made with `flotte passwd`. bcrypt and mosquitto_passwd's $6$ and $7$ also work. A reload
+        /// reads the file again and disconnects the clients of removed users. A changed password applies at the next CONNECT.
         password_file ["password-file.file"]: Option<PathBuf> = None, reload Content;
-        /// A client that shows a certificate is who it says, by `tls.identity` of its listener; whatever user name its
-        /// CONNECT holds does not count then. A table without keys.
+        /// Authenticates clients by certificate. The listener's `tls.identity` selects the user name from the certificate, and
+        /// the user name in CONNECT is then ignored. This table has no keys.
         certificate: Option<Present> = None;
     }
     later {
         /// Signed tokens as passwords.
         "jwt": Option<Nothing> = None;
-        /// A question to an HTTP server.
+        /// Authentication by a request to an HTTP server.
         "http": Option<Nothing> = None;
         /// SCRAM in AUTH packets of 5.0.
         "scram": Option<Nothing> = None;
@@ -43,7 +43,7 @@ section! {
 }
 
 impl Config {
-    /// Whether clients without a user name are taken on `listener`.
+    /// Whether `listener` accepts clients without a user name.
     pub fn takes_anonymous(&self, listener: &listener::Config) -> bool {
         listener
             .allow_anonymous
@@ -51,14 +51,14 @@ impl Config {
             .unwrap_or_else(|| self.is_open_out_of_the_box(listener))
     }
 
-    /// Whether clients without a user name are taken on `listener` though nobody has said so: only this machine reaches it, and
-    /// there are no users.
+    /// Whether `listener` accepts anonymous clients only by default: `allow_anonymous` is unset, the listener is local, and no
+    /// authentication method is configured.
     pub fn is_open_out_of_the_box(&self, listener: &listener::Config) -> bool {
         let said = listener.allow_anonymous.or(self.allow_anonymous);
         said.is_none() && self.methods().is_empty() && listener.bind.is_local()
     }
 
-    /// The methods that are asked, in order.
+    /// The authentication methods to try, in order.
     pub fn methods(&self) -> Vec<Method> {
         if let Some(chain) = &self.chain {
             return chain.clone();

@@ -1,4 +1,4 @@
-//! `[cluster]`: how nodes find each other and what they hold against each other. A single node is a cluster of one.
+//! `[cluster]`: node discovery, replication and failure detection. A single node is a cluster of one.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,67 +11,68 @@ use super::types::HostPort;
 /// The longest election timeout of the meta group.
 const ELECTION_TIMEOUT_MS_MAX: u64 = 600;
 
-/// The lease is 0.75 T and renewed every T/8: what is left, 0.625 T, has to hold an election and one that fails.
+/// A lease lasts 0.75 T and is renewed every T/8. The remaining 0.625 T must cover one failed and one successful election.
 const NODE_DOWN_AFTER_MS_MIN: u64 = (ELECTION_TIMEOUT_MS_MAX * 2 * 8).div_ceil(5);
 
-/// Where other nodes connect when nothing is configured.
+/// The default address of the cluster port.
 pub const DEFAULT_BIND: Address = Address::loopback(7883);
 
 section! {
-    /// How nodes find each other. A node alone is a cluster of one.
-    /// On any other address than loopback the cluster port needs `insecure = true` until there is TLS between nodes:
-    /// whoever reaches it is a member.
+    /// How nodes find each other. A single node is a cluster of one.
+    /// This version has no TLS between nodes, so anyone who can reach the cluster port can act as a member. A non-loopback
+    /// address therefore needs `insecure = true`.
     "cluster" {
         /// Where other nodes connect.
         bind: Address = DEFAULT_BIND;
         /// The name or address under which other nodes reach this one; unset: the address of `bind`.
         advertise: Option<HostPort> = None;
-        /// Nodes to ask at the start, in any order; this one may be among them. Nobody there to join: it goes on asking.
+        /// Nodes to contact at startup, in any order; may include this node. The node retries until it finds a cluster.
         join: Vec<HostPort> = Vec::new();
-        /// A name that leads to nodes to ask, asked again for each round: `nodes.example:7883`, whose addresses (A, AAAA) are nodes
-        /// with this port; or a name that begins with `_`, as `_flotte._tcp.example`, whose SRV records give host and port.
+        /// A DNS name for finding nodes, resolved again for each attempt. With `nodes.example:7883`, each A or AAAA record is a
+        /// node with this port. If the name begins with `_`, like `_flotte._tcp.example`, its SRV records give host and port.
         discover_dns: Option<DiscoverDns> = None;
-        /// The DNS server to ask for it, and for the names of nodes before the system is asked; unset: what the system uses.
+        /// The DNS server for `discover_dns`. It is also tried first for the names of nodes. Unset: the system's resolver.
         discover_dns_server: Option<SocketAddr> = None;
-        /// How many nodes make the first cluster; never changed afterwards. Unset: 1 without `join` and `discover_dns`, else only join.
+        /// How many nodes found the cluster; never changed afterwards. Unset: 1, but with `join` or `discover_dns` the node only
+        /// joins an existing cluster.
         bootstrap_expect: Option<u16> = None, in 1..=64;
-        /// How many nodes vote on membership, routes and retained messages at most: 3 or 5. Fixed when the cluster is made, by the node
-        /// that founds it.
+        /// The maximum number of nodes that vote on membership, routes and retained messages: 3 or 5. The founding node fixes the
+        /// value when it creates the cluster.
         voters: u8 = 3, in 3..=5;
-        /// How many groups share the sessions; fixed when the cluster is made. Unset: 8.
+        /// The number of session groups. Fixed when the cluster is created. Unset: 8.
         session_groups: Option<u16> = None, in 1..=64;
-        /// On how many nodes the sessions of a group are kept. Fixed when the cluster is made.
+        /// The number of replicas of each session group. Fixed when the cluster is created.
         replication_factor: u8 = 3, in 1..=7;
-        /// A node that is not heard of for so long is Down. Its lease to serve is three quarters of it.
+        /// A node that is silent for this time is declared Down. Its lease to serve clients lasts three quarters of this time.
         node_down_after_ms: u32 = 2_000, in NODE_DOWN_AFTER_MS_MIN..=600_000;
-        /// A node without a quorum sends its clients away after this time.
+        /// A node without a quorum disconnects its clients after this time.
         minority_grace_ms: u32 = 10_000, in 0..=3_600_000;
-        /// How long a node that drains or ends takes to send its clients away, each once it has what waited for it; what is left is
-        /// closed then.
+        /// The time limit for disconnecting clients when a node drains or stops. Each client first receives its queued messages.
+        /// After the limit, the remaining connections are closed.
         drain_timeout_s: u32 = 10, in 0..=3_600;
-        /// A node that is Down for so long is removed from the cluster, where that costs no group its majority; unset: never. It should be
-        /// the same on all nodes.
+        /// A node that is Down for this time is removed from the cluster, unless a group would lose its majority. Unset: never.
+        /// Use the same value on all nodes.
         forget_after_s: Option<u64> = None, in 1..=315_360_000;
-        /// Says yes to a cluster port on the network without TLS.
+        /// Allows a cluster port without TLS on a non-loopback address.
         insecure: bool = false;
     }
     later {
         /// The certificate of this node, PEM.
         "tls.cert": Option<PathBuf> = None;
-        /// Its key, PEM.
+        /// The private key of this node, PEM.
         "tls.key": Option<PathBuf> = None;
-        /// Who signs the certificates of nodes, PEM.
+        /// The CA that signs the certificates of nodes, PEM.
         "tls.ca": Option<PathBuf> = None;
     }
 }
 
 impl Config {
-    /// Under which address the other nodes reach this one, whose cluster port is bound to `bound`.
+    /// The address at which other nodes reach this node. `bound` is the local address of the cluster port.
     pub fn advertised(&self, bound: SocketAddr) -> HostPort {
         self.advertise.clone().unwrap_or_else(|| bound.into())
     }
 
-    /// How many nodes make the first cluster; `None` is a node that only joins one.
+    /// How many nodes found the cluster. `None` if this node only joins an existing cluster.
     pub fn first_cluster_nodes(&self) -> Option<u16> {
         match self.bootstrap_expect {
             Some(nodes) => Some(nodes),
@@ -80,7 +81,7 @@ impl Config {
         }
     }
 
-    /// How many groups a new cluster shares its sessions over.
+    /// The number of session groups in a new cluster.
     pub fn session_groups_of_a_new_cluster(&self) -> u16 {
         self.session_groups.unwrap_or(8)
     }

@@ -1,4 +1,4 @@
-//! `cluster.discover_dns`: a name by which nodes are found. It is resolved when it is used and not before.
+//! `cluster.discover_dns`: the DNS name for node discovery. This module only parses the name and does not resolve it.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -7,12 +7,12 @@ use std::str::FromStr;
 use super::types::{HostPort, NoHostPort};
 use super::value::{Raw, Refusal, Setting, quoted};
 
-/// A name that leads to nodes.
+/// A DNS name that resolves to nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DiscoverDns {
     /// Its A and AAAA records are the nodes, all with this port.
     Hosts(HostPort),
-    /// Its SRV records are the hosts and ports of the nodes. Begins with `_`, as RFC 2782 has it.
+    /// Its SRV records give the hosts and ports of the nodes. The name begins with `_` (RFC 2782).
     Services(String),
 }
 
@@ -24,7 +24,7 @@ impl FromStr for DiscoverDns {
         if !text.starts_with('_') {
             return text.parse().map(DiscoverDns::Hosts);
         }
-        // The rules for labels are those of hosts; a port would be a part of the name that no name may have.
+        // Validate it as a host name, with a dummy port. A port in `text` becomes part of the name and is rejected.
         let name: HostPort = format!("{text}:1").parse()?;
         Ok(DiscoverDns::Services(name.host().to_owned()))
     }

@@ -8,11 +8,11 @@ use super::section::section;
 use super::value::{Raw, Refusal, Setting, choice, quoted};
 
 choice! {
-    /// What has happened before an answer says that something is kept.
+    /// Where a message must be stored before it is acknowledged.
     Ack {
-        /// A majority of the replicas has it on stable storage.
+        /// On stable storage at a majority of the replicas.
         QuorumFsync = "quorum-fsync",
-        /// This node has it in its memory.
+        /// In the memory of this node.
         Local = "local",
     }
 }
@@ -20,18 +20,18 @@ choice! {
 section! {
     /// What an acknowledgement promises.
     "durability" {
-        /// What has happened before a message of QoS 1 or 2 for sessions that outlive their connections is acknowledged.
-        /// "quorum-fsync": a majority of the replicas has it on stable storage. "local": this node has it in its memory, and loses it
-        /// if it ends within the next moment; flotte_publishes_acked_early_total counts such messages. A CONNECT, a new filter,
-        /// a retained message and a QoS 2 publish of a session that outlives its connection always wait for a majority.
+        /// Where a QoS 1 or 2 message for durable sessions must be stored before it is acknowledged. "quorum-fsync": on stable
+        /// storage at a majority of the replicas. "local": in the memory of this node, so the message is lost if the node dies
+        /// right afterwards; flotte_publishes_acked_early_total counts these early acknowledgements. A CONNECT, a new filter, a
+        /// retained message and a QoS 2 publish from a durable session always wait for a majority.
         ack: Ack = Ack::QuorumFsync;
-        /// Another promise for some topics, as [[durability.topic]] with `filter` and `ack`. The first filter that matches decides.
+        /// Overrides `ack` for some topics: [[durability.topic]] with `filter` and `ack`. The first matching filter decides.
         topic: Vec<TopicAck> = Vec::new();
     }
 }
 
 impl Config {
-    /// What the acknowledgement of a message to this topic promises.
+    /// The acknowledgement mode for messages to `topic`.
     pub fn ack_of(&self, topic: &TopicName) -> Ack {
         let mut special = self.topic.iter();
         let special = special.find(|one| one.filter.matches(topic));
@@ -39,7 +39,7 @@ impl Config {
     }
 }
 
-/// The promise for the topics that a filter matches.
+/// The acknowledgement mode for the topics that match a filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicAck {
     pub filter: TopicFilter,

@@ -1,12 +1,11 @@
-//! The names of environment variables: which key one stands for, which one was meant, and which are none of ours. Of values it
-//! knows only those that Kubernetes makes.
+//! Maps environment variable names to configuration keys, and suggests the right name for a misspelled variable. Values are read
+//! only to recognise the variables that Kubernetes sets.
 
 use super::{known_keys, nearest};
 
-/// How the variables of the configuration begin.
 const PREFIX: &str = "FLOTTE_";
-/// Variables of the commands, not of the configuration: the file, the node that `flotte ctl` asks, the password of `flotte pub` and
-/// `sub`, and the process that a node of `flotte dev` ends with.
+/// Variables that are not configuration keys: the configuration file, the node for `flotte ctl`, the password for `flotte pub`
+/// and `sub`, and the parent process of a `flotte dev` node.
 const OTHERS: [&str; 4] = [
     "FLOTTE_CONFIG",
     "FLOTTE_URL",
@@ -14,22 +13,22 @@ const OTHERS: [&str; 4] = [
     "FLOTTE_DEV_PARENT",
 ];
 
-/// What a variable is to the configuration.
+/// The meaning of an environment variable for the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Variable {
-    /// It sets this key; `listener.NAME.KEY` is one of a listener.
+    /// The variable sets this key. Listener keys have the form `listener.NAME.KEY`.
     Of(String),
-    /// It sets nothing and was meant to, as it differs from this one by letter case or underscores only, or is written as ours
-    /// are and names no key; then the nearest one, if one is near.
+    /// An error: the name differs from a known name only in case or underscores, or has the form `FLOTTE_SECTION__KEY` with an
+    /// unknown key. Holds the nearest known name, if any.
     Wrong(Option<String>),
-    /// It is called after Flotte and sets nothing; with the nearest one that does.
+    /// The name begins with `FLOTTE_` but sets nothing. Holds the nearest known name, if any.
     Idle(Option<String>),
-    /// It is not ours.
+    /// The variable is unrelated to the configuration.
     Foreign,
 }
 
 impl Variable {
-    /// Judges a variable.
+    /// Classifies a variable.
     pub fn new(name: &str, value: &str) -> Self {
         if OTHERS.contains(&name) {
             return Self::Foreign;
@@ -59,7 +58,7 @@ impl Variable {
     }
 }
 
-/// The environment variable of a key; that of a listener's key has NAME for the name of the listener.
+/// The environment variable of a key. For listener keys, NAME is a placeholder for the listener's name.
 pub fn variable_of_key(key: &str) -> String {
     match key.strip_prefix("listener.") {
         Some(rest) => variable_of_listener("NAME", rest),
@@ -77,8 +76,8 @@ fn written(key: &str) -> String {
         .to_ascii_uppercase()
 }
 
-/// The key that a variable sets, whatever the letter case behind its prefix, and the right name of the variable. The name of a
-/// listener is right in any case.
+/// Returns the key that a variable names, ignoring case after the prefix, and the correct spelling of the variable. A listener's
+/// name is accepted in upper or lower case.
 fn key_of(name: &str) -> Option<(String, String)> {
     const LISTENER: &str = "FLOTTE_LISTENER__";
     if !name.starts_with(PREFIX) {
@@ -104,7 +103,7 @@ fn key_of(name: &str) -> Option<(String, String)> {
     Some((key.clone(), capitals))
 }
 
-/// The variable that has the same letters and digits.
+/// Finds the known variable with the same letters and digits as `name`.
 fn meant_by(name: &str) -> Option<String> {
     let letters = letters(name);
     if !letters.starts_with("flotte") {
@@ -116,14 +115,14 @@ fn meant_by(name: &str) -> Option<String> {
         .or_else(|| listener_meant_by(name))
 }
 
-/// The same for a listener, whose name may be any.
+/// Like `meant_by`, for listener variables. The listener can have any name.
 fn listener_meant_by(name: &str) -> Option<String> {
     let name = name.to_ascii_uppercase().replace('-', "_");
     let words: Vec<&str> = name.split('_').filter(|word| !word.is_empty()).collect();
     let ["FLOTTE", "LISTENER", words @ ..] = words.as_slice() else {
         return None;
     };
-    // The shortest name leaves the longest key: MQTT_TLS_CERT is `tls.cert` of `mqtt`.
+    // Try the shortest listener name first, to get the longest key: MQTT_TLS_CERT is `tls.cert` of `mqtt`.
     (0..words.len()).find_map(|at| {
         let (listener, path) = words.split_at(at);
         let path = letters(&path.concat());
@@ -146,8 +145,8 @@ fn letters(name: &str) -> String {
         .collect()
 }
 
-/// Whether Kubernetes makes such a variable for a service called `flotte` or `flotte-SOMETHING`, as FLOTTE_SERVICE_HOST and
-/// FLOTTE_MQTT_PORT_1883_TCP_ADDR, or FLOTTE_PORT with `tcp://10.0.0.1:1883`.
+/// Whether Kubernetes sets this variable for a service called `flotte` or `flotte-SOMETHING`. Examples: FLOTTE_SERVICE_HOST,
+/// FLOTTE_MQTT_PORT_1883_TCP_ADDR, and FLOTTE_PORT with the value `tcp://10.0.0.1:1883`.
 fn is_of_kubernetes(name: &str, value: &str) -> bool {
     if !name.starts_with(PREFIX) || name.contains("__") {
         return false;

@@ -1,5 +1,5 @@
-//! What can be wrong with a configuration, and where a value came from. Every error names the key, the value and what is
-//! allowed, so that whoever reads it need not look anything up.
+//! Configuration errors and the origin of values. Errors name the key, the value and the allowed values, so the reader does not
+//! have to look anything up.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// One thing that is wrong. The process ends with 64 before it opens a port.
+/// A configuration error. The process exits with 64 before it opens a port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read at all.
@@ -41,7 +41,7 @@ pub enum ConfigError {
         line: usize,
         message: String,
     },
-    /// No such key; the nearest known one, if one is near.
+    /// The key does not exist. `nearest` is a similar known key, if any.
     #[error("{origin}: unknown key `{key}`{}", nearest.as_ref().map(|near| format!(", the nearest known one is `{near}`")).unwrap_or_default())]
     UnknownKey {
         origin: Origin,
@@ -66,7 +66,7 @@ pub enum ConfigError {
         value: String,
         allowed: String,
     },
-    /// The value is fine by itself, but not together with others, or not safe.
+    /// The value is valid by itself, but conflicts with other values or is unsafe.
     #[error("{origin}: `{key} = {value}` is refused: {why}")]
     Refused {
         origin: Origin,
@@ -76,7 +76,7 @@ pub enum ConfigError {
     },
 }
 
-/// How a table is written.
+/// Explains which brackets the table `key` needs.
 fn brackets(key: &str) -> String {
     match key {
         "listener" => "written `[[listener]]`, with two brackets: there can be several".to_owned(),

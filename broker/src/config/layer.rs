@@ -1,5 +1,5 @@
-//! Gathers what was given by file, environment and flags into one map of raw values, the stronger over the weaker. It knows
-//! names of keys, but no types.
+//! Merges the file, the environment and the flags into one map of raw values. Each source overrides the previous one. This module
+//! knows the names of keys, but not their types.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use super::value::Raw;
 use super::{known_keys, listener, nearest};
 use crate::{slip, text_file};
 
-/// The longest configuration; every key with its comment is a fiftieth of it.
+/// The size limit of the file. All keys with their comments need less than a fiftieth of it.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A flag of the command line that stands for a key.
@@ -21,7 +21,7 @@ const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 pub struct Flag {
     /// The flag with its dashes.
     pub flag: &'static str,
-    /// The key; `listener.NAME.KEY` for a listener's.
+    /// The key. Listener keys have the form `listener.NAME.KEY`.
     pub key: &'static str,
     pub value: Raw,
 }
@@ -29,15 +29,15 @@ pub struct Flag {
 /// Where the configuration comes from.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
-    /// The file that was asked for.
+    /// The configuration file, if any.
     pub file: Option<PathBuf>,
-    /// Name and value of environment variables; only those of the configuration are looked at.
+    /// Names and values of environment variables. Unrelated variables are ignored.
     pub environment: Vec<(String, String)>,
     pub flags: Vec<Flag>,
 }
 
 impl Sources {
-    /// This file, under the environment of this process, without flags. A variable that is set but empty names no file.
+    /// Uses `file` and the process environment, without flags. An empty FLOTTE_CONFIG counts as unset.
     pub fn with_file(file: Option<PathBuf>) -> Self {
         let sources = Self::of_process();
         let is_unset = |(name, value): &(String, String)| name == FILE_VARIABLE && value.is_empty();
@@ -67,10 +67,10 @@ impl Sources {
     }
 }
 
-/// Names the file where no flag does.
+/// The variable that names the configuration file if the command line does not.
 pub const FILE_VARIABLE: &str = "FLOTTE_CONFIG";
 
-/// The values given, before any has a type.
+/// The merged values, still untyped.
 #[derive(Debug, Default)]
 pub struct Layers {
     /// By full key.
@@ -78,21 +78,21 @@ pub struct Layers {
     pub listeners: Vec<GivenListener>,
     pub errors: Vec<ConfigError>,
     pub warnings: Vec<String>,
-    /// Sections that have nothing below them.
+    /// Tables without keys.
     empty_tables: Vec<(String, Origin)>,
 }
 
 /// One `[[listener]]`.
 #[derive(Debug)]
 pub struct GivenListener {
-    /// The name, as far as it can be told before it is checked.
+    /// The listener's name, not validated yet.
     pub name: String,
     /// By `listener.KEY`.
     pub keys: BTreeMap<String, Given>,
 }
 
 impl Layers {
-    /// Reads all sources, weakest first.
+    /// Reads all sources, lowest precedence first.
     pub fn gather(sources: &Sources) -> Self {
         let mut layers = Self::default();
         if let Some(path) = &sources.file {
@@ -122,7 +122,7 @@ impl Layers {
         let line_of = |at: usize| text_file::line_of(text, at);
         let (document, errors) = DeTable::parse_recoverable(text);
         if !errors.is_empty() {
-            // What follows a syntax error is guesswork: say what is wrong with the syntax and nothing else.
+            // The parsed document is unreliable after a syntax error, so report only the syntax errors.
             self.errors
                 .extend(slip::explained(text, &errors).map(|(line, message)| {
                     ConfigError::Syntax {
@@ -195,7 +195,7 @@ impl Layers {
         let name = text("listener.name").map(str::to_owned);
         let protocol = || text("listener.protocol").unwrap_or("mqtt");
         let name = name.unwrap_or_else(|| protocol().trim().to_ascii_lowercase());
-        // One that has no name is called after what it speaks.
+        // The name of a listener defaults to its protocol.
         keys.entry("listener.name".to_owned()).or_insert(Given {
             raw: Raw::Text(name.clone()),
             origin: Origin::Default,
@@ -208,7 +208,7 @@ impl Layers {
         variables.sort();
         for (name, value) in variables {
             let origin = Origin::Environment(name.clone());
-            // Files of variables have line ends of Windows, too.
+            // An env file with Windows line endings leaves a carriage return in the value.
             let value = value.trim();
             if value.is_empty() {
                 if let Variable::Of(_) = Variable::new(name, value) {
@@ -241,7 +241,7 @@ impl Layers {
         }
     }
 
-    /// Takes a value over what was there; a listener that is not there yet is made.
+    /// Sets a key and overrides its previous value. Creates the key's listener if needed.
     fn insert(&mut self, key: &str, given: Given) {
         let Some((name, rest)) = key
             .strip_prefix("listener.")
@@ -288,7 +288,7 @@ impl Layers {
     }
 }
 
-/// A listener that an environment variable or a flag names and the file does not; it speaks what its name says.
+/// Creates a listener that only a variable or flag names. If the name is a protocol, the listener uses that protocol.
 fn made_listener(name: &str, origin: &Origin) -> GivenListener {
     let word = |text: &str| Given {
         raw: Raw::Word(text.to_owned()),
@@ -302,7 +302,7 @@ fn made_listener(name: &str, origin: &Origin) -> GivenListener {
     GivenListener { name, keys }
 }
 
-/// Whether two names are the same where case and `-` cannot be told.
+/// Compares two names, ignoring case and treating `-` as `_`.
 fn same_word(left: &str, right: &str) -> bool {
     let fold = |byte: u8| {
         if byte == b'-' {
@@ -372,7 +372,7 @@ fn raw(value: &DeValue<'_>) -> Raw {
     }
 }
 
-/// The listener that is there when none was given.
+/// The listener to use if none is configured.
 pub fn default_listener() -> GivenListener {
     GivenListener {
         name: listener::Config::default().name.to_string(),

@@ -15,7 +15,7 @@ use super::types::{HostPort, ListenerName, ShortText};
 use super::value::{Raw, Refusal, Setting, choice, quoted};
 
 choice! {
-    /// What is spoken on a listener.
+    /// The protocol of a listener.
     Protocol {
         /// MQTT over TCP.
         Mqtt = "mqtt",
@@ -31,29 +31,29 @@ choice! {
 }
 
 choice! {
-    /// Whether a client has to show a certificate.
+    /// Whether a client must present a certificate.
     ClientCert {
-        /// It is not asked for any.
+        /// No certificate is requested.
         None = "none",
-        /// One that it shows is checked.
+        /// A certificate is verified if the client presents one.
         Optional = "optional",
-        /// Without one it does not come in.
+        /// A client without a certificate is rejected.
         Required = "required",
     }
 }
 
 choice! {
-    /// What a revocation list is worth after its next update was due.
+    /// How to treat a revocation list whose next update is overdue.
     CrlExpired {
-        /// It counts as it is.
+        /// Keep using the list.
         Accept = "accept",
-        /// Clients of its authority are refused.
+        /// Reject all clients of the list's CA.
         Refuse = "refuse",
     }
 }
 
 choice! {
-    /// What of a client certificate is its identity.
+    /// The field of a client certificate that identifies the client.
     CertIdentity {
         /// The common name of the subject.
         CommonName = "cn",
@@ -65,7 +65,6 @@ choice! {
 }
 
 impl Protocol {
-    /// The port where clients look for it.
     fn default_port(self) -> u16 {
         match self {
             Protocol::Mqtt | Protocol::Unix => 1883,
@@ -75,12 +74,12 @@ impl Protocol {
         }
     }
 
-    /// Whether it needs a certificate.
+    /// Whether the protocol uses TLS and so needs a certificate.
     pub fn is_tls(self) -> bool {
         matches!(self, Protocol::Mqtts | Protocol::Wss)
     }
 
-    /// Whether it is WebSocket.
+    /// Whether the protocol uses WebSocket.
     pub fn is_ws(self) -> bool {
         matches!(self, Protocol::Ws | Protocol::Wss)
     }
@@ -96,7 +95,7 @@ pub enum Bind {
 }
 
 impl Bind {
-    /// The address, where it is one.
+    /// The socket address. `None` for a host name or a unix socket.
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
             Bind::Tcp(Address::Ip(address)) => Some(*address),
@@ -104,7 +103,7 @@ impl Bind {
         }
     }
 
-    /// The port, where it has one.
+    /// The port. `None` for a unix socket.
     pub fn port(&self) -> Option<u16> {
         match self {
             Bind::Tcp(address) => Some(address.port()),
@@ -112,7 +111,7 @@ impl Bind {
         }
     }
 
-    /// Whether only this machine reaches it.
+    /// Whether only this machine can reach the listener.
     pub fn is_local(&self) -> bool {
         match self {
             Bind::Tcp(address) => address.is_loopback(),
@@ -136,7 +135,7 @@ impl fmt::Display for Bind {
     }
 }
 
-/// Text that is no bind.
+/// The text is neither an address nor a socket path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no address with a port, and no path of a socket")]
 pub struct NoBind;
@@ -146,7 +145,7 @@ impl FromStr for Bind {
 
     fn from_str(text: &str) -> Result<Bind, NoBind> {
         let path = text.strip_prefix("unix:").unwrap_or(text);
-        // A word without a slash was meant to be an address.
+        // Text without `unix:` and without a slash is treated as an address.
         let is_path = path.len() < text.len() || path.contains('/');
         if !is_path {
             return text.parse().map(Bind::Tcp).map_err(|_| NoBind);
@@ -190,66 +189,67 @@ impl Setting for Mountpoint {
 pub const DEFAULT_BIND: Bind = Bind::Tcp(Address::loopback(1883));
 
 impl Config {
-    /// The bind that the protocol has where none is given.
+    /// The default bind address for the listener's protocol.
     pub fn default_bind(&self) -> Bind {
         Address::loopback(self.protocol.default_port()).into()
     }
 }
 
 section! {
-    /// Where clients connect; any number of them. Without any there is one, mqtt on 127.0.0.1:1883.
-    /// On any other address than loopback one needs authentication, or `allow_anonymous = true` in so many words.
+    /// Where clients connect. There can be any number of listeners; the default is one, mqtt on 127.0.0.1:1883.
+    /// A listener on a non-loopback address needs authentication, or an explicit `allow_anonymous = true`.
     "listener" {
-        /// The name in metrics, in the ready line and in the environment (FLOTTE_LISTENER__NAME__KEY); unset: that of the protocol.
+        /// The name in metrics, in the ready line and in variables (FLOTTE_LISTENER__NAME__KEY). Unset: the protocol's name.
         name: ListenerName = ListenerName::mqtt();
-        /// What is spoken here: "mqtt", "mqtts" (over TLS), "ws" (over WebSocket), "wss" (both) or "unix".
+        /// The protocol: "mqtt", "mqtts" (over TLS), "ws" (over WebSocket), "wss" (both) or "unix".
         protocol: Protocol = Protocol::Mqtt;
-        /// The address or name of this machine, and the port; 0 takes a free one. Unset: 127.0.0.1 and the port of the protocol, 1883,
-        /// 8883, 8083 or 8084. With "unix" it is the path of the socket. `0.0.0.0` is all addresses of IPv4, `[::]` all of both
-        /// kinds, or those of IPv6 where another port here is the same one of IPv4.
+        /// An address or name of this machine, and a port; port 0 selects a free port. For "unix", the path of the socket. Unset:
+        /// 127.0.0.1 and the protocol's port (1883, 8883, 8083 or 8084). `0.0.0.0` means all IPv4 addresses. `[::]` means all
+        /// IPv4 and IPv6 addresses, or only IPv6 if this node also binds the same port on an IPv4 address.
         bind: Bind = DEFAULT_BIND;
-        /// How many clients at once; unset: only `limits.max_connections` counts.
+        /// The maximum number of clients on this listener. Unset: only `limits.max_connections` applies.
         max_connections: Option<u32> = None, in 1..=100_000_000;
-        /// The versions of MQTT that are taken: 3 is 3.1, 4 is 3.1.1, 5 is 5.0.
+        /// The accepted MQTT versions: 3 is 3.1, 4 is 3.1.1, 5 is 5.0.
         versions: Vec<Version> = vec![Version::V3, Version::V4, Version::V5];
-        /// Whether clients without a user name are taken here; unset: as `auth.allow_anonymous` says.
+        /// Whether this listener accepts clients without a user name. Unset: `auth.allow_anonymous` decides.
         allow_anonymous: Option<bool> = None;
         /// The highest QoS here; unset: `mqtt.max_qos`.
         max_qos: Option<QoS> = None;
         /// How many topic aliases a client may use here; unset: `mqtt.topic_alias_maximum`.
         topic_alias_maximum: Option<u16> = None;
-        /// The topic that all topics of this listener's clients lie below, as `site/a`: put before what they name, taken off
-        /// what they are sent. Rules see the whole name.
+        /// A topic prefix for all clients of this listener, such as `site/a`. The broker adds it to the topics and filters that
+        /// they send, and removes it from messages to them. ACL rules see the full topic.
         mountpoint: Option<Mountpoint> = None;
-        /// Where clients reach this listener, as other nodes tell it to theirs when they send them here; unset: the host of
-        /// `cluster.advertise`, or of `bind` where that is an address of the network, with the port of `bind`.
+        /// The address that other nodes give to clients when they redirect them to this listener. Unset: the address of `bind`,
+        /// with the host of `cluster.advertise` in place of a wildcard address.
         advertise: Option<HostPort> = None;
-        /// The other servers that a 5.0 client of this listener is told of when it is sent away (0x9C, 0x9D), as the standard
-        /// writes them: "host" or "host:port", separated by spaces; unset: `mqtt.server_reference`, and where that is unset, too,
-        /// a listener of another node that is there.
+        /// The servers to which the broker redirects a 5.0 client of this listener (0x9C, 0x9D). The format follows the standard:
+        /// "host" or "host:port", separated by spaces. Unset: `mqtt.server_reference`, or if that is also unset, a listener of
+        /// another available node.
         server_reference: Option<ShortText> = None;
-        /// The origins whose pages may connect, as `https://app.example`; `*`: any. Empty: any, too; but where clients without a
-        /// user name are taken only because the listener is on loopback, pages of this machine alone, as `http://localhost:3000`. List them
-        /// where browsers show client certificates: any page could use those else.
+        /// The web origins that may connect, such as `https://app.example`. `*` allows any origin. So does an empty list, unless
+        /// the listener accepts anonymous clients only because it is on loopback: then only local pages such as
+        /// `http://localhost:3000` may connect. List the origins if browsers present client certificates, or any page could use
+        /// those certificates.
         ws_origins: Vec<String> = Vec::new();
-        /// The paths under which WebSocket is found, as `/mqtt`; empty: any.
+        /// The accepted WebSocket paths, such as `/mqtt`. Empty: any path.
         ws_paths: Vec<String> = Vec::new();
-        /// The certificate of this listener with those of its issuers behind it, PEM.
+        /// The certificate of this listener, followed by the certificates of its issuers, PEM.
         tls_cert ["tls.cert"]: Option<PathBuf> = None, reload Content;
-        /// Its key, PEM.
+        /// The private key of the certificate, PEM.
         tls_key ["tls.key"]: Option<PathBuf> = None, reload Content;
-        /// Who signs the certificates of clients, PEM.
+        /// The CAs that sign client certificates, PEM.
         tls_client_ca ["tls.client_ca"]: Option<PathBuf> = None, reload Content;
-        /// Whether a client has to show a certificate: "none", "optional" or "required".
+        /// Whether a client must present a certificate: "none", "optional" or "required".
         tls_client_cert ["tls.client_cert"]: ClientCert = ClientCert::None;
-        /// Certificates that are taken back, PEM. With it, there has to be a list of every authority that issues certificates of
-        /// clients, also of one below those in `tls.client_ca`: whoever comes with a certificate of another one is refused.
+        /// Certificate revocation lists, PEM. The file needs a list for every CA that issues client certificates, including
+        /// intermediate CAs below `tls.client_ca`. A client whose CA has no list is rejected.
         tls_crl ["tls.crl"]: Option<PathBuf> = None, reload Content;
-        /// What holds once a list in `tls.crl` is past its next update: "accept" (it counts as it is; the log and a metric say so) or
-        /// "refuse" (clients of its authority are refused).
+        /// What happens when a list in `tls.crl` is past its next update: "accept" (keep using the list; the log and a metric
+        /// report this) or "refuse" (reject all clients of the list's CA).
         tls_crl_expired ["tls.crl_expired"]: CrlExpired = CrlExpired::Accept;
-        /// What of a client's certificate is its user name where `auth.chain` has "certificate": "cn" (common name), "dn"
-        /// (the whole subject, as RFC 4514 writes it) or "san" (the first alternative name).
+        /// The certificate field that becomes the user name if `auth.chain` has "certificate": "cn" (common name), "dn" (the
+        /// whole subject, in RFC 4514 format) or "san" (the first alternative name).
         tls_identity ["tls.identity"]: CertIdentity = CertIdentity::CommonName;
     }
     later {

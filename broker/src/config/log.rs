@@ -6,24 +6,24 @@ use super::value::{Raw, Refusal, Setting, choice, quoted};
 choice! {
     /// How a log line is written.
     Format {
-        /// For people.
+        /// Human-readable text.
         Text = "text",
-        /// One JSON object a line.
+        /// One JSON object per line.
         Json = "json",
     }
 }
 
-/// A level (`info`), or directives as `warn,flotte::connection=debug`.
+/// A level (`info`), or directives such as `warn,flotte::connection=debug`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Level(String);
 
 impl Level {
-    /// The level of normal service.
+    /// The default level.
     pub fn info() -> Self {
         Self("info".to_owned())
     }
 
-    /// As it was given.
+    /// The level or directives as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -44,7 +44,7 @@ impl std::str::FromStr for Level {
         if plain {
             level = word;
         }
-        // A lone word that is no level would be taken for the name of a module, and silence everything else.
+        // Reject a single word that is not a level. It would be parsed as a module name and silence all other modules.
         let directives = (level.contains('=') || level.contains(','))
             && level.parse::<tracing_subscriber::filter::Targets>().is_ok();
         if plain || directives {
@@ -72,10 +72,10 @@ impl Setting for Level {
 section! {
     /// What is written to stderr.
     "log" {
-        /// "text" for people, or "json", one object a line.
+        /// "text" (human-readable) or "json" (one object per line).
         format: Format = Format::Text;
-        /// "error", "warn", "info", "debug" or "trace" for Flotte itself, its libraries only where they warn; or
-        /// directives as "warn,flotte::connection=debug". Read again by a reload.
+        /// "error", "warn", "info", "debug" or "trace" sets the level of Flotte itself; libraries log nothing below warnings.
+        /// Directives such as "warn,flotte::connection=debug" also work. A reload applies changes.
         level: Level = Level::info(), reload Value;
     }
 }

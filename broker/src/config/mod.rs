@@ -1,8 +1,8 @@
 //! The configuration: every key with its type, default and meaning, read from file, environment and flags, checked as a whole
 //! before anything starts. It opens nothing and starts nothing.
 //!
-//! Each section is a module with its own `Config`, declared with `section!`; this one only nests them. Flag > environment > file
-//! > default, and every effective value remembers where it came from.
+//! Each section is a module with its own `Config`, declared with `section!`. The top-level `Config` only nests them.
+//! The precedence is flag > environment > file > default. Every effective value records its origin.
 
 pub mod acl;
 mod address;
@@ -110,7 +110,7 @@ pub struct Loaded {
     pub config: Config,
     /// Every effective value with its origin, listeners first.
     pub effective: Vec<Effective>,
-    /// What is allowed but probably not meant.
+    /// Settings that are allowed but probably unintended.
     pub warnings: Vec<String>,
 }
 
@@ -123,7 +123,7 @@ impl Config {
         let mut errors = layers.errors;
         errors.extend(layers.keys.into_iter().map(unknown));
         let mut warnings = layers.warnings;
-        // Rules over several keys would only repeat, in other words, what is wrong with one of them.
+        // Skip the cross-key rules if a key is invalid: they would report the same mistake again.
         if errors.is_empty() {
             let mut checked = rules::Checked {
                 config: &config,
@@ -166,7 +166,7 @@ pub fn is_loopback(address: SocketAddr) -> bool {
     address.ip().to_canonical().is_loopback()
 }
 
-/// What is known of a section without reading anything.
+/// The static description of a section.
 struct SectionKeys {
     name: &'static str,
     about: &'static [&'static str],
@@ -209,7 +209,7 @@ fn read_listener(
     if !has_bind {
         config.bind = config.default_bind();
     }
-    // People tell listeners apart by name.
+    // Add the listener's name to its keys, so users can tell listeners apart.
     for value in &mut effective[first..] {
         if let Some(key) = value.key.strip_prefix("listener.") {
             if key == "bind" {
@@ -222,7 +222,7 @@ fn read_listener(
     config
 }
 
-/// What is wrong with a key that no section has taken.
+/// Builds the error for a key that no section has consumed.
 fn unknown((key, given): (String, Given)) -> ConfigError {
     let origin = given.origin;
     let below = format!("{key}.");
@@ -239,7 +239,7 @@ fn unknown((key, given): (String, Given)) -> ConfigError {
     }
 }
 
-/// What a reload does with a key, whose name is that of an [`Effective`] value.
+/// The reload behaviour of `key`. The key is written as in an [`Effective`] value.
 pub fn reload_of(key: &str) -> Reload {
     let (section, rest) = key.split_once('.').unwrap_or((key, ""));
     let name = match section == listener::Config::NAME {
@@ -253,14 +253,14 @@ pub fn reload_of(key: &str) -> Reload {
         .map_or(Reload::Nothing, |known| known.reload)
 }
 
-/// Every section in the order in which people shall read them.
+/// All sections, in documentation order.
 fn all_sections() -> Vec<SectionKeys> {
     let mut all = sections();
     all.insert(1, SectionKeys::of::<listener::Config>());
     all
 }
 
-/// Every known key with its section; those of listeners as `listener.KEY`.
+/// All known keys as `SECTION.KEY`. Listener keys have the form `listener.KEY`.
 fn known_keys() -> &'static [String] {
     static KEYS: OnceLock<Vec<String>> = OnceLock::new();
     KEYS.get_or_init(|| {
@@ -285,7 +285,7 @@ fn nearest(key: &str) -> Option<String> {
         .chain(["listener".to_owned()]);
     let score = |known: &String| {
         let whole = strsim::jaro_winkler(known, &key);
-        // The right key in the wrong section is near, too.
+        // Also match a correct key in the wrong section.
         let tail = strsim::normalized_damerau_levenshtein(&last(known), &last(&key));
         let apart = strsim::normalized_damerau_levenshtein(known, &key);
         apart.max(if tail > 0.8 {
@@ -304,7 +304,7 @@ fn nearest(key: &str) -> Option<String> {
         .map(|(_, known)| known)
 }
 
-/// Where an error stands, so that errors come in the order of the file, then of the environment, then of flags.
+/// The sort key of an error: file errors by line, then environment errors, then flag errors.
 fn place(error: &ConfigError) -> (Origin, String) {
     match error {
         ConfigError::Unreadable { path, .. } => (

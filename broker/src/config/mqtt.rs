@@ -10,9 +10,9 @@ use super::value::choice;
 choice! {
     /// What a client may do with topics that begin with `$`.
     DollarTopics {
-        /// Its PUBLISH or will to them is refused (0x87).
+        /// A PUBLISH or will to such a topic is rejected (0x87).
         Refuse = "refuse",
-        /// Only those to `$SYS` and `$share` are.
+        /// Only `$SYS` and `$share` topics are rejected.
         Allow = "allow",
     }
 }
@@ -20,7 +20,7 @@ choice! {
 choice! {
     /// What happens to a 3.x client whose publish the ACL refuses.
     AclRefused {
-        /// It is acknowledged as any other, and dropped.
+        /// The publish is acknowledged as usual and dropped.
         Drop = "drop",
         /// The connection is closed.
         Disconnect = "disconnect",
@@ -30,19 +30,19 @@ choice! {
 section! {
     /// What clients may do within the protocol.
     "mqtt" {
-        /// The largest packet that is taken from a client.
+        /// The largest packet that a client may send.
         max_packet_size: Size = Size::mib(1), in 128..=268_435_460;
-        /// The largest CONNECT that is taken, at most `max_packet_size`: nobody has asked for credentials before. All fields
-        /// of 3.x at their longest fit into the default.
+        /// The largest CONNECT, capped at `max_packet_size`. It has its own limit because the client is not authenticated yet.
+        /// The default fits a 3.x CONNECT with all fields at maximum length.
         max_connect_size: Size = Size::kib(384), in 128..=268_435_460;
-        /// How much CONNECTs that are not complete may hold, all clients together: beyond it a client that has sent more
-        /// than 4 KiB is closed.
+        /// The memory limit for the CONNECT packets of all unfinished handshakes together. Above the limit, a connecting client
+        /// that has sent more than 4 KiB is disconnected.
         pending_connect_bytes: Size = Size::mib(64), in 65_536..=1_099_511_627_776;
-        /// The longest keep alive that a 5.0 client gets when it asks for more, or for none; unset: any.
+        /// The maximum keep alive. A 5.0 client gets this value if it asks for more, or for no keep alive. Unset: no limit.
         max_keep_alive_s: Option<u16> = None, in 1..=65_535;
-        /// The keep alive that every 5.0 client is told, whatever it asks for; unset: what it asks for.
+        /// The keep alive for every 5.0 client, whatever the client asks for. Unset: the client's own value.
         server_keep_alive_s: Option<u16> = None, in 1..=65_535;
-        /// How many QoS 1 and 2 publishes a client may have under way towards the broker.
+        /// How many QoS 1 and 2 publishes a client may have in flight to the broker.
         receive_maximum: u16 = 1024, in 1..=65_535;
         /// How many topic aliases a client may use; 0: none.
         topic_alias_maximum: u16 = 64;
@@ -56,36 +56,35 @@ section! {
         shared_available: bool = true;
         /// Whether subscriptions may have identifiers.
         subscription_ids_available: bool = true;
-        /// How long a new connection may take until its CONNECT is there and answered.
+        /// The timeout for receiving and answering the CONNECT of a new connection.
         connect_timeout_s: u32 = 10, in 1..=3_600;
         /// How many levels a topic or filter may have.
         max_topic_levels: u16 = 128, in 1..=65_535;
         /// How long a client identifier may be.
         max_client_id_bytes: u16 = 65_535, in 1..=65_535;
-        /// Whether a client may come without an identifier and be given one.
+        /// Whether a client may connect with an empty identifier. The broker then assigns one.
         allow_empty_client_id: bool = true;
-        /// The longest that a 5.0 session is kept without its client; unset: what the client asks for.
+        /// The maximum session expiry of a 5.0 client. Unset: the client's own value.
         session_expiry_max_s: Option<u32> = None;
         /// How long a 3.x session with clean session 0 is kept without its client.
         session_expiry_3x_s: u32 = 604_800;
-        /// A publish that is not placed within this time ends its connection unacknowledged.
+        /// If a publish has not reached all matching queues within this time, the connection is closed without acknowledging it.
         publish_timeout_ms: u32 = 10_000, in 100..=600_000;
-        /// How long a client may stay away that this node has sent to another one, because it stops, drains or has more clients than
-        /// others, before its will is published. Its return drops the will.
+        /// The will delay for a client that this node redirects because it stops, drains or rebalances. If the client reconnects
+        /// within this time, the will is dropped.
         will_after_drain_s: u32 = 60;
         /// A client's own publish or will to `$...`: "refuse" (0x87), or "allow" for all but `$SYS` and `$share`.
         dollar_topics: DollarTopics = DollarTopics::Refuse;
-        /// A publish of a 3.x client that the ACL refuses: "drop" it (acknowledged as any other), or "disconnect" the
-        /// client. A 5.0 client is told (0x87) and stays; at QoS 0 the publish is dropped.
+        /// What happens when the ACL denies a publish of a 3.x client: "drop" (acknowledge as usual, then drop) or "disconnect".
+        /// A 5.0 client gets 0x87 and stays connected; at QoS 0 the publish is only dropped.
         acl_refused: AclRefused = AclRefused::Drop;
-        /// Whether what only its content can tell is checked too: a payload that is announced as UTF-8 text must be that
-        /// (0x99).
+        /// Whether payloads are validated: a payload that is marked as UTF-8 must be valid UTF-8 (0x99).
         strict: bool = true;
-        /// What a 5.0 client that asks for it is told as the basis of its response topics; `%c` stands for its
-        /// identifier; unset: nothing.
+        /// The Response Information for 5.0 clients that request it, as the basis of their response topics. `%c` stands for the
+        /// client identifier. Unset: none is sent.
         response_information: Option<ShortText> = None;
-        /// The other servers that a 5.0 client is told of when it is sent away (0x9C, 0x9D), as the standard writes them:
-        /// "host" or "host:port", separated by spaces; unset: a listener of another node that is there.
+        /// The servers to which the broker redirects a 5.0 client (0x9C, 0x9D). The format follows the standard: "host" or
+        /// "host:port", separated by spaces. Unset: a listener of another available node.
         server_reference: Option<ShortText> = None;
     }
 }
@@ -104,7 +103,7 @@ impl Config {
     }
 }
 
-/// What a bridge says of itself, as its will and retained: that is where mosquitto's do, and without it they do not connect.
+/// Mosquitto bridges report their state on this topic, retained and as a will. They cannot connect if it is rejected.
 fn is_state_of_a_bridge(topic: &TopicName) -> bool {
     let below = topic.as_str().strip_prefix("$SYS/broker/connection/");
     let bridge = below.and_then(|below| below.strip_suffix("/state"));

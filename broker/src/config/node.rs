@@ -1,4 +1,4 @@
-//! `[node]`: who this node is and where it keeps its data.
+//! `[node]`: the name and data directory of this node.
 
 use std::path::PathBuf;
 
@@ -6,11 +6,11 @@ use super::section::section;
 use super::types::NodeName;
 
 section! {
-    /// Who this node is, and where it keeps its data.
+    /// The name and data directory of this node.
     "node" {
-        /// The name in the cluster, in metrics and in `$SYS`; every node has its own. Unset: the host name.
+        /// The node's name in the cluster, in metrics and in `$SYS`. It must be unique. Unset: the host name.
         name: Option<NodeName> = None;
-        /// The directory of the journal, of snapshots and of the node's identity; one node at a time holds it.
+        /// The directory for the journal, snapshots and the node's identity. Only one node can use it at a time.
         data_dir: PathBuf = PathBuf::from("./flotte-data");
     }
 }

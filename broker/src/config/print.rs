@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::section::Section as _;
 use super::{Availability, Effective, all_sections, listener};
 
-/// Every key with what it is for, what is allowed, and its default. Reading it back gives the defaults.
+/// Renders every key with its description, allowed values and default. Parsing the result gives the default configuration.
 pub fn default_file() -> String {
     let mut out = String::from(
         "# The configuration of a Flotte node, with every key and its default.\n\
@@ -45,7 +45,7 @@ pub fn default_file() -> String {
     out
 }
 
-/// One line a value: `key = value  # origin`.
+/// Renders one line per value: `key = value  # origin`.
 pub fn effective_values(values: &[Effective]) -> String {
     let line = |value: &Effective| match &value.value {
         Some(shown) => format!("{} = {shown}", value.key),

@@ -6,7 +6,7 @@ use super::environment::variable_of_key;
 use super::section::{Key, Reload, Section as _};
 use super::{Availability, SectionKeys, all_sections, listener};
 
-/// What stands above the keys.
+/// The introduction of the page.
 const HEAD: &str = "\
 # Configuration
 

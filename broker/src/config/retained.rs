@@ -4,17 +4,18 @@ use super::section::section;
 use super::types::Size;
 
 section! {
-    /// The limits of retained messages, which every node holds; give all nodes the same. What is beyond is refused with
-    /// 0x97 where a 5.0 client waits for an acknowledgement. Any other such message still goes to its subscribers, and its
-    /// topic retains nothing then.
+    /// The limits of retained messages. Every node stores all retained messages, so use the same limits on all nodes. A message
+    /// over a limit is rejected with 0x97 if a 5.0 client waits for its acknowledgement. Otherwise it is still delivered to
+    /// subscribers, and its topic is left without a retained message.
     "retained" {
-        /// How many there may be for a client of this node to add one.
+        /// The maximum number of retained messages. Checked when a client of this node adds one.
         max_messages: u64 = 1_000_000, in 1..=1_000_000_000;
-        /// The largest payload that is retained; unset: as large as `mqtt.max_packet_size` lets it be.
+        /// The largest payload that is retained. Unset: only `mqtt.max_packet_size` applies.
         max_payload: Option<Size> = None, in 1..=268_435_455;
-        /// How many bytes of topics, properties and payloads they may hold for a client of this node to add to them; unset: no limit.
+        /// The maximum total size of topics, properties and payloads. Checked when a client of this node adds data. Unset: no
+        /// limit.
         max_bytes: Option<Size> = None, in 1..=1_099_511_627_776;
-        /// How many retained messages a second a new subscription gets; 0: as fast as its client reads.
+        /// How many retained messages per second a new subscription receives. 0: as fast as the client reads.
         delivery_rate: u32 = 0, in 0..=1_000_000;
     }
 }

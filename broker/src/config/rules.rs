@@ -1,4 +1,4 @@
-//! Rules that hold over several keys: what is unsafe, contradicts itself, or cannot work.
+//! Validation across keys: finds combinations that are unsafe, contradictory or cannot work.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use super::error::{ConfigError, Origin};
 use super::section::Effective;
 use super::{Config, auth, listener};
 
-/// A configuration whose values are fine one by one, under examination.
+/// Collects the errors and warnings for a configuration whose individual values are valid.
 pub struct Checked<'a> {
     pub config: &'a Config,
     pub effective: &'a [Effective],
@@ -100,7 +100,7 @@ impl Checked<'_> {
         self.transport(listener);
     }
 
-    /// What belongs to the protocol of a listener and what does not.
+    /// Checks that the keys of a listener fit its protocol.
     fn transport(&mut self, listener: &listener::Config) {
         let key = |key: &str| format!("listener.{}.{key}", listener.name);
         let protocol = listener.protocol;
@@ -171,7 +171,7 @@ impl Checked<'_> {
             .collect();
         for (at, name) in names.iter().enumerate() {
             if names[..at].contains(name) {
-                // The key of both reads the same: the later one is at fault.
+                // Both listeners have the same key. Report the later listener.
                 let key = format!("listener.{name}.name");
                 let given = self.effective.iter().rfind(|value| value.key == key);
                 let origin = given.map_or(Origin::Default, |value| value.origin.clone());
@@ -252,7 +252,7 @@ impl Checked<'_> {
     }
 }
 
-/// Whether only one of two can be bound.
+/// Whether two bind addresses conflict.
 fn overlap(one: &listener::Bind, other: &listener::Bind) -> bool {
     match (one, other) {
         (listener::Bind::Tcp(Address::Ip(one)), listener::Bind::Tcp(Address::Ip(other))) => {

@@ -16,27 +16,27 @@ pub trait Section: Sized {
     /// What the section is for, line by line.
     const ABOUT: &'static [&'static str];
 
-    /// The keys, in the order in which they shall be read by people.
+    /// The keys, in documentation order.
     fn keys() -> Vec<Key>;
 
-    /// Reads every key; errors go to the reader, and the default takes the place of what is wrong.
+    /// Reads every key. An invalid value is reported to `reader` and replaced by the default.
     fn read(reader: &mut Reader<'_>) -> Self;
 }
 
-/// What is known of a key without reading anything.
+/// The static description of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Key {
     /// The key inside its section; dotted where a table is nested.
     pub name: &'static str,
-    /// What it is for, line by line.
+    /// The description, line by line.
     pub about: &'static [&'static str],
     /// The default as TOML, `None` where the key is unset by default.
     pub default: Option<String>,
     /// The type in TOML.
     pub kind: Cow<'static, str>,
-    /// What is allowed.
+    /// The allowed values, as text for users.
     pub allowed: String,
-    /// What a reload does with it.
+    /// What a reload does with the key.
     pub reload: Reload,
     /// Whether this version has the feature.
     pub availability: Availability,
@@ -47,9 +47,9 @@ pub struct Key {
 pub enum Reload {
     /// Nothing: a change needs a restart.
     Nothing,
-    /// It puts the new value in force.
+    /// A reload applies the new value.
     Value,
-    /// It reads the file of this path again; another path needs a restart.
+    /// A reload reads the file again. Changing the path needs a restart.
     Content,
 }
 
@@ -68,7 +68,7 @@ pub struct Given {
     pub origin: Origin,
 }
 
-/// The value that a key has in the end, and where it comes from.
+/// The final value of a key, and its origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Effective {
     /// The key with its section.
@@ -78,18 +78,18 @@ pub struct Effective {
     pub origin: Origin,
 }
 
-/// Takes the given values of one section, key by key; what is left in the end is unknown.
+/// Consumes the given values of one section, key by key. Keys that remain afterwards are unknown.
 pub struct Reader<'a> {
     /// The full name of the section, to which `.key` is added.
     pub section: String,
-    /// What was given, by key with its section.
+    /// The given values, by `SECTION.KEY`.
     pub given: &'a mut BTreeMap<String, Given>,
     pub effective: &'a mut Vec<Effective>,
     pub errors: &'a mut Vec<ConfigError>,
 }
 
 impl Reader<'_> {
-    /// The value of `key`; the default where none, or a wrong one, was given.
+    /// Consumes `key` and returns its value, or `default` if the value is missing or invalid.
     pub fn take<T: Setting>(
         &mut self,
         key: &str,
@@ -115,7 +115,7 @@ impl Reader<'_> {
         value
     }
 
-    /// Takes a key of a feature that is not there yet, and all that stands below it where it is a table.
+    /// Consumes the key of an unimplemented feature, and its nested keys. Any value except `default` is an error.
     pub fn take_later<T: Setting>(&mut self, key: &str, default: &T) {
         let key = format!("{}.{key}", self.section);
         if let Some(given) = self.given.remove(&key) {
@@ -169,7 +169,7 @@ fn not_available(key: String, given: &Given) -> ConfigError {
     }
 }
 
-/// What is allowed for a key of type `T`, for people.
+/// Describes the allowed values for a key of type `T`.
 pub fn allowed<T: Setting>(range: Option<&RangeInclusive<u64>>) -> String {
     match range {
         None => format!("allowed is {}", T::allowed()),
@@ -182,7 +182,6 @@ pub fn allowed<T: Setting>(range: Option<&RangeInclusive<u64>>) -> String {
     }
 }
 
-/// The range of a key, where it has one.
 macro_rules! range {
     () => {
         None
@@ -192,7 +191,7 @@ macro_rules! range {
     };
 }
 
-/// What a reload does with a key; nothing where it is not said.
+/// The reload behaviour of a key; `Reload::Nothing` by default.
 macro_rules! reload {
     () => {
         $crate::config::section::Reload::Nothing
@@ -212,8 +211,8 @@ macro_rules! key_name {
     };
 }
 
-/// Declares a section; see the module's own words. `in` gives the range of a key, `reload` what a reload does with it;
-/// `later` holds keys of features that are not there yet.
+/// Declares a section; see the module documentation. `in` gives the range of a key and `reload` its reload behaviour. `later`
+/// lists the keys of unimplemented features.
 macro_rules! section {
     (
         $(#[doc = $about:literal])+

@@ -1,43 +1,43 @@
-//! `[shared]`: how a message finds its member of a shared subscription.
+//! `[shared]`: which member of a shared subscription receives a message.
 
 use super::section::section;
 use super::value::choice;
 
 choice! {
-    /// How a message finds its member.
+    /// How the receiving member is chosen.
     Strategy {
-        /// One after the other, over all nodes.
+        /// Each member in turn, across all nodes.
         RoundRobin = "round-robin",
-        /// Any, by chance.
+        /// A random member.
         Random = "random",
-        /// The one with the fewest messages under way.
+        /// The member with the fewest messages in flight.
         LeastInflight = "least-inflight",
-        /// One of this node, if there is any.
+        /// A member on this node, if there is one.
         LocalFirst = "local-first",
         /// By the publisher's client id.
         HashClient = "hash-client",
         /// By the topic.
         HashTopic = "hash-topic",
-        /// Always the same one, as long as it is there.
+        /// The same member until it leaves.
         Sticky = "sticky",
     }
 }
 
 section! {
-    /// How a message finds its member of a shared subscription. The publisher's node chooses a node, weighing it by how
-    /// many connected members it has; that node chooses among its members. One that is full or does not read is passed
-    /// over as long as another can take the message. All nodes should have the same value.
-    /// Where the session of one member outlives its connection, QoS 1 and 2 wait in one queue in the cluster until a member has room for
-    /// them: the next in turn, or with "least-inflight" the one that has the fewest, with "hash-client" and "hash-topic" one by the topic,
-    /// with "sticky" the one that has been there longest.
+    /// Which member of a shared subscription receives a message. The publisher's node chooses a node, weighted by the number of
+    /// connected members. That node chooses one of its members. A member that has a full queue or does not read is skipped if
+    /// another member can take the message. Use the same value on all nodes.
+    /// If any member has a durable session, QoS 1 and 2 messages wait in one cluster-wide queue until a member has room. Members
+    /// then take turns, with these exceptions: "least-inflight" chooses the member with the fewest messages in flight,
+    /// "hash-client" and "hash-topic" both choose by topic, and "sticky" chooses the oldest member.
     "shared" {
-        /// "round-robin": each member of the cluster in turn. "random": any.
-        /// "least-inflight": the one with the fewest messages it has not acknowledged; between nodes, by what this node
-        /// has sent to each and is not acknowledged at QoS 1 (otherwise in turn).
-        /// "local-first": in turn among the members of the publisher's node, where it has any; otherwise as "round-robin".
-        /// "hash-client", "hash-topic": one publisher's messages, or those of one topic, go to one member, the same from
-        /// every node; when members come or go, few move.
-        /// "sticky": what a node's clients publish goes to one member until that one leaves; nodes may have the same one.
+        /// "round-robin": each member in turn, across the cluster. "random": a random member.
+        /// "least-inflight": the member with the fewest unacknowledged messages. The node is chosen by the unacknowledged QoS 1
+        /// messages that this node has sent to each node (otherwise in turn).
+        /// "local-first": the members on the publisher's node in turn; like "round-robin" if that node has none.
+        /// "hash-client", "hash-topic": all messages of one publisher, or of one topic, go to the same member from every node.
+        /// Few assignments change when members join or leave.
+        /// "sticky": each node sends its clients' messages to one member until that member leaves. Nodes may share a member.
         strategy: Strategy = Strategy::RoundRobin;
     }
 }

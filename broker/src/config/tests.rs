@@ -25,7 +25,7 @@ fn config(toml: &str) -> Config {
     load(toml).unwrap().config
 }
 
-/// The errors as text, without the name of the file.
+/// The errors as text, without the directory of the file.
 fn errors(toml: &str) -> Vec<String> {
     let (dir, sources) = sources(toml);
     let prefix = format!("{}/", dir.path().display());
@@ -425,10 +425,10 @@ fn environment_variables_reach_nested_keys_lists_and_listeners() {
         ("FLOTTE_LISTENER__MQTT__BIND", "127.0.0.1:0"),
         ("FLOTTE_LISTENER__MQTT__MAX_QOS", "1"),
         ("FLOTTE_MQTT__CONNECT_TIMEOUT_S", "2"),
-        // Not ours: container runtimes make such.
+        // Container runtimes set these variables, so they are ignored.
         ("FLOTTE_PORT", "tcp://10.0.0.1:1883"),
         ("FLOTTE_SERVICE_HOST", "10.0.0.1"),
-        // Set but empty is not given.
+        // An empty variable counts as unset.
         ("FLOTTE_NODE__NAME", ""),
     ]))
     .unwrap();
@@ -554,7 +554,7 @@ fn a_listener_on_the_network_needs_authentication_or_consent() {
     assert!(consent.auth.takes_anonymous(&consent.listeners[0]));
     let password = config(&format!("{open}[auth.password-file]\nfile = \"p\"\n"));
     assert!(!password.auth.takes_anonymous(&password.listeners[0]));
-    // An explicit no of the listener is stronger than a yes for all.
+    // The listener's explicit `false` overrides the global `true`.
     assert!(
         error(&format!(
             "{open}allow_anonymous = false\n[auth]\nallow_anonymous = true\n"

@@ -16,17 +16,17 @@ const GIB: u64 = 1024 * MIB;
 pub struct Size(u64);
 
 impl Size {
-    /// So many bytes.
+    /// A size given in bytes.
     pub const fn bytes(bytes: u64) -> Self {
         Self(bytes)
     }
 
-    /// So many KiB.
+    /// A size given in KiB.
     pub const fn kib(kib: u32) -> Self {
         Self((kib as u64) << 10)
     }
 
-    /// So many mebibytes.
+    /// A size given in MiB.
     pub const fn mib(mib: u32) -> Self {
         Self(mib as u64 * MIB)
     }
@@ -36,7 +36,7 @@ impl Size {
         self.0
     }
 
-    /// The size in bytes as a length in memory.
+    /// The size in bytes, saturating at `usize::MAX`.
     pub fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }
@@ -53,7 +53,7 @@ impl fmt::Display for Size {
     }
 }
 
-/// Text that is no size.
+/// The text is not a valid size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a size")]
 pub struct NoSize;
@@ -114,7 +114,7 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// The host, an IPv6 address without its brackets.
+    /// The host. An IPv6 address has no brackets.
     pub fn host(&self) -> &str {
         &self.host
     }
@@ -144,7 +144,7 @@ impl From<SocketAddr> for HostPort {
     }
 }
 
-/// Text that is no host with a port.
+/// The text is not a valid host and port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a host and a port")]
 pub struct NoHostPort;
@@ -200,7 +200,7 @@ impl Setting for HostPort {
     }
 }
 
-/// The name of a node: 1 to 64 letters, digits, `.`, `_` and `-`, as it stands in metrics and `$SYS` topics.
+/// The name of a node. It appears in metrics and `$SYS` topics, so it is limited to 1 to 64 letters, digits, `.`, `_` and `-`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NodeName(String);
 
@@ -210,7 +210,7 @@ impl NodeName {
         &self.0
     }
 
-    /// The host name of this machine, with what a name cannot hold replaced.
+    /// The host name of this machine, with invalid characters replaced by `-`.
     pub fn of_this_host() -> Self {
         let host = rustix::system::uname()
             .nodename()
@@ -258,12 +258,12 @@ impl Setting for NodeName {
     }
 }
 
-/// The name of a listener: 1 to 32 small letters, digits, `_` and `-`, as it stands in metrics.
+/// The name of a listener. It appears in metrics, so it is limited to 1 to 32 lower-case letters, digits, `_` and `-`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ListenerName(String);
 
 impl ListenerName {
-    /// The name of the listener that is there when none is configured.
+    /// The name of the default listener.
     pub fn mqtt() -> Self {
         Self("mqtt".to_owned())
     }
@@ -302,7 +302,7 @@ impl Setting for ListenerName {
     }
 }
 
-/// A text that clients are told: 1 to 1,024 bytes, without control characters.
+/// A text that is sent to clients: 1 to 1,024 bytes, without control characters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShortText(String);
 
@@ -330,8 +330,7 @@ impl Setting for ShortText {
     }
 }
 
-/// The content of a key that is a table, or an array of tables, of a feature that is not there yet: only "nothing" is
-/// understood.
+/// A placeholder for the table, or array of tables, of an unimplemented feature. Every value is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Nothing;
 
@@ -350,7 +349,7 @@ impl Setting for Nothing {
     }
 }
 
-/// The content of a key that is a table without keys: that it is there says everything.
+/// A table without keys. Its presence turns a feature on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Present;
 

@@ -1,5 +1,5 @@
-//! Values as they were given (TOML, environment or flag) and how a typed setting is read from them. Nothing here knows any
-//! key; nothing here decides whether values fit together.
+//! Raw values from TOML, the environment or flags, and their conversion to typed settings. This module knows no keys and does not
+//! check combinations of values.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -19,9 +19,9 @@ pub enum Raw {
     Table,
     /// A table inside a list.
     Fields(Vec<(String, Raw)>),
-    /// Anything else that no setting is read from, as it shall be shown.
+    /// A value that no setting accepts, such as a float. Holds the text for the error message.
     Other(String),
-    /// From the environment or a flag: text that may stand for a number, a switch or a list.
+    /// Text from the environment or a flag. It may also represent a number, a boolean or a list.
     Word(String),
 }
 
@@ -86,10 +86,10 @@ pub fn quoted(text: &str) -> String {
     out
 }
 
-/// Why a value was not taken.
+/// Why a value was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// Not what [`Setting::allowed`] says.
+    /// The value does not match [`Setting::allowed`].
     Bad,
     /// A known value of a feature that this version does not have.
     NotYet,
@@ -97,26 +97,26 @@ pub enum Refusal {
 
 /// A type that a key can have.
 pub trait Setting: Sized + PartialEq {
-    /// The type that it has in TOML.
+    /// The name of the TOML type.
     fn kind() -> Cow<'static, str> {
         "string".into()
     }
 
-    /// What is allowed, as the end of "allowed is ...".
+    /// Describes the allowed values. Completes the sentence "allowed is ...".
     fn allowed() -> Cow<'static, str>;
 
     /// Reads the value.
     fn parse(raw: &Raw) -> Result<Self, Refusal>;
 
-    /// The value as TOML; `None` for what is not set.
+    /// The value as TOML, or `None` if it is unset.
     fn to_toml(&self) -> Option<String>;
 
-    /// What a range applies to.
+    /// The number that is checked against the key's range.
     fn magnitude(&self) -> Option<u64> {
         None
     }
 
-    /// How an end of a range is shown.
+    /// Formats a bound of the range.
     fn show_magnitude(magnitude: u64) -> String {
         magnitude.to_string()
     }
@@ -294,7 +294,7 @@ impl Setting for Version {
     }
 }
 
-/// Makes an enum of words; words of features that are not there yet stand under `later`.
+/// Declares an enum that is parsed from keywords. `later` lists the keywords of unimplemented features.
 macro_rules! choice {
     (
         $(#[$meta:meta])*
@@ -308,7 +308,7 @@ macro_rules! choice {
         }
 
         impl $name {
-            /// The word that stands in the configuration.
+            /// The keyword used in the configuration.
             pub const fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$variant => $word),+
