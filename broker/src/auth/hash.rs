@@ -1,5 +1,5 @@
-//! One hashed password: reading its text, verifying a password against it in constant time, and making a new one. Verifying is
-//! slow on purpose: this code never runs on a worker.
+//! Parses and creates password hashes, and verifies passwords in constant time. Verification is slow on purpose, so it never runs
+//! on an async worker thread.
 
 use argon2::password_hash::PasswordHasher as _;
 use argon2::{Algorithm, Argon2, ParamsBuilder, Version};
@@ -8,25 +8,25 @@ use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use sha2::{Digest as _, Sha512};
 use subtle::ConstantTimeEq as _;
 
-/// One verification may use this much memory; a file that asks for more is refused, not obeyed.
+/// The memory limit of one verification. A hash that needs more is rejected.
 const ARGON2_KIB_MAX: u32 = 1024 * 1024;
-/// And so much in all its passes: a few seconds of work, as the two below. Whoever may try passwords makes the node do that
-/// for each of them.
+/// The limit for memory times passes. Like the next two limits, it allows a few seconds of work. Anyone who can connect can cause
+/// this work with each login attempt.
 const ARGON2_KIB_PASSES_MAX: u64 = 4 * 1024 * 1024;
 const BCRYPT_COST_MAX: u32 = 16;
 const PBKDF2_ITERATIONS_MAX: u32 = 5_000_000;
 
-/// A shorter result would be guessed.
+/// A shorter hash could be matched by guessing.
 const ARGON2_HASH_BYTES_MIN: usize = 10;
-/// The longest salt and the longest result of argon2id: what the tools write has 64 bytes at most.
+/// The maximum length of an argon2id salt or hash. The usual tools write at most 64 bytes.
 const ARGON2_TEXT_BYTES_MAX: usize = 1024;
-/// The length of SHA-512 and of what `mosquitto_passwd` derives.
+/// The length of a SHA-512 digest, and of the key that `mosquitto_passwd` derives.
 const SHA512_LEN: usize = 64;
 
 /// A hashed password.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Hash {
-    /// PHC string, `$argon2id$v=19$...`; what `flotte passwd` and `mosquitto_passwd` 2.1 write.
+    /// PHC string, `$argon2id$v=19$...`. Written by `flotte passwd` and `mosquitto_passwd` 2.1.
     Argon2id(Box<str>),
     /// Modular crypt string, `$2b$...`.
     Bcrypt(Box<str>),
@@ -36,7 +36,7 @@ pub enum Hash {
     Pbkdf2 { iterations: u32, salted: Salted },
 }
 
-/// A salt and what it gave together with the password.
+/// A salt, and the hash of the password with this salt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Salted {
     salt: Box<[u8]>,
@@ -60,7 +60,7 @@ pub enum HashError {
 }
 
 impl Hash {
-    /// Reads a hash and checks that it can be verified within bounds.
+    /// Parses a hash and checks its cost against the limits.
     pub fn parse(text: &str) -> Result<Self, HashError> {
         match text.split('$').nth(1) {
             Some("argon2id") => parse_argon2id(text),
@@ -71,7 +71,7 @@ impl Hash {
         }
     }
 
-    /// Whether `password` is the one; takes as long when it is not.
+    /// Whether `password` is correct. A wrong password takes the same time.
     pub fn verify(&self, password: &[u8]) -> bool {
         match self {
             Self::Argon2id(text) => Argon2id::read(text).is_some_and(|hash| hash.verify(password)),
@@ -100,7 +100,7 @@ pub fn hash_new(password: &[u8]) -> Result<String, argon2::password_hash::Error>
     Ok(Argon2::default().hash_password(password)?.to_string())
 }
 
-/// What stands in a PHC string. The crate of that format takes a salt of 48 bytes at most; `mosquitto_passwd` writes 64.
+/// A PHC string, parsed here because the PHC crate accepts at most 48 bytes of salt and `mosquitto_passwd` writes 64.
 struct Argon2id {
     argon2: Argon2<'static>,
     salt: Vec<u8>,
@@ -118,7 +118,7 @@ impl Argon2id {
                 let version: u32 = version.strip_prefix("v=")?.parse().ok()?;
                 (Version::try_from(version).ok()?, params, salt, hash)
             }
-            // A string without a version is of a time when there was only this one.
+            // A string without a version field means version 0x10, which predates the field.
             [params, salt, hash] => (Version::V0x10, params, salt, hash),
             _ => return None,
         };
@@ -225,7 +225,7 @@ fn salted(salt: &str, hash: &str) -> Option<Salted> {
 mod tests {
     use super::*;
 
-    /// As mosquitto_passwd 2.0 and 2.1 write them, for "secret é"; the last one is what 2.1 writes unless it is told otherwise.
+    /// Hashes of "secret é" from mosquitto_passwd 2.0 and 2.1. The last hash has the default format of 2.1.
     const MOSQUITTO: [&str; 3] = [
         "$7$101$EmbXK2zOphRgaN8b$ASPcnpqrxapgdNJteUQ9vRY73spY9Y8Ch0d//qFxsXwIwyH39uc3QLj6Lb9/8fY9V+5nLQILbVQ4BM2xkFbyMg==",
         "$6$0kaY5rJrkZ2JqXlc$fqVHr1SCXN7KvAeQF/eHUq1Hn5tRkawtLU2kOnK6CEF7ERpjl82CHpRxmchKMu6fghH5oro+IA5SYhjeQ439TA==",

@@ -1,8 +1,8 @@
-//! Who may connect: the rule for anonymous clients and the password file. It knows no packet; the connection turns an
-//! [`AuthError`] into the reason code of its version.
+//! Authentication: anonymous access, the password file and client certificates. This module knows no packets. The connection maps
+//! an [`AuthError`] to the reason code of its MQTT version.
 //!
-//! Verifying a password is slow on purpose, so it runs off the workers, a few at a time, in fair turns. What was verified once is
-//! remembered for as long as the file has the same hash, so that a fleet that reconnects does not pay for it each time.
+//! Password verification is slow on purpose, so it runs on blocking threads, a few at a time, behind a fair queue. A verified
+//! password is cached while its hash in the file stays the same, so a reconnecting fleet does not pay the cost again.
 
 pub mod acl;
 mod hash;
@@ -27,19 +27,19 @@ pub use password_file::{
 
 use turns::{Called, Turn, Turns};
 
-/// A client that waits for longer than this for its turn is worth a line in the log.
+/// A longer wait for a verification turn is logged.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// Decides who may connect. One per node, shared by all listeners.
 pub struct Authenticator {
     config: config::auth::Config,
-    /// Present when the password file is asked; the lock guards only the pointer.
+    /// Set if the password file is in the chain of methods. The lock guards only the pointer.
     passwords: Option<Passwords>,
     turns: Arc<Turns>,
-    /// Of lines about long waits.
+    /// Rate-limits the warning about long waits.
     told: Mutex<LogLimit<()>>,
-    /// How long one waits before it is told to come back: a storm of wrong passwords must not be worked off for clients that
-    /// have long given up.
+    /// The timeout for getting a turn. After a flood of wrong passwords, the node must not keep verifying for clients that gave
+    /// up long ago.
     patience: Duration,
 }
 
@@ -48,13 +48,13 @@ struct Passwords {
     table: RwLock<Arc<PasswordTable>>,
 }
 
-/// What a client says about itself in CONNECT, and where it came from.
+/// The credentials and origin of a connecting client.
 #[derive(Debug, Clone, Copy)]
 pub struct Attempt<'a> {
     pub listener: &'a config::listener::Config,
     pub username: Option<&'a str>,
     pub password: Option<&'a [u8]>,
-    /// Who the certificate names that it showed, and that was checked.
+    /// The identity from the client's verified certificate.
     pub certificate: Option<&'a str>,
     pub peer: SocketAddr,
 }
@@ -62,7 +62,7 @@ pub struct Attempt<'a> {
 /// Who a client is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Only a name that was proven: an anonymous client has none, whatever it says.
+    /// The authenticated user name. `None` for an anonymous client, even if its CONNECT has a name.
     pub username: Option<Arc<str>>,
     pub proof: Proof,
 }
@@ -70,7 +70,7 @@ pub struct Identity {
 /// How a client proved who it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
-    /// Not at all, and need not.
+    /// The client was accepted without authentication.
     Anonymous,
     PasswordFile,
     Certificate,
@@ -79,22 +79,22 @@ pub enum Proof {
 /// Why a client may not connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
-    /// Wrong user or password; which of both is not told. 0x86, 3.x: 4.
+    /// Wrong user name or password; the client does not learn which. 0x86, 3.x: 4.
     #[error("bad user name or password")]
     BadCredentials,
-    /// It names a user, and nothing is configured that could prove that. Told as a wrong password is.
+    /// The client sent a user name, but no configured method can verify it. The client gets the code for a wrong password.
     #[error("no method could prove the user name")]
     NoMethod,
-    /// It brings nothing, and anonymous clients are not taken here. 0x87, 3.x: 5.
+    /// The client sent no credentials, and the listener rejects anonymous clients. 0x87, 3.x: 5.
     #[error("not authorized")]
     NotAuthorized,
-    /// Too many wait already, or the check itself failed. 0x88, 3.x: 3.
+    /// The queue is full, the wait timed out, or the verification itself failed. 0x88, 3.x: 3.
     #[error("authentication is not available")]
     Unavailable,
 }
 
 impl AuthError {
-    /// The method that decided, and how, for the log.
+    /// The deciding method and the result, for the log.
     pub fn told(self) -> (&'static str, &'static str) {
         match self {
             AuthError::NoMethod => ("none", "no method could prove the user name"),
@@ -102,7 +102,7 @@ impl AuthError {
         }
     }
 
-    /// The same for metrics.
+    /// The deciding method and the result, as metric labels.
     fn labels(self) -> (&'static str, &'static str) {
         match self {
             AuthError::BadCredentials | AuthError::NoMethod => ("password-file", "bad_credentials"),
@@ -141,7 +141,7 @@ impl Authenticator {
         })
     }
 
-    /// Whether a client may prove that it is a user.
+    /// Whether any authentication method is configured.
     pub fn proves_users(&self) -> bool {
         !self.config.methods().is_empty()
     }
@@ -151,19 +151,19 @@ impl Authenticator {
         self.passwords.is_some()
     }
 
-    /// What is wrong with lines of the password file: the first few.
+    /// The first few errors in the password file.
     pub fn problems(&self) -> Vec<Problem> {
         let problems = |passwords: &Passwords| passwords.table.read().problems().to_vec();
         self.passwords.as_ref().map(problems).unwrap_or_default()
     }
 
-    /// Reads the password file again; blocks and changes nothing. None = there is no file.
+    /// Reads the password file again without applying it. Blocks. Returns `None` if no file is in use.
     pub fn read_again(&self) -> Result<Option<PasswordTable>, PasswordFileError> {
         let read = |passwords: &Passwords| PasswordTable::read(&passwords.path);
         self.passwords.as_ref().map(read).transpose()
     }
 
-    /// Puts other users in the place of those that were. Passwords are still remembered where the hash is the same.
+    /// Replaces the user table. A cached password stays valid if the user's hash is unchanged.
     pub fn replace(&self, mut table: PasswordTable) {
         if let Some(passwords) = &self.passwords {
             let former = Arc::clone(&passwords.table.read());
@@ -172,8 +172,7 @@ impl Authenticator {
         }
     }
 
-    /// Whether a client that was let in as this one would be known today. A password that changed since counts at its next
-    /// CONNECT only.
+    /// Whether the user of a connected client still exists. A changed password applies only at the next CONNECT.
     pub fn still_takes(&self, username: Option<&str>, proof: Proof) -> bool {
         let (Proof::PasswordFile, Some(passwords)) = (proof, &self.passwords) else {
             return true;
@@ -181,7 +180,7 @@ impl Authenticator {
         username.is_some_and(|name| passwords.table.read().knows(name))
     }
 
-    /// Decides about a client. At once, unless a password has to be verified for the first time.
+    /// Authenticates a client. Returns immediately, unless an uncached password must be verified.
     pub async fn authenticate(&self, attempt: Attempt<'_>) -> Result<Identity, AuthError> {
         let verdict = self.decide(&attempt).await;
         let (method, result) = match &verdict {
@@ -225,7 +224,7 @@ impl Authenticator {
         };
         let takes_anonymous = self.config.takes_anonymous(attempt.listener);
         match (&self.passwords, attempt.username) {
-            // A name that nobody can prove is as good as none.
+            // A user name that cannot be verified is ignored.
             (None, _) | (Some(_), None | Some("")) if takes_anonymous => Ok(anonymous),
             (_, None) => Err(AuthError::NotAuthorized),
             (None, Some(_)) => Err(AuthError::NoMethod),
@@ -242,8 +241,8 @@ impl Authenticator {
         }
     }
 
-    /// Who a certificate proves a client to be, where that is the method for it: a password is asked first only where it
-    /// stands first in the chain and the client names a user.
+    /// Returns the certificate's identity if the certificate method decides. The password file takes precedence only if it comes
+    /// first in the chain and the client sent a user name.
     fn certified<'a>(&self, attempt: &Attempt<'a>) -> Option<&'a str> {
         let asked = self
             .config
@@ -284,7 +283,7 @@ impl Authenticator {
         let (table, password) = (table(), password.to_vec());
         let candidate = table.candidate(username);
         let verified = tokio::task::spawn_blocking(move || {
-            // Held until the work is done, also when the client is gone meanwhile.
+            // Hold the turn until the work is done, even if the client has disconnected.
             let _turn = turn;
             table.verify(candidate, &password)
         });
@@ -303,7 +302,7 @@ impl Authenticator {
         }
     }
 
-    /// Waits for a turn to verify a password. Err = that is not needed any more, or there is no room.
+    /// Waits for a turn to verify a password. `Err` holds the final result: the password is now cached, or the queue is full.
     async fn turn(
         &self,
         username: &str,
@@ -312,7 +311,7 @@ impl Authenticator {
     ) -> Result<Turn, Result<Arc<str>, AuthError>> {
         loop {
             let called = self.turns.wait(from, username).await;
-            // Others of the same user may have been verified while this one waited.
+            // Another client of the same user may have been verified during the wait.
             if let Some(name) = remembered() {
                 return Err(Ok(name));
             }
@@ -443,12 +442,12 @@ mod tests {
                 proof: Proof::Anonymous
             }
         );
-        // Many clients send an empty name where none is set.
+        // Many clients send an empty user name if none is configured.
         for password in [None, Some(&b""[..])] {
             let taken = authenticator.authenticate(fixture.attempt(Some(""), password));
             assert_eq!(taken.await.unwrap().proof, Proof::Anonymous);
         }
-        // Who gives a name has to prove it all the same.
+        // A client that sends a user name must still authenticate.
         let refused = authenticator
             .authenticate(fixture.attempt(Some("ann"), Some(b"b")))
             .await;
@@ -607,7 +606,7 @@ mod tests {
         ));
     }
 
-    /// Takes every turn that there is.
+    /// Occupies all free turns.
     async fn all_turns(authenticator: &Authenticator) -> Vec<Turn> {
         let mut all = Vec::new();
         loop {

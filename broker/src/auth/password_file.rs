@@ -1,5 +1,5 @@
-//! The password file: lines of `user:hash`, read as a whole into a table. It verifies nothing itself but what it remembers to
-//! have been verified before. A line that cannot be read refuses its user, and nobody else.
+//! Reads a password file of `user:hash` lines into a table, and caches verified passwords. An invalid line locks out only its own
+//! user.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -12,36 +12,35 @@ use subtle::ConstantTimeEq as _;
 use super::hash::{Hash, HashError, hash_new};
 use crate::text_file;
 
-/// About a million users; more belong into a database.
+/// Enough for about a million users. More users belong in a database.
 pub const FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// The longest user name of MQTT.
 const USER_BYTES_MAX: usize = 65_535;
-/// How many errors of a file are told.
+/// The maximum number of errors reported per file.
 const PROBLEMS_MAX: usize = 10;
-/// A longer password is verified each time: hashing it for a comparison with what is remembered would hold up a worker.
+/// Longer passwords are not cached, because hashing them for the cache lookup would block an async worker.
 const REMEMBERED_PASSWORD_BYTES_MAX: usize = 1024;
 
 /// The users of a password file. Replaced as a whole by a reload.
 pub struct PasswordTable {
     users: Vec<User>,
     by_name: HashMap<Arc<str>, u32, foldhash::quality::RandomState>,
-    /// Users whose hash cannot be read: no password is theirs.
+    /// Users whose line is invalid. Such a line accepts no password.
     refused: HashSet<Box<str>, foldhash::quality::RandomState>,
-    /// What is wrong with the file, as far as it is told.
+    /// The first few errors in the file.
     problems: Vec<Problem>,
-    /// Keys the digests of what is remembered; of this process alone.
+    /// The random key for the digests of cached passwords. It never leaves this process.
     secret: [u8; 32],
 }
 
 struct User {
     name: Arc<str>,
     hash: Hash,
-    /// The keyed digest of the password that was verified last, so that clients that come back in numbers do not each pay
-    /// for a slow hash.
+    /// The keyed digest of the first verified password. It saves the slow hash when many clients reconnect.
     verified: OnceLock<[u8; 32]>,
 }
 
-/// A user, or who stands in for one that does not exist, so that both cost the same.
+/// The user to verify against. An unknown name gets a stand-in user, so that both cases take the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate {
     at: u32,
@@ -62,7 +61,7 @@ pub enum PasswordFileError {
     Random(String),
 }
 
-/// What a file says.
+/// The parsed content of a file.
 #[derive(Default)]
 struct Entries {
     users: Vec<User>,
@@ -74,7 +73,7 @@ struct Entries {
 /// What is wrong with a line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// From 1.
+    /// The line number, starting at 1.
     pub line: usize,
     pub why: ProblemKind,
 }
@@ -106,8 +105,8 @@ fn shown(problems: &[Problem]) -> String {
 }
 
 impl PasswordTable {
-    /// Reads a file; blocks. Lines that cannot be read are told in the log and by [`PasswordTable::problems`]; only a file in which no
-    /// line names a user is none.
+    /// Reads a file; blocks. Invalid lines are logged and returned by [`PasswordTable::problems`]. They make the whole file
+    /// invalid only if no line names a user.
     pub fn read(path: &Path) -> Result<Self, PasswordFileError> {
         let unreadable = |reason: String| PasswordFileError::Unreadable {
             path: path.to_owned(),
@@ -138,7 +137,7 @@ impl PasswordTable {
             .map(|(at, user)| (Arc::clone(&user.name), at))
             .collect();
         if users.is_empty() {
-            // Someone has to stand in for users that do not exist.
+            // Unknown names need a stand-in, so add a dummy user.
             let text = hash_new(&rand::random::<[u8; 32]>())
                 .map_err(|error| PasswordFileError::Random(error.to_string()))?;
             let hash =
@@ -158,9 +157,9 @@ impl PasswordTable {
         })
     }
 
-    /// Remembers what another table does of users whose hash is the same here.
+    /// Copies the cached passwords from the previous table, for users whose hash is unchanged.
     pub fn remember_as(&mut self, former: &PasswordTable) {
-        // The digests are made with it.
+        // The copied digests are valid only with the previous key.
         self.secret = former.secret;
         for (name, at) in &former.by_name {
             let theirs = &former.users[*at as usize];
@@ -184,20 +183,20 @@ impl PasswordTable {
         self.by_name.is_empty()
     }
 
-    /// Whether there is such a user, also one who cannot log in.
+    /// Whether the file names this user, even on an invalid line.
     pub fn knows(&self, name: &str) -> bool {
         self.by_name.contains_key(name) || self.refused.contains(name)
     }
 
-    /// What is wrong with lines of the file: the first few.
+    /// The first few errors in the file.
     pub fn problems(&self) -> &[Problem] {
         &self.problems
     }
 
-    /// Who is to be verified for `name`. A name that is not there gets a stand-in, always the same, with a hash as costly as
-    /// those of the others.
+    /// Selects the user to verify against. An unknown name always gets the same stand-in, so its verification costs as much as a
+    /// real user's.
     pub fn candidate(&self, name: &str) -> Candidate {
-        // Made in any case, so that it does not show who is known.
+        // Always compute the digest, so timing does not reveal which users exist.
         let digest = self.digest(name.as_bytes());
         match self.by_name.get(name) {
             Some(at) => Candidate {
@@ -215,19 +214,19 @@ impl PasswordTable {
         }
     }
 
-    /// The user's name, when this very password was verified before; fast.
+    /// The fast path: returns the user's name if this password is cached.
     pub fn remembered(&self, candidate: Candidate, password: &[u8]) -> Option<Arc<str>> {
         if password.len() > REMEMBERED_PASSWORD_BYTES_MAX {
             return None;
         }
         let user = self.users.get(candidate.at as usize)?;
-        // Made in any case, too.
+        // Always compute the digest, so timing does not reveal which users exist.
         let digest = self.digest(password);
         let verified = user.verified.get().filter(|_| candidate.known)?;
         bool::from(digest.ct_eq(verified)).then(|| Arc::clone(&user.name))
     }
 
-    /// The user's name when the password is right; slow, and as slow when it is wrong.
+    /// The slow path: returns the user's name if the password is correct. A wrong password takes the same time.
     pub fn verify(&self, candidate: Candidate, password: &[u8]) -> Option<Arc<str>> {
         let user = self.users.get(candidate.at as usize)?;
         let right = user.hash.verify(password);
@@ -235,7 +234,7 @@ impl PasswordTable {
             return None;
         }
         if password.len() <= REMEMBERED_PASSWORD_BYTES_MAX {
-            // Another thread may have been first with the same password.
+            // Another thread may have cached the password already.
             let _ = user.verified.set(self.digest(password));
         }
         Some(Arc::clone(&user.name))
@@ -302,7 +301,7 @@ fn parse(text: &str) -> Entries {
 
 fn parse_line(content: &str) -> Result<(&str, &str), ProblemKind> {
     let (name, hash) = content.split_once(':').ok_or(ProblemKind::NoColon)?;
-    // No name begins or ends with a blank.
+    // Surrounding whitespace is not part of the name.
     let name = name.trim();
     if !(1..=USER_BYTES_MAX).contains(&name.len()) {
         return Err(ProblemKind::UserName);
@@ -317,7 +316,7 @@ impl Entries {
         }
     }
 
-    /// Whether there are lines, and none of them is of a user: it is another file.
+    /// Whether the file has content but names no user. It is then probably not a password file.
     fn names_nobody(&self) -> bool {
         self.users.is_empty() && self.refused.is_empty() && !self.problems.is_empty()
     }
@@ -426,7 +425,7 @@ mod tests {
                 known: false
             }
         );
-        // Even with the password of the user who stands in.
+        // Even the stand-in's own password fails.
         assert_eq!(table.verify(nobody, b"a"), None);
         table.verify(table.candidate("ann"), b"a");
         assert_eq!(table.remembered(nobody, b"a"), None);

@@ -1,5 +1,5 @@
-//! The turns in which passwords are verified. Each takes a core for a while, and with argon2id 19 MiB, so only a few go on at a
-//! time. Whoever stops waiting leaves no trace, and nothing is verified for it.
+//! Limits concurrent password verifications; a turn is the permit for one. Each verification occupies a core, and 19 MiB with
+//! argon2id, so only a few run at a time. A client that stops waiting leaves the queue and causes no work.
 
 mod queue;
 
@@ -12,26 +12,26 @@ use tokio::sync::oneshot;
 
 use queue::{Key, Queue, network};
 
-/// Clients that may wait: about a minute and a half of work on one core. Each is a connection with its CONNECT, which
-/// `mqtt.pending_connect_bytes` bounds.
+/// The maximum number of waiting clients: about 90 seconds of work on one core. Each client holds a connection and a CONNECT
+/// packet. `mqtt.pending_connect_bytes` limits the memory of these packets.
 const WAITING_MAX: usize = 4096;
 
 /// All turns of a node.
 #[derive(Debug)]
 pub struct Turns {
     state: Mutex<State>,
-    /// Of names; nobody can choose two that are the same to it.
+    /// Hashes user names. It is seeded randomly, so clients cannot choose colliding names.
     hasher: foldhash::quality::RandomState,
 }
 
 #[derive(Debug)]
 struct State {
-    /// Turns that nobody has.
+    /// The number of unused turns.
     free: usize,
     queue: Queue<oneshot::Sender<Call>>,
 }
 
-/// Why a client need not wait any more.
+/// The message that wakes a waiting client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Call {
     Turn,
@@ -39,14 +39,14 @@ enum Call {
     Full,
 }
 
-/// What becomes of waiting.
+/// The result of waiting for a turn.
 #[derive(Debug)]
 pub enum Called {
     /// A password may be verified until this is dropped.
     Turn(Turn),
-    /// Another client with the same user name was verified: see whether it had the same password, or wait again.
+    /// Another client with the same user name was verified. Check the password cache, and wait again on a miss.
     Look,
-    /// Too many wait, and this one had little hope left.
+    /// The queue is full. This client was evicted because it was unlikely to get a turn.
     Full,
 }
 
@@ -60,7 +60,7 @@ impl Drop for Turn {
     }
 }
 
-/// One client that waits.
+/// A client's entry in the queue. Dropping it leaves the queue.
 struct Place {
     turns: Arc<Turns>,
     number: u64,
@@ -68,7 +68,7 @@ struct Place {
 }
 
 impl Turns {
-    /// So many passwords are verified at a time.
+    /// Allows `at_a_time` concurrent verifications.
     pub fn new(at_a_time: usize) -> Arc<Turns> {
         let state = State {
             free: at_a_time,
@@ -98,7 +98,7 @@ impl Turns {
         if state.queue.len() > WAITING_MAX
             && let Some(one) = state.queue.give_way()
         {
-            // It may have gone meanwhile, as below: then there is nobody to be told.
+            // Sending fails only if the client has already gone.
             let _ = one.send(Call::Full);
         }
         state.hand_out();
@@ -109,7 +109,7 @@ impl Turns {
         }
     }
 
-    /// A password of this user was verified: who waits with the same name need not wait for a turn to show it.
+    /// Wakes all waiting clients of a user whose password was just verified. They can check the cache without a turn.
     pub fn recall(&self, username: &str) {
         let waiting = self.state.lock().queue.take_user(self.user(username));
         for one in waiting {
@@ -117,7 +117,7 @@ impl Turns {
         }
     }
 
-    /// How many wait, and the address from which most of them come, with their number.
+    /// Returns the number of waiting clients, and the busiest address with its count.
     pub fn crowd(&self) -> (usize, Option<(IpAddr, u64)>) {
         let state = self.state.lock();
         (state.queue.len(), state.queue.busiest_address())
@@ -139,7 +139,7 @@ impl State {
         while self.free > 0
             && let Some(next) = self.queue.next()
         {
-            // Whoever is gone has left the queue.
+            // A client that has gone does not use up a turn.
             if next.send(Call::Turn).is_ok() {
                 self.free -= 1;
             }
@@ -151,7 +151,7 @@ impl State {
 impl Drop for Place {
     fn drop(&mut self) {
         let mut state = self.turns.state.lock();
-        // Its turn may have come at this very moment.
+        // The client may have just received a turn. Release it.
         if state.queue.leave(self.number).is_none() && self.call.try_recv() == Ok(Call::Turn) {
             state.free += 1;
         }
@@ -183,7 +183,7 @@ mod tests {
             (turns.wait(HERE, "b").boxed(), turns.wait(HERE, "c").boxed());
         assert!(poll!(&mut second).is_pending() && poll!(&mut third).is_pending());
         drop(first);
-        // One of them has it by now, and neither has looked.
+        // One of the two has received the turn, but neither was polled since.
         drop(second);
         assert!(matches!(third.await, Called::Turn(_)));
         assert!(turns.is_unused(1));

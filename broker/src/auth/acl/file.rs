@@ -1,4 +1,4 @@
-//! Reads an ACL file in either format, as a whole, and says line by line what is wrong with one.
+//! Reads a whole ACL file in either format, and reports errors with their line numbers.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -8,9 +8,9 @@ use super::{flotte, mosquitto};
 use crate::config::acl::{Effect, Format};
 use crate::text_file;
 
-/// More rules than a node should go through belong elsewhere.
+/// The size limit of the file. A larger rule set is too much for a node to search.
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// How many errors of a file are told.
+/// The maximum number of errors reported per file.
 const PROBLEMS_MAX: usize = 10;
 
 /// Why an ACL file cannot be used.
@@ -34,12 +34,12 @@ pub enum AclFileError {
 /// What is wrong with a line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// From 1.
+    /// The line number, starting at 1.
     pub line: usize,
     pub why: String,
 }
 
-/// What was read, and what is wrong with it.
+/// The problems found in a file so far.
 #[derive(Debug, Default)]
 pub(super) struct Problems(Vec<Problem>);
 
@@ -62,12 +62,12 @@ impl Problems {
         }
     }
 
-    /// Whether there are so many that it makes no sense to read on.
+    /// Whether the limit is reached, so parsing can stop.
     pub(super) fn is_full(&self) -> bool {
         self.0.len() >= PROBLEMS_MAX
     }
 
-    /// What was found.
+    /// Returns the collected problems.
     pub(super) fn into_found(self) -> Vec<Problem> {
         self.0
     }
@@ -117,7 +117,7 @@ pub fn read(path: &Path, format: Format, default: Effect) -> Result<Rules, AclFi
     }
 }
 
-/// The format by how a file begins; what is wrong further down does not hide it.
+/// Guesses the format from the first line with content, so later errors do not affect the guess.
 fn written_as(text: &str) -> Option<Format> {
     let mut lines = text.lines().map(str::trim);
     let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'))?;

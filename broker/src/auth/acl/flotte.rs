@@ -1,4 +1,4 @@
-//! Flotte's own ACL file: TOML, `[[rule]]` tables of which the first that fits decides, and `[groups]` of user names for them.
+//! Parses Flotte's own ACL format: TOML with `[[rule]]` tables and `[groups]` of user names. The first matching rule decides.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Rule>, Vec<Problem>> {
     };
     let (document, errors) = DeTable::parse_recoverable(text);
     if !errors.is_empty() {
-        // What follows a syntax error is guesswork.
+        // The parsed document is unreliable after a syntax error, so report only the syntax errors.
         for (line, why) in slip::explained(text, &errors) {
             reader.problems.add(line, why);
         }
@@ -52,7 +52,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Rule>, Vec<Problem>> {
     reader.problems.into_result(rules.unwrap_or_default())
 }
 
-/// Reads a document, value by value, and gathers what is wrong.
+/// Reads a document value by value and collects the errors.
 struct Reader<'a> {
     text: &'a str,
     problems: Problems,
@@ -152,7 +152,7 @@ impl Reader<'_> {
         Some(rule)
     }
 
-    /// Some keys are about a CONNECT, and some about everything else.
+    /// Reports keys that do not fit the action: message keys in a connect rule, or `clients` in any other rule.
     fn check_keys(&mut self, table: &DeTable<'_>, action: Action) {
         let (foreign, why): (&[&str], _) = match action {
             Action::Connect => (
@@ -292,7 +292,7 @@ impl Reader<'_> {
     }
 }
 
-/// A fixed word, in any letter case.
+/// Reads a keyword, ignoring case.
 fn word(value: &Value<'_>) -> Option<String> {
     let text = value.get_ref().as_str()?;
     Some(text.trim().to_ascii_lowercase())

@@ -1,12 +1,12 @@
-//! Which client identifiers a rule is about: texts in which `*` and `?` match, and `%u` stands for the user name.
+//! Client identifier patterns of connect rules. `*` and `?` are wildcards, and `%u` stands for the user name.
 
 use super::subject::{Glob, Subject};
 
-/// An identifier as a rule gives it.
+/// A client identifier pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Identifier {
     Fixed(Glob),
-    /// Has `%u` in it.
+    /// A pattern that contains `%u`.
     OfUser(Box<str>),
 }
 
@@ -18,7 +18,7 @@ impl Identifier {
         }
     }
 
-    /// Whether it is that of the client. What a user is called stands for itself: a `*` in it matches nothing else.
+    /// Whether the client's identifier matches. The user name is inserted literally, so a `*` in it is not a wildcard.
     pub fn matches(&self, who: &Subject) -> bool {
         let client = who.client.as_str();
         match self {

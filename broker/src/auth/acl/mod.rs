@@ -1,8 +1,8 @@
-//! Who may publish, subscribe to, and get what. [`Acl`] holds the rules in force; they are replaced as a whole by a reload,
-//! and whoever remembers a decision remembers with it which rules made it.
+//! Authorization of publishes, subscriptions and deliveries. [`Acl`] holds the active rules, and a reload replaces all of them at
+//! once. Every cached decision therefore records the generation of the rules that made it.
 //!
-//! Without rules every check is one branch. With rules a publisher remembers what it may ([`Rights`]), and deliveries are
-//! judged only for sessions with a subscription that is granted in part.
+//! Without rules, every check is one branch. With rules, each publisher caches its decisions ([`Rights`]), and deliveries are
+//! checked only for sessions with a partly granted subscription.
 
 mod file;
 mod flotte;
@@ -30,18 +30,18 @@ pub use subject::Subject;
 /// The rules of this node.
 #[derive(Debug, Default)]
 pub struct Acl {
-    /// None = everyone may do everything.
+    /// `None` if everything is allowed.
     in_force: Option<InForce>,
 }
 
 #[derive(Debug)]
 struct InForce {
-    /// None = only the default.
+    /// `None` if only the default applies.
     file: Option<(PathBuf, Format)>,
     default: Effect,
     /// The lock guards only the pointer.
     rules: RwLock<Arc<Rules>>,
-    /// Of `rules`; changes right after them.
+    /// The generation of `rules`. Updated right after the rules are replaced.
     generation: AtomicU32,
 }
 
@@ -76,13 +76,13 @@ impl Acl {
         self.in_force.is_some()
     }
 
-    /// Which rules are in force; 0 where there are none.
+    /// The generation of the active rules, or 0 without rules.
     pub fn generation(&self) -> u32 {
         let generation = |in_force: &InForce| in_force.generation.load(Ordering::Acquire);
         self.in_force.as_ref().map_or(0, generation)
     }
 
-    /// Reads the file again; blocks and changes nothing. None = there is no file.
+    /// Reads the file again without applying it. Blocks. Returns `None` if no file is configured.
     pub fn read_again(&self) -> Result<Option<Rules>, AclFileError> {
         match &self.in_force {
             Some(in_force) if in_force.file.is_some() => {
@@ -92,7 +92,7 @@ impl Acl {
         }
     }
 
-    /// Puts other rules in force. What was granted under the former ones is to be judged again.
+    /// Activates new rules. Everything granted under the previous rules must be checked again.
     pub fn replace(&self, rules: Rules) {
         let Some(in_force) = &self.in_force else {
             return;

@@ -1,9 +1,9 @@
-//! Mosquitto's `acl_file`, with its meaning: lines `topic [read|write|readwrite|deny] FILTER` before the first `user NAME` are
-//! for clients without a user name, those behind it for that user, and `pattern [...] FILTER` lines, wherever they stand, for
-//! everyone, with `%u` and `%c` where these are a whole level. A client's own lines come before the patterns, and in each of both
-//! `deny` before what grants. Patterns give nothing to a client with `+` or `#` in its user name or identifier.
+//! Parses Mosquitto's `acl_file` with Mosquitto's semantics. A line `topic [read|write|readwrite|deny] FILTER` applies to the
+//! preceding `user NAME`, or to anonymous clients if there is none. A line `pattern [...] FILTER` applies to all clients, and
+//! `%u` and `%c` are substituted if they are a whole level. `topic` lines are checked before patterns, and within each kind
+//! `deny` is checked first. Patterns grant nothing to a client with `+` or `#` in its user name or identifier.
 //!
-//! As with Mosquitto every subscription is granted, and gives what may be read.
+//! As in Mosquitto, every subscription is granted, but delivers only the topics that the client may read.
 
 use std::collections::HashMap;
 
@@ -13,7 +13,7 @@ use super::rules::{Action, QosSet, Refusal, Rule};
 use super::subject::{Glob, User, Who};
 use crate::config::acl::Effect;
 
-/// Whom a line is for; the order is that in which lines are looked at.
+/// The clients that a line applies to. Patterns are checked last.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Section<'a> {
     Anonymous,
@@ -21,7 +21,7 @@ enum Section<'a> {
     Patterns,
 }
 
-/// Reads the text of a file into rules of which the first that fits decides.
+/// Parses a file into an ordered list of rules. The first matching rule decides.
 pub(super) fn parse(text: &str) -> Result<Vec<Rule>, Vec<Problem>> {
     let mut problems = Problems::default();
     let mut current = Section::Anonymous;
@@ -50,7 +50,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Rule>, Vec<Problem>> {
                 }
             }
             word => {
-                // It may be another file, with secrets.
+                // Quote only short plain words: the path may point to the wrong file, which may hold secrets.
                 let is_word = word.len() <= 16 && word.bytes().all(|one| one.is_ascii_lowercase());
                 let word = if is_word {
                     &format!("`{word}`")
@@ -71,7 +71,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Rule>, Vec<Problem>> {
     problems.into_result(in_order(lines))
 }
 
-/// Patterns that may mean more to whoever wrote them than to Mosquitto: the first few.
+/// Returns warnings for the first few patterns with `%u` or `%c` inside a level. Mosquitto does not substitute those.
 pub(super) fn doubts(text: &str) -> Vec<Problem> {
     let mut doubts = Problems::default();
     for (number, line) in (1..).zip(text.lines()) {
@@ -88,7 +88,7 @@ pub(super) fn doubts(text: &str) -> Vec<Problem> {
     doubts.into_found()
 }
 
-/// Whoever has a wildcard in its name gets nothing by patterns, not even by those without `%u` and `%c`.
+/// Deny rules for clients with `+` or `#` in their user name or identifier. They block even patterns without `%u` and `%c`.
 fn dangerous_names() -> impl Iterator<Item = Rule> {
     let rule = |who| Rule {
         refusal: Refusal::Wildcard,
@@ -113,7 +113,7 @@ fn dangerous_names() -> impl Iterator<Item = Rule> {
     })
 }
 
-/// Own lines before patterns, denials before grants, and else as they stand.
+/// Sorts `topic` lines before patterns, and denials before grants within a section. Otherwise keeps the file order.
 fn in_order(mut lines: Vec<(Section<'_>, Effect, Rule)>) -> Vec<Rule> {
     let mut places: HashMap<Section<'_>, usize> = HashMap::new();
     for (section, ..) in &lines {
@@ -145,7 +145,7 @@ fn rule(text: &str, section: &Section<'_>, line: usize) -> Result<Rule, String> 
             ));
         }
     };
-    // Only patterns have values.
+    // Only `pattern` lines substitute `%u` and `%c`.
     let pattern = match section {
         Section::Patterns => Pattern::whole_levels(filter),
         _ => Pattern::literal(filter),

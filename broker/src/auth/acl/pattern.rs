@@ -1,9 +1,8 @@
-//! The topic filter of a rule: wildcards, and `%u` and `%c` for what a client is called. It decides which names belong to it
-//! and how it lies to the filter of a subscription; who a client is, it is told.
+//! The topic filter of a rule, with the placeholders `%u` (user name) and `%c` (client identifier). It is matched against topic
+//! names and compared with subscription filters. The caller supplies the client's identity.
 //!
-//! What a client is called is never read as a wildcard or a separator. In a grant, a name with `/`, `+` or `#` in it, or one
-//! that would make a topic of the broker's own (`$...`), leaves the filter without effect, so that nobody widens a rule by
-//! what he calls himself. In a denial such a name stands for itself, slashes included, so that nobody escapes a rule either.
+//! A client must not widen or escape a rule by its choice of name. An allow filter has no effect if a substituted value contains
+//! `/`, `+` or `#`, or would produce a `$...` topic. A deny filter matches such a value literally, slashes included.
 
 use std::borrow::Cow;
 
@@ -12,29 +11,29 @@ use flotte_mqtt::topic::{TopicError, TopicFilter, TopicName};
 use super::subject::{Subject, Traits};
 use crate::config::acl::Effect;
 
-/// A filter as it stands in the file.
+/// A filter as written in the ACL file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pattern {
     levels: Box<[Level]>,
-    /// Some level has a value to be filled in.
+    /// Whether any level contains a placeholder.
     is_template: bool,
 }
 
-/// A filter for one client.
+/// A filter with the placeholders bound to one client.
 #[derive(Debug)]
 pub struct Filled<'a> {
     levels: Cow<'a, [Level]>,
     subject: &'a Subject,
 }
 
-/// How a filter lies to the filter of a subscription.
+/// How a rule's filter relates to a subscription's filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Relation {
-    /// Every name of the subscription belongs to it.
+    /// The rule matches every topic of the subscription.
     Covers,
-    /// Some do.
+    /// The rule matches some topics of the subscription.
     Overlaps,
-    /// None does.
+    /// The rule matches no topic of the subscription.
     Apart,
 }
 
@@ -45,7 +44,7 @@ enum Level {
     /// `#`
     Rest,
     Text(Box<str>),
-    /// With `%u` or `%c` in it.
+    /// A level that contains `%u` or `%c`.
     Template(Box<[Piece]>),
 }
 
@@ -56,7 +55,7 @@ enum Piece {
     Client,
 }
 
-/// Why a text is no filter of a rule.
+/// Why a text is not a valid filter for a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PatternError {
     #[error("{0}")]
@@ -66,12 +65,12 @@ pub enum PatternError {
 }
 
 impl Pattern {
-    /// Reads a filter. `%u` and `%c` stand for the client's user name and client identifier; any other `%` is itself.
+    /// Parses a filter. `%u` and `%c` stand for the user name and the client identifier. Any other `%` is literal.
     pub fn parse(text: &str) -> Result<Self, PatternError> {
         Self::of_levels(text, Level::parse)
     }
 
-    /// Reads a filter as mosquitto 2.1 does: `%u` and `%c` count only where they are a whole level.
+    /// Parses a filter like Mosquitto 2.1: `%u` and `%c` are placeholders only if they are a whole level.
     pub fn whole_levels(text: &str) -> Result<Self, PatternError> {
         Self::of_levels(text, |level| match level {
             "%u" | "%c" => Level::parse(level),
@@ -79,7 +78,7 @@ impl Pattern {
         })
     }
 
-    /// Reads a filter in which every `%` is itself.
+    /// Parses a filter without placeholders.
     pub fn literal(text: &str) -> Result<Self, PatternError> {
         Self::of_levels(text, Level::literal)
     }
@@ -99,7 +98,7 @@ impl Pattern {
         })
     }
 
-    /// The filter for one client; none where it has no effect.
+    /// Binds the placeholders to a client. Returns `None` if the filter has no effect for this client.
     pub fn filled<'a>(&'a self, subject: &'a Subject, effect: Effect) -> Option<Filled<'a>> {
         let mut levels = Cow::Borrowed(&*self.levels);
         if self.is_template {
@@ -116,7 +115,7 @@ impl Pattern {
         Some(Filled { levels, subject })
     }
 
-    /// Its levels where values have slashes in them.
+    /// Substitutes the placeholders and splits the result into levels. Needed when a value contains slashes.
     fn spelled_out(&self, subject: &Subject) -> Vec<Level> {
         let mut levels = Vec::with_capacity(self.levels.len());
         for level in &self.levels {
@@ -132,12 +131,12 @@ impl Pattern {
     }
 }
 
-/// Whether the values of a level span several levels; none where they leave the filter without effect. Takes no look at the
-/// values themselves, as a client may make them long.
+/// Returns whether the substituted values span several levels, or `None` if they disable the filter. Uses the cached traits
+/// instead of scanning the values, because a client can make them long.
 fn check(pieces: &[Piece], subject: &Subject, effect: Effect, is_first: bool) -> Option<bool> {
     let mut slash = false;
     for piece in pieces {
-        // A client without a user name lacks one.
+        // An anonymous client has no value for `%u`.
         let (_, traits) = piece.value(subject)?;
         if traits.wildcard {
             return None;
@@ -168,7 +167,7 @@ impl Piece {
 }
 
 impl Filled<'_> {
-    /// Whether a name belongs to it, as with the filter of a subscription.
+    /// Whether the topic name matches, by the same rules as for a subscription.
     pub fn matches(&self, name: &TopicName) -> bool {
         // [MQTT-4.7.2-1]
         if name.starts_with_dollar() && self.starts_with_wildcard() {
@@ -186,7 +185,7 @@ impl Filled<'_> {
         theirs.next().is_none()
     }
 
-    /// How it lies to the filter of a subscription.
+    /// Compares this filter with a subscription's filter.
     pub fn relation(&self, filter: &TopicFilter) -> Relation {
         if self.covers(filter) {
             Relation::Covers
@@ -205,7 +204,7 @@ impl Filled<'_> {
         let mut theirs = spread(filter);
         for level in self.spread() {
             match (level, theirs.next()) {
-                // With its parent.
+                // `#` also matches the parent level.
                 (Level::Rest, _) => return true,
                 (Level::One, Some(their)) if their != "#" => {}
                 (level, Some(their)) if self.is_text(level, their) => {}
@@ -235,7 +234,7 @@ impl Filled<'_> {
         }
     }
 
-    /// Its levels, spread as those of [`spread`].
+    /// The levels of this filter, normalised as in [`spread`].
     fn spread(&self) -> impl Iterator<Item = &Level> {
         let is_parentless = match &*self.levels {
             [Level::Rest] => true,
@@ -250,7 +249,7 @@ impl Filled<'_> {
         head.iter().chain(one).chain(tail)
     }
 
-    /// Whether a level is this text, which is no wildcard.
+    /// Whether `level` equals `their` after substitution. Always false for a wildcard level.
     fn is_text(&self, level: &Level, their: &str) -> bool {
         match level {
             Level::One | Level::Rest => false,
@@ -282,8 +281,8 @@ impl Filled<'_> {
     }
 }
 
-/// The levels of a filter, `#` and `/#` as `+/#` and `/+/#`: their parent would be the name without a character, which is
-/// none, so the same names belong to them.
+/// The levels of a filter, with `#` and `/#` normalised to `+/#` and `/+/#`. These match the same topics, because the parent
+/// would be the empty topic name, which is invalid.
 fn spread(filter: &TopicFilter) -> impl Iterator<Item = &str> {
     let spread = match filter.as_str() {
         "#" => "+/#",

@@ -1,4 +1,4 @@
-//! What a publisher may, and its memory of it: publishers repeat topics.
+//! Caches the publish decisions of a connection, because publishers repeat topics.
 
 use std::sync::Arc;
 
@@ -9,14 +9,14 @@ use hashbrown::HashMap;
 
 use super::{Acl, Subject};
 
-/// Topics that a connection remembers; past it the memory is emptied.
+/// The maximum number of cached topics per connection. A full cache is cleared.
 const TOPICS_MAX: usize = 64;
 
 /// The rights of one connection.
 #[derive(Debug)]
 pub struct Rights {
     subject: Arc<Subject>,
-    /// The rules that made the decisions.
+    /// The generation of the rules that made the cached decisions.
     generation: u32,
     publishes: HashMap<TopicName, Decisions, RandomState>,
 }
@@ -37,12 +37,12 @@ impl Rights {
         }
     }
 
-    /// Whose they are.
+    /// The client that has these rights.
     pub fn subject(&self) -> &Subject {
         &self.subject
     }
 
-    /// Whether the client may publish this, from memory where the rules are still the same.
+    /// Whether the client may publish this message. Uses the cache unless the rules have changed.
     pub fn may_publish(&mut self, acl: &Acl, topic: &TopicName, qos: QoS, retain: bool) -> bool {
         let bit = 1 << (2 * (qos as u8) + u8::from(retain));
         if self.generation == acl.generation()

@@ -1,5 +1,5 @@
-//! The rules in force, and what they say: the first rule that fits decides, and where none does the default. Pure; nothing
-//! here reads a file or knows a session.
+//! Evaluates ACL rules. The first matching rule decides; if none matches, the default applies. This module is pure: it reads no
+//! files and knows no sessions.
 
 mod refusal;
 
@@ -20,28 +20,28 @@ use crate::config::acl::Effect;
 /// One rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// What the log says where it refuses.
+    /// Identifies the rule in the log when it denies a request.
     pub refusal: Refusal,
     pub effect: Effect,
     pub who: Who,
     pub action: Action,
-    /// Which client identifiers a rule about [`Action::Connect`] means; none = all.
+    /// The client identifiers that an [`Action::Connect`] rule matches. `None` matches all.
     pub clients: Option<Box<[Identifier]>>,
-    /// None = every topic, also the broker's own.
+    /// `None` matches every topic, including `$` topics.
     pub topics: Option<Box<[Pattern]>>,
     pub qos: QosSet,
-    /// Means publishes with, or without, RETAIN, and no subscription.
+    /// If set, the rule matches only publishes with this RETAIN flag, and no subscriptions.
     pub retain: Option<bool>,
 }
 
-/// What a rule is about.
+/// The operation that a rule applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     Publish,
     Subscribe,
-    /// Both.
+    /// Publish and subscribe.
     All,
-    /// To use a client identifier.
+    /// Connect with a given client identifier.
     Connect,
 }
 
@@ -49,21 +49,21 @@ pub enum Action {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QosSet(u8);
 
-/// What becomes of a subscription to more than what is allowed.
+/// How to treat a subscription that is wider than the allowed topics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wide {
-    /// It is refused, unless a rule that allows covers it wholly.
+    /// Reject the subscription, unless an allow rule covers all of it.
     Refused,
-    /// It is granted, and gives what is allowed of it, if anything is.
+    /// Grant the subscription, but deliver only the allowed topics, if any.
     Narrowed,
 }
 
 /// How much of a subscription is granted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Granted {
-    /// All of it: no delivery needs to be judged.
+    /// All topics are allowed, so deliveries need no check.
     Whole,
-    /// Some of it, or nothing: each delivery is judged.
+    /// Some or all topics may be denied, so each delivery is checked.
     Partly,
 }
 
@@ -73,21 +73,21 @@ pub struct Rules {
     rules: Box<[Rule]>,
     default: Effect,
     wide: Wide,
-    /// Places of the rules for one user name or one client, each in order; there may be very many.
+    /// Sorted indices of the rules for one exact user name or client identifier. There may be very many such rules.
     by_user: Index,
     by_client: Index,
-    /// Places of all others.
+    /// Indices of all other rules.
     others: Vec<u32>,
-    /// Which rules of this node these are, from 1.
+    /// The version of the rules on this node, starting at 1.
     generation: u32,
-    /// Lines of their file that may not mean what they say.
+    /// Warnings about lines that may not work as intended.
     doubts: Vec<Problem>,
 }
 
 type Index = HashMap<Box<str>, Vec<u32>, RandomState>;
 
 impl Rules {
-    /// Rules that are not in force yet.
+    /// Builds a rule set that is not active yet.
     pub fn new(rules: Vec<Rule>, default: Effect, wide: Wide) -> Self {
         let (mut by_user, mut by_client) = (Index::default(), Index::default());
         let mut others = Vec::new();
@@ -115,33 +115,33 @@ impl Rules {
         }
     }
 
-    /// The same rules, with what is to be said of their file.
+    /// Attaches the warnings about the ACL file.
     pub(super) fn doubted(self, doubts: Vec<Problem>) -> Self {
         Self { doubts, ..self }
     }
 
-    /// What is to be said of their file: the first few lines that may not mean what they say.
+    /// Warnings about the first few lines that may not work as intended.
     pub fn doubts(&self) -> &[Problem] {
         &self.doubts
     }
 
-    /// Whether some are for users.
+    /// Whether any rule has a condition on a non-empty user name.
     pub fn name_users(&self) -> bool {
         let is_for_users = |rule: &Rule| matches!(rule.who.user, Some(User::Named(_)));
         self.rules.iter().any(is_for_users)
     }
 
-    /// The same rules, as those of this number.
+    /// Sets the generation.
     pub(super) fn numbered(self, generation: u32) -> Self {
         Self { generation, ..self }
     }
 
-    /// Which rules of this node these are, from 1.
+    /// The version of the rules on this node, starting at 1.
     pub fn generation(&self) -> u32 {
         self.generation
     }
 
-    /// How many there are.
+    /// The number of rules.
     pub fn len(&self) -> usize {
         self.rules.len()
     }
@@ -151,13 +151,13 @@ impl Rules {
         self.rules.is_empty()
     }
 
-    /// Whether a client may connect under its identifier; it may where no rule is about that, whatever the default is.
+    /// Whether a client may use its identifier. True if no connect rule matches, regardless of the default.
     pub fn may_connect(&self, who: &Subject) -> bool {
         self.of_connects(who)
             .is_none_or(|rule| rule.effect == Effect::Allow)
     }
 
-    /// Whether a client may publish this, also as its will.
+    /// Whether a client may publish this message. Also used for wills.
     pub fn may_publish(&self, who: &Subject, topic: &TopicName, qos: QoS, retain: bool) -> bool {
         self.of_publishes(who, topic, (qos, retain))
             .map_or(self.default, |rule| rule.effect)
@@ -171,7 +171,7 @@ impl Rules {
         decides.map_or(self.default, |rule| rule.effect) == Effect::Allow
     }
 
-    /// The highest QoS, up to that of the subscription, at which a message may be delivered.
+    /// The highest QoS at which a message may be delivered, up to the subscription's QoS `max`.
     pub fn received_qos(&self, who: &Subject, topic: &TopicName, max: QoS) -> Option<QoS> {
         [QoS::ExactlyOnce, QoS::AtLeastOnce, QoS::AtMostOnce]
             .into_iter()
@@ -179,10 +179,10 @@ impl Rules {
             .find(|qos| self.may_receive(who, topic, *qos))
     }
 
-    /// Judges a subscription, a shared one by its filter: the first rule one of whose filters covers it wholly decides. None =
-    /// it is refused.
+    /// Checks a subscription; a shared subscription is checked by its filter. The first rule with a filter that covers the whole
+    /// subscription decides. Returns `None` if the subscription is rejected.
     pub fn granted(&self, who: &Subject, filter: &TopicFilter, qos: QoS) -> Option<Granted> {
-        // Whether a rule before the one that decides denies a part of it.
+        // Whether a rule before the deciding rule denies part of the subscription.
         let mut denied = false;
         let mut decision = self.default;
         for rule in self.of_subscriptions(who, qos) {

@@ -1,4 +1,4 @@
-//! Who asks, and the patterns that say whom a rule means.
+//! The client that a check is about, and the conditions by which a rule selects clients.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -11,38 +11,38 @@ use smallvec::SmallVec;
 /// A client, as rules see it.
 #[derive(Debug)]
 pub struct Subject {
-    /// Proven; an anonymous client has none, whatever it says.
+    /// The authenticated user name. `None` for an anonymous client, even if its CONNECT has a name.
     pub username: Option<Arc<str>>,
     pub client: ClientId,
-    /// Where it comes from; none over a unix socket.
+    /// The peer address. `None` on a unix socket.
     pub ip: Option<IpAddr>,
     user_traits: Traits,
     client_traits: Traits,
-    /// Which rules mean it; the first few are worth remembering, as a client may make its name long and ask often.
+    /// Caches which rules apply to this client, because a client can choose a long name and cause many checks.
     meant: Mutex<Meant>,
 }
 
-/// What of a name matters where it stands for `%u` or `%c`; looked at once.
+/// The properties of a name that matter when it replaces `%u` or `%c`. Computed once.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Traits {
-    /// It has a `/`.
+    /// The name contains `/`.
     pub slash: bool,
-    /// It has a `+` or a `#`: no name of a topic has.
+    /// The name contains `+` or `#`, so it cannot be part of a topic name.
     pub wildcard: bool,
 }
 
-/// The places of the rules that mean a client.
+/// The cached indices of the rules that apply to a client.
 #[derive(Debug, Default)]
 struct Meant {
-    /// Of the rules; 0 = none are remembered.
+    /// The generation of the cached rules, or 0 if nothing is cached.
     generation: u32,
     places: Option<Arc<[u32]>>,
 }
 
-/// Rules that mean one client and are remembered for it; where there are more, they are looked for each time.
+/// The maximum number of cached rules per client. If more rules apply, every check searches for them again.
 const MEANT_MAX: usize = 64;
 
-/// Whom a rule means: all that is given has to fit.
+/// Selects the clients of a rule. All given conditions must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Who {
     pub user: Option<User>,
@@ -52,35 +52,35 @@ pub struct Who {
     pub ip: Option<Network>,
 }
 
-/// A user name as a rule gives it.
+/// A rule's condition on the user name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum User {
-    /// Clients without one.
+    /// Clients without a user name.
     Nobody,
-    /// Clients with one that fits.
+    /// Clients with a matching user name.
     Named(Glob),
 }
 
-/// A text, or one with `*` for any characters and `?` for any one.
+/// A text pattern. `*` matches any number of characters, and `?` matches one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Glob {
     Exact(Box<str>),
-    /// What stands between its stars; without a star one piece, that has a `?`.
+    /// The pieces between the stars. A pattern without a star has one piece.
     Wild(Box<[Piece]>),
 }
 
-/// A text in which [`ANY`] fits any one character.
+/// A text in which [`ANY`] matches any single character.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
     text: Box<str>,
-    /// Whether there is one in it.
+    /// Whether `text` contains `ANY`.
     is_wild: bool,
 }
 
-/// What a `?` becomes: no name has this character [MQTT-1.5.4-2], so a `?` in the name of a user stands for itself.
+/// The internal form of the wildcard `?`. No name contains U+0000 [MQTT-1.5.4-2], so a `?` in a user name stays literal.
 const ANY: char = '\0';
 
-/// An address, or all that begin with the same bits.
+/// An IP address or a CIDR network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Network {
     address: IpAddr,
@@ -105,17 +105,17 @@ impl Subject {
         }
     }
 
-    /// The user name, if there is one, for a topic.
+    /// The value for `%u`, if the client has a user name.
     pub(super) fn user_value(&self) -> Option<(&str, Traits)> {
         Some((self.username.as_deref()?, self.user_traits))
     }
 
-    /// The client identifier, for a topic.
+    /// The value for `%c`.
     pub(super) fn client_value(&self) -> (&str, Traits) {
         (self.client.as_str(), self.client_traits)
     }
 
-    /// The places of the rules that mean it, from memory where those are the rules of this generation.
+    /// The indices of the rules that apply to this client. Calls `find` unless they are cached for `generation`.
     pub(super) fn meant_by(
         &self,
         generation: u32,
@@ -155,7 +155,7 @@ impl Traits {
 }
 
 impl Who {
-    /// Whether a client is meant.
+    /// Whether the client matches all conditions.
     pub fn includes(&self, subject: &Subject) -> bool {
         let name = subject.username.as_deref();
         let user = match &self.user {
@@ -185,13 +185,13 @@ impl Glob {
         }
     }
 
-    /// A text in which `%u` stands for a user name, whatever that has in it.
+    /// Builds a glob with `%u` replaced by `user`. Wildcards in `user` stay literal.
     pub fn with_user(text: &str, user: &str) -> Self {
         let piece = |text: &str| Piece::new(text).with_user(user);
         Self::Wild(text.split('*').map(piece).collect())
     }
 
-    /// The one text that fits, if there is only one.
+    /// The literal text, if the glob is exact.
     pub fn exact(&self) -> Option<&str> {
         match self {
             Self::Exact(text) => Some(text),
@@ -199,7 +199,7 @@ impl Glob {
         }
     }
 
-    /// Whether the whole of `text` fits. Linear in it, as clients choose their names, but where a `?` stands behind a star.
+    /// Whether all of `text` matches. Clients choose their names, so this takes linear time, unless a `?` follows a star.
     pub fn matches(&self, text: &str) -> bool {
         let pieces = match self {
             Self::Exact(exact) => return **exact == *text,
@@ -210,7 +210,7 @@ impl Glob {
             [only] => only.strip(text) == Some(""),
             [first, between @ .., last] => {
                 let rest = first.strip(text);
-                // The first place will do: what is left for the others is longest then.
+                // No backtracking is needed: the first match leaves the most text for the remaining pieces.
                 let rest = between.iter().fold(rest, |rest, piece| piece.find(rest?));
                 rest.is_some_and(|rest| last.ends(rest))
             }
@@ -233,7 +233,7 @@ impl Piece {
         }
     }
 
-    /// What follows it at the begin of `text`.
+    /// Matches this piece at the start of `text` and returns the rest.
     fn strip<'a>(&self, text: &'a str) -> Option<&'a str> {
         if !self.is_wild {
             return text.strip_prefix(&*self.text);
@@ -248,7 +248,7 @@ impl Piece {
         Some(rest.as_str())
     }
 
-    /// What follows the first place where it stands.
+    /// Finds the first match of this piece and returns the text after it.
     fn find<'a>(&self, text: &'a str) -> Option<&'a str> {
         if !self.is_wild {
             let at = text.find(&*self.text)?;
@@ -258,7 +258,7 @@ impl Piece {
         places.find_map(|(at, _)| self.strip(&text[at..]))
     }
 
-    /// Whether `text` ends with it.
+    /// Whether `text` ends with this piece.
     fn ends(&self, text: &str) -> bool {
         if !self.is_wild {
             return text.ends_with(&*self.text);
@@ -271,7 +271,7 @@ impl Piece {
 }
 
 impl Network {
-    /// Whether an address belongs to it. An IPv4 address in IPv6 clothes is the IPv4 one.
+    /// Whether `ip` is in this network. An IPv4-mapped IPv6 address counts as IPv4.
     pub fn contains(self, ip: IpAddr) -> bool {
         let differ = match (self.address, ip.to_canonical()) {
             (IpAddr::V4(ours), IpAddr::V4(theirs)) => {
@@ -280,7 +280,7 @@ impl Network {
             (IpAddr::V6(ours), IpAddr::V6(theirs)) => ours.to_bits() ^ theirs.to_bits(),
             _ => return false,
         };
-        // Of the 128 bits the first ones count; a shift by all of them is none.
+        // Compare only the first `prefix` bits. For prefix 0, the shift by 128 gives `None` and every address matches.
         differ
             .checked_shr(128 - u32::from(self.prefix))
             .is_none_or(|differ| differ == 0)

@@ -1,11 +1,11 @@
-//! Clients that wait for their turn, and who of them is next. Pure: it knows no clock, no task and no password.
+//! A fair queue of clients that wait for password verification. It is pure: no clock, no tasks, no passwords.
 //!
-//! Turns go by address, by user name, and to the newest client, one after the other. By address means: to the address whose last turn
-//! is the longest ago, and there to the newest client; the same for names. So whoever sends many wrong passwords mostly
-//! waits for itself: others have another address, or another name behind the same one.
+//! Turns rotate between three policies: by address, by user name, and newest client. "By address" picks the least recently served
+//! address, and then its newest client. "By user name" works the same way. A sender of many wrong passwords therefore mostly
+//! delays itself, because other clients have a different address or at least a different name.
 //!
-//! Where more come than can be served, nothing tells the right ones apart, and some have to give up. The newest first means
-//! that the others are served at once. The oldest first would mean that all wait until they are about to give up.
+//! Under overload, legitimate clients may look like the rest, and some must time out. With newest first, the remaining clients
+//! are served immediately. With oldest first, every client would wait until just before its timeout.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,19 +13,19 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use hashbrown::HashMap;
 
-/// For so many turns it is remembered whose they were: half a minute of work on one core.
+/// How many past turns count for fairness: half a minute of work on one core.
 const REMEMBERED_TURNS: u64 = 1_000;
 
-/// What turns go by.
+/// A key by which turns are shared fairly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Key {
-    /// As [`network`] gives it.
+    /// An address as returned by [`network`].
     Address(IpAddr),
-    /// The keyed hash of a user name: a name may have 64 KiB.
+    /// The keyed hash of a user name. The name itself can be 64 KiB long.
     User(u64),
 }
 
-/// The address as far as it belongs to one client: the networks of IPv6 that are given to one have 64 bits.
+/// The part of an address that identifies one client. For IPv6 this is the /64 prefix, because a client gets a whole /64.
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
@@ -33,7 +33,6 @@ pub fn network(address: IpAddr) -> IpAddr {
     }
 }
 
-/// One that waits.
 #[derive(Debug)]
 struct Waiting<T> {
     /// Address and name.
@@ -41,14 +40,14 @@ struct Waiting<T> {
     client: T,
 }
 
-/// All who wait.
+/// The waiting clients.
 #[derive(Debug)]
 pub struct Queue<T> {
-    /// By arrival. The few thousand that there may be are searched for each turn, which takes far less time than the turn.
+    /// By arrival number. Each turn scans up to a few thousand entries, which is much faster than one verification.
     waiting: BTreeMap<u64, Waiting<T>>,
-    /// How many wait from each address. One from which nobody waits has no entry.
+    /// The number of waiting clients per address. Entries are removed at zero.
     crowds: HashMap<Key, u64, foldhash::quality::RandomState>,
-    /// The last turn of an address or name, as long as it is remembered.
+    /// The number of the last turn of each recently served address and name.
     last_turns: HashMap<Key, u64, foldhash::quality::RandomState>,
     arrivals: u64,
     turns: u64,
@@ -67,12 +66,12 @@ impl<T> Default for Queue<T> {
 }
 
 impl<T> Queue<T> {
-    /// How many wait.
+    /// The number of waiting clients.
     pub fn len(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Takes one more. Returns its number.
+    /// Adds a client and returns its arrival number.
     pub fn join(&mut self, address: Key, user: Key, client: T) -> u64 {
         self.arrivals += 1;
         *self.crowds.entry(address).or_default() += 1;
@@ -81,7 +80,7 @@ impl<T> Queue<T> {
         self.arrivals
     }
 
-    /// One waits no more.
+    /// Removes the client with this arrival number.
     pub fn leave(&mut self, number: u64) -> Option<T> {
         let one = self.waiting.remove(&number)?;
         if let Some(crowd) = self.crowds.get_mut(&one.keys[0]) {
@@ -93,9 +92,9 @@ impl<T> Queue<T> {
         Some(one.client)
     }
 
-    /// Whose turn it is.
+    /// Removes and returns the client that gets the next turn.
     pub fn next(&mut self) -> Option<T> {
-        // Each third turn goes by no key. So nobody can be kept out by ever new addresses and names.
+        // Every third turn ignores the keys, so a stream of new addresses and names cannot starve a known client.
         let by = (self.turns % 3) as usize;
         let last_turn = |one: &Waiting<T>| self.last_turns.get(one.keys.get(by)?);
         let next = self.waiting.iter();
@@ -109,7 +108,7 @@ impl<T> Queue<T> {
         self.leave(number)
     }
 
-    /// Takes out the client that has waited the longest at the address from which most wait.
+    /// Evicts the oldest client of the busiest address.
     pub fn give_way(&mut self) -> Option<T> {
         let busiest = Key::Address(self.busiest_address()?.0);
         let mut waiting = self.waiting.iter();
@@ -117,7 +116,7 @@ impl<T> Queue<T> {
         self.leave(number)
     }
 
-    /// Takes out all who wait with this name.
+    /// Removes and returns all clients with this user name.
     pub fn take_user(&mut self, user: Key) -> Vec<T> {
         let all = self.waiting.iter();
         let numbers = all.filter(|(_, one)| one.keys[1] == user);
@@ -126,7 +125,7 @@ impl<T> Queue<T> {
         taken.collect()
     }
 
-    /// Where most of them are, and how many that is.
+    /// The address with the most waiting clients, and their count.
     pub fn busiest_address(&self) -> Option<(IpAddr, u64)> {
         match self.crowds.iter().max_by_key(|(_, crowd)| **crowd)? {
             (Key::Address(address), crowd) => Some((*address, *crowd)),
@@ -158,7 +157,7 @@ mod tests {
         }
     }
 
-    /// 500 wait, and then one more comes.
+    /// A queue of 500 clients with wrong passwords.
     fn crowded(who: impl Fn(u64) -> (Key, Key)) -> Queue<&'static str> {
         let mut queue = Queue::default();
         for number in 0..500 {
@@ -184,7 +183,7 @@ mod tests {
             let mut queue = crowd;
             queue.next();
             queue.join(others.0, others.1, "right");
-            // Some who came with it.
+            // More wrong logins arrive right after it.
             for number in 0..3 {
                 queue.join(address(1), Key::User(number), "wrong");
             }
@@ -193,9 +192,9 @@ mod tests {
         }
     }
 
-    /// What share of honest first logins is served within a second, and before they give up, while wrong ones come from address 1:
-    /// so many each second, with one name or each with its own. The honest ones have a name each, and come from address 1
-    /// or from others. One verification takes 25 ms.
+    /// Simulates `flood` wrong logins per second from address 1, with one shared name or a name each. Legitimate first logins
+    /// have a name each and come from address 1 or from other addresses. One verification takes 25 ms. Returns the shares of
+    /// legitimate logins that are served within a second, and before their timeout.
     fn served(flood: u32, own_names: bool, same_address: bool) -> (f64, f64) {
         const PATIENCE_MS: u64 = 5_000;
         let mut random = StdRng::seed_from_u64(1);
@@ -238,9 +237,9 @@ mod tests {
             (100, true, false, 0.98),
             (100, false, false, 0.98),
             (100, false, true, 0.98),
-            // Of 105 logins each second 40 are served, whoever they are.
+            // Only 40 of the 105 logins per second are served, and the queue cannot tell them apart.
             (100, true, true, 0.33),
-            // More than have a place.
+            // These floods overflow the queue.
             (2_000, true, false, 0.98),
             (2_000, false, true, 0.98),
         ] {
@@ -248,7 +247,7 @@ mod tests {
             let case = format!("{flood}/s, own names: {own_names}, same address: {same_address}");
             let shares = format!("{case}: {soon:.2} soon, {in_time:.2} in time");
             assert!(soon >= least, "{shares}");
-            // A turn for one that is about to give up is of no use to anyone.
+            // Turns must not be wasted on clients that are about to time out.
             assert!(in_time - soon < 0.02, "{shares}");
         }
     }

@@ -1,4 +1,4 @@
-//! Filters of rules against text and against sets of names.
+//! Tests rule filters against plain text substitution and against the sets of topics that they match.
 
 #![allow(clippy::unwrap_used)]
 
@@ -129,7 +129,7 @@ fn filter() -> impl Strategy<Value = String> {
     })
 }
 
-/// Every text of up to so many levels out of these, but for the empty one.
+/// All non-empty topics or filters with up to `depth` levels taken from `levels`.
 fn texts(levels: &[&str], depth: usize) -> Vec<String> {
     let mut longest: Vec<String> = levels.iter().map(|&level| level.into()).collect();
     let mut all = longest.clone();
@@ -146,7 +146,7 @@ fn texts(levels: &[&str], depth: usize) -> Vec<String> {
     all
 }
 
-/// What the head of this module says, by text: the filter with the name put in, where it may be put in.
+/// A reference model of the documented behaviour: replaces `%c` as plain text if the client's name permits it.
 fn naive(pattern: &str, client: &str, effect: Effect) -> Option<Pattern> {
     let odd = client.contains(['+', '#'])
         || effect == Effect::Allow
@@ -182,7 +182,7 @@ proptest! {
 
 #[test]
 fn relations_are_those_of_the_sets_of_names() {
-    // With a word that no filter has.
+    // "other" is a level that appears in no filter.
     let names = texts(&["a", "$s", "", "other"], 5);
     let names: Vec<_> = names
         .iter()

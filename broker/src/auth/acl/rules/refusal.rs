@@ -1,4 +1,4 @@
-//! Which rule refuses, for the log.
+//! Finds the rule that denied a request, for the log.
 
 use std::fmt;
 
@@ -7,16 +7,16 @@ use flotte_mqtt::topic::{TopicFilter, TopicName};
 
 use super::{Relation, Rules, Subject};
 
-/// What refuses a client something.
+/// The cause of a denial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// A rule, by its place in the file, from 1.
+    /// A rule in Flotte's format, by its position in the file, starting at 1.
     Rule(usize),
-    /// A rule of Mosquitto's files, by its line, from 1.
+    /// A rule in Mosquitto's format, by its line number, starting at 1.
     Line(usize),
-    /// Patterns of Mosquitto's files give nothing to such a user name or client identifier.
+    /// The user name or client identifier contains `+` or `#`, so Mosquitto patterns grant nothing.
     Wildcard,
-    /// No rule fits.
+    /// No rule matches.
     Default,
 }
 
@@ -32,13 +32,13 @@ impl fmt::Display for Refusal {
 }
 
 impl Rules {
-    /// What decides about a CONNECT.
+    /// Why a CONNECT was denied.
     pub fn refusal_to_connect(&self, who: &Subject) -> Refusal {
         let decides = self.of_connects(who);
         decides.map_or(Refusal::Default, |rule| rule.refusal)
     }
 
-    /// What decides about a publish.
+    /// Why a publish was denied.
     pub fn refusal_to_publish(
         &self,
         who: &Subject,
@@ -49,14 +49,14 @@ impl Rules {
         decides.map_or(Refusal::Default, |rule| rule.refusal)
     }
 
-    /// What decides about a delivery that is refused at any QoS.
+    /// Why a delivery was denied at every QoS.
     pub fn refusal_to_receive(&self, who: &Subject, topic: &TopicName) -> Refusal {
         let mut rules = self.of_subscriptions(who, QoS::AtMostOnce);
         let decides = rules.find(|rule| rule.matches(topic, who));
         decides.map_or(Refusal::Default, |rule| rule.refusal)
     }
 
-    /// What decides about a subscription.
+    /// Why a subscription was denied.
     pub fn refusal_to_subscribe(&self, who: &Subject, filter: &TopicFilter, qos: QoS) -> Refusal {
         let mut rules = self.of_subscriptions(who, qos);
         let decides = rules.find(|rule| rule.relation(filter, who) == Relation::Covers);

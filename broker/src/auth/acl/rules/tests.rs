@@ -1,4 +1,4 @@
-//! The rules against the text of the documentation, and against a naive model that knows neither index nor relation.
+//! Tests the rules against the documented behaviour, and against a naive model without an index.
 
 #![allow(clippy::unwrap_used)]
 
@@ -185,7 +185,7 @@ fn a_rule_without_topics_means_every_topic() {
     );
 }
 
-/// What the documentation says, without index: by user and client, in order.
+/// The reference model: selects a client's rules in order, without an index.
 fn naive<'a>(rules: &'a [Rule], who: &Subject, action: Action) -> Vec<&'a Rule> {
     let mine =
         |rule: &&Rule| rule.who.includes(who) && (rule.action == action || rule.action == All);
@@ -253,7 +253,7 @@ proptest! {
             let allowed = covering.map_or(default, |rule| rule.effect) == Allow;
             let answer = granted(&rules, &who, filter);
             prop_assert_eq!(answer.is_some(), allowed);
-            // What is granted wholly needs no look at deliveries.
+            // A wholly granted subscription must be safe without delivery checks.
             if answer == Some(Granted::Whole) {
                 for topic in topics.iter().filter(inside) {
                     prop_assert!(receives(&rules, &who, topic), "{} {}", filter, topic);
