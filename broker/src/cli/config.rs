@@ -1,4 +1,4 @@
-//! `flotte config check | show | default`: what a configuration says, without starting anything.
+//! `flotte config check | show | default | reference`: checks or prints a configuration without starting a node.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -16,24 +16,24 @@ use crate::transport::Layering;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Tell everything that is wrong with a file, together with the environment, and with the files that it names; or "ok".
+    /// Check a configuration file, the environment and the referenced files. Prints all errors, or "ok".
     Check {
-        /// The file; none: the environment alone.
+        /// The configuration file. Default: use only the environment.
         #[arg(env = FILE_VARIABLE, value_parser = a_file())]
         file: Option<PathBuf>,
-        /// Do not look at the files that it names: they are on another machine.
+        /// Do not check the referenced files, for example because they are on another machine.
         #[arg(long)]
         no_files: bool,
     },
     /// Print every effective value and where it comes from.
     Show {
-        /// The file; none: the environment alone.
+        /// The configuration file. Default: use only the environment.
         #[arg(env = FILE_VARIABLE, value_parser = a_file())]
         file: Option<PathBuf>,
     },
     /// Print every key with a comment and its default.
     Default {
-        /// The file to make; none: stdout.
+        /// The file to create. Default: stdout.
         file: Option<PathBuf>,
     },
     /// Print the manual page of all keys, in Markdown.
@@ -41,7 +41,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Does it.
+    /// Runs the subcommand.
     pub fn run(self) -> Exit {
         match self {
             Self::Check { file, no_files } => check(file, no_files),

@@ -1,4 +1,4 @@
-//! With what the process ends. The codes are part of the product: scripts and tests rely on them.
+//! Exit codes. They are part of the public interface: scripts and tests rely on them.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -9,26 +9,26 @@ use std::process::ExitCode;
 pub enum Exit {
     /// Done.
     Done = 0,
-    /// The cluster, or the broker, said no.
+    /// The cluster or the broker rejected the request.
     Refused = 1,
-    /// The command line makes no sense.
+    /// The command line is invalid.
     Usage = 2,
-    /// `sub -W` waited in vain.
+    /// `sub -W` timed out.
     TimedOut = 27,
     /// The configuration is wrong or not safe.
     BadConfiguration = 64,
-    /// Nobody answers there.
+    /// The broker or node cannot be reached.
     Unreachable = 69,
-    /// A port is taken or not allowed.
+    /// A port is in use, or binding it is not permitted.
     CannotBind = 71,
     /// The data directory is locked, foreign or corrupt.
     DataDirectory = 73,
-    /// The disk failed: what was written may not be there.
+    /// The disk failed, so written data may be lost.
     DiskFailed = 74,
 }
 
 impl Exit {
-    /// All of them.
+    /// All exit codes.
     pub const ALL: &[Self] = &[
         Self::Done,
         Self::Refused,
@@ -41,12 +41,12 @@ impl Exit {
         Self::DiskFailed,
     ];
 
-    /// The code that the process ends with.
+    /// The numeric exit code.
     pub const fn code(self) -> u8 {
         self as u8
     }
 
-    /// What a process meant that ended with `code`.
+    /// The variant for a numeric exit code, if the code is known.
     pub fn from_code(code: i32) -> Option<Self> {
         Self::ALL
             .iter()
@@ -61,9 +61,9 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// An error that ends a command: it is shown, and the process ends with its code.
+/// An error that ends a command. It is printed, and the process exits with its code.
 pub trait Failure: fmt::Display {
-    /// The code that the process ends with.
+    /// The exit code for this error.
     fn exit(&self) -> Exit;
 }
 

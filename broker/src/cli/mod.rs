@@ -34,7 +34,7 @@ enum Command {
     Dev(dev::Arguments),
     /// Publish messages.
     Pub(client::PubArguments),
-    /// Subscribe to topics and print what comes.
+    /// Subscribe to topics and print the messages.
     Sub(client::SubArguments),
     /// Find out what a broker loses while you kill its nodes.
     Verify(verify::Arguments),
@@ -43,12 +43,12 @@ enum Command {
     /// Check, show or write a configuration.
     #[command(subcommand)]
     Config(config::Command),
-    /// Ask a running node, or change something there.
+    /// Inspect or control a running node.
     Ctl(ctl::Arguments),
 }
 
 impl Cli {
-    /// Runs the command and tells what went wrong.
+    /// Runs the command and prints any error.
     pub fn run(self) -> Exit {
         match self.command {
             Command::Serve(arguments) => arguments.run(),
@@ -70,7 +70,7 @@ fn reported(result: Result<Exit, impl Failure>) -> Exit {
     })
 }
 
-/// What a command ends with after it wrote its result.
+/// Maps the result of writing a command's output to an exit code.
 fn written(result: io::Result<()>) -> Exit {
     match result {
         Ok(()) => Exit::Done,

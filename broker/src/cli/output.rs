@@ -1,4 +1,4 @@
-//! What commands write: results to stdout, everything else to stderr. A reader that has gone away is no error.
+//! Command output: results go to stdout, everything else to stderr. Commands do not treat a closed pipe as a failure.
 
 use std::fmt;
 use std::io::{self, IsTerminal as _, Write as _};
@@ -17,7 +17,7 @@ pub fn print_bytes(bytes: &[u8]) -> io::Result<()> {
     out.flush()
 }
 
-/// Writes what a message holds to stdout: as it is for programs and files, as text for a terminal, which would obey it.
+/// Writes a payload to stdout. Pipes and files get the raw bytes. A terminal would interpret them, so it gets escaped text.
 pub fn print_payload(payload: &[u8]) -> io::Result<()> {
     match io::stdout().is_terminal() {
         true => print(&visible::payload(payload)),
@@ -25,7 +25,7 @@ pub fn print_payload(payload: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Tells whoever runs the command, on one line; lost where nobody listens.
+/// Prints one line for the user to stderr. Write errors are ignored.
 pub fn tell(message: impl fmt::Display) {
     let _ = writeln!(io::stderr().lock(), "{}", Visible(message));
 }

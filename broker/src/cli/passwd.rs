@@ -1,5 +1,5 @@
-//! `flotte passwd FILE USER`: adds, changes or deletes a user of a password file. The file is replaced as a whole or not at all;
-//! lines of others stay as they are.
+//! `flotte passwd FILE USER`: adds, changes or deletes a user in a password file. The file is replaced atomically, and all other
+//! lines stay unchanged.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _, Write as _};
@@ -19,9 +19,9 @@ const PASSWORD_BYTES_MAX: u64 = 65_535;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// The password file; made, readable by its owner only, where there is none.
+    /// The password file. A missing file is created, readable only by its owner.
     file: PathBuf,
-    /// The user to add or change. The password is asked for, or is one line of stdin.
+    /// The user to add or change. The password is read from a prompt, or as one line of stdin.
     user: String,
     /// Delete the user.
     #[arg(short = 'D', long)]
@@ -63,7 +63,7 @@ impl Failure for PasswdError {
 }
 
 impl Arguments {
-    /// Does it.
+    /// Adds, changes or deletes the user.
     pub fn run(self) -> Result<Exit, PasswdError> {
         let user = self.user;
         let is_trimmed = user.trim() == user;
@@ -84,7 +84,7 @@ impl Arguments {
             tell(format_args!("{user} is deleted"));
             return Ok(Exit::Done);
         }
-        // One that cannot be changed is told before a password is asked for.
+        // Report an unreadable file before prompting for the password.
         PasswordFile::read(&self.file)?;
         let hash = hash_new(read_password(&user)?.as_bytes())
             .map_err(|error| PasswdError::Hash(error.to_string()))?;
@@ -96,7 +96,7 @@ impl Arguments {
     }
 }
 
-/// Asks twice where a person sits; otherwise takes one line.
+/// Prompts twice on a terminal. Otherwise reads one line of stdin.
 fn read_password(user: &str) -> Result<String, PasswdError> {
     let stdin = io::stdin();
     let password = if stdin.is_terminal() {
@@ -122,9 +122,9 @@ fn read_password(user: &str) -> Result<String, PasswdError> {
     }
 }
 
-/// The file as it was found.
+/// The password file before the change.
 struct PasswordFile {
-    /// Where it really is: a link stays a link.
+    /// The resolved path, so that replacing the file keeps a symlink intact.
     path: PathBuf,
     text: String,
     /// Mode, owner and group; `None` when there is no file yet.
@@ -132,7 +132,7 @@ struct PasswordFile {
 }
 
 impl PasswordFile {
-    /// Nobody else changes it by this command while the lock is held. That is on its directory, as the file is replaced.
+    /// Locks out other `flotte passwd` runs and reads the file. The lock is on the directory, because the file gets replaced.
     fn locked(path: &Path) -> Result<(File, Self), PasswdError> {
         let failed = |source| PasswdError::File {
             path: path.to_owned(),
@@ -172,7 +172,7 @@ impl PasswordFile {
         }
     }
 
-    /// The text with the user's line added, or changed where it stands.
+    /// The text with the user's line appended, or replaced in place.
     fn with(&self, user: &str, hash: &str) -> (String, &'static str) {
         let line = format!("{user}:{hash}");
         let mut lines: Vec<&str> = self.text.lines().collect();
@@ -200,7 +200,7 @@ impl PasswordFile {
         found.then(|| lines.iter().flat_map(|line| [line, "\n"]).collect())
     }
 
-    /// Puts `text` in the place of the file: all of it, or nothing.
+    /// Atomically replaces the file with `text`.
     fn replace(&self, text: &str) -> Result<(), PasswdError> {
         let failed = |source| PasswdError::File {
             path: self.path.clone(),
@@ -219,7 +219,7 @@ impl PasswordFile {
             .write(&temporary, text)
             .and_then(|()| std::fs::rename(&temporary, &self.path));
         if let Err(error) = replaced {
-            // Nothing else can be done about it; the error that counts is the first.
+            // The cleanup is best effort. Report the original error.
             let _ = std::fs::remove_file(&temporary);
             return Err(failed(error));
         }
@@ -229,14 +229,14 @@ impl PasswordFile {
     }
 
     fn write(&self, path: &Path, text: &str) -> io::Result<()> {
-        // Until it has its owner and mode nobody else may read it.
+        // Keep the file private until its owner and mode are set.
         let mut file = OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(0o600)
             .open(path)?;
         if let Some(metadata) = &self.metadata {
-            // Changed by root, it must stay readable for the broker.
+            // Keep the owner, so the broker can still read a file that root has changed.
             if (metadata.uid(), metadata.gid()) != (file.metadata()?.uid(), file.metadata()?.gid())
             {
                 std::os::unix::fs::fchown(&file, Some(metadata.uid()), Some(metadata.gid()))?;

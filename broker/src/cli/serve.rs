@@ -11,12 +11,12 @@ use super::output::tell;
 use crate::config::{Config, FILE_VARIABLE, Flag, Loaded, Raw, Sources};
 use crate::log;
 
-/// Lets a variable be empty, which clap refuses for a path.
+/// A path parser that accepts an empty variable. Clap's own path parser rejects it.
 pub fn a_file() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
 }
 
-/// Set by `flotte dev` to its process id: a node whose `dev` dies ends, too.
+/// `flotte dev` sets this variable to its pid, so that its nodes exit when it dies.
 pub const DEV_PARENT_VARIABLE: &str = "FLOTTE_DEV_PARENT";
 
 #[derive(Debug, Default, Args)]
@@ -42,19 +42,19 @@ pub struct Arguments {
     /// How other nodes reach this one.
     #[arg(long, value_name = "HOST:PORT")]
     pub cluster_advertise: Option<String>,
-    /// A node to ask at the start; may be repeated.
+    /// A node to contact at startup; may be repeated.
     #[arg(long, value_name = "HOST:PORT")]
     pub join: Vec<String>,
-    /// A name whose addresses are the nodes to ask, or one with SRV records, as _flotte._tcp.example.
+    /// A DNS name that resolves to the nodes to contact, or an SRV name such as _flotte._tcp.example.
     #[arg(long, value_name = "HOST:PORT")]
     pub discover_dns: Option<String>,
-    /// How many nodes make the first cluster.
+    /// How many nodes found the cluster.
     #[arg(long, value_name = "N")]
     pub bootstrap_expect: Option<String>,
     /// The address of the admin port.
     #[arg(long, value_name = "ADDR:PORT")]
     pub admin_bind: Option<String>,
-    /// Take clients without a user name, on every listener.
+    /// Accept clients without a user name, unless a listener's own setting forbids it.
     #[arg(long)]
     pub allow_anonymous: bool,
     /// text or json.
@@ -66,10 +66,10 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Runs a node until it is told to end.
+    /// Runs a node until it is stopped.
     pub fn run(self) -> Exit {
         if !follow_dev_parent() {
-            // The parent was gone before this node could follow it.
+            // `flotte dev` has already exited.
             return Exit::Done;
         }
         let sources = self.sources();
@@ -90,7 +90,7 @@ impl Arguments {
         run_node(loaded, sources, log)
     }
 
-    /// Flags over the environment of this process over the file.
+    /// The configuration sources. Flags override the environment, and the environment overrides the file.
     pub fn sources(self) -> Sources {
         let sources = Sources::with_file(self.config.clone());
         Sources {
@@ -151,7 +151,7 @@ fn run_node(loaded: Loaded, sources: Sources, log: log::Handle) -> Exit {
     crate::node::run(loaded, sources, log)
 }
 
-/// Tells every error of a configuration.
+/// Prints all configuration errors.
 pub fn refused(errors: &[impl std::fmt::Display]) -> Exit {
     for error in errors {
         tell(format_args!("flotte: {error}"));
@@ -159,7 +159,7 @@ pub fn refused(errors: &[impl std::fmt::Display]) -> Exit {
     Exit::BadConfiguration
 }
 
-/// Makes a node that `flotte dev` started end when `dev` dies, however it dies. False when it is dead already.
+/// If `flotte dev` started this node, requests SIGTERM when `dev` dies for any reason. Returns false if `dev` is already dead.
 fn follow_dev_parent() -> bool {
     let Some(parent) = std::env::var(DEV_PARENT_VARIABLE)
         .ok()
@@ -174,7 +174,7 @@ fn follow_dev_parent() -> bool {
         ));
         return true;
     }
-    // It may have died before the line above took effect.
+    // The parent may have died before the death signal was set.
     getppid() == Some(parent)
 }
 

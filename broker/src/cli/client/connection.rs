@@ -1,5 +1,5 @@
-//! A client's connection: packets in and out, and keep alive. What is queued is written and what has come is read by the same
-//! call, so that a broker that waits to be read is never waited for.
+//! A client connection: packet IO and keep alive. One call both reads and writes, so the client cannot deadlock with a broker
+//! that waits for it to read.
 
 use std::future::poll_fn;
 use std::io;
@@ -19,41 +19,39 @@ use super::options::ConnectOptions;
 use super::{ClientError, Said, tls};
 use crate::transport::{Broken, Socket, Stream};
 
-/// How long the broker has for the connection and its CONNACK, and for an answer to a ping.
+/// The timeout for connecting up to the CONNACK, and for a PINGRESP.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the end of a connection may take.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The largest packet of MQTT.
 const PACKET_BYTES_MAX: usize = 268_435_460;
-/// Room that is made before a read.
+/// The minimum buffer space reserved before a read.
 const READ_BYTES: usize = 16 * 1024;
-/// Where nothing is due.
+/// Stands for "no deadline".
 const FAR_AWAY: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// An open connection, whose CONNECT the broker has taken.
+/// An open connection whose CONNECT the broker has accepted.
 #[derive(Debug)]
 pub struct Connection {
     socket: Socket,
     version: Version,
     decoder: Decoder,
-    /// Read and not decoded yet; at most one packet and a read.
+    /// Received bytes that are not decoded yet: at most one packet plus one read.
     input: BytesMut,
-    /// Encoded and not written yet; bounded by those who queue, see [`Connection::is_congested`].
+    /// Encoded bytes that are not written yet. Callers limit the size with [`Connection::is_congested`].
     output: BytesMut,
     keep_alive: Option<Duration>,
     last_write: Instant,
-    /// When the ping was sent that is not answered yet.
+    /// When the pending PINGREQ was sent.
     ping: Option<Instant>,
-    /// What the broker said it takes.
     limits: Limits,
-    /// Whether it had a session of this client.
+    /// The Session Present flag of the CONNACK.
     session_present: bool,
 }
 
-/// What the broker takes.
+/// The limits that the broker announced in its CONNACK.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// How many QoS 1 and 2 messages may be under way to it.
+    /// How many QoS 1 and 2 messages may be in flight to the broker.
     pub receive_maximum: u16,
     /// The largest packet.
     pub packet_bytes: usize,
@@ -62,12 +60,12 @@ pub struct Limits {
 }
 
 impl Connection {
-    /// Connects and introduces itself.
+    /// Connects, sends CONNECT and waits for the CONNACK.
     pub async fn open(options: &ConnectOptions, kind: &str) -> Result<Self, ClientError> {
         Self::open_with(options, options.connect(kind)?).await
     }
 
-    /// Connects with this first packet.
+    /// Like `open`, with the given CONNECT packet.
     pub async fn open_with(
         options: &ConnectOptions,
         connect: Connect,
@@ -148,7 +146,7 @@ impl Connection {
         self.keep_alive = (keep_alive_s > 0).then(|| Duration::from_secs(u64::from(keep_alive_s)));
     }
 
-    /// What the broker takes.
+    /// The broker's limits.
     pub fn limits(&self) -> Limits {
         self.limits
     }
@@ -158,12 +156,12 @@ impl Connection {
         self.session_present
     }
 
-    /// The version that is spoken.
+    /// The MQTT version of the connection.
     pub fn version(&self) -> Version {
         self.version
     }
 
-    /// Takes a packet to be written by [`exchange`](Self::exchange).
+    /// Queues a packet. [`exchange`](Self::exchange) writes it.
     pub fn queue(&mut self, packet: &Packet) -> Result<(), ClientError> {
         if encoded_len(packet, self.version) > self.limits.packet_bytes {
             return Err(ClientError::NotTaken(
@@ -173,7 +171,7 @@ impl Connection {
         Ok(encode(packet, self.version, &mut self.output)?)
     }
 
-    /// Whether so much waits to be written that nothing more should be queued.
+    /// Whether the write buffer is so full that the caller should stop queueing.
     pub fn is_congested(&self) -> bool {
         self.output.len() >= 64 * 1024
     }
@@ -183,7 +181,7 @@ impl Connection {
         self.output.is_empty()
     }
 
-    /// The next packet that has come already.
+    /// Decodes the next packet from the read buffer, without waiting.
     pub fn next_packet(&mut self) -> Result<Option<Packet>, ClientError> {
         loop {
             match self.decoder.decode(&mut self.input)? {
@@ -196,7 +194,7 @@ impl Connection {
         }
     }
 
-    /// The next packet, waited for.
+    /// Waits for the next packet.
     async fn receive(&mut self) -> Result<Packet, ClientError> {
         loop {
             match self.next_packet()? {
@@ -206,8 +204,7 @@ impl Connection {
         }
     }
 
-    /// Moves bytes once, in or out, whatever is possible first; pings when that is due. Nothing is lost when it is given up
-    /// half-way.
+    /// Reads or writes once, whichever is possible first, or queues a ping if one is due. Cancel safe.
     pub async fn exchange(&mut self) -> Result<(), ClientError> {
         let due = self.due();
         self.input.reserve(
@@ -255,28 +252,28 @@ impl Connection {
         Ok(())
     }
 
-    /// Says good-bye, and waits a little until the broker has read it.
+    /// Sends DISCONNECT and waits briefly until the broker has read it.
     pub async fn close(mut self) -> Result<(), ClientError> {
         self.queue(&Packet::Disconnect(Disconnect::new(
             ReasonCode::NORMAL_DISCONNECTION,
         )))?;
         let closed = timeout(CLOSE_TIMEOUT, async {
             self.flush().await?;
-            // What has come meanwhile is read: closing over it would reset the connection, and what the broker has not
-            // read yet would be lost.
+            // Drain the input first. Closing a socket with unread data resets the connection, and the broker would lose the data
+            // that it has not read yet.
             self.socket.close(&[]);
             self.socket.linger().await;
             Ok(())
         });
         match closed.await {
             Err(_) => Ok(()),
-            // A broker that is faster to end has the right to.
+            // The broker may close the connection first.
             Ok(Err(ClientError::Lost(_))) => Ok(()),
             Ok(result) => result,
         }
     }
 
-    /// When keep alive has something to do next.
+    /// When the next ping is due, or when the pending ping times out.
     fn due(&self) -> Instant {
         match (self.ping, self.keep_alive) {
             (Some(sent), _) => sent + ANSWER_TIMEOUT,
@@ -299,7 +296,7 @@ async fn dial(options: &ConnectOptions) -> io::Result<Stream> {
         return UnixStream::connect(path).await.map(Stream::Unix);
     }
     let stream = TcpStream::connect((options.host.as_str(), options.port)).await?;
-    // Small packets shall not wait for each other; where that cannot be had the client works all the same.
+    // Send small packets without delay. The client still works if this option fails.
     let _ = stream.set_nodelay(true);
     Ok(Stream::Tcp(stream))
 }

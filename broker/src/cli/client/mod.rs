@@ -1,4 +1,4 @@
-//! `flotte pub` and `flotte sub`: small clients with mosquitto's letters, for people and scripts, towards any broker.
+//! `flotte pub` and `flotte sub`: small clients for any broker, with the same short options as Mosquitto's clients.
 
 pub(super) mod connection;
 pub(super) mod options;
@@ -64,12 +64,12 @@ pub enum ClientError {
     Output(#[source] io::Error),
 }
 
-/// A reason code with what the broker said about it.
+/// A reason code with the broker's reason string.
 #[derive(Debug)]
 pub struct Said {
     pub reason: ReasonCode,
     pub text: Option<String>,
-    /// Where to go instead.
+    /// The server that the broker redirects to.
     pub server: Option<String>,
 }
 
@@ -121,7 +121,7 @@ pub(super) fn block_on<F: Future<Output = Result<Exit, ClientError>>>(
         .build()
         .map_err(ClientError::Setup)?;
     let result = runtime.block_on(client);
-    // Whatever still blocks, as a read of stdin, ends with the process.
+    // Do not wait for blocked work, such as a read of stdin. It ends with the process.
     runtime.shutdown_background();
     match result {
         // `flotte sub ... | head` is not a failure.

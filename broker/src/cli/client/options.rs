@@ -1,4 +1,4 @@
-//! What `pub` and `sub` have in common on the command line, and the CONNECT that comes of it.
+//! The command line options that `pub` and `sub` share, and the CONNECT packet built from them.
 
 use std::ffi::OsString;
 use std::io;
@@ -15,7 +15,7 @@ use flotte_mqtt::{ByteStr, QoS, Version};
 use super::ClientError;
 use crate::text_file;
 
-/// Where the password is looked for last.
+/// Supplies the password if no option does.
 const PASSWORD_VARIABLE: &str = "FLOTTE_PASSWORD";
 /// The longest password of MQTT, and its line end.
 const PASSWORD_FILE_BYTES_MAX: u64 = 65_535 + 2;
@@ -31,16 +31,16 @@ pub struct ConnectOptions {
     /// The broker's port.
     #[arg(short, long, value_name = "PORT", default_value_t = 1883)]
     pub port: u16,
-    /// The client identifier; a random one where none is given.
+    /// The client identifier. Default: a random identifier.
     #[arg(short, long, value_name = "ID")]
     pub id: Option<String>,
-    /// Keep the session after the end, and take up the one that was kept; needs -i.
+    /// Resume the previous session, and keep the session after disconnecting. Needs -i.
     #[arg(short = 'c', long)]
     pub disable_clean_session: bool,
     /// The version of MQTT: 31, 311 or 5.
     #[arg(short = 'V', long, value_name = "VERSION", default_value = "311", value_parser = parse_version)]
     pub protocol_version: Version,
-    /// Say something at least this often, in seconds; 0: never.
+    /// The keep alive interval in seconds; 0 turns it off.
     #[arg(short, long, value_name = "SECONDS", default_value_t = 60)]
     pub keepalive: u16,
     #[command(flatten)]
@@ -50,28 +50,28 @@ pub struct ConnectOptions {
     pub unix: Option<PathBuf>,
 }
 
-/// In whose name to connect, and through what.
+/// Credentials and transport options.
 #[derive(Debug, Clone, Args)]
 pub struct Access {
     /// The user name.
     #[arg(short, long, value_name = "NAME")]
     pub username: Option<String>,
-    /// The password. Other users of this machine can see it: better --pw-file or the variable FLOTTE_PASSWORD, which counts with -u.
+    /// The password. Other users of this machine can see it, so prefer --pw-file or FLOTTE_PASSWORD (used only with -u).
     #[arg(short = 'P', long = "pw", value_name = "PASSWORD")]
     pub password: Option<String>,
     /// A file whose only line is the password.
     #[arg(long, value_name = "FILE", conflicts_with = "password")]
     pub pw_file: Option<PathBuf>,
-    /// Connect with TLS; the file holds who signs the broker's certificate.
+    /// Connect with TLS, and trust the CA certificates in this file.
     #[arg(long, value_name = "FILE")]
     pub cafile: Option<PathBuf>,
-    /// The certificate that is shown to the broker.
+    /// The client certificate to present to the broker.
     #[arg(long, value_name = "FILE", requires = "key")]
     pub cert: Option<PathBuf>,
-    /// The key of that certificate.
+    /// The private key of the client certificate.
     #[arg(long, value_name = "FILE", requires = "cert")]
     pub key: Option<PathBuf>,
-    /// Connect with TLS, and believe whatever certificate the broker shows.
+    /// Connect with TLS, but do not verify the broker's certificate.
     #[arg(long)]
     pub insecure: bool,
     /// Connect through a WebSocket, path /mqtt.
@@ -80,7 +80,7 @@ pub struct Access {
 }
 
 impl ConnectOptions {
-    /// What leads to this broker, with a random client identifier.
+    /// Default options for this broker, with a random client identifier.
     pub fn new(host: String, port: u16, access: Access) -> Self {
         Self {
             help: None,
@@ -95,7 +95,7 @@ impl ConnectOptions {
         }
     }
 
-    /// Refuses what contradicts itself.
+    /// Rejects invalid combinations of options.
     pub fn check(&self) -> Result<(), ClientError> {
         if self.disable_clean_session && self.id.is_none() {
             return Err(ClientError::Usage(
@@ -105,7 +105,7 @@ impl ConnectOptions {
         self.access.check(self.protocol_version)
     }
 
-    /// The first packet.
+    /// Builds the CONNECT packet.
     pub fn connect(&self, kind: &str) -> Result<Connect, ClientError> {
         let text = |what, text: &str| {
             ByteStr::try_from(text).map_err(|source| ClientError::Text { what, source })
@@ -139,7 +139,7 @@ impl ConnectOptions {
         })
     }
 
-    /// The broker, for people.
+    /// The broker's address, for display.
     pub fn address(&self) -> String {
         if let Some(path) = &self.unix {
             format!("unix:{}", path.display())
@@ -157,7 +157,7 @@ impl Access {
         self.cafile.is_some() || self.cert.is_some() || self.insecure
     }
 
-    /// Refuses what no client of this version may send.
+    /// Rejects credentials that this MQTT version does not allow.
     pub fn check(&self, version: Version) -> Result<(), ClientError> {
         // [MQTT-3.1.2-22] of 3.1.1; 5.0 allows it.
         let has_password = self.password.is_some() || self.pw_file.is_some();
@@ -167,7 +167,7 @@ impl Access {
         Ok(())
     }
 
-    /// The password, wherever it is; `variable` is that of the environment. Blocks where it reads a file.
+    /// The password from -P, from --pw-file or from `variable` (the environment), in this order. Reading the file blocks.
     fn password(&self, variable: Option<OsString>) -> Result<Option<Bytes>, ClientError> {
         if let Some(password) = &self.password {
             return Ok(Some(Bytes::copy_from_slice(password.as_bytes())));
@@ -175,7 +175,7 @@ impl Access {
         if let Some(path) = &self.pw_file {
             return read_password(path).map(Some);
         }
-        // It may be set for all commands of a shell, also for those that need none.
+        // Ignore the variable without a user name: a shell may export it for commands that need no password.
         let variable = variable.filter(|value| !value.is_empty() && self.username.is_some());
         Ok(variable.map(|value| Bytes::from(value.into_vec())))
     }
@@ -193,7 +193,7 @@ fn read_password(path: &Path) -> Result<Bytes, ClientError> {
     Ok(Bytes::copy_from_slice(password.as_bytes()))
 }
 
-/// 31, 311 or 5, also as mosquitto spells them out.
+/// Parses 31, 311 or 5. Also accepts Mosquitto's spellings, such as mqttv311.
 pub fn parse_version(text: &str) -> Result<Version, String> {
     match text {
         "31" | "mqttv31" => Ok(Version::V3),

@@ -1,4 +1,4 @@
-//! `flotte pub`: publishes what its source gives, at any QoS, and ends when the broker has answered for all of it.
+//! `flotte pub`: publishes the messages of a source at any QoS, and exits when all acknowledgements have arrived.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use super::{ClientError, block_on};
 use crate::cli::Exit;
 use crate::cli::output::tell;
 
-/// How many QoS 1 and 2 messages are under way at most, also where the broker takes more.
+/// The maximum number of QoS 1 and 2 messages in flight, even if the broker accepts more.
 const IN_FLIGHT_MAX: u16 = 100;
 
 #[derive(Debug, Args)]
@@ -41,13 +41,13 @@ pub struct PubArguments {
     /// Send all of stdin as one message.
     #[arg(short = 's', long, group = "payload")]
     stdin_file: bool,
-    /// Send an empty message; with -r it clears what is retained.
+    /// Send an empty message. With -r, this deletes the retained message.
     #[arg(short, long, group = "payload")]
     null_message: bool,
     /// The quality of service: 0, 1 or 2.
     #[arg(short, long, value_name = "QOS", default_value = "0", value_parser = parse_qos)]
     qos: QoS,
-    /// Let the broker keep the message for those who subscribe later.
+    /// Ask the broker to retain the message for later subscribers.
     #[arg(short, long)]
     retain: bool,
 }
@@ -89,7 +89,7 @@ fn topic_name(text: &str) -> Result<ByteStr, ClientError> {
     })
 }
 
-/// What the broker still owes for a message.
+/// The next acknowledgement expected for a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Owed {
     /// PUBACK.
@@ -105,7 +105,7 @@ struct Publisher {
     topic: ByteStr,
     qos: QoS,
     retain: bool,
-    /// Messages under way; at most `window`.
+    /// Holds at most `window` messages.
     in_flight: HashMap<PacketId, Owed>,
     window: usize,
     /// The packet id that was used last.
@@ -193,7 +193,7 @@ impl Publisher {
         Ok(())
     }
 
-    /// The next id that is not under way; there is one, as fewer are under way than there are ids.
+    /// The next unused packet id. The loop ends because the window is smaller than the id space.
     fn free_id(&mut self) -> PacketId {
         loop {
             self.last_id = self.last_id.wrapping_add(1);
@@ -220,7 +220,7 @@ impl Publisher {
                 _ => Err(ClientError::Protocol("a PUBREC for nothing")),
             },
             Packet::PubComp(ack) => self.done(ack.packet_id, Owed::Completion, ReasonCode::Success),
-            // A kept session may have subscriptions: what comes for them is for another time, and is not acknowledged.
+            // A durable session may have subscriptions. Leave their messages unacknowledged for a later connection.
             Packet::Publish(_) | Packet::PubRel(_) => Ok(()),
             _ => Err(ClientError::Protocol("a packet that nobody asked for")),
         }

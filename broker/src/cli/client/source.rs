@@ -18,12 +18,12 @@ const LINES_AHEAD: usize = 64;
 pub enum Source {
     /// One message, until it is taken.
     Once(Option<Bytes>),
-    /// A message for each line of stdin. A thread reads them, as stdin cannot be waited for otherwise.
+    /// One message per line of stdin. A thread reads the lines, because reading stdin blocks.
     Lines(mpsc::Receiver<Result<Bytes, ClientError>>),
 }
 
 impl Source {
-    /// This very message.
+    /// The given text as one message.
     pub fn text(text: &str) -> Self {
         Self::Once(Some(Bytes::copy_from_slice(text.as_bytes())))
     }
@@ -49,7 +49,7 @@ impl Source {
         Self::Lines(lines)
     }
 
-    /// The next message; `None` after the last. Nothing is lost when it is given up half-way.
+    /// Returns the next message, or `None` after the last. Cancel safe.
     pub async fn next(&mut self) -> Option<Result<Bytes, ClientError>> {
         match self {
             Self::Once(message) => message.take().map(Ok),
@@ -94,7 +94,7 @@ fn read_lines(mut from: impl io::BufRead, to: &mpsc::Sender<Result<Bytes, Client
             Err(error) => Err(ClientError::Input("stdin".to_owned(), error)),
         };
         let last = item.is_err();
-        // Nobody listens any more when the client has ended.
+        // Sending fails when the client has finished.
         if to.blocking_send(item).is_err() || last {
             return;
         }

@@ -1,4 +1,4 @@
-//! `flotte sub`: subscribes and prints what comes, until it is told to end, has seen enough, or has waited too long.
+//! `flotte sub`: subscribes and prints messages until a signal, the message count or the timeout stops it.
 
 use std::collections::HashSet;
 use std::io::{self, IsTerminal as _};
@@ -21,9 +21,9 @@ use crate::cli::Exit;
 use crate::cli::output::{print_payload, tell};
 use crate::visible::Visible;
 
-/// How long the handshakes of the last messages may take once enough have come.
+/// The timeout for finishing pending handshakes after the message count is reached.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Where nothing limits the time.
+/// Stands for "no deadline".
 const FAR_AWAY: Duration = Duration::from_secs(365 * 24 * 3600);
 
 #[derive(Debug, Args)]
@@ -34,13 +34,13 @@ pub struct SubArguments {
     /// A topic filter; may be repeated.
     #[arg(short, long, required = true)]
     topic: Vec<String>,
-    /// The highest quality of service that is wanted: 0, 1 or 2.
+    /// The maximum quality of service to request: 0, 1 or 2.
     #[arg(short, long, value_name = "QOS", default_value = "0", value_parser = parse_qos)]
     qos: QoS,
-    /// End after so many messages.
+    /// Exit after this many messages.
     #[arg(short = 'C', value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// End after so many seconds, with 27.
+    /// Exit with code 27 after this many seconds.
     #[arg(short = 'W', value_name = "SECONDS", value_parser = parse_seconds)]
     timeout: Option<Duration>,
     /// Print the topic before each message.
@@ -102,7 +102,7 @@ fn topic_filter(text: &str) -> Result<ByteStr, ClientError> {
 
 struct Subscriber {
     connection: Connection,
-    /// What was asked for, until the broker has answered.
+    /// The requested filters, until the SUBACK arrives.
     asked: Vec<ByteStr>,
     /// How many more messages are to be printed; `None`: any number.
     remaining: Option<u64>,
@@ -137,7 +137,7 @@ impl Subscriber {
         self.connection.queue(&Packet::Subscribe(subscribe))
     }
 
-    /// Prints until enough has come, and ends the handshakes of what was printed.
+    /// Prints messages until the count is reached, then finishes their handshakes.
     async fn run(&mut self) -> Result<(), ClientError> {
         let mut finish_until = None;
         loop {
@@ -162,7 +162,7 @@ impl Subscriber {
             Packet::Publish(publish) => self.message(&publish),
             Packet::PubRel(release) => {
                 let known = self.unreleased.remove(&release.packet_id);
-                // After a restart of this client the broker may release what it does not know of.
+                // After this client restarts, the broker may release a packet id that the client does not know.
                 let reason = if known || self.connection.version() != Version::V5 {
                     ReasonCode::Success
                 } else {
@@ -181,7 +181,7 @@ impl Subscriber {
             .packet_id
             .is_some_and(|id| publish.qos == QoS::ExactlyOnce && self.unreleased.contains(&id));
         if !again {
-            // Enough: what is not acknowledged stays with the broker, for the next one if the session is kept.
+            // The count is reached. Do not acknowledge, so a durable session keeps the message for the next connection.
             if self.remaining == Some(0) {
                 return Ok(());
             }
@@ -201,7 +201,7 @@ impl Subscriber {
         }
     }
 
-    /// As mosquitto_sub does it; but no publisher gives orders to a terminal.
+    /// Prints like mosquitto_sub, but escapes control characters on a terminal, so a publisher cannot control it.
     fn print(&self, publish: &Publish) -> Result<(), ClientError> {
         let mut line = Vec::with_capacity(publish.topic.len() + publish.payload.len() + 2);
         if self.verbose {

@@ -1,4 +1,4 @@
-//! The clients against a broker played by the test, byte by byte.
+//! Tests the clients byte by byte against a mock broker.
 #![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;
@@ -15,12 +15,11 @@ enum Line {
     Sub(SubArguments),
 }
 
-/// Parses a command line and adds the address.
 fn parse(line: &str) -> Line {
     Line::try_parse_from(["flotte"].into_iter().chain(line.split(' '))).unwrap()
 }
 
-/// Runs a client against `address` on a thread of its own, as it brings its own runtime.
+/// Runs a client against `address`. It needs a separate thread because it creates its own runtime.
 fn start(line: &str, address: SocketAddr) -> tokio::task::JoinHandle<Result<Exit, ClientError>> {
     let line = parse(&format!("{line} -h 127.0.0.1 -p {}", address.port()));
     tokio::task::spawn_blocking(move || match line {
@@ -47,7 +46,7 @@ impl Broker {
         self.stream.write_all(bytes).await.unwrap();
     }
 
-    /// One packet, with its header; all here are shorter than 128 bytes.
+    /// Reads one packet with its header. All packets in these tests are shorter than 128 bytes.
     async fn read_packet(&mut self) -> Vec<u8> {
         let mut packet = vec![0; 2];
         self.stream.read_exact(&mut packet).await.unwrap();
@@ -150,10 +149,10 @@ async fn sub_answers_every_qos_and_ends_after_its_count() {
     broker.expect(&[0x40, 2, 0, 5]).await;
     broker.send(b"\x34\x06\x00\x01a\x00\x062").await;
     broker.expect(&[0x50, 2, 0, 6]).await;
-    // The same again: acknowledged, not counted.
+    // A duplicate is acknowledged but not counted.
     broker.send(b"\x3c\x06\x00\x01a\x00\x062").await;
     broker.expect(&[0x50, 2, 0, 6]).await;
-    // One too many: not acknowledged.
+    // A message beyond the count is not acknowledged.
     broker.send(b"\x32\x06\x00\x01a\x00\x073").await;
     broker.send(&[0x62, 2, 0, 6]).await;
     broker.expect(&[0x70, 2, 0, 6]).await;

@@ -1,4 +1,4 @@
-//! TLS of the clients: whom they trust and what they show.
+//! The TLS setup of the clients: trusted CAs and the client certificate.
 
 use std::io;
 use std::path::Path;
@@ -16,7 +16,7 @@ use super::options::ConnectOptions;
 use crate::text_file;
 use crate::transport::{self, Session};
 
-/// A session where the options ask for TLS, otherwise none.
+/// Creates a TLS session, or returns `None` if the options do not ask for TLS.
 pub fn session(options: &ConnectOptions) -> Result<Option<Session>, ClientError> {
     let access = &options.access;
     if !access.is_tls() {
@@ -99,7 +99,7 @@ fn setup(error: Error) -> ClientError {
     ClientError::Setup(io::Error::other(error))
 }
 
-/// Believes every certificate, for who asked for that.
+/// Accepts every server certificate. Used for `--insecure`.
 #[derive(Debug)]
 struct Anybody(Arc<CryptoProvider>);
 

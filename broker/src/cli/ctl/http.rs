@@ -1,4 +1,4 @@
-//! Questions to a node, one after the other, over HTTP: by the socket in its data directory, or to its admin port.
+//! A blocking HTTP client for the admin API. It uses the socket in a node's data directory, or the admin port.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,23 +17,23 @@ use crate::cli::{Exit, Failure};
 use crate::text_file;
 use crate::unix_socket;
 
-/// How long the node has for an answer.
+/// The default timeout of a request.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Who is asked where nothing else is said, and no socket answers.
+/// Used if no node is specified and the local socket is unreachable.
 const DEFAULT_URL: &str = "http://127.0.0.1:8080";
-/// The largest answer that is read.
+/// The size limit of a response body.
 const ANSWER_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// The largest file of a token, which is one line.
+/// The size limit of a token file, which has one line.
 const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Why a question has no answer.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CtlError {
     #[error("{url} cannot be reached: {reason}")]
     Unreachable { url: String, reason: String },
     #[error("{0}")]
     Refused(String),
-    /// There is no such thing.
+    /// The resource does not exist (404).
     #[error("{0}")]
     Unknown(String),
     #[error("{url} does not answer like a Flotte node: {reason}")]
@@ -57,14 +57,14 @@ impl Failure for CtlError {
     }
 }
 
-/// Which node is asked.
+/// The node to send requests to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Place {
-    /// The one with this admin port.
+    /// The node with this admin URL.
     Url(String),
-    /// The one that runs on this data directory, and no other.
+    /// The node that uses this data directory, without a fallback.
     DataDir(PathBuf),
-    /// The one that runs on this data directory, or else the one at the default address.
+    /// The node that uses this data directory, with the default URL as a fallback.
     Near(PathBuf),
 }
 
@@ -74,16 +74,16 @@ pub struct Api {
     agent: Agent,
     /// Without a slash at the end.
     url: String,
-    /// The socket that is asked; none = the URL is.
+    /// The unix socket to use. With `None`, requests go to `url`.
     socket: Option<PathBuf>,
-    /// Why the socket is not asked, where it comes first.
+    /// The socket's connection error, if the client fell back to the default URL.
     no_socket: Option<String>,
     /// The value of the header `Authorization`.
     authorization: Option<String>,
 }
 
 impl Api {
-    /// An API that has not been asked yet.
+    /// Creates a client. No request is sent yet.
     pub fn new(place: &Place, token_file: Option<&Path>) -> Result<Self, CtlError> {
         let authorization = token_file
             .map(read_token)
@@ -121,7 +121,7 @@ impl Api {
         }
     }
 
-    /// Whom it asks, for people.
+    /// The socket path or URL, for display.
     pub fn place(&self) -> String {
         match &self.socket {
             Some(path) => path.display().to_string(),
@@ -158,7 +158,7 @@ impl Api {
         self.post_within(path, body, ANSWER_TIMEOUT)
     }
 
-    /// The same, of what takes so long.
+    /// Like `post`, with `limit` as the timeout.
     pub fn post_within<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -192,7 +192,7 @@ impl Api {
         format!("{}/api/v1{path}", self.url)
     }
 
-    /// The text of a good answer; what the node says in a bad one.
+    /// Returns the body of a successful response. Any other status becomes an error with the node's explanation.
     fn answer(
         &self,
         answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
@@ -216,7 +216,7 @@ impl Api {
         })
     }
 
-    /// An answer, good or bad.
+    /// Reads the status and body of any response.
     fn read(
         &self,
         answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
@@ -241,7 +241,7 @@ impl Api {
         Ok((answer.status(), text))
     }
 
-    /// An answer that is none of a node.
+    /// Builds the error for a response that does not look like a Flotte node's.
     pub fn strange(&self, reason: &dyn std::fmt::Display) -> CtlError {
         CtlError::Strange {
             url: self.place(),
@@ -255,7 +255,7 @@ fn config() -> Config {
         .http_status_as_error(false)
         .timeout_global(Some(ANSWER_TIMEOUT))
         .max_redirects(0)
-        // The admin port is never behind the proxy of a browser.
+        // Ignore proxy settings: the admin port is never behind a forward proxy.
         .proxy(None)
         .user_agent(concat!("flotte/", env!("CARGO_PKG_VERSION")))
         .build()
@@ -291,10 +291,10 @@ fn read_token(path: &Path) -> Result<String, CtlError> {
     Ok(token.to_owned())
 }
 
-/// A client identifier as a segment of a path.
+/// Percent-encodes a text, such as a client identifier, as a URL path segment.
 pub fn path_segment(text: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte);
-    // A segment of dots alone would mean another path.
+    // Encode `.` and `..`, which would otherwise change the path.
     let dots = text.bytes().all(|byte| byte == b'.');
     text.bytes().fold(String::new(), |mut segment, byte| {
         if plain(byte) && !dots {

@@ -1,4 +1,4 @@
-//! `flotte ctl join`: asks a node to join another cluster, and waits until it has, or says what keeps it from that.
+//! `flotte ctl join`: asks a node to join another cluster. Waits until the node has joined, or reports why it has not.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +9,12 @@ use super::model::{Join, Joining, Status};
 use super::{pretty, write};
 use crate::cli::Exit;
 
-/// How long it may take: the node drains, starts again, and gets the log of the cluster.
+/// The timeout for the node to drain, restart and receive the cluster's log.
 const WAIT_MAX: Duration = Duration::from_secs(180);
-/// How often it is asked meanwhile.
+/// The polling interval.
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
-/// Asks for it and waits.
+/// Requests the join and waits for it to finish.
 pub(super) fn join(api: &Api, json: bool, address: String, force: bool) -> Result<Exit, CtlError> {
     let asked = Join { address, force };
     let answer: Value = api.post("/cluster/join", &json!(asked))?;
@@ -36,7 +36,7 @@ fn wait(api: &Api, joining: &Joining) -> Result<Status, CtlError> {
     let begin = Instant::now();
     let mut last = "it has not answered since".to_owned();
     while begin.elapsed() < WAIT_MAX {
-        // It does not answer while it starts again.
+        // The node is unreachable while it restarts.
         match api.get::<Status>("/status", &[]) {
             Ok(status) if status.cluster_id == joining.cluster_id && status.state == "up" => {
                 return Ok(status);

@@ -1,4 +1,4 @@
-//! `flotte ctl leave`: asks a member to leave and waits until it has, telling how far it is; or has it stay.
+//! `flotte ctl leave`: asks a member to leave and reports progress until it has left. `--stay` cancels the request.
 
 use std::time::{Duration, Instant};
 
@@ -10,16 +10,16 @@ use super::{pretty, write};
 use crate::cli::Exit;
 use crate::cli::output::tell;
 
-/// How often the node is asked meanwhile. One that has left answers for a second.
+/// The polling interval. A node keeps answering for one second after it has left.
 const ASK_EVERY: Duration = Duration::from_millis(200);
-/// How long it may not answer.
+/// How long the polled node may be unreachable.
 const SILENT_MAX: Duration = Duration::from_secs(5);
-/// How long a member that leaves may be down at least.
+/// The minimum time to wait for a leaving member that is down.
 const DOWN_MIN: Duration = Duration::from_secs(60);
-/// What a process ends with that Ctrl-C ended.
+/// The exit code after Ctrl-C.
 const INTERRUPTED: i32 = 130;
 
-/// Asks for it, and waits.
+/// Sends the request and waits for the result.
 pub(super) fn leave(
     api: &Api,
     json: bool,
@@ -55,12 +55,12 @@ pub(super) fn leave(
     Ok(Exit::Done)
 }
 
-/// How long a removal by force may take: twice a barrier (2 T and an election), and T until the lease of the node is over.
+/// The timeout of a forced removal: two barriers (each 2 T plus an election), and T for the node's lease to expire.
 pub(super) fn removal_max(status: &Status) -> Duration {
     ANSWER_TIMEOUT + longest_t(status) * 5
 }
 
-/// How long a member that leaves may be down: one that holds nothing any more is forgotten after five times T.
+/// How long to wait for a leaving member that is down. A member without replicas is forgotten after 5 T.
 fn down_max(status: &Status) -> Duration {
     DOWN_MIN.max(longest_t(status) * 6)
 }
@@ -71,17 +71,17 @@ fn longest_t(status: &Status) -> Duration {
     Duration::from_millis(longest.unwrap_or(0).into())
 }
 
-/// What a look at the cluster says of a member that was asked to leave.
+/// The state of a member that was asked to leave, according to one status response.
 #[derive(Debug, PartialEq, Eq)]
 enum Seen {
-    /// It is no member any more.
+    /// The node is no longer a member.
     Left,
-    /// It is a member, and not to leave.
+    /// The node is a member and is not marked as leaving.
     Stays,
-    /// How far it is, in words.
+    /// The node is leaving. Holds a progress message.
     Leaves(String),
     Down,
-    /// The node that answers knows of no members now.
+    /// The polled node is unreachable or knows no members at the moment.
     Nothing,
 }
 
@@ -113,7 +113,7 @@ fn wait(api: &Api, name: &str, down_max: Duration) -> Result<(), CtlError> {
     let mut told = String::new();
     let mut answered = Instant::now();
     let mut down_since = None;
-    // Right after it was asked, this node's replica may not know yet.
+    // Right after the request, the polled node's replica may not show the member as leaving yet.
     let mut was_leaving = false;
     loop {
         let seen = match api.get::<Status>("/status", &[]) {
@@ -160,13 +160,13 @@ fn wait(api: &Api, name: &str, down_max: Duration) -> Result<(), CtlError> {
     }
 }
 
-/// Ctrl-C ends the waiting, and whoever typed it is to know that it ends nothing else.
+/// On Ctrl-C, tells the user that only the wait has stopped and that the node is still leaving.
 fn tell_if_interrupted(name: String) {
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
-        // Without it Ctrl-C ends the process all the same, in silence.
+        // Without a runtime, Ctrl-C still ends the process, but without the message.
         let Ok(runtime) = runtime else { return };
         if runtime.block_on(tokio::signal::ctrl_c()).is_ok() {
             tell(format_args!(

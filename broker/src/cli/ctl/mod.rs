@@ -1,4 +1,4 @@
-//! `flotte ctl`: asks a running node, by its socket or its admin port, and shows the answer, for people or as JSON.
+//! `flotte ctl`: queries a running node through its socket or admin port, and prints the response as text or JSON.
 
 mod http;
 mod joining;
@@ -29,19 +29,19 @@ use super::output::{print, print_payload, tell};
 use crate::config::node;
 use crate::visible::{self, Visible};
 
-/// How many clients are asked for at once.
+/// The page size of list requests.
 const PAGE: &str = "500";
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// The admin port of a node; also FLOTTE_URL. Without it the socket in the data directory is asked (FLOTTE_NODE__DATA_DIR, or
-    /// else ./flotte-data), then http://127.0.0.1:8080.
+    /// The URL of a node's admin port; also FLOTTE_URL. Default: the socket in the data directory (FLOTTE_NODE__DATA_DIR, or else
+    /// ./flotte-data), then http://127.0.0.1:8080.
     #[arg(long, global = true)]
     url: Option<String>,
-    /// The data directory of the node that is asked, on this machine.
+    /// The data directory of the node to contact, on this machine.
     #[arg(long, global = true, value_name = "DIR", conflicts_with = "url")]
     data_dir: Option<PathBuf>,
-    /// A file with the token to show.
+    /// A file with the bearer token to send.
     #[arg(long, global = true, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// Print the answer as JSON.
@@ -55,18 +55,18 @@ pub struct Arguments {
 enum Command {
     /// The node, its cluster and its groups.
     Status,
-    /// Whether the node serves clients; ends with 1 where it does not, and says why. For health checks.
+    /// Check that the node serves clients. If not, print the reason and exit with 1. For health checks.
     Ready,
     /// The members of the cluster.
     Nodes,
-    /// The session groups: who leads each, how far its slowest replica is behind, and how much it keeps.
+    /// The session groups, each with its leader, the lag of its slowest replica, and its size.
     Groups,
     /// Clients and their sessions.
     Clients {
         #[command(subcommand)]
         command: Option<ClientsCommand>,
     },
-    /// What the cluster keeps of clients, connected or not; and its end.
+    /// List, show or purge the sessions of connected and offline clients.
     Sessions {
         #[command(subcommand)]
         command: Option<SessionsCommand>,
@@ -78,13 +78,13 @@ enum Command {
         /// A topic name, without wildcards.
         topic: String,
     },
-    /// Subscriptions of the sessions of the node that is asked.
+    /// The subscriptions of the sessions on the contacted node.
     Subscriptions {
-        /// Of this client only.
+        /// Show only the subscriptions of this client.
         #[arg(long, value_name = "ID")]
         client: Option<String>,
     },
-    /// Shared subscriptions whose messages wait in the cluster, and how many do: those with a member whose session outlives its connection.
+    /// The cluster-wide queues of shared subscriptions. A subscription has such a queue if a member has a durable session.
     Shares,
     /// Where messages go.
     Routes {
@@ -96,43 +96,42 @@ enum Command {
         #[command(subcommand)]
         command: Option<RetainedCommand>,
     },
-    /// Have the node, alone so far, join the cluster of another one: it sets its data aside and starts again. It ends when the node
-    /// is a member.
+    /// Make a single node join another cluster. The node sets its data aside and restarts. Waits until it is a member.
     Join {
-        /// host:port of a node of that cluster, its cluster port.
+        /// The host:port of the cluster port of any node in that cluster.
         address: String,
-        /// Also where that gives up retained messages and sessions.
+        /// Join even if the node loses retained messages and sessions.
         #[arg(long)]
         force: bool,
     },
-    /// Have a node leave the cluster: its replicas move to others first. It ends when the node has left; Ctrl-C ends the waiting only.
+    /// Make a node leave the cluster, after its replicas have moved. Waits until it has left; Ctrl-C stops only the wait.
     Leave {
-        /// Its name; none: the node that is asked.
+        /// The name of the node. Default: the contacted node.
         node: Option<String>,
-        /// Remove it at once, up or down. Refused where a group would lose its majority.
+        /// Remove this node immediately, whether it is up or down. Rejected if a group would lose its majority.
         #[arg(long, value_name = "NODE", conflicts_with_all = ["node", "stay"])]
         force: Option<String>,
-        /// It stays after all.
+        /// Cancel an earlier request to leave.
         #[arg(long)]
         stay: bool,
     },
-    /// Have the node send its clients to others and take no new ones.
+    /// Make the node redirect its clients to other nodes and reject new clients.
     Drain {
-        /// It ends then.
+        /// Stop the node after the drain.
         #[arg(long)]
         stop: bool,
-        /// Take that back: it takes clients again.
+        /// Cancel the drain, so the node accepts clients again.
         #[arg(long, conflicts_with = "stop")]
         undo: bool,
     },
-    /// Have nodes with too many clients send some to those with too few, until no two differ by a tenth. It ends when that is so, or
-    /// when it does not get better.
+    /// Move clients from busy nodes to less busy nodes. Waits until no two nodes differ by 10%, or until the balance stops
+    /// improving.
     Rebalance,
     /// Read certificates, users, rules and the log level again.
     Reload,
-    /// Log more or less, until the next reload.
+    /// Change the log level until the next reload.
     Log {
-        /// error, warn, info, debug or trace; or directives as warn,flotte=debug.
+        /// error, warn, info, debug or trace; or directives such as warn,flotte=debug.
         level: String,
     },
 }
@@ -146,7 +145,7 @@ enum ClientsCommand {
         /// The client identifier.
         id: String,
     },
-    /// End the connection of a client.
+    /// Disconnect a client.
     Kick {
         /// The client identifier.
         id: String,
@@ -164,25 +163,25 @@ enum RoutesCommand {
 
 #[derive(Debug, Subcommand)]
 enum RetainedCommand {
-    /// All of them, or those that match (the default).
+    /// List all retained messages, or those that match a filter (the default).
     List {
-        /// A topic filter; none: all but those of `$`.
+        /// A topic filter. Default: all topics that do not begin with `$`.
         filter: Option<String>,
     },
-    /// The payload of one, as it is.
+    /// Print the payload of a retained message.
     Get {
-        /// Its topic.
+        /// The topic of the message.
         topic: String,
     },
-    /// Removes one.
+    /// Delete a retained message.
     Delete {
-        /// Its topic.
+        /// The topic of the message.
         topic: String,
     },
 }
 
 impl Arguments {
-    /// Asks, and shows the answer.
+    /// Sends the request and prints the response.
     pub fn run(self) -> Result<Exit, CtlError> {
         let place = self.place(|variable| std::env::var_os(variable));
         let api = Api::new(&place, self.token_file.as_deref())?;
@@ -237,7 +236,7 @@ impl Arguments {
                 return leaving::leave(&api, self.json, node, force, stay);
             }
             Command::Drain { stop, undo } => {
-                // A node of an earlier version takes no field that it does not know.
+                // Older nodes reject unknown fields, so send `undo` only if it is set.
                 let asked = match undo {
                     true => json!({ "undo": true }),
                     false => json!({ "stop": stop }),
@@ -269,7 +268,7 @@ impl Arguments {
         Ok(Exit::Done)
     }
 
-    /// Flags go before the environment.
+    /// Selects the node to contact. Flags override the environment.
     fn place(&self, variable: impl Fn(&str) -> Option<OsString>) -> Place {
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
         let url = variable("FLOTTE_URL").map(|url| url.to_string_lossy().into_owned());
@@ -286,7 +285,7 @@ impl Arguments {
         }
     }
 
-    /// The answer to a question, as it came or as `show` puts it.
+    /// Gets `path` and formats the response as JSON or with `show`.
     fn answer<T: serde::de::DeserializeOwned>(
         &self,
         api: &Api,
@@ -296,7 +295,7 @@ impl Arguments {
         self.shown(api.get(path, &[])?, show)
     }
 
-    /// An answer as it came or as `show` puts it.
+    /// Formats a response as JSON or with `show`.
     fn shown<T: serde::de::DeserializeOwned>(
         &self,
         answer: Value,
@@ -314,7 +313,7 @@ impl Arguments {
     }
 }
 
-/// Ends with 0 only where the node serves clients.
+/// Exits with 0 only if the node serves clients.
 fn ready(api: &Api, json: bool) -> Result<Exit, CtlError> {
     let answer = api.ready()?;
     if json {
@@ -362,7 +361,7 @@ fn retained(api: &Api, json: bool, command: Option<RetainedCommand>) -> Result<E
     }
 }
 
-/// All pages. JSON comes as one list; people see each page as soon as it is there.
+/// Fetches all pages. JSON is printed as one list at the end; text is printed page by page.
 fn list<T: serde::de::DeserializeOwned>(
     api: &Api,
     json: bool,
@@ -386,7 +385,7 @@ fn list<T: serde::de::DeserializeOwned>(
             write(&show(&items.map_err(|error| api.strange(&error))?))?;
         }
         missing.extend(page.missing);
-        // A node that sends the same cursor again would be asked for ever.
+        // Stop on a repeated cursor, to avoid an endless loop.
         if page.next.is_none() || page.next == cursor {
             break;
         }
@@ -405,7 +404,7 @@ fn list<T: serde::de::DeserializeOwned>(
     Ok(Exit::Done)
 }
 
-/// An answer for people: many of its texts were chosen by clients.
+/// Escapes control characters in all string values, because clients choose many of them.
 fn readable(answer: Value) -> Value {
     match answer {
         Value::String(text) => Value::String(Visible(text).to_string()),

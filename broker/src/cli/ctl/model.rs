@@ -1,5 +1,5 @@
-//! What the admin API answers, as `ctl` reads it and the node writes it. Unknown fields are skipped, so that an older `ctl` can
-//! ask a newer node.
+//! The JSON types of the admin API, shared by `ctl` and the node. Unknown fields in query responses are ignored, so an older
+//! `ctl` can query a newer node.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ready {
     pub ready: bool,
-    /// Why it does not.
+    /// Why the node is not ready.
     pub reasons: Vec<String>,
 }
 
@@ -24,15 +24,15 @@ pub struct Status {
     pub nodes: Vec<Node>,
     /// The consensus groups of which this node has a replica.
     pub groups: Vec<Group>,
-    /// Connected to this node.
+    /// The number of clients connected to this node.
     pub clients: u64,
-    /// What all members understand; 0 = the node is of a version before these levels.
+    /// The feature level that all members support. 0 if the node's version has no feature levels.
     #[serde(default)]
     pub feature_level: u32,
-    /// What is said of other nodes is what this one heard last: it has no lease, and they may have gone on without it.
+    /// The data about other nodes may be stale: this node has no lease, and the cluster may have continued without it.
     #[serde(default)]
     pub may_be_old: bool,
-    /// What a person should look at.
+    /// Problems that need an operator's attention.
     #[serde(default)]
     pub problems: Vec<String>,
 }
@@ -55,79 +55,79 @@ pub struct Node {
     /// "up" or "down".
     pub state: String,
     pub incarnation: u64,
-    /// Where the other nodes reach it.
+    /// The address at which other nodes reach this member.
     pub address: String,
     /// Whether it leads the meta group.
     pub leader: bool,
     /// Whether it votes in the meta group.
     pub voter: bool,
-    /// Whether it is to leave.
+    /// Whether the member was asked to leave.
     #[serde(default)]
     pub leaving: bool,
-    /// Whether it sends its clients to others.
+    /// Whether the member redirects its clients to other nodes.
     #[serde(default)]
     pub draining: bool,
-    /// Whether the node that answers reaches it.
+    /// Whether the responding node can reach this member.
     #[serde(default = "yes")]
     pub reached: bool,
-    /// The highest feature level that its version knows, as it said when it last came up.
+    /// The highest feature level that the member supports, as reported when it last came up.
     #[serde(default)]
     pub feature_level: u32,
-    /// Its `cluster.node_down_after_ms`, as it said when it last came up; 0 = not yet.
+    /// The member's `cluster.node_down_after_ms`, as reported when it last came up. 0 if not reported yet.
     #[serde(default)]
     pub down_after_ms: u32,
-    /// Since when it is up or down, RFC 3339, UTC.
+    /// When `state` last changed, RFC 3339, UTC.
     #[serde(default)]
     pub since: Option<String>,
 }
 
-/// `POST /api/v1/cluster/leave`: a member is to leave.
+/// `POST /api/v1/cluster/leave`: asks a member to leave.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Leave {
-    /// Its name; unset: the node that is asked.
+    /// The member's name. Unset: the node that receives the request.
     #[serde(default)]
     pub node: Option<String>,
-    /// At once, up or down, whatever it holds.
+    /// Remove the member immediately, up or down, even if it holds replicas.
     #[serde(default)]
     pub force: bool,
-    /// It stays after all.
+    /// Cancel an earlier request to leave.
     #[serde(default)]
     pub stay: bool,
 }
 
-/// `POST /api/v1/cluster/join`: the node, alone so far, goes into another cluster.
+/// `POST /api/v1/cluster/join`: asks a single node to join another cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Join {
     /// host:port of a node of that cluster.
     pub address: String,
-    /// Also where retained messages and sessions are given up.
+    /// Join even if the node loses retained messages and sessions.
     #[serde(default)]
     pub force: bool,
 }
 
-/// The answer: it drains, starts again, and joins.
+/// The response to a join request. The node then drains, restarts and joins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joining {
-    /// Of the cluster that it joins.
+    /// The id of the target cluster.
     pub cluster_id: String,
-    /// Where its members are.
+    /// The addresses of the target cluster's members.
     pub addresses: Vec<String>,
-    /// Given up: how many retained messages.
+    /// How many retained messages the node loses.
     pub retained: u64,
-    /// Given up: how many sessions that outlive their connections.
+    /// How many durable sessions the node loses.
     pub sessions: u64,
 }
 
-/// `POST /api/v1/drain`: the node sends its clients away and takes no new ones.
+/// `POST /api/v1/drain`: the node disconnects its clients and rejects new ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Drain {
-    /// Its process ends then.
+    /// Exit after the drain.
     #[serde(default)]
     pub stop: bool,
-    /// It takes clients again instead. Left out where false, as earlier versions do not know it.
+    /// Cancel the drain. Omitted if false, because older versions do not know this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undo: bool,
 }
@@ -137,55 +137,55 @@ pub struct Drain {
 pub struct Rebalance {
     /// Clients are still being moved.
     pub running: bool,
-    /// No two nodes differ by a tenth.
+    /// Whether no two nodes differ by 10% in their number of clients.
     pub even: bool,
     /// Each node that serves.
     pub nodes: Vec<NodeLoad>,
 }
 
-/// One of them.
+/// The number of clients on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeLoad {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Connected; none where it does not answer.
+    /// The number of connected clients. `None` if the node does not respond.
     pub clients: Option<u64>,
 }
 
-/// What waits for a client.
+/// The message queue of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Queue {
-    /// Its subscriptions.
+    /// The number of the session's subscriptions.
     pub subscriptions: u64,
     pub messages: u64,
-    /// Of them those that were sent and not acknowledged. After the loss of its node: all that may have been sent.
+    /// How many of `messages` are sent but unacknowledged. After the client's node is lost: all that may have been sent.
     #[serde(default)]
     pub in_flight: u64,
     pub bytes: u64,
-    /// When the oldest message came.
+    /// When the oldest message was queued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest_since: Option<String>,
 }
 
-/// `GET /api/v1/sessions`: what the cluster keeps of a client, connected or not.
+/// `GET /api/v1/sessions`: the session of a connected or offline client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     pub client_id: String,
-    /// Whose it is; none = nobody's.
+    /// The user who owns the session, if any.
     pub user: Option<String>,
-    /// Where it is connected; none while it is away.
+    /// The node that the client is connected to. `None` while the client is offline.
     pub node: Option<String>,
     pub connected: bool,
-    /// RFC 3339, UTC; none while it is connected.
+    /// RFC 3339, UTC. `None` while the client is connected.
     pub away_since: Option<String>,
-    /// How long it outlives its connection; none = for ever, 0 = it does not.
+    /// How long the session outlives its connection. `None` means forever, and 0 means not at all.
     pub expiry_s: Option<u32>,
-    /// 0 = it has no will.
+    /// 0 if the session has no will.
     pub will_bytes: u64,
-    /// What waits for the client, where the cluster keeps that.
+    /// The session's queue, if the cluster stores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue: Option<Queue>,
-    /// The nodes that keep all this, by name.
+    /// The names of the nodes that store the session.
     #[serde(default)]
     pub replicas: Vec<String>,
 }
@@ -195,17 +195,17 @@ pub struct Session {
 pub struct Why {
     pub client_id: String,
     pub topic: String,
-    /// At once, or when it comes back.
+    /// Whether the client receives the messages, immediately or after it reconnects.
     pub gets: bool,
-    /// In words.
+    /// Human-readable explanations.
     pub reasons: Vec<String>,
 }
 
-/// A subscription of a session at the node that is asked.
+/// A subscription of a session on the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {
     pub client_id: String,
-    /// With `$share/NAME/` where it is shared.
+    /// Includes `$share/NAME/` for a shared subscription.
     pub filter: String,
     pub qos: u8,
     pub no_local: bool,
@@ -219,14 +219,14 @@ pub struct Share {
     pub filter: String,
     /// Members that are connected.
     pub connected: u64,
-    /// Members whose sessions wait for their clients.
+    /// Members that have a session but are offline.
     pub away: u64,
     /// Messages that no member has acknowledged.
     pub messages: u64,
-    /// Of them those that no member has.
+    /// How many of `messages` are not assigned to a member.
     pub waiting: u64,
     pub bytes: u64,
-    /// Since when the first of them is there; none where there is none.
+    /// The age of the oldest message. `None` if the queue is empty.
     pub oldest_s: Option<u64>,
 }
 
@@ -236,10 +236,10 @@ pub struct Routes {
     pub topic: String,
     /// Nodes with ordinary subscribers.
     pub nodes: Vec<String>,
-    /// Session groups that keep it for durable sessions.
+    /// Session groups that queue the message for durable sessions.
     #[serde(default)]
     pub groups: Vec<u32>,
-    /// Shared subscriptions, of which one member each gets it.
+    /// Matching shared subscriptions. One member of each receives the message.
     pub shares: Vec<ShareRoute>,
 }
 
@@ -256,7 +256,7 @@ pub struct ShareRoute {
 pub struct ShareMember {
     pub node: String,
     pub members: u32,
-    /// False: none of them is connected.
+    /// Whether at least one of these members is connected.
     pub connected: bool,
 }
 
@@ -265,15 +265,15 @@ pub struct ShareMember {
 pub struct Retained {
     pub topic: String,
     pub qos: u32,
-    /// Of the payload.
+    /// The size of the payload.
     pub bytes: u64,
-    /// Client id of who published it.
+    /// The client identifier of the publisher.
     pub publisher: String,
     /// RFC 3339, UTC.
     pub stored_at: String,
-    /// RFC 3339, UTC; none: it stays.
+    /// RFC 3339, UTC. `None` if the message never expires.
     pub expires_at: Option<String>,
-    /// In the answer for one topic only.
+    /// Set only if the request names a single topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub payload_base64: Option<String>,
 }
@@ -289,40 +289,40 @@ pub struct Group {
     pub leader: Option<String>,
     pub applied: u64,
     pub committed: u64,
-    /// The names of those that vote in it.
+    /// The names of the voters.
     #[serde(default)]
     pub voters: Vec<String>,
-    /// Those of them that the node that answers does not reach.
+    /// The voters that the responding node cannot reach.
     #[serde(default)]
     pub missing: Vec<String>,
-    /// While the voters change.
+    /// Set while a change of voters is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<VoterChange>,
 }
 
-/// `GET /api/v1/groups`: a session group. The numbers are those of its leader; none where no leader answers.
+/// `GET /api/v1/groups`: a session group. The numbers come from its leader, and are `None` if no leader responds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionGroup {
     pub id: u32,
     pub leader: Option<String>,
-    /// The nodes that keep it, by name.
+    /// The names of the nodes that have a replica.
     pub replicas: Vec<String>,
     /// Log entries that the slowest replica lacks.
     pub lag: Option<u64>,
     /// Durable sessions.
     pub sessions: Option<u64>,
-    /// In all its queues.
+    /// The number of messages in all queues of the group.
     pub messages: Option<u64>,
-    /// About what it keeps; a message counts in each queue that holds it.
+    /// The approximate size of the group's data. A message counts once for each queue that holds it.
     pub bytes: Option<u64>,
 }
 
-/// A change of the voters of a group that is not finished: a majority of both has to be there until then.
+/// An unfinished change of voters. Until it finishes, the group needs a majority of both the old and the new voters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterChange {
     /// The names of the old voters.
     pub from: Vec<String>,
-    /// The names of the new ones.
+    /// The names of the new voters.
     pub to: Vec<String>,
 }
 
@@ -331,11 +331,11 @@ pub struct VoterChange {
 pub struct Client {
     pub client_id: String,
     pub username: Option<String>,
-    /// Where it is connected, or its session is kept.
+    /// The node that has the client's connection or stores its session.
     pub node: String,
     /// "3.1", "3.1.1" or "5.0".
     pub version: Option<String>,
-    /// Where it comes from: address and port, or "unix".
+    /// The client's address and port, or "unix".
     pub address: Option<String>,
     /// RFC 3339, UTC.
     pub connected_at: Option<String>,
@@ -353,16 +353,16 @@ pub struct Client {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page<T> {
     pub items: Vec<T>,
-    /// Asks for the next page; `None` on the last.
+    /// The cursor for the next page. `None` on the last page.
     #[serde(default = "Option::default")]
     pub next: Option<String>,
-    /// What is not in it: a sentence for each node that did not answer.
+    /// One sentence for each node whose items are missing because it did not respond.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
 }
 
 impl<T> Page<T> {
-    /// One of this node's own.
+    /// A page with items from this node only.
     pub fn of_one_node(items: Vec<T>, next: Option<String>) -> Self {
         Self {
             items,
@@ -372,7 +372,7 @@ impl<T> Page<T> {
     }
 }
 
-/// `POST /api/v1/reload`: what was read again.
+/// `POST /api/v1/reload`: the result of a reload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reload {
     pub parts: Vec<ReloadedPart>,
@@ -381,20 +381,20 @@ pub struct Reload {
     pub restart: Vec<String>,
 }
 
-/// Something that was to be read again.
+/// The reload result of one part, such as the ACL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReloadedPart {
     pub name: String,
-    /// Whether it is in force; else it stays as it was.
+    /// Whether the new version was applied. Otherwise the previous version stays active.
     pub ok: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// Lines of its file that do not count, or may not mean what they say.
+    /// Warnings about lines that are ignored or may not work as intended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
 
-/// `POST /api/v1/log`: what is logged from now on; the answer repeats it.
+/// `POST /api/v1/log`: the new log level. The response repeats it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLevel {
     pub level: String,

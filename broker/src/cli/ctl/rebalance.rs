@@ -1,4 +1,4 @@
-//! `flotte ctl rebalance`: asks a node to have clients spread evenly, and waits until they are, or stay as they are.
+//! `flotte ctl rebalance`: asks a node to spread clients evenly, and waits until the rebalancing ends.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +9,12 @@ use super::model::Rebalance;
 use super::{pretty, write};
 use crate::cli::Exit;
 
-/// How long it may take: ten passes of a minute.
+/// The timeout. It covers ten passes of one minute each.
 const WAIT_MAX: Duration = Duration::from_secs(660);
-/// How often it is asked meanwhile.
+/// The polling interval.
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
-/// Asks for it and waits.
+/// Starts the rebalancing and waits for it to end.
 pub(super) fn rebalance(api: &Api, json: bool) -> Result<Exit, CtlError> {
     let mut answer: Value = api.post("/rebalance", &json!({}))?;
     let begin = Instant::now();

@@ -1,4 +1,4 @@
-//! `flotte ctl sessions`: what the cluster keeps of clients, and its end.
+//! `flotte ctl sessions`: lists, shows and purges the sessions in the cluster.
 
 use clap::Subcommand;
 use serde_json::json;
@@ -13,23 +13,23 @@ use crate::cli::output::tell;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SessionsCommand {
-    /// All that is kept (the default).
+    /// List all sessions (the default).
     List {
-        /// Of this user only; "" means clients without a user name.
+        /// List only this user's sessions; "" means clients without a user name.
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
     },
-    /// What is kept of one client.
+    /// Show the session of one client.
     Show {
         /// The client identifier.
         id: String,
     },
-    /// End sessions for good, with what waits in them. Clients that are connected are closed; wills are published.
+    /// Delete sessions and their queued messages permanently. Connected clients are disconnected; wills are published.
     Purge {
-        /// Client identifiers; behind `--` where one begins with a dash.
+        /// Client identifiers. Put `--` before them if one begins with a dash.
         #[arg(required_unless_present = "user", conflicts_with = "user")]
         ids: Vec<String>,
-        /// All of this user whose clients are away; "" means clients without a user name.
+        /// Delete all offline sessions of this user; "" means clients without a user name.
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
     },
@@ -60,7 +60,7 @@ pub(super) fn run(
     }
 }
 
-/// Ends the sessions of these clients, also where some have none.
+/// Deletes the sessions of these clients. Unknown identifiers are skipped and reported at the end.
 fn purge_all(api: &Api, json: bool, ids: Vec<String>) -> Result<Exit, CtlError> {
     let (mut ended, mut unknown) = (Vec::new(), Vec::new());
     for id in ids {
@@ -86,7 +86,7 @@ fn purge_all(api: &Api, json: bool, ids: Vec<String>) -> Result<Exit, CtlError> 
     }
 }
 
-/// Ends all sessions of a user whose clients are away, and says how far it is.
+/// Deletes all offline sessions of a user and reports progress.
 fn purge_user(api: &Api, json: bool, user: &str) -> Result<Exit, CtlError> {
     let (mut ended, mut cursor) = (0_usize, None::<String>);
     loop {
@@ -108,7 +108,7 @@ fn purge_user(api: &Api, json: bool, user: &str) -> Result<Exit, CtlError> {
     Ok(Exit::Done)
 }
 
-/// False = it is gone, or its client is back.
+/// Returns false if the session no longer exists or its client has reconnected.
 fn purge_away(api: &Api, id: &str) -> Result<bool, CtlError> {
     match api.delete(&format!("/sessions/{}?away=true", path_segment(id))) {
         Err(CtlError::Unknown(_)) => Ok(false),

@@ -1,4 +1,4 @@
-//! Answers of the admin API as text for people.
+//! Formats responses of the admin API as human-readable text.
 
 use std::time::SystemTime;
 
@@ -39,7 +39,7 @@ pub fn why(why: &Why) -> String {
     text
 }
 
-/// The cluster at one glance.
+/// An overview of the cluster.
 pub fn status(status: &Status) -> String {
     let node = &status.node;
     let lease = status
@@ -99,7 +99,7 @@ pub fn status(status: &Status) -> String {
     text
 }
 
-/// The cluster's, and who keeps it from being higher.
+/// The cluster's feature level, and the nodes that prevent a higher level.
 fn feature_level(status: &Status) -> String {
     let level = status.feature_level;
     let knows_more = |node: &&Node| node.feature_level > level;
@@ -112,7 +112,7 @@ fn feature_level(status: &Status) -> String {
     format!("{level} (some know more; not yet: {names})")
 }
 
-/// Who votes; while that changes, the old and the new ones.
+/// The voters of a group. Shows the old and the new set during a change.
 fn voters(group: &Group) -> String {
     let named = |names: &[String]| or_dash(list(names).as_deref());
     match &group.change {
@@ -121,7 +121,7 @@ fn voters(group: &Group) -> String {
     }
 }
 
-/// First of all, where a tired reader begins.
+/// The problem lines. They are printed first, so an operator does not miss them.
 fn problems(problems: &[String]) -> String {
     let lines = problems
         .iter()
@@ -173,7 +173,7 @@ pub fn nodes(nodes: &[Node]) -> String {
     table.text()
 }
 
-/// A moment, and how long ago that is.
+/// A timestamp with its age.
 fn since(moment: Option<&str>, now: SystemTime) -> Option<String> {
     let moment = moment?;
     let ago = humantime::parse_rfc3339(moment).ok();
@@ -192,7 +192,7 @@ fn node_state(node: &Node) -> String {
     words.join(", ")
 }
 
-/// Subscriptions, one a line.
+/// Subscriptions, one per line.
 pub fn subscriptions(subscriptions: &[Subscription]) -> String {
     let mut table = Table::new(&["CLIENT", "FILTER", "QOS", "NO LOCAL", "RETAIN AS PUBLISHED"]);
     for one in subscriptions {
@@ -207,7 +207,7 @@ pub fn subscriptions(subscriptions: &[Subscription]) -> String {
     table.text()
 }
 
-/// Shared subscriptions with what waits in them, one a line.
+/// Shared subscriptions with their queue sizes, one per line.
 pub fn shares(shares: &[Share]) -> String {
     let mut table = Table::new(&[
         "FILTER",
@@ -232,7 +232,7 @@ pub fn shares(shares: &[Share]) -> String {
     table.text()
 }
 
-/// Session groups, one a line.
+/// Session groups, one per line.
 pub fn groups(groups: &[SessionGroup]) -> String {
     let mut table = Table::new(&[
         "GROUP", "LEADER", "LAG", "SESSIONS", "MESSAGES", "BYTES", "KEPT BY",
@@ -284,7 +284,7 @@ pub fn routes(routes: &Routes) -> String {
     text
 }
 
-/// Retained messages, one a line.
+/// Retained messages, one per line.
 pub fn retained(messages: &[Retained]) -> String {
     let mut table = Table::new(&["TOPIC", "QOS", "BYTES", "PUBLISHER", "STORED", "EXPIRES"]);
     for one in messages {
@@ -300,7 +300,7 @@ pub fn retained(messages: &[Retained]) -> String {
     table.text()
 }
 
-/// Clients, one a line.
+/// Clients, one per line.
 pub fn clients(clients: &[Client]) -> String {
     let mut table = Table::new(&[
         "CLIENT",
@@ -331,7 +331,7 @@ pub fn clients(clients: &[Client]) -> String {
     table.text()
 }
 
-/// All that is known of one client.
+/// The details of one client.
 pub fn client(client: &Client) -> String {
     let mut table = Table::new(&["client", &client.client_id]);
     let mut fact = |name: &str, value: String| table.push(vec![name.to_owned(), value]);

@@ -1,4 +1,4 @@
-//! HTTP over the unix socket of a node on this machine: the transport under the questions.
+//! A `ureq` transport for HTTP over the unix socket of a local node.
 
 use std::fmt;
 use std::io::{self, Read as _, Write as _};
@@ -12,7 +12,7 @@ use ureq::{Error, Timeout};
 
 use crate::unix_socket;
 
-/// Connects to one socket, whatever the URL says.
+/// Connects to a fixed socket and ignores the URL's host.
 #[derive(Debug)]
 pub(super) struct SocketConnector(pub PathBuf);
 
@@ -60,7 +60,7 @@ impl Transport for SocketTransport {
         Ok(amount > 0)
     }
 
-    /// Each question has a connection of its own: the node may have started again since the last one.
+    /// Never reuse a connection: the node may have restarted since the previous request.
     fn is_open(&mut self) -> bool {
         false
     }

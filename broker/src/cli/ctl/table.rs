@@ -1,4 +1,4 @@
-//! Aligned tables for people.
+//! Text tables with aligned columns.
 
 use crate::visible::Visible;
 
@@ -21,7 +21,7 @@ impl Table {
         }
     }
 
-    /// Adds a row; what is missing is empty.
+    /// Adds a row. Missing cells stay empty.
     pub fn push(&mut self, cells: Vec<String>) {
         let cells = cells.iter().map(|cell| Visible(cell).to_string());
         self.rows.push(cells.collect());

@@ -1,4 +1,4 @@
-//! `ctl` against a node played by the test.
+//! Tests `ctl` against a mock node.
 #![allow(clippy::unwrap_used)]
 
 use std::io::{BufRead as _, BufReader, Read, Write};
@@ -19,7 +19,7 @@ struct Line {
     arguments: Arguments,
 }
 
-/// Answers one request after the other, each with the next of `answers`; gives the heads of the requests.
+/// Starts a mock node that sends `answers` in order. Its thread returns the request heads.
 fn node(answers: Vec<(&'static str, String)>) -> (String, JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
@@ -38,7 +38,7 @@ fn serve<S: Read + Write>(
         let mut request = BufReader::new(clone(&stream));
         let lines = request.by_ref().lines().map(Result::unwrap);
         let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-        // All of it: a socket that is closed before resets the connection, and the answer may be lost.
+        // Read the whole body. Closing with unread data resets the connection, and the response may be lost.
         let sent = head.iter().find_map(|line| {
             let (name, value) = line.split_once(':')?;
             let is_length = name.eq_ignore_ascii_case("content-length");
@@ -141,7 +141,7 @@ fn the_feature_level_is_shown_and_who_keeps_it_down() {
     assert!(status(3, [3, 3, 3]).contains("feature level  3\n"));
 }
 
-/// The node may wait for twice a barrier and T: 2(2T + 1.2 s) + T, by the longest T of all.
+/// The node may wait for two barriers plus T: 2(2T + 1.2 s) + T, with the longest T of all members.
 #[test]
 fn a_removal_by_force_is_waited_for_as_long_as_it_may_take() {
     let member = |name: &str, t_ms: u32| {
@@ -168,7 +168,7 @@ fn a_removal_by_force_is_waited_for_as_long_as_it_may_take() {
     );
 }
 
-/// The status of n1 in a cluster with n3, which is in this state.
+/// A status response from n1. `n3` gives the state and the leaving flag of n3, if it is a member.
 fn status_with(state: &str, n3: Option<(&str, bool)>, problems: &str) -> String {
     let member = |(name, state, leaving): (&str, &str, bool)| {
         format!(
@@ -190,7 +190,7 @@ fn a_node_that_leaves_is_waited_for_until_it_is_no_member() {
     let answers = vec![
         ("200 OK", status_with("up", Some(("up", false)), "")),
         ("202 Accepted", r#"{"node":"n3"}"#.to_owned()),
-        // Its replica does not know yet.
+        // The replica on n1 has not applied the request yet.
         ("200 OK", status_with("up", Some(("up", false)), "")),
         ("200 OK", status_with("up", Some(("up", true)), "")),
         ("200 OK", status_with("up", Some(("down", true)), "")),
@@ -210,7 +210,7 @@ fn a_node_that_is_asked_to_leave_itself_says_when_it_has_left() {
         ("200 OK", status_with("draining", None, "")),
         ("200 OK", status_with("left", None, "")),
     ]);
-    // It is among its members still, and not to leave as far as it knows.
+    // The node still lists itself as a member that is not leaving. Only its state shows that it has left.
     assert_eq!(run(&url, "leave").unwrap(), Exit::Done);
     served.join().unwrap();
 }

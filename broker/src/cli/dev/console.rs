@@ -1,4 +1,4 @@
-//! Puts the lines of several processes on one console, each with the name of who wrote it.
+//! Merges the output of several processes on one console. Each line is prefixed with the node's name.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -17,14 +17,14 @@ pub async fn copy(name: String, color: u8, from: impl AsyncRead + Unpin) {
     let mut from = BufReader::new(from);
     while let Some(line) = next_line(&mut from).await {
         let mut console = io::stderr().lock();
-        // A console that is gone is no reason to stop a cluster; the node must not block on its pipe either.
+        // Ignore errors and keep reading: a closed console must not stop the cluster or block the node on its pipe.
         let _ = console
             .write_all(prefix.as_bytes())
             .and_then(|()| console.write_all(&line));
     }
 }
 
-/// A line with its end; `None` after the last.
+/// Returns the next line including its newline, or `None` at the end.
 async fn next_line(from: &mut (impl tokio::io::AsyncBufRead + Unpin)) -> Option<Vec<u8>> {
     let mut line = Vec::new();
     let read = from.take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await;

@@ -1,5 +1,5 @@
-//! `flotte dev`: a cluster on this machine. It starts `serve` processes of its own executable, shows their logs on one console, and
-//! stops all of them when it is told to. It does not restart a node that ends: whoever kills one wants to see the rest go on.
+//! `flotte dev`: a local cluster. It runs `serve` processes of its own executable, shows their logs on one console, and stops
+//! them on a signal. It never restarts a node, because a user who kills a node wants to see the others continue.
 
 mod console;
 mod nodes;
@@ -20,9 +20,9 @@ use super::{Exit, Failure};
 use nodes::{Ended, Nodes};
 use plan::{NODES_MAX, Plan};
 
-/// After this time without being ready it is said what is missing.
+/// Nodes that are not ready after this time are reported.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How long nodes have to drain before they are killed: more than `cluster.drain_timeout_s` is by default.
+/// How long nodes may drain before they are killed. Longer than the default `cluster.drain_timeout_s`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
@@ -30,7 +30,7 @@ pub struct Arguments {
     /// How many nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
     nodes: u8,
-    /// Where the nodes keep their data, each in a directory of its own; none: a temporary directory.
+    /// The data directory, with one subdirectory per node. Default: a temporary directory.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// The MQTT port of the first node; 10,000 more for each further node.
@@ -50,7 +50,7 @@ pub struct Arguments {
     log_level: String,
 }
 
-/// Why there is no cluster.
+/// Why the cluster could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum DevError {
     #[error(
@@ -94,12 +94,12 @@ impl Failure for DevError {
 }
 
 impl Arguments {
-    /// Runs a cluster until it is told to end, or all its nodes have ended.
+    /// Runs a cluster until a signal arrives or all nodes have exited.
     pub fn run(self) -> Result<Exit, DevError> {
         let plan = Plan::make(&self)?;
         plan.check_ports()?;
-        // One thread that lives as long as this process: the kernel tells the nodes of the death of the thread that
-        // started them, not of that of its process.
+        // Use one thread that lives as long as this process. The kernel sends the parent death signal to a node when the thread
+        // that spawned it exits, even if the process continues.
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -108,7 +108,7 @@ impl Arguments {
     }
 }
 
-/// What ends `dev`.
+/// The signals that stop `dev`.
 struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -134,7 +134,7 @@ impl Signals {
 }
 
 async fn supervise(plan: &Plan) -> Result<Exit, DevError> {
-    // Before the first node runs: nothing may end this process without ending the nodes.
+    // Install the handlers before the first node starts, so no signal ends this process without stopping the nodes.
     let mut signals = Signals::listen().map_err(DevError::Setup)?;
     let mut nodes = Nodes::start(plan)?;
     let mut readiness = std::pin::pin!(ready::all(plan));
@@ -168,7 +168,7 @@ async fn supervise(plan: &Plan) -> Result<Exit, DevError> {
     Ok(Exit::Done)
 }
 
-/// Ends all nodes: politely, and when that takes too long or is asked for again, at once.
+/// Stops all nodes with SIGTERM, and with SIGKILL after a timeout or a second signal.
 async fn stop(mut nodes: Nodes, signals: &mut Signals) {
     tell("flotte dev: stopping all nodes; again to kill them");
     nodes.terminate();
@@ -197,7 +197,7 @@ fn report(plan: &Plan, ended: &Ended) {
     }
 }
 
-/// Says how to try it. Nobody listening is no reason to end.
+/// Prints the addresses and example commands. A closed stdout is ignored.
 fn announce(plan: &Plan, nodes: &Nodes) {
     let mut text = format!("\n{} nodes are ready:\n", plan.nodes.len());
     for node in &plan.nodes {

@@ -1,4 +1,4 @@
-//! The processes of a `dev` cluster: starts them, waits for their ends, and ends them.
+//! Starts, watches and stops the processes of a `dev` cluster.
 
 use std::fmt;
 use std::os::unix::process::ExitStatusExt as _;
@@ -19,27 +19,27 @@ use crate::cli::serve::DEV_PARENT_VARIABLE;
 
 /// The colours of names on a terminal, one for each node.
 const COLORS: [u8; 5] = [36, 33, 35, 32, 34];
-/// How long the last lines of ended nodes may take.
+/// How long to wait for the last log lines after the nodes have exited.
 const LOGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The nodes that run.
 #[derive(Debug)]
 pub struct Nodes {
     running: Vec<Running>,
-    /// A task for each node, which owns its process and ends with it.
+    /// One task per node. The task owns the process and finishes when it exits.
     ends: JoinSet<Ended>,
     /// Tasks that copy logs; they end with the pipes of their node.
     logs: JoinSet<()>,
-    /// How the first node that failed ended.
+    /// The exit status of the first node that failed.
     first_failure: Option<ExitStatus>,
 }
 
-/// A node that runs, or whose end was not taken notice of yet.
+/// A node whose exit has not been observed yet.
 #[derive(Debug)]
 struct Running {
     name: String,
     pid: u32,
-    /// Names this process for ever, other than its id.
+    /// A pidfd. Unlike a pid, it can never refer to another process.
     process: OwnedFd,
 }
 
@@ -51,7 +51,7 @@ pub struct Ended {
 }
 
 impl Ended {
-    /// Whether it ended as it should.
+    /// Whether the node exited with 0.
     pub fn is_success(&self) -> bool {
         self.status.is_some_and(|status| status.success())
     }
@@ -69,7 +69,7 @@ impl fmt::Display for Ended {
 }
 
 impl Nodes {
-    /// Starts every node of the plan, with this very executable.
+    /// Starts every node of the plan with the current executable.
     pub fn start(plan: &Plan) -> Result<Self, DevError> {
         let executable = std::env::current_exe().map_err(DevError::Setup)?;
         let mut nodes = Self {
@@ -79,7 +79,7 @@ impl Nodes {
             first_failure: None,
         };
         for (node, color) in plan.nodes.iter().zip(COLORS) {
-            // Nodes started before one that fails are killed with their tasks.
+            // On an error, dropping the tasks kills the nodes that have already started.
             nodes.start_one(plan, node, color, &executable)?;
         }
         Ok(nodes)
@@ -99,12 +99,12 @@ impl Nodes {
         let mut child = Command::new(executable)
             .args(plan.arguments_of(node))
             .env(DEV_PARENT_VARIABLE, std::process::id().to_string())
-            // A file of this shell's `serve` is not meant for these nodes.
+            // The shell's configuration file is meant for `serve`, not for these nodes.
             .env_remove("FLOTTE_CONFIG")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            // Ctrl-C goes to this process alone, which ends the nodes in its own time.
+            // With a separate process group, Ctrl-C reaches only `dev`, which then stops the nodes itself.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -132,7 +132,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// The process of a node that runs.
+    /// The pid of a running node.
     pub fn pid_of(&self, name: &str) -> Option<u32> {
         self.running
             .iter()
@@ -145,7 +145,7 @@ impl Nodes {
         self.running.is_empty()
     }
 
-    /// The next node that ends; `None` when none is left. Nothing is lost when it is given up half-way.
+    /// Waits for the next node to exit. Returns `None` if no node is left. Cancel safe.
     pub async fn next_end(&mut self) -> Option<Ended> {
         // A task that was aborted or panicked has killed its node.
         let ended = self.ends.join_next().await?.unwrap_or(Ended {
@@ -159,7 +159,7 @@ impl Nodes {
         Some(ended)
     }
 
-    /// With what to end when all nodes have ended by themselves: as the first that failed.
+    /// The exit code of `dev` after all nodes have exited by themselves: the code of the first failure.
     pub fn exit_of_ended(&self) -> Exit {
         match self.first_failure {
             None => Exit::Done,
@@ -170,19 +170,19 @@ impl Nodes {
         }
     }
 
-    /// Asks all nodes to end.
+    /// Sends SIGTERM to all nodes.
     pub fn terminate(&self) {
         self.signal(Signal::TERM);
     }
 
-    /// Ends all nodes at once.
+    /// Sends SIGKILL to all nodes.
     pub fn kill(&self) {
         self.signal(Signal::KILL);
     }
 
     fn signal(&self, signal: Signal) {
         for node in &self.running {
-            // It may have ended just now; its end is on its way.
+            // The node may have just exited. `next_end` reports that.
             let _ = pidfd_send_signal(&node.process, signal);
         }
     }

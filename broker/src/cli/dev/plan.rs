@@ -1,5 +1,5 @@
-//! Which nodes a `dev` cluster has: names, addresses, directories and command lines. It checks that the addresses are free and
-//! makes directories, and starts nothing.
+//! Plans the nodes of a `dev` cluster: names, addresses, directories and command lines. This module checks that the addresses are
+//! free and creates directories, but starts no process.
 
 use std::ffi::OsString;
 use std::fs::DirBuilder;
@@ -12,7 +12,7 @@ use super::{Arguments, DevError};
 
 /// More would need ports above 65,535.
 pub const NODES_MAX: u8 = 5;
-/// What each further node adds to every port.
+/// The port offset from one node to the next.
 const PORT_STEP: u16 = 10_000;
 
 /// The nodes of a cluster on this machine.
@@ -20,7 +20,7 @@ const PORT_STEP: u16 = 10_000;
 pub struct Plan {
     pub nodes: Vec<NodePlan>,
     pub log_level: String,
-    /// Removed with all that is in it when this goes away.
+    /// The temporary directory. It is deleted with its content when the plan is dropped.
     _scratch: Option<ScratchDirectory>,
 }
 
@@ -55,7 +55,7 @@ impl Plan {
                 });
             }
             for (other, taken) in &bases[..at] {
-                // Bases that differ by the distance of two nodes meet, too.
+                // Base ports also clash if they differ by the port offset between any two nodes.
                 let apart = port.abs_diff(*taken);
                 if apart % PORT_STEP == 0 && apart / PORT_STEP < u16::from(arguments.nodes) {
                     return Err(DevError::PortsClash {
@@ -92,7 +92,7 @@ impl Plan {
         })
     }
 
-    /// Tells before anything runs when an address is taken.
+    /// Checks that all addresses are free, before any node starts.
     pub fn check_ports(&self) -> Result<(), DevError> {
         for node in &self.nodes {
             let all = [
@@ -114,7 +114,7 @@ impl Plan {
         Ok(())
     }
 
-    /// The arguments that make an executable this node.
+    /// The command line arguments that start `node`.
     pub fn arguments_of(&self, node: &NodePlan) -> Vec<OsString> {
         let mut arguments: Vec<OsString> = vec!["serve".into()];
         let mut flag = |flag: &str, value: OsString| arguments.extend([flag.into(), value]);
@@ -134,7 +134,7 @@ impl Plan {
         arguments
     }
 
-    /// The same for a shell.
+    /// The command that starts `node`, quoted for a shell.
     pub fn command_line(&self, node: &NodePlan) -> String {
         let words = self.arguments_of(node);
         let quoted = words.iter().map(|word| shell_word(&word.to_string_lossy()));
@@ -159,7 +159,7 @@ fn absolute(path: &Path) -> Result<PathBuf, DevError> {
     })
 }
 
-/// What to type for this very program: its name where the shell finds it by that.
+/// The shell command for this executable: `flotte` if PATH resolves to it, otherwise its path.
 pub fn program() -> String {
     let name = "flotte";
     let Ok(here) = std::env::current_exe() else {
@@ -176,7 +176,7 @@ pub fn program() -> String {
     let below = std::env::current_dir().ok();
     let below = below.and_then(|folder| here.strip_prefix(folder).ok());
     let below = below.map(|below| match below.components().count() {
-        // The shell would look for the name alone elsewhere.
+        // Add `./`, or the shell would search PATH.
         1 => Path::new(".").join(below),
         _ => below.to_owned(),
     });
@@ -204,7 +204,7 @@ impl ScratchDirectory {
             rand::random::<u32>()
         );
         let path = std::env::temp_dir().join(name);
-        // It fails where something is there already.
+        // This fails if the path exists, so an existing directory is never reused.
         DirBuilder::new()
             .mode(0o700)
             .create(&path)
@@ -322,7 +322,7 @@ mod tests {
 
     #[test]
     fn a_busy_port_is_named() {
-        // A free port low enough for the second node's.
+        // Occupy a port that is low enough to add a second node's offset.
         let taken = (20_000..21_000)
             .find_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok())
             .unwrap();
@@ -331,7 +331,7 @@ mod tests {
             .unwrap()
             .check_ports()
             .unwrap_err();
-        // The default ports may be taken here, too.
+        // Do not check which port is reported: the default ports may also be in use on this machine.
         let busy = matches!(error, DevError::PortBusy { ref node, .. } if node == "dev-1");
         assert!(busy, "{error}");
         assert_eq!(error.exit(), Exit::CannotBind);

@@ -1,4 +1,4 @@
-//! Waits until the nodes say at /readyz that they serve.
+//! Polls /readyz until all nodes serve clients.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,9 +11,8 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::plan::{NodePlan, Plan};
 
-/// How often a node is asked: nobody tells from outside when it is ready.
+/// The polling interval. Nodes send no notification when they are ready.
 const POLL: Duration = Duration::from_millis(100);
-/// How long a node has for its answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest answer that is read.
 const ANSWER_BYTES_MAX: u64 = 4096;
@@ -34,7 +33,7 @@ async fn one(admin: SocketAddr) {
     }
 }
 
-/// Who is not ready, and why.
+/// Lists the nodes that are not ready, with the reasons.
 pub async fn missing(plan: &Plan) -> Vec<String> {
     let reason = async |node: &NodePlan| match ask(node.admin).await {
         Ok(answer) if is_ready(&answer) => None,

@@ -5,10 +5,10 @@ use crate::cli::client::options::{Access, ConnectOptions};
 use crate::host::{Authority, Host};
 
 const PORT: u16 = 1883;
-/// How many seconds a client is silent at most: it should notice soon that a node is gone.
+/// Short, so that a client notices a dead node soon.
 const KEEP_ALIVE_S: u16 = 3;
 
-/// The words `HOST:PORT`, or else hosts with their ports; one of either goes with all of the other.
+/// Parses the `HOST:PORT` words, or else pairs `hosts` with `ports`. A single host or port is used in every pair.
 pub fn all(
     words: &[String],
     hosts: &[String],

@@ -1,5 +1,5 @@
-//! What publishers and subscribers saw, and what of it no broker may do. It reads no clock and holds no messages: of each
-//! publisher it knows what is under way, of each subscriber what has not come yet.
+//! Records what publishers and subscribers saw, and detects broker faults. It reads no clock and stores no messages. It tracks
+//! only message numbers: in flight for each publisher, and missing for each subscriber.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, SystemTime};
@@ -8,26 +8,26 @@ use flotte_mqtt::QoS;
 
 use super::ranges::Ranges;
 
-/// How many gaps one subscriber may have in one stream. Beyond that the oldest is judged at once.
+/// The maximum number of gaps per subscriber and stream. Beyond it, the oldest gap is checked for loss immediately.
 const GAPS_MAX: usize = 10_000;
 /// How many examples of each fault are kept.
 const EXAMPLES_MAX: usize = 5;
-/// How often it is written down when and where messages of a stream are acknowledged, and how many such marks are kept.
+/// A mark records when and at which address a message was acknowledged. These are the interval and limit per stream.
 const MARK_EVERY: Duration = Duration::from_secs(1);
 const MARKS_MAX: usize = 20_000;
 
 /// What a broker must not do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// A message was acknowledged and did not come.
+    /// A message was acknowledged but never delivered.
     Lost,
-    /// A QoS 2 message came more than once.
+    /// A QoS 2 message was delivered more than once.
     Doubled,
-    /// A message came first behind a later one of its stream.
+    /// The first delivery of a message came after a later message of its stream.
     Reordered,
-    /// A client had a session, and the broker has none.
+    /// The broker lost a client's session.
     SessionLost,
-    /// What came was not sent by any publisher.
+    /// A delivered message was not sent by any publisher.
     Strange,
 }
 
@@ -35,18 +35,18 @@ pub enum Fault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Moment {
     pub at: SystemTime,
-    /// The address's place in the list.
+    /// The index in the address list.
     pub place: usize,
 }
 
 /// One case of a fault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Example {
-    /// The subscriber, or whose session it was.
+    /// The subscriber, or the client whose session was lost.
     pub client: String,
-    /// Its stream's topic and its number.
+    /// The topic and number of the message.
     pub message: Option<(String, u64)>,
-    /// Of a lost message: when it was acknowledged, to a second; unknown where that is long ago.
+    /// For a lost message, the time of its acknowledgement, to one second. `None` if that mark was already discarded.
     pub moment: Option<Moment>,
 }
 
@@ -54,34 +54,34 @@ pub struct Example {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Cases {
     pub count: u64,
-    /// The first of them.
+    /// The first few cases.
     pub examples: Vec<Example>,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Counts {
     pub acknowledged: u64,
-    /// To all subscribers together, repetitions not counted.
+    /// Deliveries to all subscribers, without duplicates.
     pub delivered: u64,
-    /// QoS 1 messages that came again, which is allowed.
+    /// Allowed duplicates, such as QoS 1 redeliveries.
     pub repeated: u64,
     /// Messages that the broker refused with a reason.
     pub refused: u64,
 }
 
-/// What one publisher sends at one QoS to its own topic: messages with numbers from 0 on.
+/// The messages of one publisher at one QoS. Each stream has its own topic and is numbered from 0.
 #[derive(Debug)]
 struct Stream {
     topic: String,
     qos: QoS,
     /// The number of the next message.
     next: u64,
-    /// Sent and not acknowledged; the publisher's window bounds it.
+    /// Unacknowledged messages. The publisher's window limits their number.
     open: BTreeSet<u64>,
     refused: Ranges,
-    /// Sent once more as new ones, as the publisher's session was lost: the broker cannot know them again.
+    /// Messages resent as new after the publisher lost its session. The broker cannot detect these duplicates.
     sent_anew: Ranges,
-    /// The first message that was acknowledged at each of these moments.
+    /// Sampled acknowledgements: the first message number of each interval, with time and address.
     marks: VecDeque<(u64, Moment)>,
 }
 
@@ -109,21 +109,21 @@ impl Stream {
     }
 }
 
-/// What a subscriber has of a stream.
+/// What a subscriber has received from one stream.
 #[derive(Debug)]
 struct Heard {
-    /// The first number that was sent after it had subscribed.
+    /// The first number sent after the subscriber's SUBACK.
     from: u64,
-    /// Behind the highest number that came.
+    /// The highest received number plus one.
     next: u64,
-    /// Numbers below that which did not come.
+    /// Numbers below `next` that have not arrived.
     missing: Ranges,
 }
 
 #[derive(Debug)]
 struct Subscriber {
     name: String,
-    /// For each stream, from the first SUBACK on.
+    /// One entry per stream. `None` until the first SUBACK.
     heard: Option<Vec<Heard>>,
 }
 
@@ -137,7 +137,7 @@ pub struct History {
 }
 
 impl History {
-    /// Adds a stream and returns its place.
+    /// Adds a stream and returns its index.
     pub fn add_stream(&mut self, topic: String, qos: QoS) -> usize {
         self.streams.push(Stream {
             topic,
@@ -151,7 +151,7 @@ impl History {
         self.streams.len() - 1
     }
 
-    /// Adds a subscriber and returns its place.
+    /// Adds a subscriber and returns its index.
     pub fn add_subscriber(&mut self, name: String) -> usize {
         self.subscribers.push(Subscriber { name, heard: None });
         self.subscribers.len() - 1
@@ -166,7 +166,7 @@ impl History {
         number
     }
 
-    /// A message is sent again that the broker cannot know as the same.
+    /// Records a resend that the broker cannot detect as a duplicate.
     pub fn send_anew(&mut self, stream: usize, number: u64) {
         self.streams[stream].sent_anew.insert_coarsely(number);
     }
@@ -187,7 +187,7 @@ impl History {
         }
     }
 
-    /// SUBACK has come. What is sent from now on has to arrive; after a lost session that is so since the first SUBACK.
+    /// Records a SUBACK. All later messages must arrive. After a lost session, the first SUBACK still sets the start.
     pub fn subscribed(&mut self, subscriber: usize) {
         let streams = self.streams.iter();
         let heard = streams.map(|stream| Heard {
@@ -199,7 +199,7 @@ impl History {
         subscriber.heard.get_or_insert_with(|| heard.collect());
     }
 
-    /// A subscriber without a session is gone: only what it got out of order tells that something is missing.
+    /// Records that a live session has ended. Only gaps before the last received message count as losses.
     pub fn unsubscribed(&mut self, subscriber: usize) {
         let heard = self.subscribers[subscriber].heard.take();
         for (stream, heard) in heard.into_iter().flatten().enumerate() {
@@ -207,7 +207,7 @@ impl History {
         }
     }
 
-    /// A message has come; `text` is its payload.
+    /// Records a delivery. `text` is the payload.
     pub fn heard(&mut self, subscriber: usize, topic: &str, text: &[u8], moment: Moment) {
         let found = self.streams.iter().position(|stream| stream.topic == topic);
         let number = number(topic, text);
@@ -250,7 +250,7 @@ impl History {
         self.judge(subscriber, stream, oldest.into_iter().flatten());
     }
 
-    /// A client had a session, and the broker says that it has none.
+    /// Records that the broker no longer has a client's session.
     pub fn session_lost(&mut self, client: &str, moment: Moment) {
         let example = Example {
             client: client.to_owned(),
@@ -266,12 +266,12 @@ impl History {
         subscribers.all(|subscriber| subscriber.heard.is_some())
     }
 
-    /// Messages that are not acknowledged.
+    /// The number of unacknowledged messages.
     pub fn under_way(&self) -> usize {
         self.streams.iter().map(|stream| stream.open.len()).sum()
     }
 
-    /// Whether all is acknowledged and has come.
+    /// Whether nothing is in flight and all acknowledged messages were delivered.
     pub fn is_complete(&self) -> bool {
         let has_all = |subscriber: &Subscriber| {
             let mut pairs = self.streams.iter().zip(subscriber.heard.iter().flatten());
@@ -283,7 +283,7 @@ impl History {
         self.under_way() == 0 && self.subscribers.iter().all(has_all)
     }
 
-    /// Nothing comes any more: what is missing is lost.
+    /// Ends the run. Acknowledged messages that are still missing count as lost.
     pub fn end(&mut self) {
         for subscriber in 0..self.subscribers.len() {
             let heard = self.subscribers[subscriber].heard.take();
@@ -303,7 +303,7 @@ impl History {
         self.found.get(&fault)
     }
 
-    /// Counts those of these missing messages as lost that were acknowledged.
+    /// Counts each `missing` message as lost if it was acknowledged.
     fn judge(&mut self, subscriber: usize, stream: usize, missing: impl Iterator<Item = u64>) {
         for number in missing {
             let sent = &self.streams[stream];
@@ -339,7 +339,7 @@ impl History {
     }
 }
 
-/// What a message holds: its topic and its number.
+/// Builds a payload from the message's topic and number.
 pub fn payload(topic: &str, number: u64) -> String {
     format!("{topic} {number}")
 }

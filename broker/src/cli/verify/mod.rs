@@ -1,5 +1,5 @@
-//! `flotte verify`: publishers and subscribers that change their addresses while somebody kills nodes, and what was lost,
-//! doubled or reordered meanwhile. It knows nothing of the broker but MQTT.
+//! `flotte verify`: runs publishers and subscribers that move between addresses while the user kills nodes. It reports lost,
+//! duplicated and reordered messages. It uses only MQTT, so it works with any broker.
 
 mod addresses;
 mod history;
@@ -29,9 +29,9 @@ use publisher::{Line, Publisher};
 use roam::{Phase, Roamer, Session, World};
 use subscriber::Subscriber;
 
-/// How often progress is shown and looked at.
+/// How often progress is shown and checked.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
-/// Where nothing limits the time.
+/// Stands for "no deadline".
 const FAR_AWAY: Duration = Duration::from_secs(365 * 24 * 3600);
 
 #[derive(Debug, Args)]
@@ -40,13 +40,13 @@ pub struct Arguments {
     /// Print help.
     #[arg(long, action = clap::ArgAction::HelpLong)]
     help: Option<bool>,
-    /// The addresses of the broker: all that its clients may use.
+    /// All broker addresses that the clients may use.
     #[arg(value_name = "HOST[:PORT]", conflicts_with_all = ["host", "port"])]
     addresses: Vec<String>,
     /// A host; may be repeated.
     #[arg(short = 'h', long, value_name = "HOST")]
     host: Vec<String>,
-    /// A port; may be repeated, one for each host or several of one.
+    /// A port; may be repeated: one port per host, or several ports of one host.
     #[arg(short, long, value_name = "PORT")]
     port: Vec<u16>,
     #[command(flatten)]
@@ -57,10 +57,10 @@ pub struct Arguments {
     /// The quality of service, 1 or 2; may be repeated. Default: both, in turn.
     #[arg(short, long, value_name = "QOS", value_parser = parse_sure_qos)]
     qos: Vec<QoS>,
-    /// The topic below which all is published.
+    /// The topic prefix for all messages.
     #[arg(short, long, value_name = "TOPIC", default_value = "flotte-verify")]
     topic: String,
-    /// Publish for so many seconds. Default: until Ctrl-C.
+    /// Publish for this many seconds. Default: until Ctrl-C.
     #[arg(short, long, value_name = "SECONDS", value_parser = parse_seconds)]
     duration: Option<Duration>,
     /// How many clients publish.
@@ -69,13 +69,13 @@ pub struct Arguments {
     /// How many clients with durable sessions subscribe.
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=100))]
     subscribers: u16,
-    /// How many clients subscribe whose sessions end with their connections.
+    /// How many clients subscribe with a session that ends with its connection.
     #[arg(long, value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=100))]
     live: u16,
     /// Messages that each publisher sends in a second.
     #[arg(long, value_name = "COUNT", default_value_t = 25, value_parser = clap::value_parser!(u16).range(1..=1000))]
     rate: u16,
-    /// At the end, wait for what is missing until nothing has come for so many seconds.
+    /// At the end, wait for missing messages until nothing has arrived for this many seconds.
     #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = parse_seconds)]
     patience: Duration,
     /// Print the result as JSON.
@@ -84,7 +84,7 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Runs until the time is over, and says what was found.
+    /// Runs the verification and prints the result.
     pub fn run(mut self) -> Result<Exit, ClientError> {
         if self.protocol_version.is_empty() {
             self.protocol_version = vec![Version::V4, Version::V5];
@@ -122,7 +122,7 @@ impl Arguments {
         })
     }
 
-    /// Makes all clients, and tells the history of them.
+    /// Creates all clients and registers them in the history.
     fn clients<'w>(
         &self,
         world: &'w World,
@@ -163,7 +163,7 @@ impl Arguments {
         Ok(clients)
     }
 
-    /// Leads all clients from phase to phase.
+    /// Advances the run through its phases.
     async fn conduct(&self, world: &World) -> Result<(), ClientError> {
         let mut stop = Stop::new()?;
         let progress = Progress::new();
@@ -208,7 +208,7 @@ impl Arguments {
     }
 }
 
-/// Whoever wants this to end: the first time the load, the second time the waiting.
+/// The stop signals. The first signal ends the load, and the second ends the wait for missing messages.
 struct Stop {
     interrupt: Signal,
     terminate: Signal,
@@ -230,7 +230,7 @@ impl Stop {
     }
 }
 
-/// One line on a terminal that changes.
+/// A progress line that is updated in place on a terminal.
 struct Progress {
     is_terminal: bool,
     begin: Instant,
@@ -263,7 +263,7 @@ fn topic_text(text: &str) -> Result<ByteStr, ClientError> {
     ByteStr::try_from(text).map_err(|source| ClientError::Text { what, source })
 }
 
-/// 3.1 has no word for a session that is gone.
+/// Rejects 3.1, which has no Session Present flag and so cannot report a lost session.
 fn parse_durable_version(text: &str) -> Result<Version, String> {
     let version = parse_version(text).ok();
     let known = version.filter(|version| *version != Version::V3);

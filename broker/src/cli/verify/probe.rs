@@ -1,5 +1,4 @@
-//! What is tried before the run: a wrong address, a missing right or a QoS that the broker does not grant must not look like
-//! a loss.
+//! Checks before the run, so that a wrong address, a missing permission or an unsupported QoS does not look like a loss.
 
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use crate::cli::client::options::ConnectOptions;
 /// How long a message may take from a client to itself.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sends a message at each address and waits for it there.
+/// At each address, a client publishes a message and waits to receive it back.
 pub async fn all(world: &World, root: &str, qos: QoS, version: Version) -> Result<(), ClientError> {
     for (number, options) in world.addresses.iter().enumerate() {
         let mut packet = options.connect("verify")?;

@@ -1,4 +1,4 @@
-//! A publisher: numbers its messages, and sends again on the next connection what was not acknowledged.
+//! A publisher that numbers its messages, and resends unacknowledged messages after it reconnects.
 
 use std::time::Duration;
 
@@ -14,26 +14,26 @@ use super::roam::{Phase, Roamer};
 use crate::cli::client::ClientError;
 use crate::cli::client::connection::Connection;
 
-/// Messages under way at most, also where the broker takes more.
+/// The maximum number of messages in flight, even if the broker accepts more.
 const WINDOW: u16 = 20;
 
-/// What a publisher sends at one QoS.
+/// A publisher's stream for one QoS.
 #[derive(Debug)]
 pub struct Line {
-    /// Its place in the history.
+    /// The stream's index in the history.
     pub stream: usize,
     pub topic: ByteStr,
     pub qos: QoS,
 }
 
-/// A message under way.
+/// A message in flight.
 #[derive(Debug)]
 struct Flight {
     id: PacketId,
-    /// Its place among the lines.
+    /// The index in `lines`.
     line: usize,
     number: u64,
-    /// PUBREC has come: PUBCOMP is still to come.
+    /// PUBREC has arrived, and PUBCOMP is pending.
     is_received: bool,
 }
 
@@ -49,7 +49,7 @@ pub struct Publisher<'w> {
 }
 
 impl<'w> Publisher<'w> {
-    /// One that sends on its lines in turn, a message each `pause`.
+    /// Creates a publisher that sends one message every `pause`, using `lines` in turn.
     pub fn new(roamer: Roamer<'w>, lines: Vec<Line>, pause: Duration) -> Self {
         let mut ticks = interval(pause);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -63,7 +63,7 @@ impl<'w> Publisher<'w> {
         }
     }
 
-    /// Publishes until all is over.
+    /// Publishes until the run ends.
     pub async fn run(mut self) -> Result<(), ClientError> {
         while let Some(mut connection) = self.roamer.connect().await? {
             let result = self.live(&mut connection).await;
@@ -90,7 +90,7 @@ impl<'w> Publisher<'w> {
         }
     }
 
-    /// Goes on with what the last connection left. Without a session the broker knows none of it [MQTT-3.2.2-5].
+    /// Resends the packets in flight. If the session was lost, the broker sees the messages as new [MQTT-3.2.2-5].
     fn send_again(&mut self, connection: &mut Connection) -> Result<(), ClientError> {
         let is_known = connection.is_session_present();
         if !is_known {
@@ -127,7 +127,7 @@ impl<'w> Publisher<'w> {
         connection.queue(&packet)
     }
 
-    /// The next id that is not under way; there is one, as fewer are under way than there are ids.
+    /// The next unused packet id. The loop ends because the window is smaller than the id space.
     fn free_id(&mut self) -> PacketId {
         loop {
             self.last_id = self.last_id.wrapping_add(1);
@@ -146,7 +146,7 @@ impl<'w> Publisher<'w> {
             _ => return Err(ClientError::Protocol("a packet that nobody asked for")),
         };
         let Some(at) = self.flights.iter().position(|flight| flight.id == id) else {
-            // The answer to what was sent twice may come twice.
+            // A resent packet may be acknowledged twice.
             return Ok(());
         };
         let flight = &mut self.flights[at];

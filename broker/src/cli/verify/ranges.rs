@@ -1,17 +1,17 @@
-//! A set of numbers that mostly follow each other, kept as ranges.
+//! A set of mostly consecutive numbers, stored as ranges.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// How many ranges a set that may be coarse has at most.
+/// The maximum number of ranges after `insert_coarsely`.
 const COARSE_MAX: usize = 10_000;
 
-/// Numbers, as the first of each range and the one behind its last.
+/// Maps the start of each range to its exclusive end.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Ranges(BTreeMap<u64, u64>);
 
 impl Ranges {
-    /// Adds numbers; some of them may be there.
+    /// Adds a range. It may overlap existing ranges.
     pub fn insert(&mut self, mut numbers: Range<u64>) {
         if numbers.is_empty() {
             return;
@@ -25,7 +25,7 @@ impl Ranges {
         self.0.insert(numbers.start, numbers.end);
     }
 
-    /// Adds a number to a set that need not be exact: beyond its limit the lowest ranges are joined.
+    /// Adds a number. Above the size limit the lowest ranges are merged, so the set may gain extra numbers.
     pub fn insert_coarsely(&mut self, number: u64) {
         self.insert(number..number + 1);
         while self.0.len() > COARSE_MAX
@@ -36,7 +36,7 @@ impl Ranges {
         }
     }
 
-    /// Takes a number out, and says whether it was there.
+    /// Removes a number and returns whether it was present.
     pub fn remove(&mut self, number: u64) -> bool {
         let Some((first, end)) = self.up_to(number).filter(|(_, end)| *end > number) else {
             return false;
@@ -51,7 +51,7 @@ impl Ranges {
         self.up_to(number).is_some_and(|(_, end)| end > number)
     }
 
-    /// Takes the lowest range out.
+    /// Removes and returns the lowest range.
     pub fn pop_first(&mut self) -> Option<Range<u64>> {
         self.0.pop_first().map(|(first, end)| first..end)
     }

@@ -1,4 +1,4 @@
-//! What `verify` says, while it runs and at the end.
+//! Formats the progress line and the final report of `verify`.
 
 use std::fmt::Write as _;
 
@@ -8,7 +8,7 @@ use super::history::{Cases, Example, Fault, History, Moment};
 use super::roam::World;
 use crate::visible::Visible;
 
-/// Each fault with its name in JSON, and in words.
+/// Each fault with its JSON key and its description.
 const FAULTS: [(Fault, &str, &str); 5] = [
     (
         Fault::Lost,
@@ -37,13 +37,13 @@ const FAULTS: [(Fault, &str, &str); 5] = [
     ),
 ];
 
-/// Whether there was something to keep, and all was kept.
+/// Whether at least one message was acknowledged and no fault was found.
 pub fn is_good(history: &History) -> bool {
     let mut faults = FAULTS.iter();
     history.counts().acknowledged > 0 && faults.all(|(fault, ..)| history.found(*fault).is_none())
 }
 
-/// One line for while it runs.
+/// The progress line.
 pub fn progress(world: &World) -> String {
     let history = world.history.borrow();
     let counts = history.counts();
@@ -66,7 +66,7 @@ pub fn progress(world: &World) -> String {
     text
 }
 
-/// The result for people.
+/// The result as text.
 pub fn text(world: &World) -> String {
     let history = world.history.borrow();
     let counts = history.counts();
@@ -118,7 +118,7 @@ fn sentence(fault: Fault, example: &Example, world: &World) -> String {
     text
 }
 
-/// The result for machines.
+/// The result as JSON.
 pub fn json(world: &World) -> String {
     let history = world.history.borrow();
     let counts = history.counts();

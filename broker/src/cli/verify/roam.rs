@@ -1,4 +1,4 @@
-//! What publishers and subscribers have in common: they connect somewhere, stay a while, and go elsewhere.
+//! The connection logic that publishers and subscribers share: connect, stay a while, then move to the next address.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,13 +18,13 @@ use crate::cli::client::options::ConnectOptions;
 
 /// How long a client waits before it tries the next address.
 const BACKOFF: Duration = Duration::from_millis(200);
-/// How long an address has for the CONNACK: less than an impatient device waits.
+/// The timeout for the CONNACK. It is shorter than an impatient device would wait.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a client stays at one address, in milliseconds.
 const STAY_MS: std::ops::Range<u64> = 1_000..12_000;
-/// How long a broker keeps the sessions if this command is killed. 3.x has no word for it.
+/// How long the broker keeps the sessions if this command is killed. 3.x clients cannot set an expiry.
 const SESSION_EXPIRY_S: u32 = 3_600;
-/// How long a client may be away before it comes back, in milliseconds, and how seldom it is.
+/// After one in `AWAY_ONE_IN` disconnects, a client stays offline for this many milliseconds.
 const AWAY_MS: std::ops::Range<u64> = 100..5_000;
 const AWAY_ONE_IN: u32 = 4;
 /// How long the removal of a session may take at the end.
@@ -34,11 +34,11 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum Phase {
     /// Subscribers connect and subscribe.
     Begin,
-    /// Publishers publish, and all change their addresses.
+    /// Publishers publish, and all clients move between addresses.
     Load,
-    /// What is under way arrives.
+    /// Publishing has stopped, and the messages in flight arrive.
     Settle,
-    /// All say good-bye.
+    /// All clients disconnect.
     Over,
 }
 
@@ -48,7 +48,7 @@ pub struct World {
     pub addresses: Vec<ConnectOptions>,
     pub history: RefCell<History>,
     pub phase: watch::Sender<Phase>,
-    /// Client identifiers begin with it.
+    /// The id of the run, used as the prefix of client identifiers.
     pub run: String,
     pub reconnects: RefCell<u64>,
     /// Clients that cannot connect at the moment, and why.
@@ -62,7 +62,7 @@ impl World {
 
     /// Waits until `phase`, or a later one.
     pub async fn wait(&self, phase: Phase) {
-        // The sender lives as long as the world.
+        // This cannot fail, because `self` owns the sender.
         let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
     }
 }
@@ -74,20 +74,20 @@ pub enum Session {
     Live,
 }
 
-/// A client that changes its addresses.
+/// A client that moves between broker addresses.
 #[derive(Debug)]
 pub struct Roamer<'w> {
     pub world: &'w World,
     pub name: String,
     version: Version,
     pub session: Session,
-    /// The address where it is, or goes next.
+    /// The index of the current address, or of the next address to try.
     place: usize,
-    /// Whether a broker has accepted it before.
+    /// Whether the client has connected before.
     is_known: bool,
-    /// When it wants to go elsewhere.
+    /// When the client moves to the next address.
     leaves: Instant,
-    /// A connection that it left without closing it: the next one takes its session over.
+    /// An abandoned connection that is still open, so the next connection causes a takeover.
     left_open: Option<Connection>,
 }
 
@@ -109,7 +109,7 @@ impl<'w> Roamer<'w> {
         self.version
     }
 
-    /// Now, and where it is.
+    /// The current time and address.
     pub fn moment(&self) -> Moment {
         Moment {
             at: SystemTime::now(),
@@ -117,7 +117,7 @@ impl<'w> Roamer<'w> {
         }
     }
 
-    /// Connects at the first address that takes it; nothing once all is over.
+    /// Tries the addresses in turn until one accepts the client. Returns `None` when the run is over.
     pub async fn connect(&mut self) -> Result<Option<Connection>, ClientError> {
         let world = self.world;
         while !world.is(Phase::Over) {
@@ -157,12 +157,12 @@ impl<'w> Roamer<'w> {
         self.leaves = Instant::now() + Duration::from_millis(stay);
     }
 
-    /// The next connection is tried at the next address.
+    /// Selects the next address.
     fn go_on(&mut self) {
         self.place = (self.place + 1) % self.world.addresses.len();
     }
 
-    /// Returns when this client is to leave its address.
+    /// Waits until the client should leave its current address.
     pub async fn is_restless(&self) {
         tokio::select! {
             () = sleep_until(self.leaves), if self.world.is(Phase::Load) => {}
@@ -170,7 +170,7 @@ impl<'w> Roamer<'w> {
         }
     }
 
-    /// Ends a connection in one of the ways in which devices do: with a good-bye, without, or only by coming back elsewhere.
+    /// Ends a connection in a random way, as devices do: with DISCONNECT, without DISCONNECT, or by a later takeover.
     pub async fn part(&mut self, connection: Connection, result: Result<(), ClientError>) {
         self.go_on();
         if result.is_err() {
@@ -179,17 +179,17 @@ impl<'w> Roamer<'w> {
         match rand::rng().random_range(0..3) {
             0 => self.left_open = Some(connection),
             1 => drop(connection),
-            // Whether the broker hears it makes no difference: the session stays.
+            // Ignore errors: the session stays whether or not the broker receives the DISCONNECT.
             _ => drop(connection.close().await),
         }
-        // Messages wait for it meanwhile.
+        // Sometimes stay offline, so that messages queue up for this client.
         if rand::rng().random_ratio(1, AWAY_ONE_IN) {
             let away = Duration::from_millis(rand::rng().random_range(AWAY_MS));
             let _ = timeout(away, self.world.wait(Phase::Settle)).await;
         }
     }
 
-    /// Ends the session, wherever that is possible.
+    /// Deletes the session with a clean start, at the first address that accepts the client.
     pub async fn remove_session(&mut self) {
         let removed = timeout(REMOVAL_TIMEOUT, async {
             for _ in &self.world.addresses {
@@ -205,7 +205,7 @@ impl<'w> Roamer<'w> {
                 self.go_on();
             }
         });
-        // A broker that does not answer keeps it until it expires.
+        // After a timeout, the broker keeps the session until it expires.
         let _ = removed.await;
     }
 

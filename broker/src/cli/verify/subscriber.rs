@@ -1,4 +1,4 @@
-//! A subscriber: hears all topics of a run, and acknowledges as a client does that keeps its own state.
+//! A subscriber to all topics of a run. It keeps its acknowledgement state across connections.
 
 use std::collections::HashSet;
 
@@ -16,13 +16,13 @@ use crate::cli::client::connection::Connection;
 #[derive(Debug)]
 pub struct Subscriber<'w> {
     roamer: Roamer<'w>,
-    /// Its place in the history.
+    /// The subscriber's index in the history.
     place: usize,
     filter: ByteStr,
     qos: QoS,
-    /// SUBACK has come, and the session that it was for is still there.
+    /// Whether a SUBACK was received in the current session.
     is_subscribed: bool,
-    /// QoS 2 messages that came and are not released yet; there are at most 65,535 ids.
+    /// Received QoS 2 messages that wait for PUBREL. There are at most 65,535 ids.
     unreleased: HashSet<PacketId>,
 }
 
@@ -38,7 +38,7 @@ impl<'w> Subscriber<'w> {
         }
     }
 
-    /// Listens until all is over.
+    /// Receives messages until the run ends.
     pub async fn run(mut self) -> Result<(), ClientError> {
         while let Some(mut connection) = self.roamer.connect().await? {
             let result = self.live(&mut connection).await;
@@ -128,7 +128,7 @@ pub fn subscribe(filter: &ByteStr, qos: QoS) -> Result<Packet, ClientError> {
     }))
 }
 
-/// Refuses less than `qos`: a QoS 2 message that is delivered at QoS 1 may come twice.
+/// Fails if the broker granted less than `qos`, because a QoS 2 message delivered at QoS 1 may arrive twice.
 pub fn granted(answer: &SubAck, qos: QoS) -> Result<(), ClientError> {
     match answer.reasons.first() {
         Some(reason) if reason.is_error() => Err(ClientError::SubscriptionRefused(*reason)),

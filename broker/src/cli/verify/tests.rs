@@ -1,4 +1,4 @@
-//! The command line; tests/cluster/verify.rs has the runs.
+//! Tests of the command line. Full runs are tested in tests/cluster/verify.rs.
 
 use clap::Parser;
 

@@ -1,4 +1,4 @@
-//! Histories that a broker may have, and such that must be found.
+//! Tests that valid histories pass and that faults are detected.
 
 use super::*;
 
@@ -22,7 +22,7 @@ fn history() -> History {
 }
 
 impl History {
-    /// So many messages, all acknowledged.
+    /// Sends and acknowledges `count` messages.
     fn publish(&mut self, stream: usize, count: usize) {
         for _ in 0..count {
             let number = self.send(stream);
@@ -153,7 +153,7 @@ fn a_session_that_is_gone_is_told_with_its_client() {
     assert_eq!(cases.examples, [example]);
 }
 
-/// After a lost session it subscribes again: what came meanwhile is missing all the same.
+/// A subscriber subscribes again after a lost session. Messages sent in between still count as lost.
 #[test]
 fn subscribing_again_excuses_nothing() {
     let mut history = history();
