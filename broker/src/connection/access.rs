@@ -1,4 +1,4 @@
-//! What rules say to a client: its publishes, its subscriptions, its will. Without rules each check is one branch.
+//! ACL checks for a client's CONNECT, publishes, subscriptions and will. Without ACL rules, each check costs one branch.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::session::{Session, Signal, Wake};
 use crate::wills;
 
 impl Connection {
-    /// Whether the client may publish this.
+    /// Tells whether the ACL allows this publish.
     pub(super) fn may_publish(&mut self, publish: &Publish, topic: &TopicName) -> bool {
         let acl = self.worker.shared.router.acl();
         if !acl.is_on() {
@@ -28,7 +28,7 @@ impl Connection {
         let rights = match &mut self.rights {
             Some(rights) => rights,
             None => {
-                // It is there while there are rules.
+                // A session always has a subject while the ACL is on.
                 let Some(subject) = self.session.subject() else {
                     return false;
                 };
@@ -62,12 +62,12 @@ impl Connection {
             });
     }
 
-    /// Refuses a publish that the client may not make.
+    /// Rejects a publish that the client is not authorized to send.
     pub(super) fn refuse_publish(&self, ticket: Option<Ticket>) -> Result<(), End> {
         counter!("flotte_acl_denied_total", "action" => "publish").increment(1);
         let reason = match (self.version, self.worker.shared.config.mqtt.acl_refused) {
             (Version::V5, _) => ReasonCode::NotAuthorized,
-            // [MQTT-3.3.5-2] of 3.1.1: an ordinary acknowledgement, as there is no other word for it; or the end.
+            // [MQTT-3.3.5-2] of 3.1.1: there is no negative acknowledgement, so acknowledge normally or disconnect.
             (_, AclRefused::Drop) => ReasonCode::Success,
             (_, AclRefused::Disconnect) => return Err(End::Refused(ReasonCode::NotAuthorized)),
         };
@@ -77,8 +77,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Under which rules the client may subscribe to all of this, 0 = to a part of it, or where there are no rules. None = it
-    /// may not.
+    /// Checks a subscription against the ACL. Returns the generation of the rules if they grant the whole filter, and `None` if
+    /// they deny it. Returns 0 if they grant only a part, or if there are no rules.
     pub(super) fn grant(&self, filter: &SubscriptionFilter, qos: QoS) -> Option<u32> {
         let Some(rules) = self.worker.shared.router.acl().rules() else {
             return Some(0);
@@ -99,7 +99,7 @@ impl Connection {
     }
 }
 
-/// A client has taken a session: rules see that as its own from now on.
+/// Makes the connecting client the ACL subject of the session.
 pub(super) fn attach(
     shared: &Shared,
     session: &Session,
@@ -110,12 +110,12 @@ pub(super) fn attach(
     let rules = shared.router.acl().rules();
     let may_connect = rules.is_none_or(|rules| rules.may_connect(subject));
     if !may_connect || !shared.auth.still_takes(subject.username.as_deref(), proof) {
-        // Users or rules changed since it was let in: the reload may not have seen this connection.
+        // Users or rules changed after the client was admitted, and the reload may have missed this connection.
         signal.raise(Wake::UNAUTHORIZED);
     }
 }
 
-/// Whether a client that is logged in may use its identifier.
+/// Checks that the ACL allows an authenticated client to use its client id.
 pub(super) fn check_connect(shared: &Shared, subject: &Subject) -> Result<(), ReasonCode> {
     let Some(rules) = shared.router.acl().rules() else {
         return Ok(());
@@ -132,14 +132,14 @@ pub(super) fn check_connect(shared: &Shared, subject: &Subject) -> Result<(), Re
     Err(ReasonCode::NotAuthorized)
 }
 
-/// Whether a client that is logged in may have the will of its CONNECT, which goes to this topic.
+/// Checks that an authenticated client may publish its will to `topic`.
 pub(super) fn check_will(
     shared: &Shared,
     subject: &Subject,
     topic: &TopicName,
     will: &Will,
 ) -> Result<(), ReasonCode> {
-    // Without the mountpoint, which hides a `$`.
+    // Check the topic without the mountpoint, because the mountpoint hides a leading `$`.
     let asked = TopicName::parse(will.topic.clone()).map_err(|_| ReasonCode::TopicNameInvalid)?;
     if shared.refuses_topic(subject.client.as_str(), &asked) {
         counter!("flotte_acl_denied_total", "action" => "will").increment(1);

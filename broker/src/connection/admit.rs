@@ -1,4 +1,4 @@
-//! Whether a CONNECT may be tried: by the standard, the configuration, and who it is.
+//! Checks a CONNECT before it is committed: protocol rules, configured limits, authentication and ACL.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use crate::auth::acl::Subject;
 use crate::auth::{Attempt, AuthError, Proof};
 use crate::notices::Cause;
 
-/// A CONNECT that may be tried, with what this broker makes of it.
+/// A CONNECT that passed all checks, with the values that the broker chose for the connection.
 pub(super) struct Admitted {
     pub(super) connect: Connect,
     pub(super) client: ClientId,
     pub(super) arrived: Arrived,
-    /// It was given its id by this broker.
+    /// The broker assigned the client id.
     pub(super) assigned: bool,
     pub(super) subject: Arc<Subject>,
     pub(super) proof: Proof,
@@ -32,9 +32,9 @@ pub(super) struct Admitted {
     pub(super) will: Option<Will>,
 }
 
-/// Why a CONNECT is not tried.
+/// Why a CONNECT is rejected before it is committed.
 pub(super) enum Denied {
-    /// The client is told this.
+    /// The client receives this reason code.
     Because(ReasonCode),
     /// A limit is reached.
     Limit(Refusal),
@@ -53,7 +53,7 @@ impl From<Refusal> for Denied {
 }
 
 impl Arrival {
-    /// Checks a CONNECT by the standard and the configuration, and who it is.
+    /// Checks a CONNECT against the standard and the configuration, and authenticates the client.
     pub(super) async fn admit(&self, connect: Connect) -> Result<Admitted, Denied> {
         let shared = &self.worker.shared;
         if !self.listener.config.versions.contains(&connect.version) {
@@ -145,7 +145,7 @@ impl Arrival {
         if !connect.client_id.is_empty() {
             return Ok((ClientId::from(connect.client_id.compact()), false));
         }
-        // [MQTT-3.1.3-8] of 3.1.1; 3.1 knows no empty ones at all.
+        // [MQTT-3.1.3-8] of 3.1.1. MQTT 3.1 never allows an empty client id.
         let allowed = match connect.version {
             Version::V3 => false,
             Version::V4 => connect.clean_start,
@@ -177,13 +177,13 @@ impl Arrival {
         }
     }
 
-    /// The will, and where it goes.
+    /// Validates the will and returns it with its full topic.
     fn will(&self, connect: &Connect) -> Result<Option<(TopicName, Will)>, Denied> {
         let Some(will) = &connect.will else {
             return Ok(None);
         };
         let shared = &self.worker.shared;
-        // [MQTT-4.7.0-1], [MQTT-4.7.3-1]: of a name, whatever is wrong with it.
+        // [MQTT-4.7.0-1], [MQTT-4.7.3-1]: every error in the topic gives the same reason code.
         let topic =
             TopicName::parse(will.topic.clone()).map_err(|_| ReasonCode::TopicNameInvalid)?;
         if will.qos > shared.config.max_qos(&self.listener.config) {
@@ -202,7 +202,7 @@ impl Arrival {
         {
             return Err(ReasonCode::PayloadFormatInvalid.into());
         }
-        // Judged, retained and published by the name that all others know.
+        // The ACL, the retained store and routing all use the topic with the mountpoint.
         let topic = match &self.listener.config.mountpoint {
             None => topic.compact(),
             Some(mountpoint) => {
@@ -232,7 +232,7 @@ impl Arrival {
     }
 }
 
-/// Rules judge the will once more when it is published.
+/// Adds the author to a will, because the ACL checks the will again when it is published.
 fn will_of(will: Will, subject: &Subject) -> Will {
     let author = WillAuthor {
         user: subject.username.as_deref().map(Into::into),

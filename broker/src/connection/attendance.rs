@@ -1,5 +1,5 @@
-//! A client while it is found out who it is, which may take seconds where many wait for that: for one that has gone nothing more is
-//! done.
+//! Watches the socket while a client is authenticated, and stops the work if the client leaves. Authentication can take seconds
+//! when many clients wait for it.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::pending::PendingConnect;
 use super::read_some;
 
 impl Arrival {
-    /// Admits a client as long as it is there. None = it has gone, or has to.
+    /// Admits a client unless it leaves first. Returns `None` if the client left or must be disconnected.
     pub(super) async fn admit_present(
         &self,
         connect: Connect,
@@ -25,19 +25,20 @@ impl Arrival {
         let admission = self.admit(connect);
         tokio::pin!(admission);
         tokio::select! {
-            // Most are admitted at once.
+            // Poll the admission first: it is usually ready at once.
             biased;
             admitted = &mut admission => Some(admitted),
             () = self.leaves(rest, pending) => None,
         }
     }
 
-    /// Resolves when the client has gone, or has sent more than there is room for. One that has said more than its CONNECT wants that to be done, and need not stay for it.
+    /// Resolves when the client has left or has exceeded the buffer budget. A client that sends packets after its CONNECT and
+    /// then closes does not count as gone: it wants those packets handled.
     async fn leaves(&self, rest: &mut BytesMut, pending: &mut PendingConnect) {
         while rest.len() < REST_BYTES_MAX {
             match read_some(&self.socket, &self.worker).await {
                 Ok(0) if rest.is_empty() => {
-                    // It may still read.
+                    // The client may have closed only its sending side, and may still read.
                     tokio::time::sleep(Duration::from_millis(ENDED_MS)).await;
                     return note_gone();
                 }

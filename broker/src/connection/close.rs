@@ -1,4 +1,4 @@
-//! The end of a connection: its last words, its session, and what the cluster has to know.
+//! Closes a connection: sends DISCONNECT, releases the session and commits the close to the cluster.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::session::now_ms;
 use crate::transport::Broken;
 
 impl Connection {
-    /// Ends everything that hung on this connection.
+    /// Closes the connection and releases everything that depends on it.
     pub(super) fn close(&mut self, end: End) {
         debug!(client = %self.session.client, ?end, "closed");
         counter!("flotte_disconnects_total", "reason" => end.label()).increment(1);
@@ -48,12 +48,12 @@ impl Connection {
         }
         let is_settled = self.waiting.is_empty() && self.session.inbound().lock().is_settled();
         let placed = self.leave_waiting(&end);
-        // What it has acknowledged it is not sent again.
+        // Record the client's acknowledgements, so that these messages are not sent again.
         if let Some(requests) = &mut self.requests {
             requests.close(&shared.router);
         }
         shared.router.feed(&self.session);
-        // Before the client can know: it may be back at once, and its new connection must find what it said.
+        // Propose the close before the client sees it. The client may reconnect at once, and its Open must come second.
         let commit = self.commit_end(&end, placed, is_settled);
         self.last_words(&end, commit);
         if self.session.epoch() == self.epoch {
@@ -74,19 +74,19 @@ impl Connection {
         is_settled: bool,
     ) -> Option<JoinHandle<()>> {
         let shared = Arc::clone(&self.worker.shared);
-        // Before all nodes know how to put a will off it is dropped where the client moves, and else published at once.
+        // Until all nodes support deferred wills, a moved client's will is dropped and other wills are published at once.
         let is_put_off = shared.cluster().feature_level() >= FeatureLevel::RETURNED_WILLS;
         let will_after_s =
             (is_put_off && end.is_for_us()).then_some(shared.config.mqtt.will_after_drain_s);
         let (discard_will, expiry_s) = match *end {
             End::Disconnected { expiry_s } => (true, expiry_s),
-            // The client is to return elsewhere, and that fires no will.
+            // The client should reconnect to another node, so the move does not trigger its will.
             End::Moved => (!is_put_off, (!self.session.goes_on()).then_some(0)),
             End::DisconnectedWithWill { expiry_s } => (false, expiry_s),
             End::Lost | End::Refused(_) | End::Unreadable(_) | End::SentAway(_) => (false, None),
-            // The cluster has ended it already, but for the will: that waits for our word.
+            // The cluster has already ended the connection, but the will waits for this report.
             End::TakenOver => (self.has_unread_goodbye(), None),
-            // It knows.
+            // The cluster already knows.
             End::Reset => return None,
         };
         let close = Close {
@@ -105,13 +105,13 @@ impl Connection {
         })
     }
 
-    /// Up to where the client was sent what the cluster keeps for it. It is sent no more of that.
+    /// Stops sending from the durable queue. Returns the first sequence number that was not sent.
     fn end_stored(&self) -> Option<u64> {
         self.session.kept()?;
         Some(self.session.output().lock().end_stored())
     }
 
-    /// The bytes of a DISCONNECT that the client takes; none, where it takes none at all.
+    /// Encodes a DISCONNECT of at most `bytes_max` bytes. Returns an empty buffer if none fits.
     fn goodbye(&self, reason: ReasonCode, bytes_max: usize) -> BytesMut {
         let listener = self.counted.as_ref().map(Counted::listener);
         let referred =
@@ -136,7 +136,7 @@ impl Connection {
         BytesMut::new()
     }
 
-    /// [MQTT-3.14.0-1], [MQTT-4.13.1-1]: in 5.0 the client is told why, where its socket still takes it.
+    /// Closes the socket. An MQTT 5 client first receives the reason, if the socket has room [MQTT-3.14.0-1], [MQTT-4.13.1-1].
     fn last_words(&mut self, end: &End, commit: Option<JoinHandle<()>>) {
         let reason = match end {
             End::Refused(reason) | End::Unreadable(reason) | End::SentAway(reason) => Some(*reason),
@@ -159,7 +159,7 @@ impl Connection {
             return;
         }
         if *end == End::Moved {
-            // What was put in since it was looked is still for this client.
+            // Send the messages that were queued since the last check.
             output.flush(now_ms(), self.worker.shared.cluster().lease().held());
         }
         let (clean, bytes_max) = (output.takes_last_words(), output.packet_bytes_max());

@@ -1,4 +1,4 @@
-//! What CONNACK tells a client of 5.0 about this broker.
+//! The CONNACK properties that describe this broker to an MQTT 5 client.
 
 use bytes::BytesMut;
 use flotte_mqtt::codec;
@@ -11,11 +11,11 @@ use super::admit::Admitted;
 use super::worker::Shared;
 use crate::config::listener::Config as Listener;
 
-/// The largest remaining length of a packet. A whole packet may have five bytes more, but some clients refuse to hear of them.
+/// The largest remaining length of a packet. A whole packet can be five bytes longer, but some clients reject a higher limit.
 const ANNOUNCED_MAX: u32 = 268_435_455;
 
 impl Admitted {
-    /// What CONNACK says in 5.0: only what differs from the standard's defaults.
+    /// Returns the CONNACK properties. Values that equal the standard's defaults are left out.
     pub(super) fn capabilities(&self, shared: &Shared, listener: &Listener) -> Properties {
         let config = &shared.config.mqtt;
         let mut properties = Properties::new();
@@ -70,14 +70,14 @@ impl Admitted {
 
     fn response_info(&self, basis: &str) -> Option<ByteStr> {
         let client = self.client.as_str();
-        // With a wildcard in it there would be no topic to respond to.
+        // A wildcard from the client id would make the response topic invalid.
         if basis.contains("%c") && client.contains(['+', '#']) {
             return None;
         }
         ByteStr::try_from(basis.replace("%c", client)).ok()
     }
 
-    /// Whether the client takes a CONNACK of the size that it would get [MQTT-3.1.2-24].
+    /// Tells whether the CONNACK fits the client's maximum packet size [MQTT-3.1.2-24].
     pub(super) fn takes_its_connack(&self, shared: &Shared, listener: &Listener) -> bool {
         let Some(bytes_max) = self.connect.properties.maximum_packet_size() else {
             return true;

@@ -1,4 +1,4 @@
-//! How many connections there are.
+//! Counts the open connections of the node and of each listener.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,14 +9,14 @@ use super::worker::{ListenerInfo, Shared};
 use crate::config::listener::Config as Listener;
 use crate::metrics::Count;
 
-/// Keeps the numbers of connections right, whatever happens.
+/// A guard that keeps the connection counts correct, however the connection ends.
 pub struct Counted {
     shared: Arc<Shared>,
     listener: Arc<ListenerInfo>,
 }
 
 impl Counted {
-    /// Counts one, until this is dropped.
+    /// Counts one connection until the guard is dropped.
     pub fn new(shared: &Arc<Shared>, listener: &Arc<ListenerInfo>) -> Counted {
         let all = shared.connections.fetch_add(1, Ordering::Relaxed) + 1;
         shared.connections_most.fetch_max(all, Ordering::Relaxed);
@@ -30,7 +30,7 @@ impl Counted {
         }
     }
 
-    /// Where the client came in.
+    /// The listener that accepted the client.
     pub(super) fn listener(&self) -> &Listener {
         &self.listener.config
     }

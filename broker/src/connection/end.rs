@@ -1,4 +1,4 @@
-//! The ways in which a connection ends, and what metrics and log call them.
+//! The reasons why a connection ends, and their names in metrics and in the log.
 
 use flotte_cluster::handle::Refused;
 use flotte_mqtt::reason::ReasonCode;
@@ -8,33 +8,33 @@ use crate::notices::Cause;
 /// Why a connection ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum End {
-    /// DISCONNECT 0x00: the will goes with it.
+    /// DISCONNECT 0x00: the will is discarded.
     Disconnected {
-        /// A new session expiry, if it named one.
+        /// The new session expiry, if the DISCONNECT has one.
         expiry_s: Option<u32>,
     },
-    /// DISCONNECT 0x04: the will is to be published.
+    /// DISCONNECT 0x04: the will must be published.
     DisconnectedWithWill {
-        /// A new session expiry, if it named one.
+        /// The new session expiry, if the DISCONNECT has one.
         expiry_s: Option<u32>,
     },
     /// The socket closed or failed.
     Lost,
-    /// The client broke the protocol, or a limit; it is told this.
+    /// The client violated the protocol or a limit, or a request timed out. The client receives this reason code.
     Refused(ReasonCode),
-    /// It sent what cannot be read; it is told this, and the log has more.
+    /// A packet could not be decoded. The client receives this reason code, and the log has the details.
     Unreadable(ReasonCode),
-    /// Another connection has its session.
+    /// Another connection took over the session.
     TakenOver,
-    /// This node sends it away; it is told this.
+    /// The broker disconnects the client with this reason code.
     SentAway(ReasonCode),
-    /// The node drains, and the cluster knows that this client goes: it is told to use another node.
+    /// The node is draining. The client is told to use another node once the cluster knows of the move.
     Moved,
-    /// This start of the node is over: the cluster knows.
+    /// The node's incarnation has ended, and the cluster already knows.
     Reset,
 }
 
-/// What a client hears when the cluster refuses something of its connection.
+/// The reason code for a client whose request the cluster rejected.
 pub(super) fn reason_of(refused: Refused) -> ReasonCode {
     match refused {
         Refused::Overtaken => ReasonCode::SessionTakenOver,
@@ -42,7 +42,7 @@ pub(super) fn reason_of(refused: Refused) -> ReasonCode {
     }
 }
 
-/// A refusal may tell of a takeover before the kick does. The client is not sent away then: that would drop its will.
+/// A rejection can reveal a takeover before the kick arrives. It must not become `SentAway`, which would drop the will.
 impl From<Refused> for End {
     fn from(refused: Refused) -> End {
         match refused {
@@ -53,7 +53,7 @@ impl From<Refused> for End {
 }
 
 impl End {
-    /// Whether this node could not go on serving the client, which is to return, here or elsewhere.
+    /// Tells whether the connection ends because this node cannot serve it. The client should reconnect to any node.
     pub(super) fn is_for_us(&self) -> bool {
         match self {
             End::Moved => true,
@@ -81,7 +81,7 @@ impl End {
         }
     }
 
-    /// What the log has to say of it.
+    /// The cause to log, if any.
     pub(super) fn notice(&self) -> Option<Cause> {
         Some(match self {
             End::Refused(ReasonCode::ImplementationSpecificError) => {
@@ -101,7 +101,7 @@ impl End {
             End::SentAway(reason) | End::Refused(reason) => Cause::Closed(reason.name()),
             End::Moved => Cause::Closed("this node sends its clients away"),
             End::TakenOver => Cause::Closed("another connection has the same client identifier"),
-            // Its own wish, or it is gone; what cannot be read has a line already.
+            // The client left by itself, or the decode error is already logged.
             End::Disconnected { .. }
             | End::DisconnectedWithWill { .. }
             | End::Lost

@@ -1,4 +1,4 @@
-//! CONNECT: checked, authenticated, committed, answered. Nothing else is taken before.
+//! The handshake: checks, authenticates, commits and answers CONNECT. No other packet is handled before that.
 
 use std::fmt::Display;
 use std::future::poll_fn;
@@ -34,10 +34,10 @@ use crate::notices::Cause;
 use crate::session::{Claim, ClientInfo, Kept, OutputLink, Session, Signal, Wake, now_ms, wall_ms};
 use crate::transport::{Broken, Socket, Speech};
 
-/// How long a client that is refused may take to say so much that it can be told why.
+/// How long to wait for the CONNECT of a client that is already rejected. CONNACK can give the reason only after CONNECT.
 const TURNED_AWAY_MS: u64 = 2_000;
 
-/// Lets the client of an accepted socket in, or not.
+/// Runs the handshake on an accepted socket, and starts the connection if it succeeds.
 pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
     let Accepted {
         stream,
@@ -46,8 +46,8 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
         counted,
         turned_away,
     } = accepted;
-    // Here and not before this task is made: what a connection keeps would take the memory that the task before this one gave
-    // back, and each task would need new memory.
+    // Allocate the socket here, not before this task is spawned. Otherwise long-lived connection state would take the memory that
+    // the previous handshake task freed, and every task would need new memory.
     let socket = match listener.layering.accept(stream) {
         Ok(socket) => socket,
         Err(error) => return debug!(%error, "socket not usable"),
@@ -74,32 +74,32 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
         packet_bytes_max: usize::MAX,
         claimed: ByteStr::default(),
     };
-    // A task of its own: what a handshake takes is not kept for the life of the connection.
+    // The connection runs as a new task, so the memory of the handshake is freed.
     match arrival.shake_hands().await {
         Some(connection) => connection.start(),
         None => {
             theirs.close(&[]);
-            // Its place is free once its socket is.
+            // A rejected client holds its slot until its socket is closed.
             here.linger_with(theirs, turned_away);
         }
     }
 }
 
-/// A socket whose client has not been let in yet.
+/// A socket whose handshake is not finished.
 pub(super) struct Arrival {
     pub(super) worker: Rc<Worker>,
     pub(super) socket: Arc<Socket>,
     pub(super) signal: Arc<Signal>,
-    /// One that is turned away does not count.
+    /// `None` if the listener rejected the client: it does not count as a connection.
     pub(super) counted: Option<Counted>,
-    /// Why it is turned away, if it is.
+    /// Set if the client will be rejected, whatever its CONNECT contains.
     pub(super) refusal: Option<Refusal>,
     pub(super) deadline: Deadline,
     pub(super) peer: SocketAddr,
     pub(super) listener: Arc<ListenerInfo>,
-    /// Bytes of the greatest packet that the client takes, once it said so.
+    /// The client's maximum packet size, once CONNECT is read.
     pub(super) packet_bytes_max: usize,
-    /// The identifier that the client gives itself, once it did.
+    /// The client id from CONNECT; empty until then.
     pub(super) claimed: ByteStr,
 }
 
@@ -109,9 +109,9 @@ impl Arrival {
         let max = config.max_packet_size.as_usize();
         let mut decoder = Decoder::new(config.max_connect_size.as_usize().min(max));
         let mut buffer = BytesMut::new();
-        // Held until the client is let in, or is not.
+        // Held until the handshake ends.
         let mut pending = self.worker.shared.pending.begin();
-        // One that is refused does not take the place of one that is not.
+        // Rejected clients have separate slots, so they never displace other clients.
         let admission = Arc::clone(&self.worker.shared.admission);
         let mut place = match self.refusal {
             None => admission.arrivals.enter(&self.listener.arrivals),
@@ -121,7 +121,7 @@ impl Arrival {
             .read_connect(&mut decoder, &mut buffer, (&mut pending, &mut place))
             .await?;
         if !place.leave() {
-            // Another one has its place already: a busy worker read its CONNECT too late.
+            // Another client already took the slot, because a busy worker read this CONNECT too late.
             self.refusal.get_or_insert(Refusal::TooMany);
         }
         self.claimed = connect.client_id.clone();
@@ -151,7 +151,7 @@ impl Arrival {
         self.open(admitted, opened, decoder, buffer).await
     }
 
-    /// None = nothing more is to be said.
+    /// Reads the CONNECT. Returns `None` if the socket must be closed without a further reply.
     async fn read_connect(
         &mut self,
         decoder: &mut Decoder,
@@ -174,7 +174,7 @@ impl Arrival {
                     }
                     counter!("flotte_connects_total", "result" => "malformed").increment(1);
                     if let Some(version) = e.answer_version().or_else(|| decoder.version()) {
-                        // [MQTT-3.1.4-1] of 3.1.1: no CONNACK for what is malformed, except for an unknown version.
+                        // [MQTT-3.1.4-1] of 3.1.1: a malformed CONNECT gets no CONNACK, unless its version is unknown.
                         if version == Version::V5
                             || e.reason() == ReasonCode::UnsupportedProtocolVersion
                         {
@@ -192,7 +192,7 @@ impl Arrival {
                     counter!("flotte_connects_total", "result" => "timeout").increment(1);
                     return None;
                 },
-                // Of a handshake of TLS or WebSocket nothing is read here.
+                // Watch readiness too, because a read returns no bytes of a TLS or WebSocket handshake.
                 _ = poll_fn(|cx| self.socket.poll_read_ready(cx)), if is_silent => {
                     is_silent = false;
                     let arrivals = &self.worker.shared.admission.arrivals;
@@ -217,7 +217,7 @@ impl Arrival {
         }
     }
 
-    /// Keeps what was read until the client is let in. False = too much is held already, and the client has to go.
+    /// Buffers the bytes just read until the handshake ends. Returns `false` if the budget is exceeded: close the connection.
     #[must_use]
     pub(super) fn keep(
         &self,
@@ -238,7 +238,7 @@ impl Arrival {
         has_room
     }
 
-    /// The CONNECT is committed: takes the session.
+    /// Claims the session after the CONNECT is committed.
     async fn open(
         self,
         admitted: Admitted,
@@ -251,7 +251,7 @@ impl Arrival {
         let mut kept = opened.kept.take();
         let subscriptions = kept.as_mut().map(|kept| kept.take_subscriptions());
         let is_kept = kept.is_some();
-        // One that the cluster keeps has nothing here that would go on.
+        // A session that the cluster stores has no local state to resume.
         let is_here = opened.session_present && !is_kept;
         let fresh = |client, me: &Weak<Session>| match kept.take() {
             Some(kept) => Session::of_kept(client, &shared.limits, kept, me, &shared.router),
@@ -274,7 +274,7 @@ impl Arrival {
             return None;
         };
         if let Some(replaced) = replaced {
-            // Its connection, if it is still there, has outlasted the time that the cluster gave it.
+            // If the previous connection is still open, it has exceeded the takeover timeout.
             let _ = replaced.close(Wake::TAKEN_OVER, Box::new(|| ()));
             shared.end_session(&replaced);
         }
@@ -306,7 +306,7 @@ impl Arrival {
         Some(connection)
     }
 
-    /// Where the client came from; there is no address behind a unix socket.
+    /// The client's address, or `None` on a Unix socket.
     pub(super) fn address(&self) -> Option<SocketAddr> {
         let is_unix = self.listener.config.protocol == Protocol::Unix;
         (!is_unix).then_some(self.peer)
@@ -325,7 +325,7 @@ impl Arrival {
         }
     }
 
-    /// What the client takes.
+    /// The client's version and limits, for the outbound half of the session.
     fn peer_of(&self, connect: &Connect) -> Peer {
         let said = &connect.properties;
         Peer {
@@ -376,7 +376,7 @@ impl Arrival {
             .socket
             .is_still_trusted(Duration::from_millis(wall_ms()))
         {
-            // Its certificate was taken back since the handshake: the reload may not have seen this connection.
+            // The certificate was revoked after the TLS handshake, and the reload may have missed this connection.
             self.signal.raise(Wake::UNAUTHORIZED);
         }
         shared.router.refresh_shares(&session);
@@ -429,7 +429,7 @@ impl Arrival {
         self.say(version, refusal.reason());
     }
 
-    /// For the log.
+    /// Logs a notice about this client.
     pub(super) fn tell<D: Display>(&self, cause: Cause, detail: impl FnOnce() -> D) {
         let peer = self.peer.to_string();
         let client = match self.claimed.as_str() {
@@ -443,7 +443,7 @@ impl Arrival {
         self.worker.shared.notices.tell(cause, client, detail);
     }
 
-    /// The connection is over before its CONNECT: for want of TLS or WebSocket, perhaps.
+    /// Logs the TLS or WebSocket error, if any, of a connection that ended before its CONNECT.
     fn note_broken_layer(&self) {
         match self.socket.broken() {
             Some(Broken::Tls(why)) => {
@@ -455,11 +455,11 @@ impl Arrival {
         }
     }
 
-    /// A last CONNACK; a client that does not take it does not get it.
+    /// Sends a rejecting CONNACK and closes the socket. Sends nothing if the client cannot accept the packet.
     fn say(&self, version: Version, reason: ReasonCode) {
         let listener = &self.listener.config;
         let referred = drain::reference(&self.worker.shared, listener, reason);
-        // Where all of it is too much for the client, the reason alone may not be.
+        // If the packet is too large for the client, retry without the server reference.
         for reference in [referred, None] {
             let mut bytes = BytesMut::new();
             let connack = ConnAck {
@@ -469,7 +469,7 @@ impl Arrival {
                     .collect(),
                 ..ConnAck::refused(reason)
             };
-            // [MQTT-3.2.2-6] of 3.1.1: without a fitting return code nothing is said.
+            // [MQTT-3.2.2-6] of 3.1.1: if no return code applies, no CONNACK is sent.
             let encoded = codec::encode(&connack.into(), version, &mut bytes);
             // [MQTT-3.1.2-24]
             if encoded.is_ok() && bytes.len() <= self.packet_bytes_max {

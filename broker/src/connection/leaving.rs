@@ -1,5 +1,5 @@
-//! What a client has published before it left, and what waits behind a retained message: that goes on without it. Many
-//! clients publish, say goodbye and are gone. Nobody hears of an acknowledgement any more.
+//! Routes the publishes that still wait behind a retained message when their client disconnects. Many clients publish and then
+//! disconnect at once. These publishes are not acknowledged.
 
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -13,12 +13,12 @@ use super::Worker;
 use super::waiting::{Settled, WaitingLine};
 use crate::session::flush_dirty;
 
-/// Clients of a worker that are gone and whose publishes wait, and what those hold where there is more than one such
-/// client; those of further ones are dropped, and counted.
+/// Limits per worker for disconnected clients with waiting publishes: their number and their total bytes. A single client may
+/// exceed the byte limit. Publishes of further clients are dropped and counted.
 const LEAVING_MAX: usize = 1_024;
 const LEAVING_BYTES_MAX: usize = 64 << 20;
 
-/// How many there are.
+/// A worker's current usage of these limits.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Leaving {
     clients: usize,
@@ -47,7 +47,7 @@ impl Leaving {
 }
 
 impl Worker {
-    /// Places what is in the line, in order, as soon as it can be; the task is done when all is.
+    /// Spawns a task that places the waiting publishes in order. The task ends after the last publish.
     pub(super) fn place_later(
         self: &Rc<Self>,
         mut line: WaitingLine,

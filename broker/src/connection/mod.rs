@@ -1,8 +1,8 @@
-//! One client: from the accepted socket to its last byte. Its task lives on one worker; it waits for the socket, for
-//! signals of others, and for what it has asked of the cluster. Packets are handled in `packets`, CONNECT in
-//! `handshake`, SUBSCRIBE in `subscribe`; what goes out is written by whoever has it (see `session`).
+//! A client connection, from the accepted socket to the close. Its task stays on one worker and waits for the socket, for
+//! signals, and for replies from the cluster. `handshake` handles CONNECT, `subscribe` handles SUBSCRIBE, and `packets`
+//! dispatches packets. Outgoing messages are written by the thread that routes them (see `session`).
 //!
-//! The task is polled by hand: what an idle client costs is the fields of [`Connection`] and nothing else.
+//! The future is implemented by hand, so the task of an idle client holds only the fields of [`Connection`].
 
 mod access;
 mod admit;
@@ -64,25 +64,25 @@ use throttle::Throttle;
 use timers::Since;
 use waiting::WaitingLine;
 
-/// What the loop goes on with.
+/// The next event for the connection's loop.
 enum Event {
     Read(io::Result<usize>),
     Woken(Wake),
     Writable,
-    /// The first of the publishes that wait can be routed.
+    /// The first waiting publish can be routed.
     Placeable,
-    /// The wills of the client's former connections are on their ways, or never will be by this node.
+    /// The wills of the client's previous connections were routed, or this node failed to route them.
     Willed(Result<(), Refused>),
     /// A request was answered, or its retained messages were sent.
     Requested(Result<(), ReasonCode>),
-    /// A SUBSCRIBE that waited may go on.
+    /// A waiting SUBSCRIBE may proceed.
     Turn(Box<(Subscribe, Turn)>),
     Room,
 }
 
 /// A client after its CONNECT was accepted: the future of its task.
 ///
-/// Thousands of these wait for most of their lives: what is rare is boxed, and gone when it is over.
+/// Thousands of connections are idle most of the time. So rarely used state is boxed, and freed after use.
 pub struct Connection {
     worker: Rc<Worker>,
     socket: Arc<Socket>,
@@ -91,52 +91,52 @@ pub struct Connection {
     counted: Option<Counted>,
     deadline: Deadline,
     decoder: Decoder,
-    /// Of this connection's Open; the session's own is higher once another connection has it.
+    /// The epoch of this connection's Open. The session's epoch is higher after a takeover.
     epoch: u64,
-    /// When the last packet came, or a piece of a large one, on the worker's clock.
+    /// When the last packet, or part of a large packet, arrived. Uses the worker's clock.
     last_read_ms: u64,
     /// Since when this node has had no lease.
     unleased_since: Since,
-    /// When the oldest publish came that is not placed.
+    /// When the timeout for unplaced publishes started. Progress restarts it.
     unplaced_since: Since,
-    /// Read and not decoded: the begin of a packet, or what came while nothing may be taken.
+    /// Bytes not decoded yet: the start of a packet, or packets that wait while input is paused.
     partial: BytesMut,
     matches: MatchCache,
-    /// What all its topics lie below.
+    /// The prefix of all topics of this client.
     mountpoint: Option<Mountpoint>,
-    /// What it may publish; none while there are no rules, or before its first publish.
+    /// The client's publish permissions. `None` without ACL rules, or before the first publish.
     rights: Option<Box<Rights>>,
-    /// Publishes that wait behind a retained one; bounded, as nothing is read while they are many.
+    /// Publishes that wait behind a retained message. Bounded, because reading pauses when the queue is long.
     waiting: WaitingLine,
-    /// SUBSCRIBEs and UNSUBSCRIBEs that are under way; none is kept while there are none.
+    /// Pending SUBSCRIBE and UNSUBSCRIBE requests. Allocated only while there are any.
     requests: Option<Box<requests::Requests>>,
-    /// Resolves when the link that was full when this client last published to it has room.
+    /// Set when a publish finds a link or session group full. Resolves when there is room again.
     full: Option<LocalBoxFuture<'static, ()>>,
-    /// How far it has used what it may publish; none without limits.
+    /// The state of the publish rate limits. `None` without limits.
     throttle: Option<Box<Throttle>>,
-    /// What its log lines are marked with; none where nobody wants them.
+    /// The tracing span, or `None` if it is disabled.
     span: Option<Box<Span>>,
-    /// 0 = none.
+    /// The keep-alive timeout; 0 disables it.
     keep_alive_ms: u32,
     version: Version,
     max_qos: QoS,
-    /// `partial` is no slice of the worker's read buffer.
+    /// `partial` has its own allocation and is not a slice of the worker's read buffer.
     partial_is_own: bool,
-    /// The socket took no more when last written to.
+    /// The socket was full at the last write.
     blocked: bool,
 }
 
-/// So much of a packet that is not complete shows that the client goes on.
+/// This many bytes of an incomplete packet count as activity for keep-alive.
 const ALIVE_BYTES: usize = 1 << 10;
-/// A packet of this size has a buffer that nothing else is kept in.
+/// After a packet of this size, the remaining bytes move to a new buffer.
 const LARGE_BYTES: usize = 64 << 10;
-/// A read that brought this much has probably left more.
+/// After a read of this size, the socket probably has more data.
 const MUCH_BYTES: usize = 16 << 10;
 
 impl Future for Connection {
     type Output = ();
 
-    /// Serves until the end.
+    /// Serves the client until the connection ends.
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let connection = self.get_mut();
         let span = connection.span.as_deref().cloned();
@@ -152,7 +152,7 @@ impl Future for Connection {
                 return Poll::Ready(());
             }
             if read_much || wrote && connection.blocked {
-                // Others of this worker have their turn before the rest.
+                // Yield, so that the other connections of this worker can run.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -161,7 +161,7 @@ impl Future for Connection {
 }
 
 impl Connection {
-    /// Takes what came right behind CONNECT, sends CONNACK, and goes on as a task of its own.
+    /// Handles the packets that directly followed CONNECT, sends CONNACK and spawns the connection's task.
     fn start(mut self) {
         let step = self.process();
         if self.finish_wake_up(step).is_continue() {
@@ -169,7 +169,7 @@ impl Connection {
         }
     }
 
-    /// The socket last: a client that sends without a pause must not hold up what it waits for.
+    /// Polls the socket last, so that a client that sends constantly cannot starve the other events.
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Event> {
         if let Poll::Ready(wake) = self.signal.poll_wait(cx) {
             return Poll::Ready(Event::Woken(wake));
@@ -198,7 +198,7 @@ impl Connection {
         self.poll_socket(cx)
     }
 
-    /// Reads into the worker's buffer, and waits for room in the socket where that was full.
+    /// Reads into the worker's buffer. Also waits for a full socket to become writable.
     fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<Event> {
         let may_write = self.blocked && !self.unleased_since.is_set();
         if may_write && self.socket.poll_write_ready(cx).is_ready() {
@@ -223,8 +223,8 @@ impl Connection {
             || self.session.inbound().lock().is_full())
     }
 
-    /// Whether the next packet has to wait for publishes before it: a subscription is not for them, and the answer to a
-    /// PINGREQ says that they are done.
+    /// Tells whether the next packet must wait for earlier publishes. A subscription change must not apply to them, and PINGRESP
+    /// implies that they are done.
     fn is_behind_publishes(&self) -> bool {
         const WAIT: [PacketType; 3] = [
             PacketType::Subscribe,
@@ -235,7 +235,7 @@ impl Connection {
         !self.waiting.is_empty() && self.partial.first().is_some_and(waits)
     }
 
-    /// Whether the next packet is a publish that would overtake the will of a former connection of its client.
+    /// Tells whether the next packet is a PUBLISH that would overtake the will of a previous connection.
     fn is_behind_wills(&self) -> bool {
         let is_publish = |first: &u8| first >> 4 == PacketType::Publish as u8;
         self.waiting.is_behind_wills() && self.partial.first().is_some_and(is_publish)
@@ -256,7 +256,7 @@ impl Connection {
                 }
                 let has = self.partial.len();
                 self.process()?;
-                // [MQTT-3.1.2-22]: what keeps it alive is a packet, or a piece of a large one; a byte is not enough.
+                // [MQTT-3.1.2-22]: only a whole packet or a part of a large packet resets keep-alive, not every byte.
                 if self.partial.len() < has || had / ALIVE_BYTES < has / ALIVE_BYTES {
                     self.last_read_ms = now;
                 }
@@ -273,7 +273,7 @@ impl Connection {
                 let had = output.tail_left();
                 self.blocked = !output.writable(now_ms(), leased);
                 if had.is_some() && had != output.tail_left() {
-                    // It takes a piece of a large packet.
+                    // The client is reading a large packet, which counts as activity.
                     self.last_read_ms = self.worker.wheel.now_ms();
                 }
                 drop(output);
@@ -284,7 +284,7 @@ impl Connection {
                 self.process()
             }
             Event::Willed(Ok(())) => self.process(),
-            // Nothing is acknowledged: the client sends it elsewhere.
+            // No publish was acknowledged, so the client resends them after it reconnects.
             Event::Willed(Err(refused)) => Err(refused.into()),
             Event::Requested(Err(ReasonCode::SessionTakenOver)) => Err(End::TakenOver),
             Event::Requested(done) => {
@@ -305,7 +305,7 @@ impl Connection {
         }
     }
 
-    /// Nothing is kept once no request is under way.
+    /// Frees the request state once no request is pending.
     fn drop_requests(&mut self) {
         if let Some(requests) = &mut self.requests
             && requests.is_idle()
@@ -348,7 +348,7 @@ impl Connection {
         self.process()
     }
 
-    /// Whether nothing is under way that this client waits for, or is to get. Asked again soon, where there is.
+    /// Tells whether no request, publish or output is pending for this client. If one is, the drain asks again soon.
     fn may_go(&self) -> bool {
         self.requests.as_ref().is_none_or(|all| all.is_idle())
             && self.waiting.is_empty()
@@ -356,7 +356,7 @@ impl Connection {
             && !self.session.output().lock().has_unsent()
     }
 
-    /// Whether this node has a lease. What waits for one goes on once it is back: it is looked for from now on.
+    /// Tells whether this node holds its lease. If not, the connection starts to poll the lease, and resumes when it is back.
     fn is_leased(&mut self) -> bool {
         let leased = self.worker.shared.cluster().lease().held();
         if !leased {
@@ -366,7 +366,7 @@ impl Connection {
         leased
     }
 
-    /// Decodes and handles what was read, as long as it may be taken.
+    /// Decodes and handles buffered packets until none is left or input must pause.
     fn process(&mut self) -> Result<(), End> {
         if self.partial.is_empty() {
             return Ok(());
@@ -374,13 +374,13 @@ impl Connection {
         if self.session.epoch() != self.epoch {
             return Err(End::TakenOver);
         }
-        // After each read, and never a flag: a pause may fall anywhere.
+        // Check the lease after every read and never cache the result: the process can be paused at any point.
         self.is_leased();
         while !self.partial.is_empty() && self.may_read() {
             let before = self.partial.len();
             match self.decoder.decode(&mut self.partial) {
                 Ok(Some(packet)) => {
-                    // What is behind a large packet shall not hold the buffer of that.
+                    // The remaining bytes must not pin the buffer of a large packet.
                     self.partial_is_own &= before - self.partial.len() < LARGE_BYTES;
                     self.handle_packet(packet)?;
                 }
@@ -397,13 +397,13 @@ impl Connection {
         Ok(())
     }
 
-    /// What is left of a read goes into a buffer of its own: it would pin the worker's.
+    /// Copies the undecoded bytes into their own buffer, so that they do not pin the worker's read buffer.
     fn keep_partial(&mut self) {
         if self.partial.is_empty() {
             self.partial = BytesMut::new();
             return;
         }
-        // Announced sizes are believed only a piece at a time.
+        // Do not trust the declared packet size: reserve memory in steps.
         let missing = self
             .decoder
             .missing(&self.partial)
@@ -419,8 +419,8 @@ impl Connection {
         }
     }
 
-    /// Acknowledgements go out, everything that this wake-up put into sessions is written, the deadline is set. Before the
-    /// end, too: CONNACK may still wait. Breaks when that has come, and the connection is closed.
+    /// Sends acknowledgements, flushes all sessions that this wake-up touched, and sets the next deadline. If `step` failed,
+    /// closes the connection and returns `Break`. It flushes in that case too, because CONNACK may still be unsent.
     fn finish_wake_up(&mut self, step: Result<(), End>) -> ControlFlow<()> {
         self.send_acks();
         self.worker.shared.router.feed(&self.session);
@@ -445,7 +445,7 @@ impl Connection {
         let leased = self.is_leased();
         let mut inbound = self.session.inbound().lock();
         let mut acks = Vec::new();
-        // Nothing is acknowledged without it: another node may have taken over what this one promises.
+        // Acknowledge nothing without the lease: another node may have taken over this node's work.
         if leased {
             acks.extend(std::iter::from_fn(|| inbound.poll_ack()));
         }
@@ -463,14 +463,14 @@ impl Connection {
                 output.send(&publish::ack_packet(ack))
             });
             if sent.is_err() {
-                // It cannot be told what became of its publishes: it comes back and sends them again.
+                // The acknowledgements cannot be sent. Disconnect, so that the client reconnects and resends its publishes.
                 self.signal.raise(Wake::BROKEN);
             }
         }
     }
 }
 
-/// Reads what there is into the worker's buffer. Whoever gets a count takes it with [`Worker::take_read`] at once.
+/// Reads into the worker's buffer. The caller must take the bytes with [`Worker::take_read`] at once.
 async fn read_some(socket: &Socket, worker: &Worker) -> io::Result<usize> {
     poll_fn(|cx| socket.poll_read(cx, &mut worker.read_buffer())).await
 }
@@ -481,7 +481,7 @@ mod tests {
 
     #[test]
     fn an_idle_connection_is_small() {
-        // With what tokio keeps of a task this makes 384 bytes; past it the next size is 512.
+        // With tokio's overhead, the task takes 384 bytes. The next allocation size is 512.
         let bytes = size_of::<Connection>();
         assert!(bytes <= 280, "{bytes} bytes");
     }

@@ -1,5 +1,5 @@
-//! A CONNECT while its commit is under way, and its client meanwhile: for one that has gone nothing more is tried, and what
-//! comes of it nevertheless is taken back.
+//! Commits a CONNECT as an Open and watches the socket meanwhile. If the client leaves, the Open is not retried. If the Open
+//! commits anyway, a Close undoes it.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -21,29 +21,29 @@ use super::read_some;
 use crate::admission::Refusal;
 use crate::session::Wake;
 
-/// What a client may send behind its CONNECT before it is let in; the rest stays in its socket.
+/// How many bytes after CONNECT are buffered during the handshake. The rest stays in the socket.
 pub(super) const REST_BYTES_MAX: usize = 64 << 10;
-/// A client that has ended its side of the connection may still read, so an Open that is answered this soon is in time.
-/// Later it has most likely gone, and is elsewhere.
+/// How long the handshake continues after the client closes its sending side, because the client may still read. After this time
+/// it has most likely connected elsewhere.
 pub(super) const ENDED_MS: u64 = 500;
 
-/// What is known of a client that waits for its CONNACK.
+/// The state of a client that waits for its CONNACK.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Presence {
     Here,
-    /// It sends nothing more: it has gone, or only reads.
+    /// The client closed its sending side. It has left, or it only reads.
     Ended,
-    /// It sent more than there is room for.
+    /// The client exceeded the buffer budget.
     TooMuch,
-    /// Its connection is lost, or its time is over.
+    /// The connection is lost, or the wait is over.
     Gone,
 }
 
-/// An Open under way.
+/// An Open in flight.
 type Opening = Pin<Box<dyn Future<Output = Result<Opened, Refused>>>>;
 
 impl Arrival {
-    /// Commits the CONNECT. None = the client is not let in, and has been told where it is still there.
+    /// Commits the CONNECT. Returns `None` on failure, after sending the reason to a client that still waits.
     pub(super) async fn commit(
         &self,
         admitted: &Admitted,
@@ -53,7 +53,7 @@ impl Arrival {
         let shared = &self.worker.shared;
         let presence = Rc::new(Cell::new(Presence::Here));
         let mut opening = self.propose(admitted, &presence);
-        // Who it is may have taken a while to find out. From here on a node that sends its clients away waits for this one.
+        // A drain may have started during authentication. From here on, a drain waits for this Open.
         if let Some(elsewhere) = shared.departures.reason() {
             shared.registry.open_failed(&admitted.client);
             self.refuse(admitted.connect.version, elsewhere);
@@ -94,7 +94,7 @@ impl Arrival {
         }
     }
 
-    /// An Open that goes on for as long as its client is there and has not connected here once more.
+    /// Builds the Open. It is retried until the client leaves or sends a newer CONNECT to this node.
     fn propose(&self, admitted: &Admitted, presence: &Rc<Cell<Presence>>) -> Opening {
         let shared = &self.worker.shared;
         let number = shared.registry.opening(&admitted.client);
@@ -120,7 +120,7 @@ impl Arrival {
         })
     }
 
-    /// Waits for what becomes of the Open, and watches the client. None = it was not waited for any longer.
+    /// Waits for the result of the Open and watches the socket. Returns `None` if it gave up waiting.
     async fn answer(
         &self,
         opening: &mut Opening,
@@ -132,7 +132,7 @@ impl Arrival {
         tokio::pin!(limit);
         let mut reads = true;
         loop {
-            // The socket first: who has gone before the Open is proposed displaces nobody.
+            // Poll the socket before the Open: a client that has already left must not take over another connection.
             tokio::select! {
                 biased;
                 wake = self.signal.wait() => if wake.has(Wake::TIMER) {

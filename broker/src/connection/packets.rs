@@ -1,4 +1,4 @@
-//! What each packet of a connected client does.
+//! Dispatches the packets of a connected client and checks the connection's timeouts.
 
 use flotte_mqtt::packet::{Disconnect, Packet, PubComp};
 use flotte_mqtt::reason::ReasonCode;
@@ -10,7 +10,7 @@ use super::{Connection, End};
 use crate::metrics::Count;
 use crate::session::now_ms;
 
-/// The next look at a connection that waits for nothing.
+/// The time until the next check of a connection that has no timeout running.
 const IDLE_MS: u64 = 3_600_000;
 
 impl Connection {
@@ -52,12 +52,12 @@ impl Connection {
             // [MQTT-3.12.4-1]
             Packet::PingReq => self.answer(&Packet::PingResp),
             Packet::Disconnect(disconnect) => Err(self.disconnected(&disconnect)),
-            // No method was agreed on at CONNECT [MQTT-4.12.0-7]; the rest the decoder refuses from a client.
+            // AUTH is an error, because CONNECT named no method [MQTT-4.12.0-7]. The decoder rejects all other packets.
             _ => Err(End::Refused(ReasonCode::ProtocolError)),
         }
     }
 
-    /// Puts a packet that is no publish into the output.
+    /// Queues a packet other than PUBLISH for the client.
     pub(super) fn answer(&self, packet: &Packet) -> Result<(), End> {
         let sent = self.session.output().lock().send(packet);
         sent.map_err(End::Refused)
@@ -85,7 +85,7 @@ impl Connection {
 
     fn disconnected(&self, disconnect: &Disconnect) -> End {
         let expiry_s = disconnect.properties.session_expiry();
-        // [MQTT-3.14.2-2]: a session that was to end with its connection cannot be kept now.
+        // [MQTT-3.14.2-2]: DISCONNECT cannot make a session durable if CONNECT set an expiry of 0.
         if expiry_s.is_some_and(|expiry| expiry > 0) && !self.session.is_durable() {
             return End::Refused(ReasonCode::ProtocolError);
         }
@@ -99,14 +99,14 @@ impl Connection {
         }
     }
 
-    /// Checks what may be due: keep alive, publishes that are not placed, the lease.
+    /// Checks the timeouts for the lease, keep-alive, stalled writes and unplaced publishes.
     pub(super) fn check_deadlines(&mut self) -> Result<(), End> {
         let now = self.worker.wheel.now_ms();
         self.release(now);
         let shared = &self.worker.shared;
         if shared.cluster().lease().held() {
             if std::mem::replace(&mut self.unleased_since, Since::NEVER).is_set() {
-                // The client is not to blame for what was not read meanwhile.
+                // Restart keep-alive, because the broker did not read while it had no lease.
                 self.last_read_ms = now;
             }
         } else {
@@ -129,7 +129,7 @@ impl Connection {
             return Err(End::Refused(ReasonCode::KeepAliveTimeout));
         }
         if self.unplaced_since.is_set() && shared.cluster().has_moving_backlog() {
-            // Nobody is closed because the cluster is slow.
+            // The cluster is slow but makes progress. That is no reason to disconnect a client.
             self.unplaced_since = Since::at(now);
         }
         let timeout = u64::from(shared.config.mqtt.publish_timeout_ms);
@@ -143,21 +143,21 @@ impl Connection {
         Ok(())
     }
 
-    /// When a client that does not read what is written to it has to go.
+    /// Returns when to disconnect a client that has stopped reading a large message.
     fn stalled_at(&self, now_ms: u64) -> Option<u64> {
         let blocked = self.blocked.then(|| self.session.output().lock());
         blocked.and_then(|mut output| output.stalled_at(now_ms))
     }
 
-    /// The next moment at which something may be due.
+    /// Sets the deadline to the earliest time at which a timeout can expire.
     pub(super) fn set_deadline(&mut self) {
         let now = self.worker.wheel.now_ms();
         let soon = now + timers::TICK_MS;
-        // That the lease is gone the worker tells all its connections.
+        // A held lease needs no polling: the worker wakes all its connections when the lease is lost.
         let mut next = now + IDLE_MS;
         if self.keep_alive_ms > 0 {
             if !self.may_read() {
-                // What is not read for our own sake is not held against the client.
+                // Keep-alive does not run while the broker itself has paused reading.
                 self.last_read_ms = now;
             }
             let due = self.last_read_ms + u64::from(self.keep_alive_ms);
@@ -166,7 +166,7 @@ impl Connection {
         if self.unleased_since.is_set() {
             next = soon;
         }
-        // A moment that stands: whatever else the client does must not put it off.
+        // The stall deadline is fixed. Other activity of the client must not postpone it.
         next = next.min(self.stalled_at(now).unwrap_or(next));
         next = next.min(self.held_until_ms().unwrap_or(next));
         if let Some(since) = self.unplaced_since.ms() {

@@ -1,13 +1,13 @@
-//! What CONNECTs that are not complete may hold, all clients of the node together. Nobody has been asked for credentials
-//! yet, so this must stay small whoever sends what; a CONNECT of usual size is never refused for the greed of others.
+//! The node's memory budget for unfinished handshakes. These clients may be unauthenticated, so their memory must stay small
+//! whatever they send. A CONNECT of normal size is never rejected because other clients used up the budget.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// This much each connection may hold, however full the budget is.
+/// Each connection may hold this many bytes, even if the budget is used up.
 const EACH_BYTES: usize = 4 << 10;
 
-/// The bytes of all CONNECTs under way.
+/// Counts the bytes of all pending CONNECTs.
 #[derive(Debug)]
 pub struct PendingConnects {
     bytes: AtomicUsize,
@@ -15,7 +15,7 @@ pub struct PendingConnects {
     bytes_max: usize,
 }
 
-/// The bytes of one of them, given back when it goes.
+/// The bytes of one pending CONNECT. They return to the budget on drop.
 #[derive(Debug)]
 pub struct PendingConnect {
     all: Arc<PendingConnects>,
@@ -23,7 +23,7 @@ pub struct PendingConnect {
 }
 
 impl PendingConnects {
-    /// None are under way yet.
+    /// Creates an unused budget.
     pub fn new(bytes_max: usize) -> Arc<PendingConnects> {
         Arc::new(PendingConnects {
             bytes: AtomicUsize::new(0),
@@ -31,7 +31,7 @@ impl PendingConnects {
         })
     }
 
-    /// One that has nothing yet.
+    /// Starts counting for one connection.
     pub fn begin(self: &Arc<Self>) -> PendingConnect {
         PendingConnect {
             all: Arc::clone(self),
@@ -41,7 +41,7 @@ impl PendingConnects {
 }
 
 impl PendingConnect {
-    /// More has come. False = it is too much: the connection has to go.
+    /// Adds received bytes. Returns `false` if the budget is exceeded and the connection must be closed.
     #[must_use]
     pub fn grow(&mut self, bytes: usize) -> bool {
         self.bytes += bytes;

@@ -1,5 +1,5 @@
-//! QoS 2 publishes of clients whose sessions the cluster keeps. The cluster has each of them before it goes on its ways: so it goes there
-//! once, whatever becomes of this node, and its client finds it begun wherever it comes back.
+//! Commits the QoS 2 publishes of clients with durable sessions before they are routed. So each message is delivered exactly once
+//! even if this node fails, and the client can finish the QoS 2 exchange on any node.
 
 use std::sync::Arc;
 
@@ -17,20 +17,20 @@ use super::{Connection, End};
 use crate::router::Outgoing;
 use crate::session::now_ms;
 
-/// What is known of a publish once the cluster has it.
+/// The result of committing a publish.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Posted {
-    /// Under which it goes on. None = it did before: its client did not hear so.
+    /// The deduplication key for routing. `None` for a duplicate, which the client resent because it missed PUBREC.
     pub(super) key: Option<WillKey>,
-    /// What became of it as a retained message.
+    /// The meta index and result of retaining the message.
     pub(super) retained: Option<(u64, RetainResult)>,
 }
 
-/// Resolves when the cluster has a publish.
+/// Resolves when a publish is committed.
 pub(super) type Posting = BoxFuture<'static, Result<Posted, Refused>>;
 
 impl Connection {
-    /// Has the cluster keep a publish, if it is one of those. `retain`: what is to be retained of it, behind that.
+    /// Commits a QoS 2 publish of a durable session, and then `retain`. Returns `None` for any other publish.
     pub(super) fn post(
         &mut self,
         message: &Outgoing,
@@ -51,7 +51,7 @@ impl Connection {
         Some(finish(cluster, post, retain, progress).boxed())
     }
 
-    /// PUBREL of a client whose session the cluster keeps: its id is free once the cluster knows.
+    /// Handles PUBREL for a durable session. The packet id is free only after the cluster has committed the release.
     pub(super) fn release_kept(&mut self, id: PacketId) -> Result<(), End> {
         let reason = self.session.inbound().lock().handle_pubrel(id);
         let answer = PubComp {
@@ -92,7 +92,7 @@ async fn finish(
     Ok(Posted { key, retained })
 }
 
-/// As the cluster publishes it, should this node not.
+/// Converts a message to the form that the cluster publishes if this node fails.
 fn posted_from(message: &Outgoing) -> Will {
     let mut properties = message.properties.clone();
     if let Some(at) = message.expires_at_ms {

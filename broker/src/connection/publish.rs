@@ -1,4 +1,4 @@
-//! PUBLISH of a client: checked, retained first where it is to be, placed in order.
+//! Handles a client's PUBLISH: checks it, retains it if requested, then places it in order.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::metrics::Count;
 use crate::router::{Full, Notify, Outgoing, Placing};
 use crate::session::now_ms;
 
-/// The packet of an acknowledgement.
+/// Builds the PUBACK or PUBREC packet.
 pub(super) fn ack_packet(ack: AckOut) -> Packet {
     match ack.kind {
         AckKind::PubAck => PubAck {
@@ -94,7 +94,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether the disk is full and the message would have to be kept there for sessions that outlive their connections.
+    /// Tells whether the disk is full and the message would have to be stored for a durable session.
     fn lacks_room(&mut self, message: &Outgoing) -> bool {
         let shared = &self.worker.shared;
         if !shared.cluster().is_full() {
@@ -108,14 +108,14 @@ impl Connection {
 
     fn refuse_without_room(&self, ticket: Ticket) -> Result<(), End> {
         if self.version != Version::V5 {
-            // It has no word for that, and would take an acknowledgement for success.
+            // MQTT 3.x has no negative acknowledgement, so disconnect the client.
             return Err(End::SentAway(ReasonCode::QuotaExceeded));
         }
         self.complete(Some(ticket), ReasonCode::QuotaExceeded);
         Ok(())
     }
 
-    /// None = it was routed before: it is only acknowledged again.
+    /// Registers the packet id. Returns `None` for a duplicate, which is acknowledged again but not routed.
     fn begin(&mut self, id: PacketId, qos: QoS) -> Result<Option<Ticket>, End> {
         let mut inbound = self.session.inbound().lock();
         let (ticket, begin) = inbound
@@ -152,7 +152,7 @@ impl Connection {
         }
     }
 
-    /// The topic as all others know it.
+    /// Prefixes the topic with the mountpoint, if there is one.
     fn whole_name(&self, topic: TopicName) -> Result<TopicName, End> {
         match &self.mountpoint {
             None => Ok(topic),
@@ -179,7 +179,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether the payload is announced as text and is none (section 3.3.2.3.2).
+    /// In strict mode, tells whether the payload is declared as UTF-8 but is not valid UTF-8 (section 3.3.2.3.2).
     fn is_misdeclared(&self, publish: &Publish) -> bool {
         self.worker.shared.config.mqtt.strict
             && is_no_text(publish.properties.payload_format(), &publish.payload)
@@ -201,7 +201,7 @@ impl Connection {
         }
     }
 
-    /// A message that the cluster has to have before it goes on its ways.
+    /// Proposes a message that must be committed before it is routed, and queues it until then.
     fn commit(&mut self, message: Outgoing, id: Option<PacketId>, ticket: Option<Ticket>) {
         let message = message.compact();
         let refusal = refusal_of_retain(self.version, ticket);
@@ -222,12 +222,12 @@ impl Connection {
         });
     }
 
-    /// Ends the wait of the publishes whose client is gone: they go on without it.
+    /// Hands the waiting publishes of a closing connection to a background task.
     pub(super) fn leave_waiting(&mut self, end: &End) -> Option<JoinHandle<()>> {
         let mut line = std::mem::take(&mut self.waiting);
         let resumed = matches!(end, End::TakenOver) || self.session.goes_on();
         if resumed {
-            // What its client sends again must not be there twice.
+            // Drop QoS 2 publishes that the cluster cannot deduplicate, because the client will resend them.
             line.retain(|waiting| {
                 waiting.message.qos < QoS::ExactlyOnce || waiting.posting.is_some()
             });
@@ -235,7 +235,7 @@ impl Connection {
         self.worker.place_later(line, self.version)
     }
 
-    /// Places those that wait, as far as the first that still has to be retained.
+    /// Places waiting publishes in order, up to the first whose commit is still pending.
     pub(super) fn place_waiting(&mut self) -> Result<(), End> {
         while let Some(mut waiting) = self.waiting.pop_placeable() {
             match waiting.settle(self.version) {
@@ -248,18 +248,18 @@ impl Connection {
                         self.session.complete_kept(key, ticket, reason);
                     }
                 }
-                // Not acknowledged: the client sends it again, elsewhere perhaps.
+                // The publish is not acknowledged, so the client resends it, perhaps to another node.
                 Settled::Failed(refused) => return Err(refused.into()),
             }
         }
         Ok(())
     }
 
-    /// Says whether it matched anybody.
+    /// Routes a message. Returns whether it matched any subscription.
     fn place(&mut self, message: Outgoing, ticket: Option<Ticket>) -> bool {
         let router = Arc::clone(&self.worker.shared.router);
         let matched = router.matched_cached(&mut self.matches, &message.topic, &message.publisher);
-        // Only other nodes take time.
+        // Local delivery is immediate. Only other nodes and session groups need tracking.
         let placing = ticket.filter(|_| matched.is_remote()).map(|ticket| {
             let publisher = Notify::Session(Arc::clone(&self.session), ticket);
             Placing::of(publisher, message.will)
@@ -303,8 +303,8 @@ impl Connection {
     }
 }
 
-/// What a client hears when its message cannot be retained: only the acknowledgements of 5.0 can say so. Any other such
-/// message goes to its subscribers as one that is not retained does.
+/// Chooses what happens if a message cannot be retained. Only an MQTT 5 acknowledgement can report the failure. In all other
+/// cases the message is delivered to subscribers without being retained.
 pub(super) fn refusal_of_retain(version: Version, ticket: Option<Ticket>) -> RetainRefusal {
     if version == Version::V5 && ticket.is_some() {
         RetainRefusal::Told
@@ -313,7 +313,7 @@ pub(super) fn refusal_of_retain(version: Version, ticket: Option<Ticket>) -> Ret
     }
 }
 
-/// Whether a payload of this format is not what the format says.
+/// Tells whether a payload is declared as UTF-8 but is not valid UTF-8.
 pub(super) fn is_no_text(format: Option<u8>, payload: &[u8]) -> bool {
     format == Some(1) && std::str::from_utf8(payload).is_err()
 }
@@ -327,16 +327,16 @@ fn without_expiry(publish: &Publish) -> flotte_mqtt::property::Properties {
     properties
 }
 
-/// What becomes of a message that the limits of retained messages refuse.
+/// What happens to a message that exceeds the limits of the retained store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetainRefusal {
-    /// Its publisher is told, and nothing happens.
+    /// The publish is rejected with a reason code and has no effect.
     Told,
-    /// It goes to its subscribers; what its topic retained is no longer the last word, and goes.
+    /// The message is delivered to subscribers. The topic's previous retained message is now stale and is deleted.
     Untold,
 }
 
-/// The command that stores a message as the retained one of its topic.
+/// Builds the command that stores a message as the retained message of its topic.
 pub(crate) fn retain_command(message: &Outgoing, refusal: RetainRefusal) -> Retain {
     let mut properties = bytes::BytesMut::new();
     let encoded = message.properties.encode(&mut properties);

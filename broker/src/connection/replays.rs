@@ -1,5 +1,5 @@
-//! Retained messages that subscriptions of one connection still have to get, in the order in which they were asked for. A
-//! client may ask for thousands in one packet, so nothing here looks at all of them for each.
+//! A connection's queue of retained-message replays, in request order. One packet can request thousands of replays, so the queue
+//! must not be scanned for each of them.
 
 use std::collections::BTreeMap;
 
@@ -9,22 +9,22 @@ use hashbrown::HashMap;
 
 use crate::router::Replay;
 
-/// Up to this many, those that nobody wants any more are not looked for.
+/// A queue shorter than this is not searched for cancelled replays.
 const KEPT_MIN: usize = 64;
 
-/// Replays that have not begun, one for each filter: so they are bounded by the subscriptions of the session, twice over.
+/// Replays that have not started, one per filter. Bounded by twice the number of the session's subscriptions.
 #[derive(Default)]
 pub(super) struct Replays {
     waiting: BTreeMap<u64, Replay>,
     numbers: HashMap<TopicFilter, u64, RandomState>,
-    /// Of the next one.
+    /// The number of the next replay.
     number: u64,
-    /// How many there may be before those are dropped that nobody wants.
+    /// The queue length at which cancelled replays are removed.
     sweep_at: usize,
 }
 
 impl Replays {
-    /// Adds one. One of the same filter that has not begun serves for both.
+    /// Adds a replay. It replaces a waiting replay of the same filter.
     pub(super) fn push(&mut self, replay: Replay) {
         if let Some(number) = self.numbers.get(&replay.filter) {
             self.waiting.insert(*number, replay);
@@ -42,7 +42,6 @@ impl Replays {
         self.number += 1;
     }
 
-    /// Takes out the first.
     pub(super) fn pop(&mut self) -> Option<Replay> {
         let (_, replay) = self.waiting.pop_first()?;
         self.numbers.remove(&replay.filter);

@@ -1,4 +1,4 @@
-//! The requests of a connection that wait for the cluster, and the replays of retained messages behind their answers.
+//! A connection's requests that wait for the cluster, and the retained-message replays that follow the answers.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -18,42 +18,41 @@ use super::replays::Replays;
 use crate::router::{Replay, Router, Turn};
 use crate::session::Output;
 
-/// Requests that are not answered before nothing more is read.
+/// Reading pauses at this many unanswered requests.
 const REQUESTS_MAX: usize = 64;
-/// For how long after a replay its messages may come live: publishers place theirs in far less, unless links are full.
+/// How long after a replay its messages may still arrive live. Publishers need far less time, unless links are full.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// What is left of a request: its answer, and what is to be replayed behind that.
+/// Sends the answer to a request, and resolves to the replays that follow it.
 pub(super) type Answer = LocalBoxFuture<'static, Result<Vec<Replay>, ReasonCode>>;
-/// Resolves to the replay where the cluster is to be told that it is finished.
+/// A running replay. Resolves to `Some` if its end must be reported to the cluster.
 type Replaying = LocalBoxFuture<'static, Result<Option<Replay>, Refused>>;
 
-/// The requests of a connection that are under way.
+/// The pending requests of a connection.
 #[derive(Default)]
 pub(super) struct Requests {
-    /// Not answered, in their order; only the first is waited for. Bounded by [`REQUESTS_MAX`].
+    /// Unanswered requests in order. Only the first is polled. Bounded by [`REQUESTS_MAX`].
     answers: VecDeque<Answer>,
-    /// A SUBSCRIBE that waits for its turn. Nothing behind it is read.
+    /// A SUBSCRIBE that waits for its turn. Reading pauses meanwhile.
     held: Option<LocalBoxFuture<'static, Box<(Subscribe, Turn)>>>,
     /// Retained messages to be sent.
     replays: Replays,
-    /// Waits for the client to take what was sent, so nothing else may wait for it.
+    /// The running replay. It waits for the client to read, so no request may wait for it.
     replaying: Option<Replaying>,
-    /// Those that are finished, and of which the cluster was not told. Bounded by the subscriptions of the session.
+    /// Finished replays that are not yet reported to the cluster. Bounded by the subscriptions of the session.
     finished: Vec<Replay>,
-    /// Resolves once the client has acknowledged all of those.
+    /// Resolves once the client has acknowledged all messages of `finished`.
     finishing: Option<LocalBoxFuture<'static, ()>>,
-    /// Once all is done: until what was replayed may come live no more.
+    /// Starts after the last replay. Expires when replayed messages can no longer arrive live.
     lingering: Option<Pin<Box<Sleep>>>,
 }
 
 impl Requests {
-    /// Whether none is under way.
     pub(super) fn is_idle(&self) -> bool {
         self.answers.is_empty() && self.held.is_none() && self.replaying.is_none()
     }
 
-    /// Whether so many are under way that nothing more should be read.
+    /// Tells whether reading must pause.
     pub(super) fn is_full(&self) -> bool {
         self.answers.len() >= REQUESTS_MAX || self.held.is_some()
     }
@@ -70,7 +69,7 @@ impl Requests {
         self.held = Some(turn.map(|turn| Box::new((subscribe, turn))).boxed_local());
     }
 
-    /// Ready when the SUBSCRIBE that is held may go on.
+    /// Ready when the held SUBSCRIBE may proceed.
     pub(super) fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<Box<(Subscribe, Turn)>> {
         let Some(held) = &mut self.held else {
             return Poll::Pending;
@@ -80,7 +79,7 @@ impl Requests {
         Poll::Ready(due)
     }
 
-    /// All is done. Says whether nothing is left to wait for: what was replayed may still come live.
+    /// Call when idle. Tells whether this state can be freed. It is needed while replayed messages may still arrive live.
     pub(super) fn is_over(&mut self, output: &mut Output) -> bool {
         let may_come = output.replays_done();
         if self.finishing.is_some() {
@@ -95,7 +94,7 @@ impl Requests {
         lingering.is_elapsed()
     }
 
-    /// Ready when something was answered or replayed; an error ends the connection.
+    /// Ready when a request was answered or a replay has finished. An error ends the connection.
     pub(super) fn poll_progress(
         &mut self,
         router: &Arc<Router>,
@@ -152,7 +151,7 @@ impl Requests {
         self.replaying = Some(async move { router.replay(replay).await }.boxed_local());
     }
 
-    /// Has the cluster told of what is finished, if nothing more is to be replayed.
+    /// Reports the finished replays to the cluster once no replay is running and the client has acknowledged them.
     fn finish(&mut self, router: &Arc<Router>) {
         if self.replaying.is_some() || self.finishing.is_some() {
             return;
@@ -164,7 +163,7 @@ impl Requests {
         }
     }
 
-    /// The connection ends: what its client has acknowledged is not replayed again.
+    /// Reports acknowledged replays when the connection closes, so that they are not repeated.
     pub(super) fn close(&mut self, router: &Router) {
         router.note_finished(&mut self.finished);
     }

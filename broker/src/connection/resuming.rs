@@ -1,4 +1,4 @@
-//! A client whose session the cluster keeps is back: its subscriptions are those that it had.
+//! Restores the subscriptions of a durable session when its client reconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use super::worker::Shared;
 use crate::router::{Noted, Replay};
 use crate::session::{Session, Subscription};
 
-/// CONNACK waits so long for the routes of a session, if it has no more subscriptions than this. Without them only QoS 0 is lost.
+/// CONNACK waits this long for the routes of a session with at most `ROUTED_MAX` subscriptions. Late routes lose only QoS 0.
 const ROUTED_WITHIN: Duration = Duration::from_millis(200);
 const ROUTED_MAX: usize = 100;
 
-/// Has this node serve the subscriptions of a session that the cluster kept. Returns the replays that no former connection has finished.
+/// Adds a durable session's subscriptions to this node. Returns the replays that previous connections left unfinished.
 pub(super) async fn restore(
     shared: &Shared,
     session: &Arc<Session>,
@@ -27,12 +27,12 @@ pub(super) async fn restore(
     let waits = (1..=ROUTED_MAX).contains(&ordinary.len());
     let replays = serve(shared, session, ordinary);
     if waits {
-        // What comes at QoS 0 follows the routes to this node, and a client that is back expects it at once. Boxed, as most CONNECTs
-        // do not come here.
+        // QoS 0 messages need the routes to this node, and the client expects them right after it reconnects. The future is boxed
+        // because most CONNECTs do not need it.
         let routed = tokio::time::timeout(ROUTED_WITHIN, shared.router.routed(session));
         let _ = Box::pin(routed).await;
     }
-    // Last, as a member is given messages as soon as it has joined.
+    // Shared subscriptions come last, because a member receives messages as soon as it joins.
     if !shares.is_empty() && !session.is_ended() {
         serve(shared, session, shares);
     }
@@ -72,7 +72,7 @@ fn serve(shared: &Shared, session: &Arc<Session>, kept: Vec<KeptSubscription>) -
     replays
 }
 
-/// None = it cannot be read; it was checked before it was committed.
+/// Returns `None` if the record is invalid. That is not expected, because it was validated before the commit.
 fn subscription_from(kept: &KeptSubscription) -> Option<Subscription> {
     let text = ByteStr::try_from(kept.filter.clone()).ok()?;
     Some(Subscription {
@@ -82,7 +82,7 @@ fn subscription_from(kept: &KeptSubscription) -> Option<Subscription> {
     })
 }
 
-/// A subscription as the cluster keeps it.
+/// Converts a subscription to the record that the cluster stores.
 pub(super) fn record_of(
     filter: &SubscriptionFilter,
     options: SubscribeOptions,

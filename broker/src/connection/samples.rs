@@ -1,5 +1,5 @@
-//! Times one publish in many for the latency histograms: each worker has at most one on its way to its acknowledgement and
-//! one on its way to its subscribers. Nothing is kept for each connection.
+//! Samples publishes for the latency histograms. Each worker times at most one acknowledgement and one delivery at once. There is
+//! no state per connection.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use flotte_mqtt::{PacketId, QoS};
 use crate::metrics;
 use crate::session::Session;
 
-/// A sample whose connection ended never comes back: another one takes its place after this long.
+/// A sample never completes if its connection ends, so it may be replaced after this time.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 
 /// The publishes that one worker times.
 #[derive(Debug, Default)]
 pub struct Samples {
-    /// Publishes until the next one is timed.
+    /// How many publishes to skip before the next sample.
     left: Cell<u32>,
     acknowledgement: Cell<Option<Awaited>>,
     delivery: Cell<Option<(QoS, Instant)>>,
@@ -25,7 +25,7 @@ pub struct Samples {
 /// A publish that waits for its PUBACK or PUBREC.
 #[derive(Debug, Clone, Copy)]
 struct Awaited {
-    /// Address of the publisher's session: an identity, never followed.
+    /// The memory address of the publisher's session. It is only compared, never dereferenced.
     session: usize,
     id: PacketId,
     qos: QoS,
@@ -33,7 +33,7 @@ struct Awaited {
 }
 
 impl Samples {
-    /// A publish arrived. Returns when that was, if it is one of those that are timed.
+    /// Counts an incoming publish. Returns its arrival time if it is sampled.
     pub fn arrived(
         &self,
         session: &Arc<Session>,
@@ -62,19 +62,19 @@ impl Samples {
         Some(now)
     }
 
-    /// A publish that is timed was put into the sessions of its subscribers.
+    /// Records that a sampled publish is queued in the sessions of its subscribers.
     pub fn routed(&self, qos: QoS, since: Instant) {
         self.delivery.set(Some((qos, since)));
     }
 
-    /// All that was put into sessions in this wake-up has been written.
+    /// Completes the delivery sample. Call after the sessions were flushed at the end of a wake-up.
     pub fn flushed(&self) {
         if let Some((qos, since)) = self.delivery.take() {
             metrics::delivered(qos, since.elapsed());
         }
     }
 
-    /// An acknowledgement goes out.
+    /// Completes the acknowledgement sample if this acknowledgement belongs to it.
     pub fn acknowledged(&self, session: &Arc<Session>, id: PacketId) {
         let Some(awaited) = self.acknowledgement.get() else {
             return;

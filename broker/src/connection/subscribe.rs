@@ -1,6 +1,6 @@
-//! SUBSCRIBE and UNSUBSCRIBE: they take effect on this node as they come, and are answered in their order. SUBACK goes out
-//! only when every node that may take a publish knows of the subscription; retained messages follow it, and hold up no
-//! later request.
+//! SUBSCRIBE and UNSUBSCRIBE. They take effect on this node when they arrive, and are answered in order. SUBACK is sent only
+//! after every node that can accept a publish knows the subscription. Retained messages follow SUBACK and do not delay later
+//! requests.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -26,14 +26,14 @@ use super::{Connection, End, Worker};
 use crate::router::{Noted, Replay, Turn};
 use crate::session::{Kept, Session, Subscription, flush_dirty, mark_dirty};
 
-/// Pause between looks at the lease, before an acknowledgement.
+/// How often an acknowledgement that waits for the lease checks it again.
 const LEASE_PAUSE: Duration = Duration::from_millis(20);
 
-/// The meta index of a route that was asked for.
+/// Resolves to the meta index of a proposed route.
 type Route = BoxFuture<'static, Result<u64, Refused>>;
 
 impl Connection {
-    /// Goes on with the replays that a former connection has not finished.
+    /// Resumes the replays that a previous connection left unfinished.
     pub(super) fn go_on_with(&mut self, replays: Vec<Replay>) {
         if !replays.is_empty() {
             let requests = self.requests.get_or_insert_default();
@@ -88,7 +88,7 @@ impl Connection {
             let router = &self.worker.shared.router;
             routes.push(router.subscribe(&self.session, &filter, options, id));
             if self.session.is_ended() {
-                // Whoever ended it meanwhile may not have seen this one.
+                // The session ended concurrently, and its cleanup may have missed this subscription.
                 router.unsubscribe(&self.session, &filter);
                 return Err(End::TakenOver);
             }
@@ -121,7 +121,7 @@ impl Connection {
         Ok(())
     }
 
-    /// All filters are read before the first takes effect.
+    /// Parses all filters before any of them takes effect.
     fn filters_of(
         &self,
         subscribe: &Subscribe,
@@ -134,7 +134,7 @@ impl Connection {
                 return Err(End::Refused(ReasonCode::ProtocolError));
             }
             if let (Some(missing), Version::V5) = (self.unavailable(&filter), self.version) {
-                // CONNACK said so: sections 3.2.2.3.11 and 3.2.2.3.13 call it a protocol error.
+                // CONNACK announced the feature as unavailable, so this is a protocol error (sections 3.2.2.3.11, 3.2.2.3.13).
                 return Err(End::Refused(missing));
             }
             filters.push((filter, *options));
@@ -142,13 +142,13 @@ impl Connection {
         Ok(filters)
     }
 
-    /// The options with which a filter is subscribed to. A bridge of 3.x gets messages as they were published and none of its
-    /// own, so that what it passes on stays retained and does not come back.
+    /// Returns the effective options of a subscription. An MQTT 3.x bridge gets Retain As Published and No Local, so that the
+    /// messages it forwards stay retained and do not loop back.
     fn options(&self, filter: &SubscriptionFilter, asked: SubscribeOptions) -> SubscribeOptions {
         let is_bridge = self.decoder.is_bridge();
         SubscribeOptions {
             qos: asked.qos.min(self.max_qos),
-            // [MQTT-3.8.3-4]: not for shares.
+            // [MQTT-3.8.3-4]: No Local is not allowed on shared subscriptions.
             no_local: asked.no_local || is_bridge && filter.share.is_none(),
             retain_as_published: asked.retain_as_published || is_bridge,
             ..asked
@@ -190,7 +190,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Answers a packet once the cluster has noted what it says.
+    /// Sends `packet` once the cluster has committed the request (`noted`).
     pub(super) fn answer_after(
         &mut self,
         noted: BoxFuture<'static, Result<(), Refused>>,
@@ -205,7 +205,7 @@ impl Connection {
         self.await_answer(answer.boxed_local());
     }
 
-    /// What the client names, as all others know it.
+    /// Parses a filter and adds the mountpoint, if there is one.
     fn parse(&self, text: &ByteStr) -> Result<SubscriptionFilter, End> {
         let theirs = SubscriptionFilter::parse(text.clone().compact());
         let whole = theirs.and_then(|filter| match &self.mountpoint {
@@ -231,7 +231,7 @@ impl Connection {
         }
     }
 
-    /// The retained messages that a subscription asks for.
+    /// Returns the replay of retained messages for a subscription, if it needs one.
     fn replay_of(
         &self,
         filter: &SubscriptionFilter,
@@ -244,7 +244,7 @@ impl Connection {
             RetainHandling::SendIfNew => !known,
             RetainHandling::Never => false,
         };
-        // None to shared subscriptions.
+        // Shared subscriptions get no retained messages.
         (wanted && filter.share.is_none()).then(|| Replay {
             session: Arc::clone(&self.session),
             epoch: self.epoch,
@@ -253,13 +253,13 @@ impl Connection {
             id,
             since: 0,
             upto: 0,
-            // What comes at QoS 0 may be lost with the connection.
+            // A replay at QoS 0 may be lost with the connection, so the cluster does not track it.
             noted: (self.session.kept().is_some() && options.qos > QoS::AtMostOnce)
                 .then(Noted::default),
         })
     }
 
-    /// Why a filter that is well formed is not granted.
+    /// Returns the reason to reject a well-formed filter, if any.
     fn refusal(&self, filter: &SubscriptionFilter) -> Option<ReasonCode> {
         let levels_max = self.worker.shared.config.mqtt.max_topic_levels;
         if filter.filter.level_count() > usize::from(levels_max) {
@@ -273,7 +273,7 @@ impl Connection {
         self.unavailable(filter)
     }
 
-    /// Why nobody is granted such a filter.
+    /// Returns a reason code if the filter uses a feature that is disabled.
     fn unavailable(&self, filter: &SubscriptionFilter) -> Option<ReasonCode> {
         let config = &self.worker.shared.config.mqtt;
         if filter.filter.is_wildcard() && !config.wildcard_available {
@@ -285,7 +285,7 @@ impl Connection {
         }
     }
 
-    /// Why there is no room for this subscription. One that the session has already is always replaced.
+    /// Names the limit that prevents this subscription, if any. An existing subscription can always be replaced.
     fn lacks_room_for(&self, filter: &SubscriptionFilter) -> Option<&'static str> {
         let shared = &self.worker.shared;
         let subscriptions = self.session.subscriptions().lock();
@@ -299,7 +299,7 @@ impl Connection {
         (!subscriptions.contains(filter)).then_some(full)
     }
 
-    /// Notes the subscription in the session. Says whether it was there before.
+    /// Stores the subscription in the session. Returns whether it already existed.
     fn remember(
         &self,
         filter: &SubscriptionFilter,
@@ -310,7 +310,7 @@ impl Connection {
         let mut subscriptions = self.session.subscriptions().lock();
         self.session.note_grant(&subscriptions, grant);
         let subscription = Subscription {
-            // Its own: what is shared costs more than it saves.
+            // Copy the filter: a shared buffer costs more memory than it saves.
             filter: filter.compact(),
             options,
             id,
@@ -319,7 +319,7 @@ impl Connection {
     }
 }
 
-/// What an answer needs of its connection.
+/// The parts of a connection that a pending answer needs.
 struct Serving {
     worker: Rc<Worker>,
     session: Arc<Session>,
@@ -327,7 +327,7 @@ struct Serving {
 }
 
 impl Serving {
-    /// Resolves once all nodes know, to the index at which the cluster has noted the subscriptions, if it keeps them.
+    /// Waits until all nodes know the routes. Returns the index at which a durable session stored the change, or else 0.
     async fn wait_for_routes(
         &self,
         routes: Vec<impl Future<Output = Result<u64, Refused>>>,
@@ -345,7 +345,7 @@ impl Serving {
                 let subscribed = kept.await?;
                 (last, since) = (last.max(subscribed.routed), subscribed.index);
             }
-            // The barrier may wait for a dead node, and costs nothing meanwhile.
+            // Release the turn first. The barrier may wait for a dead node, and causes no load meanwhile.
             drop(turn);
             if let Some(index) = last {
                 cluster.barrier(index).await?;
@@ -358,13 +358,13 @@ impl Serving {
         }
         let Ok(Ok(since)) = result else {
             debug!("a subscription could not be made known to all nodes in time");
-            // Never a false SUBACK.
+            // Disconnect instead of sending a SUBACK that may be false.
             return Err(ReasonCode::UseAnotherServer);
         };
         Ok(since)
     }
 
-    /// What is retained from here on is delivered as it comes.
+    /// Sets the meta index at which the replays end. Messages retained after that index are delivered live.
     async fn read_index(&self, replays: &mut [Replay]) -> Result<(), ReasonCode> {
         if replays.is_empty() {
             return Ok(());
@@ -375,7 +375,7 @@ impl Serving {
         Ok(())
     }
 
-    /// Sends an acknowledgement, under the lease.
+    /// Sends an acknowledgement as soon as this node holds its lease.
     async fn acknowledge(&self, packet: Packet) -> Result<(), ReasonCode> {
         while !self.worker.shared.cluster().lease().held() {
             tokio::time::sleep(LEASE_PAUSE).await;

@@ -1,5 +1,5 @@
-//! A client that publishes too fast is not read from for a while: nothing is dropped, TCP tells it. No timer of its own: the
-//! connection's deadline wakes it.
+//! Pauses reading from a client that publishes too fast. No message is dropped: TCP backpressure slows the client. The
+//! connection's deadline ends the pause, so no extra timer is needed.
 
 use std::time::Duration;
 
@@ -7,21 +7,21 @@ use super::Connection;
 use crate::admission::Pace;
 use crate::metrics::Count;
 
-/// Where memory is short, a client publishes once in this time at most. Not never: what frees memory may come from the same
-/// clients.
+/// While memory is low, a client may publish at most once in this time. Reading does not stop completely, because the same
+/// clients may send the packets that free memory.
 const MEMORY_HOLD: Duration = Duration::from_secs(1);
 
-/// How far a client has used what it may publish. Made with its first publish while there are limits.
+/// A client's usage of its rate limits. Created at the first publish while limits apply.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     messages: Pace,
     bytes: Pace,
-    /// Nothing is read before, on the worker's clock in ms.
+    /// Reading is paused until this time on the worker's clock.
     held_until_ms: Option<u64>,
 }
 
 impl Connection {
-    /// A publish came: decides whether more may be read at once.
+    /// Counts a publish, and pauses reading if a rate limit is exceeded or memory is low.
     pub(super) fn pace(&mut self, bytes: usize) {
         let admission = &self.worker.shared.admission;
         if !admission.paces() {
@@ -48,17 +48,16 @@ impl Connection {
         throttle.held_until_ms = (hold_ms > 0).then(|| now_ms.saturating_add(hold_ms));
     }
 
-    /// Whether nothing may be read for now.
+    /// Tells whether the throttle has paused reading.
     pub(super) fn is_held(&self) -> bool {
         self.held_until_ms().is_some()
     }
 
-    /// When reading goes on.
     pub(super) fn held_until_ms(&self) -> Option<u64> {
         self.throttle.as_ref()?.held_until_ms
     }
 
-    /// Goes on if it is time.
+    /// Ends the pause if its time is over.
     pub(super) fn release(&mut self, now_ms: u64) {
         if let Some(throttle) = &mut self.throttle {
             throttle.held_until_ms.take_if(|until| *until <= now_ms);

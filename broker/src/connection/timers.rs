@@ -1,5 +1,5 @@
-//! Deadlines of the connections of one worker: a wheel, no timer per connection. A connection moves its deadline by
-//! writing a number; the wheel finds out when it gets there.
+//! A timer wheel for the connections of one worker, instead of one timer per connection. A connection postpones its deadline by
+//! writing a number. The wheel sees the new value when it reaches the old slot.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -17,14 +17,14 @@ const SLOTS: usize = 256;
 #[derive(Debug)]
 pub struct Wheel {
     inner: RefCell<Inner>,
-    /// Milliseconds of this worker's monotonic clock, as of the last tick or [`Wheel::now_ms`].
+    /// The origin of this worker's monotonic clock; see [`Wheel::now_ms`].
     began: tokio::time::Instant,
 }
 
 #[derive(Debug)]
 struct Inner {
     entries: Slab<Entry>,
-    /// Keys by the tick at which they are looked at.
+    /// Entry keys, grouped by the tick at which they are checked.
     slots: Vec<Vec<usize>>,
     /// The next tick.
     tick: u64,
@@ -35,31 +35,30 @@ struct Entry {
     /// Moved by the connection.
     deadline_ms: u64,
     signal: Arc<Signal>,
-    /// The tick at which it is looked at. Keys of it in other slots are leftovers: they are dropped there.
+    /// The tick at which this entry is checked. Its keys in other slots are stale, and are dropped when their slot is reached.
     due: u64,
 }
 
-/// A connection's place in the wheel; it leaves with it.
+/// A connection's entry in the wheel. Dropping it removes the entry.
 #[derive(Debug)]
 pub struct Deadline {
     wheel: Rc<Wheel>,
     key: usize,
 }
 
-/// A moment on the worker's clock since which something has held, or none.
+/// The time on the worker's clock since which a condition has been true, if it is true.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Since(u64);
 
 impl Since {
-    /// It does not hold.
+    /// The condition is false.
     pub(super) const NEVER: Since = Since(u64::MAX);
 
-    /// It has held since this moment.
     pub(super) fn at(now_ms: u64) -> Since {
         Since(now_ms.min(u64::MAX - 1))
     }
 
-    /// It has held from now on at the latest.
+    /// Sets the time, unless it is already set.
     pub(super) fn set_first(&mut self, now_ms: u64) {
         if !self.is_set() {
             *self = Since::at(now_ms);
@@ -70,7 +69,6 @@ impl Since {
         self != Since::NEVER
     }
 
-    /// The moment.
     pub(super) fn ms(self) -> Option<u64> {
         self.is_set().then_some(self.0)
     }
@@ -95,7 +93,7 @@ impl Wheel {
         u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Takes a connection in; `signal` is raised with [`Wake::TIMER`] when its deadline passed.
+    /// Adds a connection. `signal` is raised with [`Wake::TIMER`] when the deadline has passed.
     pub fn insert(self: &Rc<Self>, signal: Arc<Signal>, at_ms: u64) -> Deadline {
         let mut inner = self.inner.borrow_mut();
         let key = inner.entries.insert(Entry {
@@ -111,21 +109,21 @@ impl Wheel {
         }
     }
 
-    /// Has every connection look at once, such as when the lease is gone.
+    /// Makes every connection check its timeouts now, for example after the lease is lost.
     pub fn wake_all(&self) {
         for (_, entry) in &self.inner.borrow().entries {
             entry.signal.raise(Wake::TIMER);
         }
     }
 
-    /// Looks at all that is due. To be called each `TICK_MS`.
+    /// Fires all expired deadlines. Call it every `TICK_MS`.
     pub fn turn(&self) {
         self.turn_to(self.now_ms());
     }
 
     fn turn_to(&self, now_ms: u64) {
         let mut inner = self.inner.borrow_mut();
-        // After a long stall every slot is looked at once; more would find nothing new.
+        // After a long stall, visit each slot only once. A second pass would find nothing new.
         let last = now_ms / TICK_MS;
         inner.tick = inner.tick.max(last.saturating_sub(SLOTS as u64 - 1));
         while inner.tick <= last {
@@ -143,7 +141,7 @@ impl Inner {
         let Some(entry) = self.entries.get_mut(key) else {
             return;
         };
-        // Later than its tick only after a stall, when all slots are looked at.
+        // Skip a stale key. `due` is below `tick` only after a stall, when all slots are visited.
         if entry.due > tick {
             return;
         }
@@ -153,11 +151,11 @@ impl Inner {
             return self.place(key, deadline);
         }
         entry.signal.raise(Wake::TIMER);
-        // It will have moved its deadline, or be gone, by then.
+        // Check again at the next tick. By then the connection has moved its deadline or has closed.
         self.place(key, now_ms + TICK_MS);
     }
 
-    /// Has it looked at when `at_ms` has come, or before.
+    /// Schedules a check of the entry at `at_ms` or earlier.
     fn place(&mut self, key: usize, at_ms: u64) {
         let tick = at_ms
             .div_ceil(TICK_MS)
@@ -177,7 +175,7 @@ fn slot_of(tick: u64) -> usize {
 }
 
 impl Deadline {
-    /// Moves it. One that comes nearer is put into its slot; a later one is found out about when the old one has come.
+    /// Moves the deadline. An earlier deadline gets its slot now. A later deadline is noticed when the old slot is reached.
     pub fn pull(&self, at_ms: u64) {
         let mut inner = self.wheel.inner.borrow_mut();
         let Some(entry) = inner.entries.get_mut(self.key) else {

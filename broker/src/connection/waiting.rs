@@ -1,4 +1,4 @@
-//! Publishes of a connection that wait: for wills of its former ones, to be retained, or for the cluster to have them.
+//! Publishes that cannot be routed yet. They wait for the wills of previous connections, or for a retain or QoS 2 commit.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, ready};
@@ -15,50 +15,50 @@ use super::posting::{Posted, Posting};
 use super::publish::{RetainRefusal, refusal_of_retain};
 use crate::router::Outgoing;
 
-/// Publishes that wait before nothing more is read.
+/// Reading pauses at this many waiting publishes.
 const WAITING_MAX: usize = 64;
-/// The same for what their payloads and properties hold.
+/// Reading also pauses when their payloads and properties reach this size.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
-/// A publish behind a retained one of the same connection.
+/// A publish that waits for its own commit, or for an earlier publish of the same connection.
 pub struct Waiting {
     pub(super) message: Outgoing,
     pub(super) ticket: Option<Ticket>,
-    /// Of a retained one: when it is applied on this node. Matched only then: a publish matched earlier could miss both a
-    /// new subscription and its replay.
+    /// Resolves when the retained message is applied on this node. The publish is matched only then. If it were matched earlier,
+    /// a new subscriber could miss it both live and in the replay.
     pub(super) retain: Option<BoxFuture<'static, Result<(u64, RetainResult), Refused>>>,
     pub(super) retained: Option<Result<(u64, RetainResult), Refused>>,
-    /// Of one that the cluster is to have first.
+    /// The pending commit of a QoS 2 publish of a durable session.
     pub(super) posting: Option<Posting>,
-    /// The cluster had it before, and it is on its ways.
+    /// The publish is a duplicate: the cluster already has it and routes it.
     pub(super) is_known: bool,
 }
 
-/// What becomes of a publish that waited.
+/// The outcome for a publish whose wait is over.
 pub(super) enum Settled {
     Goes,
-    /// It went before.
+    /// The publish is a duplicate and is not routed again.
     Gone,
-    /// Its publisher is told.
+    /// The publish is rejected with a reason code.
     Refused,
-    /// Whether it is retained is not known.
+    /// The commit failed, and it is unknown whether the message was stored.
     Failed(Refused),
 }
 
 impl Waiting {
-    /// Whether one behind it could overtake it: it is large, or retained only once the cluster has it.
+    /// Tells whether a later publish could overtake this commit: it is large, or it is retained only after its QoS 2 commit.
     fn is_committed_late(&self) -> bool {
         let (retain, is_posted) = (self.message.retain, self.posting.is_some());
         let bytes = self.message.payload.len() + self.message.properties.held_bytes();
         retain && is_posted || (retain || is_posted) && bytes > PART_BYTES
     }
 
-    /// Whether something has to happen before it can be placed.
+    /// Tells whether a commit is still pending.
     fn waits(&self) -> bool {
         self.retain.is_some() || self.posting.is_some()
     }
 
-    /// The cluster has it, or will not.
+    /// Stores the result of the QoS 2 commit.
     fn handle_posted(&mut self, posted: Result<Posted, Refused>) {
         match posted {
             Ok(Posted { key, retained }) => {
@@ -70,7 +70,7 @@ impl Waiting {
         }
     }
 
-    /// What the end of the wait makes of the message.
+    /// Decides from the commit results what happens to the message.
     pub(super) fn settle(&mut self, version: Version) -> Settled {
         match self.retained.take() {
             None => {}
@@ -83,7 +83,7 @@ impl Waiting {
                     return Settled::Refused;
                 }
             }
-            // Its client is elsewhere, and hears nothing of it here.
+            // The client has a newer connection, so this connection sends no acknowledgement.
             Some(Ok((_, RetainResult::Overtaken))) => return Settled::Failed(Refused::Overtaken),
             Some(Err(refused)) => return Settled::Failed(refused),
         }
@@ -94,20 +94,19 @@ impl Waiting {
     }
 }
 
-/// What the publishes of a connection wait for; nothing is kept while they wait for nothing.
+/// The queue of a connection's waiting publishes. It is allocated only while something is pending.
 #[derive(Default)]
 pub(super) struct WaitingLine(Option<Box<Line>>);
 
 #[derive(Default)]
 struct Line {
-    /// Resolves when the wills of the client's former connections are on their ways: no PUBLISH is taken before.
+    /// Resolves when the wills of the client's previous connections are routed. No PUBLISH is handled before that.
     wills: Option<oneshot::Receiver<Result<(), Refused>>>,
-    /// Those behind a retained one.
     publishes: VecDeque<Waiting>,
 }
 
 impl WaitingLine {
-    /// The line of a new connection.
+    /// Creates the queue of a new connection, which first waits for `wills`.
     pub(super) fn behind(wills: Option<oneshot::Receiver<Result<(), Refused>>>) -> WaitingLine {
         let line = |wills| {
             Box::new(Line {
@@ -118,12 +117,12 @@ impl WaitingLine {
         WaitingLine(wills.map(line))
     }
 
-    /// Whether wills of former connections go first.
+    /// Tells whether wills of previous connections are still pending.
     pub(super) fn is_behind_wills(&self) -> bool {
         self.0.as_ref().is_some_and(|line| line.wills.is_some())
     }
 
-    /// Ready when these are on their ways. An error: they are not, and nothing may be published here.
+    /// Ready when those wills are routed. On an error they were not routed, and this connection must not publish.
     pub(super) fn poll_wills(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Refused>> {
         let Some(wills) = self.0.as_mut().and_then(|line| line.wills.as_mut()) else {
             return Poll::Pending;
@@ -155,13 +154,13 @@ impl WaitingLine {
         self.0.as_ref().map_or(0, |line| line.publishes.len())
     }
 
-    /// What its messages hold.
+    /// The total size of the waiting payloads and properties.
     pub(super) fn bytes(&self) -> usize {
         let held = |one: &Waiting| one.message.payload.len() + one.message.properties.held_bytes();
         self.publishes().map(held).sum()
     }
 
-    /// Whether nothing more should be read before some of these are placed.
+    /// Tells whether reading must pause until some publishes are placed.
     pub(super) fn is_long(&self) -> bool {
         self.len() >= WAITING_MAX
             || self.bytes() >= WAITING_BYTES_MAX
@@ -172,7 +171,7 @@ impl WaitingLine {
         self.0.get_or_insert_default().publishes.push_back(waiting);
     }
 
-    /// Ready when the first can be placed.
+    /// Ready when the first publish can be placed.
     pub(super) fn poll_placeable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let line = self.0.as_mut();
         let Some(first) = line.and_then(|line| line.publishes.front_mut()) else {
@@ -197,7 +196,7 @@ impl WaitingLine {
         }
     }
 
-    /// The first, if it can be placed.
+    /// Removes the first publish if it can be placed.
     pub(super) fn pop_placeable(&mut self) -> Option<Waiting> {
         let line = self.0.as_mut()?;
         let first = line.publishes.pop_front_if(|first| !first.waits());

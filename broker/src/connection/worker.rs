@@ -1,4 +1,4 @@
-//! Workers: one thread and one current-thread runtime for each core. A connection lives and dies on one.
+//! Workers: one thread with a current-thread runtime for each core. A connection never moves to another worker.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::future::ready;
@@ -40,70 +40,70 @@ use crate::router::{Notify, Placing, Router};
 use crate::session::{Limits, Registry, Session};
 use crate::transport::{self, Layering, Socket};
 
-/// One read takes at most this much.
+/// The space reserved in a worker's read buffer.
 const READ_BYTES: usize = 64 << 10;
-/// How long a goodbye may be on its way that crosses ours.
+/// How long to wait for a client's DISCONNECT that crosses the broker's DISCONNECT.
 const GOODBYE: Duration = Duration::from_millis(500);
-/// How long the end of a connection waits until all that its client published is placed.
+/// The longest time that a Close waits for the client's publishes to be placed.
 const PLACED_MAX: Duration = Duration::from_secs(2);
 /// Accepted sockets that wait for a worker.
 const QUEUE: usize = 1_024;
-/// Connections of a worker that are over and wait for the peer to close its side; further ones are closed at once. So are all where clients
-/// need their descriptors.
+/// How many ended connections per worker may wait for the peer to close its side. Further sockets are closed at once. Sockets are
+/// also closed at once when new clients need the file descriptors.
 const LINGERING_MAX: usize = 1_024;
 
-/// What all workers share.
+/// The state that all workers share.
 pub struct Shared {
     /// The whole configuration.
     pub config: Config,
-    /// Who gets what.
+    /// Routes messages to subscribers.
     pub router: Arc<Router>,
-    /// Which sessions there are.
+    /// The sessions of this node.
     pub registry: Registry,
-    /// The limits of each.
+    /// The limits of each session.
     pub limits: Limits,
-    /// How much is taken.
+    /// Limits connections and publish rates.
     pub admission: Arc<Admission>,
-    /// Who may connect.
+    /// Authenticates clients.
     pub auth: Authenticator,
-    /// What is logged about clients.
+    /// Logs notices about clients.
     pub notices: Arc<Notices>,
-    /// Where they come in.
+    /// The listeners of this node.
     pub listeners: Listeners,
-    /// Whether they are sent away.
+    /// The state of a drain.
     pub departures: Departures,
     /// Whether clients are being spread over the nodes.
     pub rebalancing: Rebalancing,
-    /// Connections of all listeners.
+    /// The number of connections on all listeners.
     pub connections: AtomicUsize,
-    /// The most that there were at once.
+    /// The peak number of connections.
     pub connections_most: AtomicUsize,
-    /// What CONNECTs that are not complete hold.
+    /// The memory budget for unfinished handshakes.
     pub pending: Arc<PendingConnects>,
-    /// Who was warned of that publishes to `$...`.
+    /// The clients already logged for publishing to `$...` topics.
     pub dollar_warnings: DollarWarnings,
-    /// Ends of connections that the cluster has not committed yet.
+    /// The number of pending tasks of closed connections, such as uncommitted Closes.
     pub closing: AtomicUsize,
-    /// Connections that are over, and whose peers have a moment to read the last words.
+    /// The number of ended connections that give their peers time to read the final packet.
     pub lingering: AtomicUsize,
 }
 
 impl Shared {
-    /// Commits the end of a connection, in the background: it is done when the task is. It outlives whoever asks; an older epoch
+    /// Commits a Close in a background task, which outlives the caller and ends after the commit. A Close with an old epoch
     /// changes nothing.
     pub fn commit_close(self: &Arc<Self>, close: Close) -> tokio::task::JoinHandle<()> {
         self.closing.fetch_add(1, Ordering::AcqRel);
         let shared = Arc::clone(self);
-        // Proposed before this returns, so that it stands before what the client asks for next.
+        // Propose before returning, so that the Close is ordered before the client's next request.
         let closing = self.cluster().close(close);
         tokio::spawn(async move {
-            // Refused: this start of the node is over, which ends all its connections.
+            // An error means that the incarnation has ended, which closes all its connections anyway.
             let _ = closing.await;
             shared.closing.fetch_sub(1, Ordering::AcqRel);
         })
     }
 
-    /// The same, once what the client published is placed: its will is not to overtake that.
+    /// Commits a Close after the client's publishes are placed, so that the will does not overtake them.
     pub(super) fn commit_close_behind(
         self: &Arc<Self>,
         placed: tokio::task::JoinHandle<()>,
@@ -118,7 +118,7 @@ impl Shared {
         })
     }
 
-    /// Commits the end of a connection that was never let in: no will of it is published, but in the place of one that it dropped.
+    /// Commits a Close for a client that was never accepted. Discards its will, unless its Open dropped a pending will.
     pub(super) fn close_unopened(self: &Arc<Self>, client: Bytes, opened: &Opened) {
         let will_after_s = self.config.mqtt.will_after_drain_s;
         drop(self.commit_close(Close {
@@ -131,7 +131,7 @@ impl Shared {
         }));
     }
 
-    /// Ends a connection that was refused before its Open came back, should it come back after all. On a worker.
+    /// Waits for the Open of an already rejected connection, and closes it if it commits. Must be called on a worker.
     pub(super) fn take_back(
         self: &Arc<Self>,
         client: Bytes,
@@ -147,7 +147,7 @@ impl Shared {
         });
     }
 
-    /// Whether a client's own publish or will to this topic is refused (0x87), which is told of in the log.
+    /// Tells whether clients may not send a publish or will to this topic (0x87). Logs the rejection.
     pub(super) fn refuses_topic(&self, client: &str, topic: &TopicName) -> bool {
         let config = &self.config.mqtt;
         let refuses = config.refuses_topic(topic);
@@ -162,14 +162,14 @@ impl Shared {
         refuses
     }
 
-    /// Whether those that are over take the descriptors that the next clients need.
+    /// Tells whether open and lingering connections leave too few file descriptors for new clients.
     fn is_full(&self) -> bool {
         let lingering = self.lingering.load(Ordering::Relaxed);
         let clients = self.connections.load(Ordering::Relaxed);
         self.admission.descriptors.are_short(clients + lingering)
     }
 
-    /// The most connections that there were at once.
+    /// The peak number of connections.
     pub fn most_connections(&self) -> u64 {
         self.connections_most.load(Ordering::Relaxed) as u64
     }
@@ -179,13 +179,13 @@ impl Shared {
         self.router.cluster()
     }
 
-    /// Longest that the cluster takes to answer where nothing is broken.
+    /// The longest time that a healthy cluster needs to answer.
     pub fn barrier_max(&self) -> std::time::Duration {
         self.cluster().barrier_max()
     }
 
-    /// Ends a session for good: its subscriptions go, what it held is dropped and counted, but for what other members of
-    /// its shared subscriptions get.
+    /// Ends a session and removes its subscriptions. Undelivered messages of shared subscriptions go to other members. All other
+    /// queued messages are dropped and counted.
     pub fn end_session(self: &Arc<Self>, session: &Arc<Session>) {
         if self.registry.remove(session) {
             self.router.forget(session);
@@ -199,7 +199,7 @@ impl Shared {
         }
     }
 
-    /// Gives what a member left behind to others. The node does not leave before that is done.
+    /// Redelivers a member's undelivered messages to other members. Shutdown waits for this.
     fn redeliver(self: &Arc<Self>, taken: Vec<Delivery>) {
         self.closing.fetch_add(1, Ordering::AcqRel);
         let (task, placed) = oneshot::channel();
@@ -214,51 +214,51 @@ impl Shared {
     }
 }
 
-/// A listener, as its connections need it.
+/// The state of a listener that its connections use.
 #[derive(Debug)]
 pub struct ListenerInfo {
     /// Its section of the configuration.
     pub config: crate::config::listener::Config,
-    /// Its connections.
+    /// The number of its connections.
     pub connections: AtomicUsize,
-    /// Those of them that have not sent their CONNECT yet.
+    /// The connections that have not sent their CONNECT yet.
     pub arrivals: Arrivals,
-    /// What stands between its sockets and MQTT.
+    /// The layers between the socket and MQTT, such as TLS and WebSocket.
     pub layering: Layering,
 }
 
 /// A socket that a listener accepted.
 pub struct Accepted {
-    /// Non-blocking.
+    /// The socket, in non-blocking mode.
     pub stream: transport::Accepted,
-    /// Where it came from.
+    /// The client's address.
     pub peer: SocketAddr,
-    /// Where it came in.
+    /// The listener that accepted the socket.
     pub listener: Arc<ListenerInfo>,
-    /// Its place among the connections; one that is turned away does not count.
+    /// Counts the connection. `None` for a rejected client.
     pub counted: Option<Counted>,
-    /// Its client is refused, and hears why.
+    /// Set if the client is rejected. The handshake then only sends the reason.
     pub turned_away: Option<TurnedAway>,
 }
 
-/// One worker, as its connections see it.
+/// The state that the connections of one worker share.
 pub struct Worker {
-    /// What all workers share.
+    /// The state that all workers share.
     pub shared: Arc<Shared>,
     /// Deadlines of this worker's connections.
     pub wheel: Rc<Wheel>,
-    /// Publishes that are timed.
+    /// Latency samples of publishes.
     pub samples: Samples,
-    /// Whatever is read goes through it; borrowed for one poll only.
+    /// The read buffer of all connections. It is borrowed for one poll only.
     buffer: RefCell<BytesMut>,
     /// How many connections linger, at most [`LINGERING_MAX`].
     lingering: Cell<usize>,
-    /// Clients that are gone and whose publishes wait.
+    /// Counts disconnected clients whose publishes still wait.
     pub(super) leaving: Cell<Leaving>,
 }
 
 impl Worker {
-    /// The buffer to read into, with room.
+    /// Returns the read buffer, with free space reserved.
     pub fn read_buffer(&self) -> RefMut<'_, BytesMut> {
         let mut buffer = self.buffer.borrow_mut();
         if buffer.capacity() - buffer.len() < READ_BYTES / 4 {
@@ -267,19 +267,19 @@ impl Worker {
         buffer
     }
 
-    /// Lets a connection end in order: its peer has a moment to read the last words.
+    /// Closes a socket gracefully: the peer gets a short time to read the final packet.
     pub fn linger(self: &Rc<Self>, socket: Arc<Socket>) {
         self.linger_with(socket, None);
     }
 
-    /// The same for one that may be turned away: then it keeps its place among those for as long as its socket is open.
+    /// Like `linger`. A rejected client holds its slot (`place`) until the socket is closed.
     pub(super) fn linger_with(self: &Rc<Self>, socket: Arc<Socket>, place: Option<TurnedAway>) {
         if place.is_some() || !self.shared.is_full() {
             self.linger_between(socket, |_| ready(()), place);
         }
     }
 
-    /// The same, after what there is to do before.
+    /// Like `linger`, but runs `before` first.
     fn linger_after<F: Future<Output = ()> + 'static>(
         self: &Rc<Self>,
         socket: Arc<Socket>,
@@ -309,8 +309,8 @@ impl Worker {
         });
     }
 
-    /// A client of a node that drains is served no more; its last words wait until the cluster knows. Should it say goodbye before it
-    /// has heard them, the cluster hears of that, too.
+    /// Disconnects a client of a draining node, but sends `words` only after the Close is committed. If the client sends its own
+    /// DISCONNECT before it reads them, also commits `for_good`, which discards the will.
     pub(super) fn tell_when_known(
         self: &Rc<Self>,
         socket: Arc<Socket>,
@@ -318,7 +318,7 @@ impl Worker {
         commit: tokio::task::JoinHandle<()>,
         (mut rest, for_good): (Rest, Close),
     ) {
-        // At once, so that it is waited for.
+        // Count the client before the task runs, so that the drain waits for it.
         self.shared.departures.falls_silent();
         let worker = Rc::clone(self);
         tokio::task::spawn_local(async move {
@@ -339,7 +339,7 @@ impl Worker {
                 socket.close(&words);
                 let here = Rc::clone(&worker);
                 worker.linger_after(socket, |socket| async move {
-                    // It reads this, and may have said so before.
+                    // The client may have sent its own DISCONNECT before it read ours.
                     let ended = socket.end().await;
                     let said = tokio::time::timeout(GOODBYE, rest.goodbye(&socket, &here));
                     if ended.is_ok() && said.await == Ok(true) {
@@ -351,7 +351,7 @@ impl Worker {
         });
     }
 
-    /// Takes what was read.
+    /// Takes all bytes out of the read buffer.
     pub fn take_read(&self) -> BytesMut {
         self.buffer.borrow_mut().split()
     }
@@ -365,7 +365,7 @@ pub struct Workers {
 }
 
 impl Workers {
-    /// Starts `count` threads. They end with `shutdown`, once their connections have.
+    /// Starts `count` threads. They end when `shutdown` is cancelled, and drop any connections that remain.
     pub fn start(
         shared: &Arc<Shared>,
         count: usize,
@@ -392,10 +392,10 @@ impl Workers {
         Ok(workers)
     }
 
-    /// Hands a socket to the next worker in turn. Waits while that one is busy.
+    /// Hands a socket to the next worker, round-robin. Waits while that worker's queue is full.
     pub async fn hand_over(&self, accepted: Accepted) {
         let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.queues.len();
-        // A worker ends only when the node does.
+        // Sending fails only when the node shuts down.
         let _ = self.queues[turn].send(accepted).await;
     }
 
@@ -410,7 +410,7 @@ impl Workers {
     }
 }
 
-/// Turns the wheel, and wakes all connections when the lease is gone: those that only wait have to be sent away in time.
+/// Advances the timer wheel. Wakes all connections when the lease is lost, so that idle clients are disconnected in time.
 async fn tick(worker: Rc<Worker>) {
     let mut interval = tokio::time::interval(Duration::from_millis(TICK_MS));
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
