@@ -1,5 +1,5 @@
-//! What rules mean for deliveries. A session whose subscriptions are all granted wholly, under the rules in force, needs no
-//! look; for the others each topic is judged when its targets are found, and publishers remember those.
+//! ACL checks for deliveries. A session needs no check if the current rules fully grant all its subscriptions. For other sessions
+//! each topic is checked when it is matched, and publishers cache the result.
 
 use std::sync::Arc;
 
@@ -15,13 +15,13 @@ use crate::notices::{Cause, Notices};
 use crate::session::{Kept, Session};
 
 impl Router {
-    /// The rules.
+    /// The access control rules.
     pub fn acl(&self) -> &Acl {
         &self.acl
     }
 
-    /// Other rules are in force: what was matched under the former ones is forgotten, and every session is judged again, with
-    /// what waits in it. Until that is done its deliveries are judged one by one.
+    /// Applies new ACL rules: invalidates cached matches, then rechecks every session and its queued messages. Until a session is
+    /// rechecked, its deliveries are checked one by one.
     pub fn rules_changed(self: &Arc<Self>, sessions: &[Arc<Session>]) {
         self.epochs.touch_all();
         if let Some(rules) = self.acl.rules() {
@@ -29,14 +29,14 @@ impl Router {
                 session.judge_again(&rules);
                 session.kept().into_iter().for_each(Kept::judge_waiting);
                 let left = self.withdraw_denied(session, &rules);
-                // Whoever gave messages back is given no more before it joins again.
+                // A member that returned messages receives no more until it joins again.
                 self.join_shares(session, &left);
             }
         }
     }
 
-    /// A session goes on, for someone that rules may see otherwise than whoever had it before. Before it has its connection:
-    /// what was sent to the one before is judged, too.
+    /// Sets the ACL subject of a session, which may differ from the previous subject. Call this before the output is connected,
+    /// so that messages in flight to the previous connection are checked too.
     pub fn set_subject(self: &Arc<Self>, session: &Session, subject: Arc<Subject>) {
         let Some(rules) = self.acl.rules() else {
             return;
@@ -47,7 +47,7 @@ impl Router {
             return;
         }
         if is_other {
-            // Its former connection may still be there: what that was sent is not for this one either.
+            // The previous connection may still be open. Detach it, so that its in-flight messages are checked too.
             session.output().lock().disconnect();
             session.judge_again(&rules);
             for (filter, _) in session.subscriptions().lock().iter() {
@@ -57,8 +57,8 @@ impl Router {
         self.withdraw_denied(session, &rules);
     }
 
-    /// Drops what is held for a client that may not have it. Whether its subscriptions are granted says nothing of that: it may have
-    /// come by one that is there no more. Returns the shared subscriptions to which messages went back.
+    /// Drops the queued messages that the client may not receive. Each message is checked, because it may come from a
+    /// subscription that no longer exists. Returns the shared subscriptions to which messages were returned.
     fn withdraw_denied(
         self: &Arc<Self>,
         session: &Session,
@@ -66,7 +66,7 @@ impl Router {
     ) -> Vec<SubscriptionFilter> {
         let subject = session.subject();
         let is_denied = |copy: &Delivery| {
-            // Rules are about the QoS of a subscription, and that of a copy may be lower.
+            // Rules limit the QoS of a subscription, and a copy may have a lower QoS. So accept a rule for any QoS.
             let topic = &copy.message.topic;
             let received = |subject| rules.received_qos(subject, topic, QoS::ExactlyOnce);
             subject.as_deref().and_then(received).is_none()
@@ -84,7 +84,7 @@ impl Router {
         left
     }
 
-    /// Takes out whoever may not get this topic.
+    /// Removes the targets that may not receive this topic.
     pub(super) fn keep_allowed(&self, topic: &TopicName, targets: &mut Vec<Target>) {
         if let Some(rules) = self.acl.rules() {
             targets.retain_mut(|target| keeps((&rules, &self.notices), topic, target));
@@ -92,10 +92,10 @@ impl Router {
     }
 }
 
-/// Lowers the QoS of a target to what is allowed. False = nothing is.
+/// Lowers a target's QoS to the allowed maximum. Returns `false` if the topic is denied.
 fn keeps(judges: (&Rules, &Notices), topic: &TopicName, target: &mut Target) -> bool {
     match allowed_qos(judges, topic, &target.session, target.qos) {
-        // Its QoS 1 and 2 come by its group, and are lowered when they are sent. Lowered to 0 here, they would come twice.
+        // A durable session gets QoS 1 and 2 from its group, lowered on sending. Lowering to 0 here would deliver twice.
         Some(_) if target.session.kept().is_some() => true,
         Some(qos) => {
             target.qos = qos;
@@ -105,7 +105,7 @@ fn keeps(judges: (&Rules, &Notices), topic: &TopicName, target: &mut Target) -> 
     }
 }
 
-/// The highest QoS at which a session may get a topic; none where it may not, which is counted and told of.
+/// Returns the highest QoS at which a session may receive a topic. A denial returns `None`, and is counted and logged.
 pub(super) fn allowed_qos(
     (rules, notices): (&Rules, &Notices),
     topic: &TopicName,
@@ -119,7 +119,7 @@ pub(super) fn allowed_qos(
     let subject = subject.as_deref();
     let allowed = subject.and_then(|subject| rules.received_qos(subject, topic, max));
     if allowed.is_none() {
-        // Of those that a publisher remembers, the first.
+        // While a publisher caches the match, only its first message is counted.
         counter!("flotte_acl_denied_total", "action" => "deliver").increment(1);
         notices.tell_later(Cause::Rules("deliver"), session.client.as_str(), || {
             let why = subject.map(|subject| rules.refusal_to_receive(subject, topic));

@@ -1,5 +1,5 @@
-//! Tells the cluster which filters this node wants. One proposal of a filter is under way at a time, so that the last
-//! one is always what is wanted last. What is settled stands in this node's replica of the routes, and nowhere else.
+//! Announces this node's routes to the cluster. At most one proposal per filter is in flight, so the last proposal always has the
+//! latest value. Committed routes are read from this node's replica; there is no second copy.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -17,24 +17,24 @@ use tokio::sync::oneshot;
 use super::Router;
 use super::subscriptions::Change;
 
-/// Proposals under way, beyond which those wait that nobody waits for. Thousands of clients may come back at once, each with thousands of
-/// filters; a SUBSCRIBE must not wait behind them.
+/// Background changes are deferred while this many proposals are in flight. Thousands of clients may reconnect at once, each with
+/// thousands of filters, and a SUBSCRIBE must not wait behind them.
 const UNDER_WAY_MAX: usize = 1_024;
 
-/// What this node has proposed of its routes and not seen applied.
+/// The changes to this node's routes that are not applied yet.
 #[derive(Default)]
 pub struct Announcements {
-    /// Filters and shares with a change that is not settled.
+    /// Ordinary and shared filters with a pending change.
     unsettled: HashMap<SubscriptionFilter, Unsettled, RandomState>,
-    /// Those that are proposed once there are fewer under way. Some may be proposed already.
+    /// Deferred filters, proposed once fewer proposals are in flight. Some may have been proposed already.
     later: VecDeque<SubscriptionFilter>,
-    /// Proposals in the order in which they are applied. One task waits for them in turn: with a task for each, every entry would wake
-    /// thousands, and a replica that is behind would fall further behind.
+    /// Proposals in the order in which they are applied. One task awaits them in turn. With a task per proposal, each log entry
+    /// would wake thousands of tasks, and a lagging replica would fall further behind.
     proposals: VecDeque<Proposal>,
-    /// These, and the one that the task waits for.
+    /// The length of `proposals`, plus the proposal that the task awaits.
     under_way: usize,
     has_task: bool,
-    /// Starts of the node, so that an answer to an earlier one is told from others.
+    /// Counts incarnations, so that replies to an earlier incarnation are ignored.
     resets: u64,
 }
 
@@ -45,15 +45,15 @@ struct Proposal {
 }
 
 struct Unsettled {
-    /// What is wanted for subscribers, or members, as bits, as last seen here.
+    /// The latest value for the route: `NodeWants` or `ShareMembers` as bits.
     wanted: u32,
     is_proposed: bool,
-    /// Who waits until what is wanted is committed.
+    /// The callers that wait until `wanted` is committed.
     waiters: Vec<oneshot::Sender<Result<u64, Refused>>>,
 }
 
 impl Announcements {
-    /// This start of the node is over, and its routes with it.
+    /// Forgets all pending changes, because routes end with the node's incarnation.
     pub fn reset(&mut self) {
         *self = Self {
             resets: self.resets + 1,
@@ -63,8 +63,7 @@ impl Announcements {
 }
 
 impl Router {
-    /// Notes a change and proposes it. Resolves to the meta index of the route that serves the filter, once it is applied
-    /// here.
+    /// Proposes a change. Resolves to the meta index of the filter's route, once the route is applied on this node.
     pub(super) fn announce(
         self: &Arc<Self>,
         filter: &SubscriptionFilter,
@@ -86,7 +85,7 @@ impl Router {
                 let known = settled.filter(|(value, _)| *value > 0);
                 let wanted = change.wanted().or(known.map(|(value, _)| value));
                 match (wanted, settled) {
-                    // It was there, and went with the start of the node that this subscription was made in.
+                    // The route existed, but ended with the incarnation in which this subscription was made.
                     (None, _) => {
                         return futures::future::ready(Err(Refused::NotServing)).boxed();
                     }
@@ -108,7 +107,7 @@ impl Router {
         async move { answer.await.unwrap_or(Err(Refused::NotServing)) }.boxed()
     }
 
-    /// Notes a change that nobody waits for.
+    /// Queues a background change, for which no caller waits.
     pub(super) fn announce_later(self: &Arc<Self>, filter: &SubscriptionFilter, change: Change) {
         let Some(wanted) = change.wanted() else {
             return;
@@ -132,7 +131,7 @@ impl Router {
         self.propose_next(&mut announcements);
     }
 
-    /// Proposes what was put off, as far as there is room.
+    /// Proposes deferred changes, up to the in-flight limit.
     fn propose_next(self: &Arc<Self>, announcements: &mut Announcements) {
         while announcements.under_way < UNDER_WAY_MAX
             && let Some(filter) = announcements.later.pop_front()
@@ -142,7 +141,7 @@ impl Router {
                 continue;
             };
             let wanted = change.wanted;
-            // A client may have come and gone meanwhile. Nobody waits: who does has it proposed.
+            // The change may have been undone meanwhile. It has no waiter, because a waiter would have proposed it.
             let settled = self.cluster().own_route(&filter);
             if settled.is_some_and(|(value, _)| value == wanted) {
                 announcements.unsettled.remove(&filter);
@@ -181,7 +180,7 @@ impl Router {
         }
     }
 
-    /// Ends when no proposal of this start of the node is left.
+    /// Awaits the proposals in order, until none of this incarnation is left.
     async fn follow_proposals(self: Arc<Self>, resets: u64) {
         let next = || {
             let mut announcements = self.announcements.lock();
@@ -209,7 +208,7 @@ impl Router {
         }
         announcements.under_way -= 1;
         let wanted = announcements.unsettled.get(&filter).map(|one| one.wanted);
-        // Refused: this start of the node is over; the next one announces anew.
+        // Do not retry after an error: the incarnation has ended, and the next one announces its own routes.
         if let Some(wanted) = wanted.filter(|wanted| result.is_ok() && value != *wanted) {
             return self.propose(&mut announcements, &filter, wanted);
         }

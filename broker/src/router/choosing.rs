@@ -1,5 +1,5 @@
-//! Which node gets the next message of a shared subscription: by strategy, and by how many members each has. Pure: chance
-//! and time are arguments.
+//! Chooses the node that gets the next message of a shared subscription, by strategy and by each node's member count. The code is
+//! pure: randomness and time are arguments.
 
 use flotte_cluster::id::{NodeId, NodeRef};
 use flotte_cluster::meta::ShareMembers;
@@ -7,33 +7,33 @@ use smallvec::SmallVec;
 
 use crate::config::shared::Strategy;
 
-/// How long a node is passed over whose members were full or blocked.
+/// How long a node is skipped after its members were full or blocked.
 const REFUSED_MS: u64 = 100;
 
 /// Nodes that were asked and could not take a message.
 pub type Tried = SmallVec<[NodeRef; 2]>;
 
-/// How far the search for a member is.
+/// The phase of the search for a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Round {
-    /// Connected members that have room.
+    /// Only connected members that have room.
     First,
-    /// Any: better one that is full, blocked or not connected than none.
+    /// Any member: a full, blocked or disconnected member is better than none.
     Last,
 }
 
-/// What a choice depends on beside its history.
+/// The inputs of one choice.
 #[derive(Debug, Clone, Copy)]
 pub struct Ask {
-    /// As configured.
+    /// The configured strategy.
     pub strategy: Strategy,
-    /// Of the publisher or the topic, where the strategy is a hash; the same on every node.
+    /// The hash of the publisher or topic, for the hash strategies. It is the same on every node.
     pub key: u64,
-    /// Chance, where the strategy takes some.
+    /// A random number, for the strategies that need one.
     pub draw: u64,
-    /// How far the search is.
+    /// The phase of the search.
     pub round: Round,
-    /// Any clock.
+    /// The current time, on any clock.
     pub now_ms: u64,
 }
 
@@ -44,16 +44,16 @@ pub struct Ask {
 #[derive(Debug, Default)]
 pub struct Chooser {
     turn: u32,
-    /// For "sticky".
+    /// The current node of the "sticky" strategy.
     stuck_to: Option<NodeRef>,
-    /// Nodes that refused, and until when they are passed over; bounded by the members of the cluster.
+    /// Nodes that rejected a message, and until when they are skipped. Bounded by the size of the cluster.
     refused: SmallVec<[(NodeId, u64); 1]>,
-    /// For "least-inflight": what was given to each node and is not done.
+    /// The number of messages in flight at each node, for "least-inflight".
     under_way: SmallVec<[(NodeId, u32); 2]>,
 }
 
 impl Chooser {
-    /// The node to be asked next. None = there is none in this round.
+    /// Returns the node to try next, or `None` if no node is left in this round.
     pub fn choose(
         &mut self,
         members: &[(NodeRef, ShareMembers)],
@@ -79,14 +79,14 @@ impl Chooser {
         Some(chosen)
     }
 
-    /// The members of a node were full or blocked, or gone.
+    /// Records that the members of a node were full, blocked or gone.
     pub fn handle_refused(&mut self, node: NodeId, now_ms: u64) {
         self.refused
             .retain(|(known, until)| *known != node && *until > now_ms);
         self.refused.push((node, now_ms + REFUSED_MS));
     }
 
-    /// A node was given a message.
+    /// Records that a node was given a message.
     pub fn handle_given(&mut self, node: NodeId) {
         match self.under_way.iter_mut().find(|(known, _)| *known == node) {
             Some((_, count)) => *count += 1,
@@ -94,7 +94,7 @@ impl Chooser {
         }
     }
 
-    /// A message that a node was given is done, or gone.
+    /// Records that a message given to a node was acknowledged or dropped.
     pub fn handle_done(&mut self, node: NodeId) {
         if let Some((_, count)) = self.under_way.iter_mut().find(|(known, _)| *known == node) {
             *count = count.saturating_sub(1);
@@ -102,7 +102,7 @@ impl Chooser {
         self.under_way.retain(|(_, count)| *count > 0);
     }
 
-    /// The nodes that may be asked, with their weights. Those with connected members go before all others.
+    /// Returns the candidate nodes with their weights. Nodes with connected members are preferred.
     fn open(
         &self,
         members: &[(NodeRef, ShareMembers)],
@@ -137,7 +137,7 @@ impl Chooser {
         weighted(open, u64::from(self.turn))
     }
 
-    /// The node with the least under way for each of its members; the next in turn among equals.
+    /// Returns the node with the fewest in-flight messages per member. Ties are broken round-robin.
     fn least(&mut self, open: &[(NodeRef, u32)]) -> NodeRef {
         let load = |node: NodeId| {
             let known = self.under_way.iter().find(|(known, _)| *known == node);
@@ -155,7 +155,7 @@ impl Chooser {
         self.in_turn(&least)
     }
 
-    /// The node it is stuck to; another one only for this message, while that one is there.
+    /// Returns the sticky node if it is a candidate. A substitute becomes sticky only if that node has no connected member.
     fn stuck(
         &mut self,
         open: &[(NodeRef, u32)],
@@ -200,7 +200,7 @@ fn drawn(open: &[(NodeRef, u32)], draw: u64) -> NodeRef {
     weighted(open, draw)
 }
 
-/// The node that has the member with this number, around and around; `open` is not empty and has no weight of 0.
+/// Returns the node of member `number`, modulo the member count. `open` must not be empty or contain a weight of 0.
 fn weighted(open: &[(NodeRef, u32)], number: u64) -> NodeRef {
     let members: u64 = open.iter().map(|(_, count)| u64::from(*count)).sum();
     let mut left = number % members.max(1);
@@ -213,10 +213,10 @@ fn weighted(open: &[(NodeRef, u32)], number: u64) -> NodeRef {
     open[0].0
 }
 
-/// Weighted rendezvous: few keys move when members come or go, and each node gets keys by its weight.
+/// Weighted rendezvous hashing: each node gets keys in proportion to its weight, and few keys move when members change.
 fn by_key(open: &[(NodeRef, u32)], key: u64) -> NodeRef {
     let score = |(node, count): &(NodeRef, u32)| {
-        // In (0, 1): 53 bits of it, and never 0.
+        // Map 53 bits of the hash into (0, 1), never to 0.
         let unit = ((mixed(key ^ mixed(node.node.0)) >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
         -f64::from(*count) / unit.ln()
     };
@@ -369,7 +369,7 @@ mod tests {
         let stuck = chooser.choose(&members, &[], ME, &drawn(1));
         assert_eq!(stuck, Some(node(2)));
         assert_eq!(chooser.choose(&members, &[], ME, &drawn(2)), stuck);
-        // Full for one message: another takes that one.
+        // The sticky node is full once, so another node takes only that message.
         let other = chooser.choose(&members, &[node(2)], ME, &drawn(1));
         assert_eq!(other, Some(node(3)));
         assert_eq!(chooser.choose(&members, &[], ME, &drawn(0)), stuck);

@@ -1,5 +1,5 @@
-//! Members here of shared subscriptions whose queues the cluster keeps. They draw from those queues what the cluster gives them, as their
-//! clients take it; what they do not get done goes back.
+//! Local members of shared subscriptions that have a durable queue. A member reads the messages that the cluster assigns to it,
+//! as fast as its client accepts them. Messages that the member does not complete return to the queue.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -22,10 +22,10 @@ use crate::auth::acl::Rules;
 use crate::config::shared::Strategy;
 use crate::session::{Output, Session, now_ms};
 
-/// Most messages that a member is given at once: others may be faster.
+/// The most messages assigned to one member at a time. The limit leaves messages for faster members.
 const WINDOW_MAX: u32 = 256;
 
-/// All of this node, by subscription and client.
+/// All such members on this node, by subscription and client.
 pub(super) type Drawings =
     HashMap<SubscriptionFilter, HashMap<ClientId, Arc<Drawing>, RandomState>, RandomState>;
 
@@ -35,11 +35,11 @@ pub struct Drawing {
     router: Arc<Router>,
     session: Weak<Session>,
     part: SharePart,
-    /// Numbers of QoS 2 messages that are in the client's session: it has not received them, as far as is known. Bounded by its window.
+    /// Numbers of QoS 2 messages that moved to the client's session and are not known to be received. Bounded by the window.
     moved: Mutex<VecDeque<u64>>,
 }
 
-/// A copy on its way to a member. With its end its group hears what became of it.
+/// A copy in flight to a member. Dropping it reports its outcome to the session group.
 #[derive(Debug)]
 struct Drawn {
     drawing: Arc<Drawing>,
@@ -54,7 +54,7 @@ impl std::fmt::Debug for Drawing {
 }
 
 impl Drawing {
-    /// Takes what the member was given, and writes what its client takes.
+    /// Reads the messages assigned to the member, and writes as many as the client accepts.
     fn draw(&self) {
         let (Some(session), Some(me)) = (self.session.upgrade(), self.me.upgrade()) else {
             return;
@@ -62,7 +62,7 @@ impl Drawing {
         let leased = self.router.cluster().lease().held();
         let rules = self.router.acl().rules();
         let mut output = session.output().lock();
-        // What is not taken goes to others when the member leaves.
+        // Unread messages go to other members when this member leaves.
         if session.is_ended() || output.version().is_none() {
             return;
         }
@@ -90,7 +90,7 @@ impl Drawing {
             self.moved.lock().push_back(copy.sequence);
             return;
         };
-        // The node ends where its disk fails.
+        // A disk error stops the node, so it needs no handling here.
         let Ok(message) = stored.message(|end| now_ms().saturating_add(self.part.left_ms(end)))
         else {
             return;
@@ -122,7 +122,7 @@ impl Drawing {
         let _ = output.enqueue(delivery, now_ms());
     }
 
-    /// Its client has so many copies left of what its session holds: it has received those that came before.
+    /// Settles all but the last `left` moved messages. The session holds only `left` copies, so the client has the earlier ones.
     pub fn release(&self, left: usize) {
         let mut moved = self.moved.lock();
         while moved.len() > left {
@@ -175,8 +175,8 @@ impl Drop for Drawn {
 }
 
 impl Router {
-    /// Has a member take part in the queue of its shared subscription, if the cluster keeps one, or does from now on. Resolves to the meta
-    /// index of the route that serves it; the caller need not wait for that.
+    /// Joins a member to the durable queue of its shared subscription, if the queue exists or this member needs one. Resolves to
+    /// the meta index of the queue's route. The caller need not await the result.
     pub(super) fn join_share(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -190,7 +190,7 @@ impl Router {
         if !is_lasting && self.cluster().share_keeper(filter).is_none() {
             return None;
         }
-        // None = it is not connected yet, and joins once it is.
+        // No window means that the client is not connected yet. It joins once it is connected.
         let window = session.output().lock().window()?;
         let drawing = self.drawing(session, filter)?;
         Some(drawing.part.join(ShareTerms {
@@ -203,7 +203,7 @@ impl Router {
         }))
     }
 
-    /// A client is back: the same for those shared subscriptions that its session had.
+    /// Joins a session to the queues of its existing shared subscriptions, for example after a reconnect.
     pub(super) fn join_shares(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -222,7 +222,7 @@ impl Router {
         }
     }
 
-    /// That of a member, which is made if it is not there.
+    /// Returns the member's `Drawing`, and creates it if needed.
     fn drawing(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -257,7 +257,7 @@ impl Router {
         Some(drawing)
     }
 
-    /// A subscription is over: by the wish of its client, which completes what it was sent, or with its session.
+    /// Stops reading the queue after UNSUBSCRIBE or the session's end. After UNSUBSCRIBE, the client completes sent messages.
     pub(super) fn stop_drawing(&self, session: &Arc<Session>, filter: &SubscriptionFilter) {
         let mut drawings = self.drawings.lock();
         let Some(all) = drawings.get_mut(filter) else {
@@ -279,8 +279,7 @@ impl Router {
         }
     }
 
-    /// Members of shared subscriptions take part in their queues from when on the cluster keeps these, until this start of the process
-    /// ends.
+    /// Joins the local members of a shared subscription to its durable queue when the queue appears. Never returns.
     pub async fn follow_shares(self: Arc<Self>) {
         loop {
             for filter in self.cluster().changed_shares().await {
@@ -305,7 +304,7 @@ impl Drawing {
     }
 }
 
-/// What comes nearest where any member may take a message once it has room.
+/// Maps the configured strategy to the closest strategy for a queue, where any member with room may take a message.
 fn strategy_of(configured: Strategy) -> ShareStrategy {
     match configured {
         Strategy::RoundRobin | Strategy::Random | Strategy::LocalFirst => ShareStrategy::InTurn,

@@ -1,4 +1,4 @@
-//! What the cluster keeps for a client that is connected here goes into its output, as far as the client takes it.
+//! Moves messages from the queue of a durable session to the output of its connected client.
 
 use std::io;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use crate::auth::acl::Rules;
 use crate::session::{Form, Kept, Output, Session, now_ms};
 
 impl Router {
-    /// Sends a client what is kept for it, until it takes no more or there is no more, and tells the cluster what became of copies. To be
-    /// called when there is more, or the client can take more.
+    /// Sends from the durable queue until the client has no room or the queue is empty. Reports the outcome of copies to the
+    /// cluster. Call this when the queue has grown or the client has room again.
     pub fn feed(&self, session: &Arc<Session>) {
         let Some(kept) = session.kept() else { return };
         let leased = self.cluster().lease().held();
@@ -27,7 +27,7 @@ impl Router {
                 break;
             }
             let mut put = |copy| self.put((kept, session), copy, rules.as_deref(), &mut output);
-            // The node ends where its disk fails.
+            // A disk error stops the node, so just stop reading.
             is_readable = page.iter().try_for_each(&mut put).is_ok();
             output.flush(now, leased);
         }
@@ -52,7 +52,7 @@ impl Router {
         if let Some(rules) = rules.filter(|_| stage != Stage::Received) {
             let topic = &delivery.message.topic;
             let allowed = match kept.is_judged(copy) {
-                // Rules are about the QoS of a subscription, and that of a copy may be lower.
+                // Rules limit the QoS of a subscription, and a copy may have a lower QoS. So accept a rule for any QoS.
                 true => session
                     .subject()
                     .and_then(|subject| rules.received_qos(&subject, topic, QoS::ExactlyOnce)),
@@ -60,7 +60,7 @@ impl Router {
             };
             match allowed {
                 None => void = Some(Settled::Dropped(DropReason::Denied)),
-                // One that may have been sent stays what it was.
+                // A copy that may already have been sent keeps its QoS.
                 Some(qos) if stage == Stage::New => delivery.qos = delivery.qos.min(qos),
                 Some(_) => {}
             }
@@ -72,7 +72,7 @@ impl Router {
         if index != 0 && stage == Stage::New {
             let form = Form::new(delivery.qos, &delivery.subscription_ids);
             if !output.comes_live(index, delivery.message.topic.as_str(), form) {
-                // The client has it by replay.
+                // The client already received this message, or a newer one, in a replay.
                 void = Some(Settled::Delivered);
             }
         }

@@ -1,4 +1,4 @@
-//! A message of a shared subscription as it is handed to a member of this node.
+//! Hands a message of a shared subscription to a member on this node.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use crate::auth::acl::Rules;
 use crate::notices::Notices;
 use crate::session::{Session, mark_dirty};
 
-/// What is handed to a member here.
+/// A message that is being offered to local members.
 pub(super) struct Handing<'a> {
     pub(super) message: &'a Outgoing,
     pub(super) keeper: Option<Keeper>,
     pub(super) rules: Option<Arc<Rules>>,
     pub(super) notices: &'a Notices,
     pub(super) frames: Frames,
-    /// The message as it is queued; made for the first member that needs it.
+    /// The message in its queued form. Created for the first member that needs it.
     pub(super) kept: Option<Arc<Message>>,
 }
 
@@ -31,7 +31,7 @@ impl Handing<'_> {
         }
     }
 
-    /// Offers it to a member, which takes it if it is no less ready than `worst`.
+    /// Offers the message to a member. The member takes it if its readiness is `worst` or better.
     pub(super) fn offer(
         &mut self,
         members: &Members,
@@ -41,7 +41,7 @@ impl Handing<'_> {
     ) -> Offered {
         let subscriber = &member.subscriber;
         let (session, options) = (&subscriber.session, &subscriber.options);
-        // Whoever may not get this topic is passed over.
+        // Skip a member that may not receive this topic.
         let Some(granted) = self.granted(session, options.qos) else {
             return Offered::Gone;
         };
@@ -64,7 +64,7 @@ impl Handing<'_> {
             None => None,
         };
         let dirty = written.unwrap_or_else(|| {
-            // QoS 2 goes to nobody else if this node goes: whether it was sent would not be known.
+            // QoS 2 needs no keeper: if this node fails, the message may have been sent, so no other member gets it.
             let keeper = self.keeper.take().filter(|_| qos == QoS::AtLeastOnce);
             let copy: Arc<dyn SharedCopy> = members.copy(member, keeper);
             let delivery = Delivery {

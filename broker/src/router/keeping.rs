@@ -1,4 +1,4 @@
-//! Messages for sessions that the cluster keeps: their groups put them into the queues.
+//! Hands messages to the session groups, which put them into the queues of durable sessions.
 
 use std::sync::Arc;
 
@@ -18,10 +18,9 @@ use crate::metrics::Count;
 use crate::session::now_ms;
 
 impl Outgoing {
-    /// As a session group gets it now.
+    /// Converts the message for a session group. The expiry becomes relative to `now_ms`.
     pub(super) fn publication(&self, now_ms: u64) -> Publication {
         let mut properties = BytesMut::new();
-        // Properties that came in by a decoder are within the limits of an encoder.
         let encoded = self.properties.encode(&mut properties);
         debug_assert!(
             encoded.is_ok(),
@@ -42,7 +41,7 @@ impl Outgoing {
 }
 
 impl Matched {
-    /// Whether session groups keep a message of this QoS.
+    /// Tells whether any session group stores a message of this QoS.
     pub fn is_kept(&self, qos: QoS) -> bool {
         let takes = |(_, all): &(GroupId, bool)| *all || qos > QoS::AtMostOnce;
         let mut shares = self.shares.iter();
@@ -51,7 +50,7 @@ impl Matched {
 }
 
 impl Router {
-    /// Who is told when session groups have a message; nobody, where it is acknowledged before.
+    /// Returns `placing` if the acknowledgement must wait for the session groups, and `None` otherwise.
     pub(super) fn awaits_groups<'a>(
         &self,
         message: &Outgoing,
@@ -59,14 +58,14 @@ impl Router {
         placing: Option<&'a Arc<Placing>>,
     ) -> Option<&'a Arc<Placing>> {
         let placing = placing.filter(|_| matched.is_kept(message.qos))?;
-        // A key is done only once all groups have its message: they drop one whose key is done.
+        // A message with a key always waits for all groups, because a group drops a message whose key is marked done.
         let is_early =
             message.will.is_none() && self.durability.ack_of(&message.topic) == Ack::Local;
         Count::ACKED_EARLY.add(is_early.into());
         (!is_early).then_some(placing)
     }
 
-    /// Hands a message to the groups that keep sessions which want it. Returns one that takes no more for now, in this lane.
+    /// Hands a message to the groups with matching durable sessions. Returns a group and lane that is full, if any.
     pub(super) fn keep(
         &self,
         message: &Outgoing,

@@ -1,4 +1,4 @@
-//! What a topic matches, and the publisher's memory of it: publishers repeat topics.
+//! Matches a topic to its receivers. Each publisher caches its matches, because publishers repeat topics.
 
 use std::sync::Arc;
 
@@ -14,62 +14,62 @@ use super::Router;
 use super::share::Share;
 use super::subscriptions::Target;
 
-/// Topics that a connection remembers, and sessions that get them; past it the memory is emptied.
+/// The most topics and target sessions in a connection's cache. The cache is cleared when either limit is exceeded.
 const TOPICS_MAX: usize = 64;
 const TARGETS_MAX: usize = 8_192;
 
-/// Who gets a topic.
+/// The receivers of a topic.
 #[derive(Debug)]
 pub struct Matched {
     /// Sessions of this node.
     pub targets: Vec<Target>,
     /// Other nodes with ordinary subscriptions.
     pub nodes: SmallVec<[NodeRef; 2]>,
-    /// Further ones, for QoS 0 alone.
+    /// Other nodes that need only QoS 0 messages.
     pub qos0_nodes: SmallVec<[NodeRef; 2]>,
-    /// Session groups that keep sessions with ordinary subscriptions; true = for QoS 0, too.
+    /// Session groups with ordinary subscriptions of durable sessions. The flag is set if the group also queues QoS 0.
     pub groups: SmallVec<[(GroupId, bool); 2]>,
     /// Shared subscriptions.
     pub shares: Vec<MatchedShare>,
-    /// Where nobody else gets it: whether No Local keeps it from its publisher, which has subscribed.
+    /// `targets` is empty because No Local excludes the publisher's own subscription.
     pub is_own: bool,
 }
 
-/// A shared subscription that matches. Who gets a message is chosen for each anew.
+/// A matching shared subscription. The member is chosen separately for each message.
 #[derive(Debug)]
 pub struct MatchedShare {
-    /// Which, and whose turn it is.
+    /// The subscription and its load-balancing state.
     pub share: Arc<Share>,
     /// Its members, by node.
     pub members: SmallVec<[(NodeRef, ShareMembers); 2]>,
-    /// The session group that gives its messages to the members; true = those of QoS 0, too.
+    /// The session group that has its durable queue. The flag is set if the group also queues QoS 0.
     pub keeper: Option<(GroupId, bool)>,
 }
 
 impl Matched {
-    /// Whether others have, or may have, to place it.
+    /// Tells whether other nodes or session groups may have to place the message.
     pub fn is_remote(&self) -> bool {
         !self.nodes.is_empty() || !self.shares.is_empty() || !self.groups.is_empty()
     }
 
-    /// Whether nobody gets it.
+    /// Tells whether the topic has no receiver.
     pub fn is_empty(&self) -> bool {
         self.targets.is_empty() && self.qos0_nodes.is_empty() && !self.is_remote()
     }
 }
 
-/// Matches of one publisher, each good while the epochs of its branch stand.
+/// The cached matches of one publisher. An entry is valid until an epoch of its topic branch changes.
 #[derive(Debug, Default)]
 pub struct MatchCache {
-    /// None before the first publish: most clients of a fleet wait more than they say.
+    /// `None` before the first publish. This saves memory, because most clients rarely publish.
     topics: Option<Box<Topics>>,
 }
 
 #[derive(Debug, Default)]
 struct Topics {
-    /// With the epochs of each topic's branch when it was matched, here and in the cluster.
+    /// Each match with the local epoch and the route epoch of its branch at the time of matching.
     matches: HashMap<TopicName, (u64, u64, Arc<Matched>), RandomState>,
-    /// Of all matches, and of those that they took the place of.
+    /// The number of targets in all matches, including matches that were replaced.
     targets: usize,
 }
 
@@ -77,7 +77,7 @@ impl Topics {
     fn insert(&mut self, topic: &TopicName, epochs: (u64, u64), matched: &Arc<Matched>) {
         let targets = matched.targets.len();
         if targets > TARGETS_MAX {
-            // To match it again costs less than to deliver it.
+            // Do not cache this match: matching costs less than delivering to so many targets.
             self.matches.remove(topic);
             return;
         }
@@ -92,7 +92,7 @@ impl Topics {
 }
 
 impl Router {
-    /// Who gets a topic that this client publishes.
+    /// Returns the receivers of a topic that this client publishes.
     pub fn matched(&self, topic: &TopicName, publisher: &ClientId) -> Matched {
         let subscriptions = self.subscriptions.read();
         let mut targets = subscriptions.targets(topic.as_str(), publisher);
@@ -129,14 +129,14 @@ impl Router {
         }
     }
 
-    /// As [`Router::matched`], from memory where that is still good.
+    /// Like [`Router::matched`], but uses the cached match if it is still valid.
     pub fn matched_cached(
         &self,
         cache: &mut MatchCache,
         topic: &TopicName,
         publisher: &ClientId,
     ) -> Arc<Matched> {
-        // Read before what they guard.
+        // Read the epochs before matching, so that a concurrent change invalidates the entry.
         let epochs = (
             self.epochs.of_topic(topic.as_str()),
             self.cluster.route_epoch(topic.as_str()),

@@ -1,5 +1,5 @@
-//! The members that one shared subscription has on this node, and which of them gets the next message. Pure: whether a
-//! member takes it is asked of the caller.
+//! The local members of one shared subscription, and the choice of the member for the next message. The code is pure: a callback
+//! tells whether a member takes the message.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use super::subscriptions::Subscriber;
 use crate::config::shared::Strategy;
 use crate::session::Session;
 
-/// Members that are asked for one message: beyond, it is likelier that nobody has room.
+/// The most members that are offered one message. If all of them decline, probably no member has room.
 const ASKED_MAX: usize = 64;
 
 /// All members of one shared subscription on this node.
@@ -23,38 +23,38 @@ pub struct Members {
     connected: Vec<Member>,
     /// Durable sessions that wait for their clients.
     away: Vec<Member>,
-    /// Whose turn it is.
+    /// The round-robin counter.
     turn: AtomicU32,
-    /// For "sticky": the id of a member; 0 = none yet.
+    /// The id of the current member of the "sticky" strategy; 0 if there is none yet.
     stuck_to: AtomicU64,
     next_id: u64,
 }
 
-/// One of them.
+/// A member of a shared subscription.
 #[derive(Debug)]
 pub struct Member {
     /// Session and options.
     pub subscriber: Subscriber,
-    /// QoS 1 and 2 copies of this subscription that it has not done. Counted down by the copies themselves.
+    /// The number of its unfinished QoS 1 and 2 copies from this subscription. A copy decrements it on drop.
     load: Arc<AtomicU32>,
-    /// Within this subscription.
+    /// Unique within this subscription.
     id: u64,
-    /// Of its client, the same on every node.
+    /// The hash of the client id, the same on every node.
     key: u64,
 }
 
-/// What a member said to a message that it was offered.
+/// The result of offering a message to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Offered {
-    /// It has it.
+    /// The member took the message.
     Taken,
-    /// It would take it only like this.
+    /// The member declined, because it has only this readiness.
     Not(Readiness),
-    /// Its session is no more.
+    /// The session has ended, or may not receive the topic.
     Gone,
 }
 
-/// What each copy for a member carries.
+/// Ties a queued copy to its shared subscription and member.
 #[derive(Debug)]
 pub struct ShareCopy {
     filter: Arc<SubscriptionFilter>,
@@ -62,7 +62,7 @@ pub struct ShareCopy {
     keeper: Option<KeeperOf>,
 }
 
-/// A keeper that can be shown.
+/// Wraps a keeper to implement `Debug`.
 struct KeeperOf(Keeper);
 
 impl std::fmt::Debug for KeeperOf {
@@ -84,7 +84,7 @@ impl Members {
         }
     }
 
-    /// What other nodes have to know.
+    /// Returns the summary that is announced to other nodes.
     pub fn summary(&self) -> ShareMembers {
         let away = self.connected.is_empty();
         let list = if away { &self.away } else { &self.connected };
@@ -94,12 +94,12 @@ impl Members {
         }
     }
 
-    /// Whether there are none.
+    /// Tells whether there are no members.
     pub fn is_empty(&self) -> bool {
         self.connected.is_empty() && self.away.is_empty()
     }
 
-    /// Adds a connected member, or replaces its options. Says whether it is new.
+    /// Adds a connected member, or replaces its options. Returns whether the member is new.
     pub fn insert(&mut self, subscriber: Subscriber) -> bool {
         let session = &subscriber.session;
         if let Some(at) = place_of(&self.away, session) {
@@ -125,7 +125,7 @@ impl Members {
         true
     }
 
-    /// Removes a member. Says whether there was one.
+    /// Removes a member. Returns whether it existed.
     pub fn remove(&mut self, session: &Arc<Session>) -> bool {
         for list in [&mut self.connected, &mut self.away] {
             if let Some(at) = place_of(list, session) {
@@ -136,7 +136,7 @@ impl Members {
         false
     }
 
-    /// A member's client came or went.
+    /// Records that a member's client connected or disconnected.
     pub fn set_connected(&mut self, session: &Arc<Session>, connected: bool) {
         let (from, to) = if connected {
             (&mut self.away, &mut self.connected)
@@ -148,13 +148,13 @@ impl Members {
         }
     }
 
-    /// How a session has subscribed.
+    /// Returns the subscription of a connected member.
     pub fn find(&self, session: &Arc<Session>) -> Option<&Subscriber> {
         let at = place_of(&self.connected, session)?;
         Some(&self.connected[at].subscriber)
     }
 
-    /// Those that are connected.
+    /// Returns the connected members.
     pub fn connected(&self) -> impl Iterator<Item = &Subscriber> {
         self.connected.iter().map(|member| &member.subscriber)
     }
@@ -166,8 +166,8 @@ impl Members {
             .any(|member| !Arc::ptr_eq(&member.subscriber.session, session))
     }
 
-    /// Offers a message to members, the one to be preferred first, until one takes it; `offer` says with what readiness it
-    /// is to be taken at worst. False = nobody took it.
+    /// Offers a message to the members, starting with the preferred member, until one takes it. `offer` receives the worst
+    /// acceptable readiness. Returns `false` if no member took the message.
     pub fn give(&self, ask: &Ask, mut offer: impl FnMut(&Member, Readiness) -> Offered) -> bool {
         let first = self.first(ask);
         let mut fallback: Option<(Readiness, &Member)> = None;
@@ -196,7 +196,7 @@ impl Members {
                 .any(|member| offer(member, Readiness::Away) == Offered::Taken)
     }
 
-    /// Where the member to be preferred stands among those that are connected.
+    /// Returns the position of the preferred member, to be taken modulo the member count.
     fn first(&self, ask: &Ask) -> usize {
         let turn = || self.turn.fetch_add(1, Ordering::Relaxed) as usize;
         let draw = usize::try_from(ask.draw >> 32).unwrap_or_default();
@@ -225,7 +225,7 @@ impl Members {
         }
     }
 
-    /// The member with the least under way; the next in turn among equals.
+    /// Returns the member with the fewest messages in flight. Ties are broken round-robin.
     fn least(&self, turn: usize) -> usize {
         let count = self.connected.len();
         let in_turn = (0..count).map(|step| (turn + step) % count);
@@ -233,7 +233,7 @@ impl Members {
         least.unwrap_or(0)
     }
 
-    /// What a QoS 1 or 2 copy for a member carries.
+    /// Creates the handle for a queued copy. It counts toward the member's load until it is dropped.
     pub fn copy(&self, member: &Member, keeper: Option<Keeper>) -> Arc<ShareCopy> {
         member.load.fetch_add(1, Ordering::Relaxed);
         Arc::new(ShareCopy {
@@ -316,7 +316,7 @@ mod tests {
         }
     }
 
-    /// Who takes a message where each is as ready as `of` says.
+    /// Returns the member that takes a message. `of` gives the readiness of each member.
     fn taker(
         members: &Members,
         ask: &Ask,

@@ -1,5 +1,5 @@
-//! Decides who gets what: local sessions, other nodes, shared subscriptions, the retained store. It knows no packet flow
-//! and no socket; acknowledgements come back as one event to the publisher's session.
+//! Routes messages between local sessions, other nodes, shared subscriptions and the retained store. The router knows nothing of
+//! packet flows or sockets. An acknowledgement reaches the publisher's session as one event.
 
 mod access;
 mod announce;
@@ -59,41 +59,40 @@ use crate::sys::Sys;
 /// The router of this node; shared by all workers.
 pub struct Router {
     cluster: Cluster,
-    /// Who may get what.
     acl: Acl,
-    /// What the log says of refused deliveries.
+    /// Logs denied deliveries.
     notices: Arc<Notices>,
-    /// Changes with every SUBSCRIBE; read for every match that no cache holds.
+    /// Written by every SUBSCRIBE, and read by every match that is not cached.
     subscriptions: RwLock<Subscriptions>,
-    /// Counters for caches of local matches.
+    /// Counters that invalidate cached local matches.
     epochs: BranchEpochs,
-    /// What the cluster is being told.
+    /// Route changes that are not applied yet.
     announcements: Mutex<Announcements>,
-    /// Which SUBSCRIBE goes on.
+    /// Limits the SUBSCRIBEs in flight.
     turns: Turns,
-    /// How a message finds its member of a shared subscription.
+    /// How the member of a shared subscription is chosen.
     strategy: Strategy,
     /// What an acknowledgement promises.
     durability: durability::Config,
-    /// The shared subscriptions that this node publishes to; those that are in no publisher's memory are forgotten when it
-    /// would have to grow.
+    /// The shared subscriptions that this node publishes to. Before the map grows, entries that no publisher has cached are
+    /// removed.
     shares: Mutex<HashMap<SubscriptionFilter, Arc<Share>, RandomState>>,
-    /// Members here of those whose queues the cluster keeps.
+    /// Local members of shared subscriptions that have a durable queue.
     drawings: Mutex<Drawings>,
-    /// Limits of such a queue.
+    /// The limits of a durable queue.
     queue: QueueLimits,
-    /// Of messages that may come again and were delivered here.
+    /// The deduplication keys of messages that were delivered here and may be published again.
     keys: Mutex<WillKeys>,
-    /// Publishers that have moved while something of theirs was on its way; and whether there may be any.
+    /// Publishers that reconnected with messages still in flight. `has_fences` avoids the lock while there are none.
     fences: Mutex<Fences>,
     has_fences: AtomicBool,
-    /// As `keys`, for members of shared subscriptions.
+    /// Like `keys`, for members of shared subscriptions.
     shared_wills: Mutex<SharedWills>,
-    /// The node leaves.
+    /// The node is draining.
     leaving: AtomicBool,
-    /// Where the values of `$SYS` come from; unset = there are none.
+    /// The source of `$SYS` values. Unset if there are none.
     sys: OnceLock<Arc<Sys>>,
-    /// Retained messages a second that one replay gets; none = as fast as its client takes them.
+    /// The most retained messages per second for one replay. `None` means as fast as the client accepts them.
     retained_rate: Option<NonZeroU32>,
 }
 
@@ -130,7 +129,7 @@ impl Router {
         })
     }
 
-    /// From now on there are values of `$SYS`.
+    /// Sets the source of `$SYS` values.
     pub fn set_sys(&self, sys: Arc<Sys>) {
         let _ = self.sys.set(sys);
     }
@@ -145,13 +144,13 @@ impl Router {
         &self.cluster
     }
 
-    /// Where a SUBSCRIBE waits before it takes effect.
+    /// The queues in which a SUBSCRIBE waits before it takes effect.
     pub fn turns(&self) -> &Turns {
         &self.turns
     }
 
-    /// Adds a subscription, from now on served by this node. The future resolves once its route is set, to the meta
-    /// index to pass the barrier with.
+    /// Adds a subscription, which takes effect on this node at once. When its route is applied, the future resolves to the meta
+    /// index for the barrier.
     pub fn subscribe(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -175,7 +174,7 @@ impl Router {
         }
     }
 
-    /// Adds a subscription that the client had before, and the cluster has kept. What comes by this node alone follows once others know.
+    /// Restores a subscription of a durable session. Messages that bypass its queue arrive once other nodes know the route.
     pub fn subscribe_again(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -204,7 +203,7 @@ impl Router {
         self.cluster().barrier(last).await
     }
 
-    /// Removes a subscription. Says whether there was one.
+    /// Removes a subscription. Returns whether it existed.
     pub fn unsubscribe(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -231,7 +230,7 @@ impl Router {
         }
     }
 
-    /// This start of the node is over: its routes are gone with it.
+    /// Clears all subscriptions when the node's incarnation ends, because its routes end too.
     pub fn reset(&self) {
         *self.subscriptions.write() = Subscriptions::default();
         self.announcements.lock().reset();

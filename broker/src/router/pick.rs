@@ -1,4 +1,4 @@
-//! One message on its way to one member of a shared subscription: to whoever nodes find for it, or into the queue that a session group keeps.
+//! Tracks a message of a shared subscription until it reaches a member or the subscription's durable queue.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,23 +20,23 @@ use super::share::Share;
 use crate::metrics;
 use crate::session::{flush_dirty, now_ms};
 
-/// One message on its way to one member.
+/// A message in flight to one member.
 pub(super) struct Pick {
     pub(super) router: Arc<Router>,
     pub(super) share: Arc<Share>,
     pub(super) message: Outgoing,
-    /// Who waits for it to be placed; told once.
+    /// Notified once, when the message is placed.
     placing: Mutex<Option<Arc<Placing>>>,
-    /// Another node keeps the message until this one has placed it.
+    /// Makes another node keep the message until this node has placed it.
     keeper: Mutex<Option<Keeper>>,
-    /// Another member had it, whose copy is still to be counted.
+    /// The message was taken from another member, whose copy is not yet counted in the metrics.
     moved: AtomicBool,
-    /// No group keeps a queue for it, whatever routes say.
+    /// The durable queue no longer exists, even if its route does.
     is_unkept: AtomicBool,
 }
 
 impl Pick {
-    /// One that was just published; `placing` is told once it has found its member.
+    /// Creates a pick for a new publish. `placing` is notified once a member has the message.
     pub(super) fn new(
         router: &Arc<Router>,
         message: &Outgoing,
@@ -51,7 +51,7 @@ impl Pick {
         pick
     }
 
-    /// One that a member has left behind.
+    /// Creates a pick for a message that a member left undelivered.
     pub(super) fn again(
         router: &Arc<Router>,
         message: Outgoing,
@@ -78,30 +78,30 @@ impl Pick {
         })
     }
 
-    /// This one waits until it is placed.
+    /// Makes `placing` wait until this message is placed.
     pub(super) fn wait(&self, placing: &Arc<Placing>) {
         placing.add();
         *self.placing.lock() = Some(Arc::clone(placing));
     }
 
-    /// Who keeps it for the case that this node goes.
+    /// Returns the handle that makes another node keep the message, in case this node fails.
     pub(super) fn keeper(&self) -> Option<Keeper> {
         self.keeper.lock().clone()
     }
 
-    /// Some more of it has arrived where it goes.
+    /// Reports that another part of a large message has reached its destination.
     pub(super) fn progressed(&self) {
         if let Some(placing) = &*self.placing.lock() {
             Progress::progressed(&**placing);
         }
     }
 
-    /// It is with a member, or kept by the link to its node or by a session group.
+    /// Ends the pick: a member, the link to the member's node, or a session group has the message.
     pub(super) fn succeed(&self) {
         self.end(|| Tally::of_dropped(DropReason::ShareMoved, 1), None);
     }
 
-    /// There is no member left.
+    /// Ends the pick because no member is left.
     pub(super) fn fail(&self) {
         self.end(
             || Tally::of_dropped(DropReason::SessionEnd, 1),
@@ -109,7 +109,7 @@ impl Pick {
         );
     }
 
-    /// The node that had it is gone, and what was in the queues there with it.
+    /// Ends the pick because the node that had the message is gone, together with its queues.
     pub(super) fn give_up(&self) {
         self.end(|| Tally::of_dropped(DropReason::SessionEnd, 1), None);
     }
@@ -129,7 +129,7 @@ impl Pick {
         }
     }
 
-    /// What the session group of its queue has said.
+    /// Passes the reply of the queue's session group on to `placing`.
     fn note(&self, reply: &EnqueueReply) {
         if let Some(placing) = &*self.placing.lock() {
             placing.note(reply);
@@ -141,7 +141,7 @@ impl Pick {
         chooser.handle_refused(node.node, now_ms());
     }
 
-    /// The same for one that looks for a member, as routes are now.
+    /// Returns the session group whose durable queue takes this message, according to the current routes.
     pub(super) fn kept_by(&self) -> Option<GroupId> {
         if self.is_unkept.load(Ordering::Relaxed) {
             return None;
@@ -153,7 +153,7 @@ impl Pick {
 }
 
 impl Router {
-    /// Puts a message of a shared subscription into its queue. Returns the lane to its group that takes no more for now.
+    /// Puts a message into the durable queue of a shared subscription. Returns the lane to the group if it is full.
     pub(super) fn keep_shared(
         self: &Arc<Self>,
         message: &Outgoing,
@@ -180,14 +180,14 @@ impl Router {
         let pick = Arc::clone(pick);
         let done = move |reply: EnqueueReply| {
             if reply.overtaken {
-                // Its publisher is elsewhere, and hears nothing of it here.
+                // The publisher has a newer connection, so the old connection gets no acknowledgement.
                 return;
             }
             if !reply.unmatched {
                 pick.note(&reply);
                 return pick.succeed();
             }
-            // The queue is no more, and its route about to go: nodes serve the members that there are.
+            // The queue has ended and its route is stale. Choose among the remaining members directly.
             pick.is_unkept.store(true, Ordering::Relaxed);
             let router = &pick.router;
             let _ = router.advance(&pick, Tried::new(), Round::First);

@@ -1,5 +1,5 @@
-//! A QoS 1/2 publish on its way to other nodes: counts who has still to place it, and tells the publisher's session once,
-//! when all is placed.
+//! Counts the nodes and session groups that still have to place a QoS 1 or 2 publish. Notifies the publisher's session once, when
+//! all have placed it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -16,33 +16,33 @@ use tokio::sync::oneshot;
 
 use crate::session::Session;
 
-/// Who is told when all is placed.
+/// The receiver of the notification that a publish is placed.
 #[derive(Debug)]
 pub enum Notify {
     /// The publisher's session; its ticket is completed.
     Session(Arc<Session>, Ticket),
-    /// A task, such as that of a will.
+    /// A task, for example one that publishes a will.
     Task(Mutex<Option<oneshot::Sender<()>>>),
 }
 
-/// One publish that other nodes have still to place.
+/// A publish that other nodes still have to place.
 #[derive(Debug)]
 pub struct Placing {
     left: AtomicU32,
     notify: Notify,
-    /// A session that is full refuses it, and its publisher is to be told.
+    /// A full session rejected the message, and the publisher must be told.
     refused: AtomicBool,
-    /// The cluster keeps it under this key until it is placed.
+    /// The cluster stores the message under this key until it is placed.
     key: Option<WillKey>,
 }
 
 impl Placing {
-    /// Waits for one: whoever made it, until [`Placing::done`].
+    /// Starts with a count of one for the caller, who must call [`Placing::done`].
     pub fn new(notify: Notify) -> Arc<Placing> {
         Self::of(notify, None)
     }
 
-    /// The same for one that the cluster keeps until it is placed.
+    /// Like `new`, for a message that the cluster stores under `key` until it is placed.
     pub fn of(notify: Notify, key: Option<WillKey>) -> Arc<Placing> {
         Arc::new(Placing {
             key,
@@ -52,29 +52,29 @@ impl Placing {
         })
     }
 
-    /// One more has to place it.
+    /// Adds a destination to wait for.
     pub fn add(&self) {
         self.left.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A session group has it in the queues of its sessions, or not.
+    /// Handles the reply of a session group and marks that group as done.
     pub fn kept(&self, reply: &EnqueueReply) {
         if reply.overtaken {
-            // Its publisher is elsewhere, and hears nothing of it here.
+            // The publisher has a newer connection, so the old connection gets no acknowledgement.
             return;
         }
         self.note(reply);
         self.done();
     }
 
-    /// What a session group has said.
+    /// Records whether a session group rejected the message.
     pub fn note(&self, reply: &EnqueueReply) {
         if reply.refused {
             self.refused.store(true, Ordering::Relaxed);
         }
     }
 
-    /// What a publisher hears; one of 3.x can be told of success alone.
+    /// Returns the reason code for the publisher. MQTT 3.x can only report success.
     fn reason(&self, session: &Session) -> ReasonCode {
         let is_told = || session.output().lock().version() == Some(Version::V5);
         match self.refused.load(Ordering::Relaxed) && is_told() {
@@ -83,7 +83,7 @@ impl Placing {
         }
     }
 
-    /// One has placed it. Says whether it was the last.
+    /// Marks one destination as done. Returns whether it was the last.
     pub fn done(&self) -> bool {
         if self.left.fetch_sub(1, Ordering::AcqRel) != 1 {
             return false;
@@ -104,7 +104,7 @@ impl Placing {
 
 impl Placement for Placing {
     fn placed(&self, _node: NodeRef, _placed: Placed) {
-        // A node that is gone took its live sessions with it: nothing of what matched there is left.
+        // A node that is gone counts as done: its live sessions ended with it, so no receiver is left there.
         self.done();
     }
 

@@ -1,4 +1,4 @@
-//! The way of one publish: to the sessions here, to other nodes, and on to shared subscriptions.
+//! Routes one publish to local sessions, other nodes, session groups and shared subscriptions.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,50 +22,49 @@ use super::subscriptions::Target;
 use crate::metrics::Count;
 use crate::session::{Form, mark_dirty, now_ms};
 
-/// Payloads below this are copied into a buffer of their own when a message is kept: a slice would pin the whole read
-/// buffer.
+/// A smaller payload is copied when its message is queued, because a slice would pin the whole read buffer.
 const COPY_BYTES_MAX: usize = 16 << 10;
 
-/// A message to be published, wherever it comes from.
+/// A message to publish, from any source.
 #[derive(Debug, Clone)]
 pub struct Outgoing {
-    /// Where to.
+    /// The topic, including any mountpoint.
     pub topic: TopicName,
-    /// What.
+    /// The payload.
     pub payload: Bytes,
-    /// Those that go on to subscribers, without expiry.
+    /// The properties that are forwarded to subscribers, without the message expiry.
     pub properties: Properties,
-    /// How hard.
+    /// The QoS as published.
     pub qos: QoS,
     /// RETAIN as published.
     pub retain: bool,
-    /// Whose it is, for No Local.
+    /// The publisher's client id, for No Local.
     pub publisher: ClientId,
-    /// By [`now_ms`].
+    /// When the message expires, on the clock of [`now_ms`].
     pub expires_at_ms: Option<u64>,
-    /// Meta index of its Retain; 0 = it is not retained.
+    /// The meta index of its Retain command; 0 if the message is not retained.
     pub retain_index: u64,
-    /// Under which it may come again.
+    /// The deduplication key of a message that may be published again: a will, or QoS 2 from a durable session.
     pub will: Option<WillKey>,
-    /// Of its publisher's connection; none = any.
+    /// The publisher's connection, for fencing. A message without an origin is never fenced.
     pub origin: Option<Origin>,
 }
 
-/// What became of a publish at once.
+/// The immediate result of routing a publish.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PublishOutcome {
-    /// It matched somebody.
+    /// At least one subscription matched.
     pub matched: bool,
-    /// Something on its way is full: read no more from this publisher before there is room.
+    /// A destination is full. Stop reading from this publisher until there is room.
     pub full: Option<Full>,
 }
 
-/// What takes no more for now.
+/// A destination that is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Full {
     /// A lane of the link to a node.
     Link(NodeRef, Lane),
-    /// What waits for a session group, in a lane of it.
+    /// A lane of the queue to a session group.
     Group(GroupId, Lane),
 }
 
@@ -93,15 +92,14 @@ impl Outgoing {
         })
     }
 
-    /// What it will count against the limits of a queue.
+    /// The bytes that the message counts against the limits of a queue.
     pub(super) fn held_bytes(&self) -> usize {
         Message::held_bytes_of(&self.topic, &self.payload, &self.properties)
     }
 
-    /// As it goes to another node now.
+    /// Converts the message for another node. The expiry becomes relative to `now_ms`.
     pub(super) fn forward(&self, now_ms: u64) -> Forward {
         let mut properties = BytesMut::new();
-        // Properties that came in by a decoder are within the limits of an encoder.
         let encoded = self.properties.encode(&mut properties);
         debug_assert!(
             encoded.is_ok(),
@@ -129,7 +127,7 @@ impl Outgoing {
 }
 
 impl From<&Message> for Outgoing {
-    /// One that was queued goes elsewhere.
+    /// Converts a queued message for redelivery.
     fn from(message: &Message) -> Outgoing {
         Outgoing {
             topic: message.topic.clone(),
@@ -147,7 +145,7 @@ impl From<&Message> for Outgoing {
 }
 
 impl Router {
-    /// Publishes a message that comes from no connection here.
+    /// Matches and routes a message without a connection's match cache.
     pub fn publish_once(
         self: &Arc<Self>,
         message: &Outgoing,
@@ -157,7 +155,7 @@ impl Router {
         self.route(message, &matched, placing)
     }
 
-    /// Puts a message on all its ways. With `placing` it is QoS 1/2: that is told when other nodes have placed it.
+    /// Sends a message to all its destinations. For QoS 1 and 2, `placing` is notified when they have placed it.
     pub fn route(
         self: &Arc<Self>,
         message: &Outgoing,
@@ -173,7 +171,7 @@ impl Router {
             return outcome;
         }
         self.deliver_once(message, &matched.targets);
-        // Those of others get QoS 1 and 2 from the groups that keep them.
+        // These nodes have only durable subscribers, which get QoS 1 and 2 from their session groups.
         let qos0_nodes = match message.qos {
             QoS::AtMostOnce => &matched.qos0_nodes[..],
             _ => &[],
@@ -213,24 +211,24 @@ impl Router {
         self.deliver_once(message, &targets);
     }
 
-    /// The same as [`Router::deliver_here`]; one that may come again only once, and none that its publisher has overtaken.
+    /// Like [`Router::deliver_here`], but drops duplicates by key, and messages that their publisher has overtaken.
     fn deliver_once(&self, message: &Outgoing, targets: &[Target]) {
         if self.is_overtaken(message) {
             return;
         }
-        // Held meanwhile: whoever finds the key here may go on as if the message stood in the queues.
+        // Hold the lock during delivery: a thread that finds the key assumes that the message is already queued.
         let mut keys = message.will.map(|key| (self.keys.lock(), key));
         if keys.as_mut().is_none_or(|(keys, key)| keys.insert(key)) {
             self.deliver_here(message, targets);
         }
     }
 
-    /// Whether its publisher has sent more since through another connection, as far as that came here.
+    /// Tells whether this node has seen a message from a newer connection of the same publisher.
     pub(super) fn is_overtaken(&self, message: &Outgoing) -> bool {
         let Some(Origin { epoch, overtakes }) = message.origin else {
             return false;
         };
-        // Nearly always nobody has moved.
+        // Fast path: nearly always, no publisher is fenced.
         if !overtakes && !self.has_fences.load(Ordering::Relaxed) {
             return false;
         }
@@ -245,13 +243,13 @@ impl Router {
         let now = now_ms();
         let (mut frames, mut framed) = (Frames::default(), 0);
         let mut shared: Option<Arc<Message>> = None;
-        // What the node says of itself under `$SYS` goes to no group.
+        // The node's own `$SYS` messages never go through a session group.
         let is_of_client = message.origin.is_some() || message.will.is_some();
         let keeps_qos0 = self.queue.qos0 && is_of_client;
         for target in targets {
             let qos = message.qos.min(target.qos);
             if (qos > QoS::AtMostOnce || keeps_qos0) && target.session.kept().is_some() {
-                // It comes by the group that keeps the session.
+                // A durable session gets this message from its session group.
                 continue;
             }
             // [MQTT-3.3.1-12], [MQTT-3.3.1-13]
@@ -332,7 +330,7 @@ pub(super) struct Frames {
 }
 
 impl Frames {
-    /// Whether such frames are any good for a message. A large one is not copied, as a frame would be.
+    /// Tells whether a message can use prebuilt frames. It must have no expiry, and must be small because frames are copied.
     pub(super) fn suit(message: &Outgoing) -> bool {
         message.expires_at_ms.is_none() && message.payload.len() < TAIL_BYTES
     }

@@ -1,4 +1,4 @@
-//! Retained messages for a new subscription, page by page, as fast as the session takes them.
+//! Replays retained messages to a new subscription, page by page, as fast as the session accepts them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,39 +20,39 @@ use crate::session::{Replayed, Session, now_ms};
 
 /// Messages read under one lock.
 const PAGE: usize = 128;
-/// Into how many pages a second of a limited rate is cut.
+/// Pages per second when the replay rate is limited.
 const PAGES_A_SECOND: u32 = 10;
-/// Subscriptions of a session that are asked whether they match, too.
+/// The most other subscriptions of a session that are checked for overlap with a replay.
 const OTHERS_MAX: usize = 16;
-/// After which it looks again for room in the session's queue, at first and at most: twice as long each time that the client has not read.
+/// The first and the longest pause while waiting for room in the queue. The pause doubles while the client reads nothing.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
 const BACKLOG_PAUSE_MAX: Duration = Duration::from_millis(160);
 
-/// One replay.
+/// The replay of retained messages for one subscription.
 #[derive(Debug, Clone)]
 pub struct Replay {
-    /// For whom.
+    /// The subscriber's session.
     pub session: Arc<Session>,
-    /// Which epoch of it: a later connection gets its own.
+    /// The epoch of the connection. A later connection gets its own replay.
     pub epoch: u64,
-    /// What.
+    /// The filter of the subscription.
     pub filter: TopicFilter,
     /// At most this QoS.
     pub qos: QoS,
     /// Identifier of the subscription; 0 = none.
     pub id: u32,
-    /// What came live until then came before the subscription; see `Output::expect_replay`.
+    /// Live messages up to this mark arrived before the subscription; see `Output::expect_replay`.
     pub since: u64,
-    /// A ReadIndex of meta, begun after the subscription's barrier and ended before its SUBACK.
-    /// 0 = it goes on with a new connection, and there is none yet.
+    /// The last meta index to replay: a ReadIndex taken between the subscription's barrier and its SUBACK. It is 0 at first in a
+    /// replay that a new connection resumes.
     pub upto: u64,
-    /// Where the cluster notes how far it is. None = it ends with the connection.
+    /// The progress that the cluster records. `None` if the replay ends with the connection.
     pub noted: Option<Noted>,
 }
 
 impl Router {
-    /// Sends all retained messages that match, as they were at its index; what was retained later comes live. Gives the replay back
-    /// where the cluster is to be told that it is finished.
+    /// Sends all matching messages that were retained up to the replay's index. Later messages arrive live. Returns the replay if
+    /// its end must be reported to the cluster.
     pub async fn replay(&self, mut replay: Replay) -> Result<Option<Replay>, Refused> {
         if replay.upto == 0 && !self.resume(&mut replay).await? {
             return Ok(None);
@@ -60,7 +60,7 @@ impl Router {
         let after = replay.noted.as_ref().map(|noted| noted.after.clone());
         let mut cursor = after.filter(|topic| !topic.is_empty());
         if cursor.is_none() && crate::sys::concerns(&replay.filter) {
-            // The values of this node; what bridges say of themselves is retained like other messages.
+            // Send this node's `$SYS` values. The status messages of bridges are ordinary retained messages.
             let values = self.sys.get().map(|sys| sys.matching(&replay.filter));
             let values = values.into_iter().flatten().map(|one| (0, one)).collect();
             if !self.deliver(&mut replay, values).await? {
@@ -86,7 +86,7 @@ impl Router {
             let page: VecDeque<(u64, Message)> = page
                 .into_iter()
                 .filter_map(|(retained, left_ms)| {
-                    // What is left in state time is left on this node's clock too.
+                    // The remaining lifetime is the same in state time and on this node's clock.
                     let expires_at_ms = left_ms.map(|left| now.saturating_add(left));
                     Some((
                         retained.index(),
@@ -105,7 +105,7 @@ impl Router {
             let Some(last) = &cursor else {
                 return Ok(replay.noted.is_some().then_some(replay));
             };
-            // Where messages went through the queue the cluster knows how far that is.
+            // If messages went through the durable queue, the cluster already knows the progress.
             if replay.noted.as_ref().map(|noted| &noted.after) == before.as_ref() {
                 self.note_page(&mut replay, last);
             }
@@ -115,7 +115,7 @@ impl Router {
         }
     }
 
-    /// Puts a page into the session's queue as there is room. False = the session is not the same any more.
+    /// Puts a page into the session's queue, and waits for room if needed. Returns `false` if the replay is cancelled.
     async fn deliver(
         &self,
         replay: &mut Replay,
@@ -141,8 +141,8 @@ impl Router {
         }
     }
 
-    /// Takes from the page what there is room for now; what is to go through the queue that the cluster keeps into `queued`. False = the
-    /// session is not the same any more.
+    /// Queues as many messages of the page as fit now. Messages that must go through the durable queue move to `queued`. Returns
+    /// `false` if the replay is cancelled.
     fn deliver_some(
         &self,
         replay: &Replay,
@@ -202,13 +202,13 @@ impl Router {
     }
 }
 
-/// Whether none of the other subscriptions matches; None = there are too many to look.
+/// Tells whether no other subscription matches the topic. Returns `false` if there are too many to check (`None`).
 fn is_alone(others: Option<&[TopicFilter]>, topic: &TopicName) -> bool {
     others.is_some_and(|others| !others.iter().any(|filter| filter.matches(topic)))
 }
 
 impl Replay {
-    /// Whether it is still wanted: by the same connection, and not unsubscribed meanwhile [MQTT-3.10.4-2].
+    /// Tells whether the replay is still needed: the connection is the same and is still subscribed [MQTT-3.10.4-2].
     pub fn is_current(&self) -> bool {
         self.is_subscribed() && self.is_same_session()
     }
@@ -222,7 +222,7 @@ impl Replay {
         self.session.epoch() == self.epoch && !self.session.is_ended()
     }
 
-    /// The other subscriptions of the session that messages reach in the same copy; None = too many to look.
+    /// Returns the session's other ordinary filters, which share one copy of a message. Returns `None` if there are too many.
     fn others(&self) -> Option<Vec<TopicFilter>> {
         let subscriptions = self.session.subscriptions().lock();
         let plain = subscriptions
@@ -235,7 +235,7 @@ impl Replay {
     }
 }
 
-/// None = it cannot be read; it was checked before it was committed.
+/// Returns `None` if the record is invalid. That is not expected, because it was validated before the commit.
 fn message_of(retained: RetainedMessage, expires_at_ms: Option<u64>) -> Option<Message> {
     Some(Message {
         topic: TopicName::parse(ByteStr::try_from(retained.topic).ok()?).ok()?,
@@ -248,7 +248,7 @@ fn message_of(retained: RetainedMessage, expires_at_ms: Option<u64>) -> Option<M
     })
 }
 
-/// Properties as nodes send them to each other.
+/// Decodes properties from the format used between nodes.
 pub(super) fn properties_from(mut bytes: Bytes) -> Option<Properties> {
     Properties::decode(&mut bytes, Context::Publish).ok()
 }

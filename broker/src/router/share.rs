@@ -1,5 +1,5 @@
-//! The way of a message to one member of a shared subscription, wherever in the cluster that is. The node that chooses
-//! keeps it until the member has done it; what a member leaves behind goes to another one.
+//! Routes a message to one member of a shared subscription, on any node. The choosing node keeps the message until the member has
+//! acknowledged it. If the member leaves first, another member gets the message.
 //!
 //! ```text
 //!   publish --> choose a node --> a member here takes it ---------------------------------> done with the member
@@ -41,38 +41,38 @@ use crate::config::shared::Strategy;
 use crate::metrics;
 use crate::session::{Session, flush_dirty, now_ms};
 
-/// Shared subscriptions that this node remembers having published to before it looks for those it can forget.
+/// Unused entries are removed from `Router::shares` only once it has this many entries.
 const SHARES_MIN: usize = 1_024;
 
-/// A shared subscription, as this node publishes to it.
+/// This node's state for publishing to one shared subscription.
 #[derive(Debug)]
 pub struct Share {
     /// Group and filter.
     pub filter: SubscriptionFilter,
-    /// The same as text.
+    /// `filter` as text.
     pub(super) text: Bytes,
-    /// Taken last and for one choice.
+    /// Last in the lock order, and held for one choice only.
     pub(super) chooser: Mutex<Chooser>,
 }
 
-/// One attempt of a pick, at another node.
+/// An attempt to place a pick on another node.
 struct Attempt {
     pick: Arc<Pick>,
     /// Nodes that were asked before.
     tried: Tried,
     round: Round,
-    /// Counts for the node as long as it is under way there.
+    /// Counts toward that node's load while the message is in flight there.
     _given: Option<Given>,
 }
 
-/// Counts one message for a node, while it lives.
+/// Counts one in-flight message for a node until it is dropped.
 struct Given {
     share: Arc<Share>,
     node: NodeId,
 }
 
 impl Router {
-    /// Gives a message of this node's to one member. Says which link took it.
+    /// Gives a locally published message to one member. If it is forwarded, returns the link's result and the node.
     pub(super) fn publish_to_share(
         self: &Arc<Self>,
         message: &Outgoing,
@@ -98,7 +98,7 @@ impl Router {
         }
     }
 
-    /// Gives a message of another node's to a member here. Says whether there was one to take it.
+    /// Gives a message from another node to a local member. Returns whether a member took it.
     pub fn deliver_share(
         &self,
         message: &Outgoing,
@@ -109,7 +109,7 @@ impl Router {
         self.give(message, filter, &self.ask(message, round), keeper)
     }
 
-    /// Gives what a member has left behind to others; `placing` is told of each.
+    /// Gives a member's undelivered messages to other members. `placing` waits for each message.
     pub fn redeliver(self: &Arc<Self>, taken: Vec<Delivery>, placing: Option<&Arc<Placing>>) {
         for delivery in taken {
             let Some(copy) = delivery.share else { continue };
@@ -118,7 +118,7 @@ impl Router {
                 continue;
             }
             if self.cluster().me().is_none() {
-                // This start of the node is over: whoever keeps the message for it sees that, too.
+                // The incarnation has ended. A node that keeps the message sees that too, and redelivers it.
                 metrics::count(&Tally::of_dropped(DropReason::SessionEnd, 1));
                 continue;
             }
@@ -138,9 +138,9 @@ impl Router {
         flush_dirty(self.cluster().lease());
     }
 
-    /// A session's client came or went: it takes part in the queues that the cluster keeps, and its shared subscriptions prefer members
-    /// that are connected. What it had not done
-    /// goes to one of those, if there is any.
+    /// Updates a session's shared subscriptions after its client connects or disconnects. A connected client joins the durable
+    /// queues, and is preferred over disconnected members. The undelivered messages of a disconnected client go to a connected
+    /// member, if there is one.
     pub fn refresh_shares(self: &Arc<Self>, session: &Arc<Session>) {
         let known = session.subscriptions().lock();
         let filters = known.iter().map(|(filter, _)| filter);
@@ -154,7 +154,7 @@ impl Router {
         let mut moving = Vec::new();
         for filter in filters {
             let mut subscriptions = self.subscriptions.write();
-            // Looked up under the lock, so that the last look is right.
+            // Read the state under the subscriptions lock, so that the last update is the correct one.
             let connected = session.output().lock().version().is_some();
             let change = subscriptions.set_connected(session, &filter, connected);
             self.announce_later(&filter, change);
@@ -170,7 +170,7 @@ impl Router {
         self.redeliver(taken, None);
     }
 
-    /// A client unsubscribed: what it was not sent goes to others; what it was sent it completes [MQTT-3.10.4-3].
+    /// After UNSUBSCRIBE, gives unsent messages to other members. The client completes those already sent [MQTT-3.10.4-3].
     pub fn leave_share(self: &Arc<Self>, session: &Arc<Session>, filter: &SubscriptionFilter) {
         if filter.share.is_some() {
             let taken = session.output().lock().take_unsent_shared(filter);
@@ -178,24 +178,24 @@ impl Router {
         }
     }
 
-    /// The node leaves: members of others go first from now on.
+    /// Prefers members on other nodes from now on, because this node is draining.
     pub fn leave(&self) {
         self.leaving.store(true, Ordering::Release);
     }
 
-    /// The node stays after all.
+    /// Undoes `leave`.
     pub fn stay(&self) {
         self.leaving.store(false, Ordering::Release);
     }
 
-    /// What this node remembers of a shared subscription that it publishes to.
+    /// Returns this node's state for publishing to a shared subscription, and creates it if needed.
     pub(super) fn share(&self, filter: &SubscriptionFilter) -> Arc<Share> {
         let mut shares = self.shares.lock();
         if let Some(share) = shares.get(filter) {
             return Arc::clone(share);
         }
         if shares.len() >= SHARES_MIN && shares.len() == shares.capacity() {
-            // Those that no publisher's memory holds begin anew, if they are ever needed again.
+            // Remove the entries that no publisher has cached. They are created again when needed.
             shares.retain(|_, share| Arc::strong_count(share) > 1);
         }
         let share = Arc::new(Share {
@@ -207,7 +207,7 @@ impl Router {
         share
     }
 
-    /// Looks for a member until one has it, or a link, or there is none. Says which link took it.
+    /// Tries nodes until a member or a link takes the message, or none is left. Returns the link's result and node, if any.
     pub(super) fn advance(
         self: &Arc<Self>,
         pick: &Arc<Pick>,
@@ -258,7 +258,7 @@ impl Router {
         let shares = vec![SharePick {
             group: text(filter.share.as_ref().map_or("", |group| group.as_str())),
             filter: text(filter.filter.as_str()),
-            // No answer comes for QoS 0.
+            // QoS 0 gets no reply and no retry, so this attempt is the last.
             last: round == Round::Last || !waits,
         }];
         let forward = Forward {
@@ -279,7 +279,7 @@ impl Router {
         self.push(node, forward, Some(Arc::new(attempt)))
     }
 
-    /// The members of a share as they are now: of other nodes as far as this one has heard, its own as they are.
+    /// Returns the current members by node. Remote counts come from the routes, and the local count is exact.
     fn members_now(
         &self,
         filter: &SubscriptionFilter,
@@ -309,7 +309,7 @@ impl Router {
     fn ask(&self, message: &Outgoing, round: Round) -> Ask {
         let strategy = self.strategy;
         if let Some(will) = &message.will {
-            // So that the next leader of its group, should it come again, chooses the node that knows of it.
+            // Choose by key. If a new leader publishes the will again, it reaches the same node, which drops the duplicate.
             let text = format!("{}/{}", will.group, will.key);
             return Ask {
                 strategy: Strategy::HashTopic,
@@ -345,7 +345,7 @@ impl Router {
         })
     }
 
-    /// Puts a message into the queue of one member here, a will once.
+    /// Puts a message into the queue of one local member. A repeated will is dropped.
     fn give(
         &self,
         message: &Outgoing,
@@ -425,7 +425,7 @@ impl Placement for Attempt {
             Placed::NodeGone => {
                 pick.router.advance(pick, tried, self.round);
             }
-            // It may have been sent to a member there. [MQTT-4.8.2-5]
+            // The message may have been sent to a member on that node [MQTT-4.8.2-5].
             Placed::Unknown if pick.message.qos == QoS::ExactlyOnce => pick.give_up(),
             Placed::Unknown | Placed::Lost => {
                 pick.router.advance(pick, tried, Round::First);

@@ -1,5 +1,5 @@
-//! Replays for clients whose sessions the cluster keeps. The cluster notes how far each is, so that the next connection goes on with it. Messages
-//! of QoS 2 go through the queue of the session: they reach the client once, whatever becomes of this node.
+//! Replays for durable sessions. The cluster records the progress of each replay, so the next connection can resume it. QoS 2
+//! messages go through the durable queue, so they arrive exactly once even if this node fails.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,30 +15,30 @@ use super::Router;
 use super::replay::Replay;
 use crate::session::{Session, now_ms};
 
-/// Messages that are on their way into the queue at once, and their bytes: one may be larger.
+/// The most messages and bytes in flight to the durable queue. The last message may exceed the byte limit.
 const STEPS: usize = 32;
 const STEP_BYTES: usize = 1 << 20;
-/// Messages in the queue that the client has not taken before no more are put in.
+/// The replay pauses while the client is more than this many messages behind in the queue.
 const AHEAD: u64 = 128;
-/// Pause between looks at what the client has acknowledged, at first and at most.
+/// The first and the longest pause between checks of the client's acknowledgements.
 const PAUSE: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(160);
 
-/// What the cluster knows of a replay.
+/// The progress of a replay that the cluster records.
 #[derive(Debug, Clone, Default)]
 pub struct Noted {
-    /// Index of the group at which it was asked for; 0 = it is not known yet.
+    /// The index in the session group at which the replay was requested; 0 if not known yet.
     pub since: u64,
-    /// The topic up to which the client has all; empty = none.
+    /// The client has all messages up to this topic. Empty at the start.
     pub after: String,
-    /// So many of the next messages a former connection may have been sent.
+    /// How many of the next messages may already have been sent on a previous connection.
     pub(super) repeats: usize,
-    /// Where pages end that the client has not acknowledged: among all copies beside its line, and by topic. Bounded by the room for copies.
+    /// The end of each unacknowledged page, as an `aside_progress` count and a topic. Bounded by the room in the queue.
     pages: VecDeque<(u64, String)>,
 }
 
 impl Noted {
-    /// A replay that was asked for at this index, and came so far.
+    /// Creates the progress of a replay that was requested at index `since` and has reached topic `after`.
     pub fn new(since: u64, after: String) -> Self {
         Self {
             since,
@@ -49,8 +49,8 @@ impl Noted {
 }
 
 impl Router {
-    /// One that goes on with a new connection begins behind all that waited for the client: older messages of a topic are not to come
-    /// behind its retained one. False = it is not wanted any more.
+    /// Prepares a replay that a new connection resumes. Waits for the client's backlog first, because older messages of a topic
+    /// must not follow its retained message. Returns `false` if the replay is cancelled.
     pub(super) async fn resume(&self, replay: &mut Replay) -> Result<bool, Refused> {
         let has_waited = |session: &Session| {
             let next = session.output().lock().next_stored();
@@ -68,8 +68,8 @@ impl Router {
         Ok(true)
     }
 
-    /// Puts messages, each with the index at which it was retained, into the queue of the session, behind those that are acknowledged.
-    /// False = the replay is not wanted any more.
+    /// Puts copies into the durable queue once the earlier replayed messages are acknowledged. Each copy comes with the index at
+    /// which it was retained. Returns `false` if the replay is cancelled.
     pub(super) async fn replay_through_queue(
         &self,
         replay: &mut Replay,
@@ -79,14 +79,14 @@ impl Router {
         let Some(kept) = session.kept() else {
             return Ok(false);
         };
-        // Their topics are noted: what came before is not replayed again.
+        // Each step records its topic as progress, so earlier topics are never replayed again. Wait for their acknowledgements.
         let mut goes_on = until(replay, has_acknowledged).await;
         if let Some(noted) = &mut replay.noted {
             noted.pages.clear();
         }
         let mut pause = PAUSE;
         while goes_on && !copies.is_empty() {
-            // What waited for the client is older than the replay.
+            // The client's backlog is older than the replay, so the group need not check it.
             let seen_end = drop_outdated(replay, &mut copies).max(kept.session().waited_end());
             let (mut noted, mut bytes) = (replay.noted.clone().unwrap_or_default(), 0);
             let fits = copies.iter().take(STEPS).take_while(|(_, copy)| {
@@ -109,7 +109,7 @@ impl Router {
             for taken in join_all(steps).await {
                 match taken {
                     Ok(Some(taken)) => end = Some(taken),
-                    // Those behind it were not taken either.
+                    // The group rejected this step, and therefore all later steps.
                     Ok(None) => break,
                     Err(Refused::Overtaken) => return Ok(false),
                     Err(refused) => return Err(refused),
@@ -132,7 +132,7 @@ impl Router {
         Ok(goes_on)
     }
 
-    /// A page that ends with this topic is on its way. Tells the cluster what the client has acknowledged of those before.
+    /// Records that a page ending with `topic` is queued. Reports the pages that the client has acknowledged to the cluster.
     pub(super) fn note_page(&self, replay: &mut Replay, topic: &str) {
         let Some(noted) = &mut replay.noted else {
             return;
@@ -151,7 +151,7 @@ impl Router {
         }
     }
 
-    /// Tells the cluster of replays of one session that are finished, if the client has acknowledged all. Says whether it has.
+    /// Reports a session's finished replays to the cluster. Returns `false` instead if acknowledgements are missing.
     pub fn note_finished(&self, finished: &mut Vec<Replay>) -> bool {
         let Some(first) = finished.first() else {
             return true;
@@ -168,7 +168,7 @@ impl Router {
 }
 
 impl Replay {
-    /// Resolves when its client has acknowledged all that was replayed.
+    /// Resolves when the client has acknowledged all replayed messages.
     pub fn acknowledged(&self) -> impl Future<Output = ()> + use<> {
         let session = Arc::clone(&self.session);
         async move {
@@ -180,7 +180,7 @@ impl Replay {
         }
     }
 
-    /// How far its next messages came on former connections [MQTT-3.3.1-1].
+    /// Tells whether the next messages may have been sent on a previous connection, and so need DUP [MQTT-3.3.1-1].
     pub(super) fn stage(&self) -> Stage {
         match &self.noted {
             Some(noted) if noted.repeats > 0 => Stage::Repeated,
@@ -201,8 +201,8 @@ impl Replay {
     }
 }
 
-/// Drops the copies whose topics have had a later message while they waited. Returns up to which sequence of the queue that is known:
-/// the group looks at the rest.
+/// Drops the copies whose topic received a newer message meanwhile. Returns the queue sequence number up to which this was
+/// checked. The session group checks the rest.
 fn drop_outdated(replay: &Replay, copies: &mut VecDeque<(u64, Delivery)>) -> u64 {
     let output = replay.session.output().lock();
     copies.retain(|(index, copy)| {
@@ -211,7 +211,7 @@ fn drop_outdated(replay: &Replay, copies: &mut VecDeque<(u64, Delivery)>) -> u64
     output.next_stored()
 }
 
-/// Waits for the client. False = the replay is not wanted any more.
+/// Polls the session until `is_so` is true. Returns `false` if the replay is cancelled first.
 async fn until(replay: &Replay, is_so: impl Fn(&Session) -> bool) -> bool {
     let mut pause = PAUSE;
     while replay.is_current() {
@@ -228,7 +228,7 @@ fn has_acknowledged(session: &Session) -> bool {
     !session.output().lock().holds_replayed()
 }
 
-/// A retained message as the queue gets it. It is told by no index: a live copy of it is compared with the replay, not this.
+/// Converts a replayed message for the durable queue. `retain_index` is 0, because only live copies are deduplicated.
 fn publication(copy: &Delivery) -> Publication {
     let message = &copy.message;
     let mut properties = BytesMut::new();

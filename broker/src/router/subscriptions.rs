@@ -1,5 +1,5 @@
-//! The subscriptions of the sessions of this node, by filter. Pure: it decides who gets a topic here, and when a filter
-//! has its first or has lost its last subscriber.
+//! The subscriptions of this node's sessions, by filter. The code is pure. It finds the local receivers of a topic, and reports
+//! when a filter gains its first subscriber or loses its last.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use smallvec::SmallVec;
 use super::members::Members;
 use crate::session::Session;
 
-/// A session that gets a copy, and how.
+/// A session that receives a copy, with the delivery options.
 #[derive(Debug, Clone)]
 pub struct Target {
-    /// To whose queue.
+    /// The receiving session.
     pub session: Arc<Session>,
-    /// Highest granted among the subscriptions that match.
+    /// The highest QoS granted among the matching subscriptions.
     pub qos: QoS,
     /// Keep the publisher's RETAIN flag.
     pub retain_as_published: bool,
@@ -26,37 +26,37 @@ pub struct Target {
     pub ids: SmallVec<[u32; 1]>,
 }
 
-/// Most filters have one subscriber, who stands where a pointer to more would.
+/// Most filters have one subscriber, which is stored inline.
 type Subscribers = SmallVec<[Subscriber; 1]>;
 
-/// What a change means for the routes to this node.
+/// The effect of a subscription change on the routes to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// Nothing.
+    /// The route is unchanged.
     None,
-    /// The members of a share are these now.
+    /// The new members of a shared subscription.
     Members(ShareMembers),
-    /// What is wanted for ordinary subscribers, now.
+    /// The messages that the ordinary subscribers now need.
     Wants(NodeWants),
 }
 
 /// A session and how it subscribed.
 #[derive(Debug)]
 pub struct Subscriber {
-    /// Who.
+    /// The subscribing session.
     pub session: Arc<Session>,
-    /// As granted.
+    /// The granted options.
     pub options: SubscribeOptions,
-    /// 0 = none.
+    /// The subscription identifier; 0 if there is none.
     pub id: u32,
 }
 
 #[derive(Debug, Default)]
 struct FilterSubscribers {
     subscribers: Subscribers,
-    /// Those that want all messages here: session groups have none of them for these.
+    /// How many subscribers need messages of every QoS routed to this node, because no session group delivers them.
     wanting_all: u32,
-    /// Boxed, and so 16 bytes smaller: most filters have none.
+    /// Boxed to save 16 bytes, because most filters have no shared subscriptions.
     #[expect(
         clippy::box_collection,
         reason = "one pointer for each of many filters"
@@ -69,12 +69,12 @@ struct FilterSubscribers {
 pub struct Subscriptions {
     tree: TopicTree<FilterSubscribers>,
     count: usize,
-    /// Of them those of `$SYS`.
+    /// The number of ordinary `$SYS` subscriptions.
     sys: usize,
 }
 
 impl Change {
-    /// What routes should say, as bits; none where it is what it was.
+    /// Returns the new value of the route as bits, or `None` if it is unchanged.
     pub(super) fn wanted(self) -> Option<u32> {
         match self {
             Change::None => None,
@@ -85,8 +85,7 @@ impl Change {
 }
 
 impl Subscriptions {
-    /// Adds a subscription, or replaces that of the same session and filter [MQTT-3.8.4-3]. Says what it means for
-    /// routes.
+    /// Adds a subscription, or replaces the session's subscription to the same filter [MQTT-3.8.4-3]. Returns the route change.
     pub fn insert(
         &mut self,
         session: &Arc<Session>,
@@ -120,7 +119,7 @@ impl Subscriptions {
         Change::Members(share.summary())
     }
 
-    /// Removes a subscription. None = there was none.
+    /// Removes a subscription. Returns `None` if it did not exist.
     pub fn remove(
         &mut self,
         session: &Arc<Session>,
@@ -157,8 +156,8 @@ impl Subscriptions {
         Some(change)
     }
 
-    /// The sessions that get a topic by their ordinary subscriptions: each once, at the highest QoS, with all identifiers
-    /// [MQTT-3.3.4-2], [MQTT-3.3.4-3]; none to the publisher through a No Local subscription [MQTT-3.8.3-3].
+    /// Returns the sessions whose ordinary subscriptions match a topic. Each appears once, with the highest QoS and all
+    /// identifiers [MQTT-3.3.4-2], [MQTT-3.3.4-3]. The publisher's No Local subscriptions are skipped [MQTT-3.8.3-3].
     pub fn targets(&self, topic: &str, publisher: &ClientId) -> Vec<Target> {
         let mut targets: Vec<Target> = Vec::new();
         let mut filters = 0;
@@ -172,7 +171,7 @@ impl Subscriptions {
                     .map(Subscriber::target),
             );
         });
-        // Within one filter no session stands twice.
+        // A single filter never lists a session twice.
         if filters > 1 {
             merge(&mut targets);
         }
@@ -188,13 +187,13 @@ impl Subscriptions {
         found
     }
 
-    /// The members of a share; none where it has none here, or the filter is no shared one.
+    /// Returns the local members of a shared subscription. Returns `None` if there are none or the filter is not shared.
     pub fn members(&self, filter: &SubscriptionFilter) -> Option<&Members> {
         let name = filter.share.as_ref()?;
         self.tree.get(&filter.filter)?.shares.as_ref()?.get(name)
     }
 
-    /// The client of a member came or went.
+    /// Records that a member's client connected or disconnected.
     pub fn set_connected(
         &mut self,
         session: &Arc<Session>,
@@ -217,12 +216,12 @@ impl Subscriptions {
         self.count
     }
 
-    /// Whether one of them is an ordinary one of `$SYS`.
+    /// Tells whether there is an ordinary `$SYS` subscription.
     pub fn has_sys(&self) -> bool {
         self.sys > 0
     }
 
-    /// Whether there are none.
+    /// Tells whether there are no subscriptions.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -244,7 +243,7 @@ impl FilterSubscribers {
         }
     }
 
-    /// Says whether it is new.
+    /// Adds or replaces a subscriber. Returns whether it is new.
     fn put(&mut self, subscriber: Subscriber) -> bool {
         let former = self.take(&subscriber.session);
         self.wanting_all += u32::from(subscriber.wants_all());
@@ -262,7 +261,7 @@ impl FilterSubscribers {
 }
 
 impl Subscriber {
-    /// Whether a message of any QoS may come to it by this node: those of QoS 1 and 2 come by its session group, if that keeps its session.
+    /// Tells whether messages of every QoS must be routed to this node. A durable session gets QoS 1 and 2 from its group.
     fn wants_all(&self) -> bool {
         self.session.kept().is_none() || self.options.qos == QoS::AtMostOnce
     }
@@ -276,7 +275,7 @@ impl Subscriber {
         }
     }
 
-    /// Its identifier, if it has one.
+    /// The subscription identifier, if there is one.
     pub(super) fn ids(&self) -> SmallVec<[u32; 1]> {
         (self.id != 0).then_some(self.id).into_iter().collect()
     }

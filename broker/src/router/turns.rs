@@ -1,16 +1,16 @@
-//! Bounds the filters of this node that are on their way into the logs. A SUBSCRIBE waits for its turn, and its client is not read
-//! meanwhile. So a storm of subscriptions takes its time and closes nobody.
+//! Limits how many filters this node commits at once. A SUBSCRIBE waits for its turn, and reading from its client pauses
+//! meanwhile. So a burst of subscriptions takes longer, but no client is disconnected.
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Filters under way in each line. A SUBSCRIBE with more goes alone.
+/// The most filters in flight per queue. A SUBSCRIBE with more filters runs alone.
 const FILTERS_MAX: usize = 2_048;
-/// A SUBSCRIBE with at most so many filters does not wait behind those with more.
+/// A SUBSCRIBE with at most this many filters does not wait behind larger requests.
 const FEW: usize = 16;
 
-/// The two lines in which SUBSCRIBEs wait.
+/// The two queues in which SUBSCRIBEs wait: one for small requests and one for large requests.
 #[derive(Debug)]
 pub struct Turns {
     few: Arc<Semaphore>,
@@ -31,7 +31,7 @@ impl Default for Turns {
 }
 
 impl Turns {
-    /// The turn of a SUBSCRIBE with so many filters; or else what waits for it.
+    /// Takes a turn for a SUBSCRIBE with this many filters. If none is free, returns a future that waits for the turn.
     pub fn take(&self, filters: usize) -> Result<Turn, impl Future<Output = Turn> + use<>> {
         let line = Arc::clone(if filters <= FEW {
             &self.few

@@ -1,5 +1,5 @@
-//! Wills that members of shared subscriptions here were given: the leader of a session group publishes a will again, under
-//! the same key, where the one before was lost before it could say that it had.
+//! Deduplicates wills for local members of shared subscriptions. A session group's new leader publishes a will again, under the
+//! same key, if the previous leader failed before it marked the will as done.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use flotte_cluster::wire::WillKey;
 use flotte_mqtt::topic::SubscriptionFilter;
 use smallvec::SmallVec;
 
-/// Which shares were given which wills. Bounded as [`flotte_cluster::wire::WillKeys`] is, once for each share.
+/// The wills that each shared subscription has received. Bounded like [`flotte_cluster::wire::WillKeys`], per subscription.
 #[derive(Debug, Default)]
 pub(super) struct SharedWills {
     groups: BTreeMap<u32, Taken>,
@@ -20,7 +20,7 @@ struct Taken {
 }
 
 impl SharedWills {
-    /// A member of this share is to get a will. False = one had it before.
+    /// Records that this shared subscription receives a will. Returns `false` for a duplicate.
     pub fn insert(&mut self, key: &WillKey, share: &SubscriptionFilter) -> bool {
         let taken = self.groups.entry(key.group).or_default();
         taken.floor = taken.floor.max(key.floor);
@@ -36,7 +36,7 @@ impl SharedWills {
         is_new
     }
 
-    /// There was no member to take it.
+    /// Undoes `insert` when no member took the will.
     pub fn remove(&mut self, key: &WillKey, share: &SubscriptionFilter) {
         let taken = self.groups.get_mut(&key.group);
         if let Some(shares) = taken.and_then(|taken| taken.shares.get_mut(&key.key)) {
