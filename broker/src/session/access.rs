@@ -1,5 +1,4 @@
-//! Whose a session is, as rules see it, and whether its deliveries have to be judged. Both are used only while there are
-//! rules.
+//! The ACL state of a session: its subject, and whether its deliveries need checks. Used only while there are ACL rules.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,8 +7,8 @@ use super::{Session, SubscriptionSet};
 use crate::auth::acl::{Granted, Rules, Subject};
 
 impl Session {
-    /// Whose it is from now on; stays when the connection is gone. What waits is judged by the rules of this generation. Returns whose
-    /// it was, and by which rules that was judged.
+    /// Sets the ACL subject, which outlives the connection. `judged` is the generation of the rules that check the queued
+    /// messages. Returns the previous subject and generation.
     pub fn set_subject(&self, subject: Arc<Subject>, judged: u32) -> (Option<Arc<Subject>>, u32) {
         let mut attachment = self.attachment.lock();
         let rare = attachment.rare.get_or_insert_default();
@@ -17,32 +16,32 @@ impl Session {
         (rare.subject.replace(subject), judged)
     }
 
-    /// Whose it is.
+    /// Returns the ACL subject.
     pub fn subject(&self) -> Option<Arc<Subject>> {
         let attachment = self.attachment.lock();
         attachment.rare.as_ref()?.subject.clone()
     }
 
-    /// Whether all its subscriptions are granted wholly under these rules.
+    /// Tells whether these rules fully grant all subscriptions of the session.
     pub fn is_granted_under(&self, rules: &Rules) -> bool {
         self.granted.load(Ordering::Acquire) == rules.generation()
     }
 
-    /// A subscription is about to be added to these. `under` is the generation of the rules that grant it wholly; 0 = it is
-    /// granted in part.
+    /// Call before adding a subscription to `subscriptions`. `under` is the generation of the rules that fully grant it, or 0 if
+    /// it is only partly granted.
     pub fn note_grant(&self, subscriptions: &SubscriptionSet, under: u32) {
         if subscriptions.is_empty() {
             self.granted.store(under, Ordering::Release);
         } else if self.granted.load(Ordering::Acquire) != under {
-            // Some are of other rules, or granted in part.
+            // Some subscriptions were granted by other rules, or only partly.
             self.granted.store(0, Ordering::Release);
         }
     }
 
-    /// Judges all its subscriptions by these rules.
+    /// Rechecks all subscriptions against these rules.
     pub fn judge_again(&self, rules: &Rules) {
         let subject = self.subject();
-        // Held, so that no subscription is added that was judged by other rules.
+        // Hold the lock, so that no subscription checked against other rules is added meanwhile.
         let subscriptions = self.subscriptions.lock();
         let all = subscriptions.iter().all(|(filter, options)| {
             let granted = subject

@@ -1,5 +1,5 @@
-//! The sessions that this thread has put something in since its last flush. A wake-up routes all it has read, then
-//! writes once to each subscriber it touched.
+//! Tracks the sessions for which this thread has queued output since its last flush. A wake-up first routes everything it has
+//! read, then writes once to each affected subscriber.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -9,16 +9,16 @@ use flotte_cluster::lease::Lease;
 use super::{Session, now_ms};
 
 thread_local! {
-    /// Emptied at the end of each wake-up; bounded by the sessions of the node, as each stands in one list at most.
+    /// Emptied at the end of each wake-up. Bounded by the node's sessions, because a session is in at most one list.
     static DIRTY: RefCell<Vec<Arc<Session>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Notes a session for the next [`flush_dirty`] of this thread.
+/// Marks a session for the next [`flush_dirty`] of this thread.
 pub fn mark_dirty(session: &Arc<Session>) {
     DIRTY.with_borrow_mut(|dirty| dirty.push(Arc::clone(session)));
 }
 
-/// Writes to all sessions that were marked on this thread, under the lease.
+/// Flushes all sessions that were marked on this thread. Nothing is written without the lease.
 pub fn flush_dirty(lease: &Lease) {
     let mut dirty = DIRTY.with_borrow_mut(std::mem::take);
     if dirty.is_empty() {

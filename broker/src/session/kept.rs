@@ -1,4 +1,4 @@
-//! A session that the cluster keeps: what its connection here has of it, and how it hears that there is more.
+//! The local side of a durable session: a connection's access to the replicated queue, and notifications of new messages.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,18 +14,18 @@ use parking_lot::Mutex;
 use super::{Session, now_ms};
 use crate::router::{Drawing, Router};
 
-/// What a connection has of a session that the cluster keeps.
+/// A connection's handle to its durable session.
 #[derive(Debug)]
 pub struct Kept {
     session: KeptSession,
     feeding: Arc<Feeding>,
-    /// What came before may have come by subscriptions or rules that are there no more: each copy is judged.
+    /// Each copy below this sequence number needs an ACL check: its subscription or rules may no longer exist.
     judged_before: AtomicU64,
-    /// Of its shared subscriptions.
+    /// The session's memberships in the durable queues of shared subscriptions.
     drawings: Mutex<Vec<Weak<Drawing>>>,
 }
 
-/// Puts what the cluster has for a client into its output.
+/// Moves messages from the durable queue to the client's output.
 struct Feeding {
     router: Arc<Router>,
     session: Weak<Session>,
@@ -51,24 +51,24 @@ impl Kept {
         }
     }
 
-    /// From now on the session hears when there is more.
+    /// Starts the notifications of new messages.
     pub fn begin(&self) {
         self.judge_waiting();
         self.session.follow(self.follower());
     }
 
-    /// Subscriptions or rules change: whether the client may have what waits is no longer said by those that it has.
+    /// Requires an ACL check for every copy queued so far. Call this when subscriptions or rules change.
     pub fn judge_waiting(&self) {
         let end = self.session.end();
         self.judged_before.fetch_max(end, Ordering::Relaxed);
     }
 
-    /// Whether a copy has to be judged by itself.
+    /// Tells whether a copy needs its own ACL check.
     pub fn is_judged(&self, copy: &KeptCopy) -> bool {
         copy.sequence < self.judged_before.load(Ordering::Relaxed)
     }
 
-    /// What the cluster has.
+    /// Returns the cluster's handle to the session.
     pub fn session(&self) -> &KeptSession {
         &self.session
     }
@@ -78,14 +78,14 @@ impl Kept {
         Arc::downgrade(&feeding)
     }
 
-    /// The client takes part in a shared subscription, whose QoS 2 messages come by its session.
+    /// Registers a membership in a shared subscription, whose QoS 2 messages arrive through this session's queue.
     pub fn add_drawing(&self, drawing: &Arc<Drawing>) {
         let mut drawings = self.drawings.lock();
         drawings.retain(|one| one.strong_count() > 0);
         drawings.push(Arc::downgrade(drawing));
     }
 
-    /// The client has so many copies of its session left to be done.
+    /// Tells the shared subscriptions how many copies from this session's queue the client has not completed.
     pub fn has_left(&self, copies: usize) {
         let drawings: Vec<_> = match &*self.drawings.lock() {
             none if none.is_empty() => return,
@@ -94,7 +94,7 @@ impl Kept {
         drawings.iter().for_each(|drawing| drawing.release(copies));
     }
 
-    /// Tells the cluster what became of its copies.
+    /// Reports the outcome of copies to the cluster.
     pub fn settle(&self, settled: Vec<(u64, Settled)>) {
         if settled.is_empty() {
             return;
@@ -104,7 +104,7 @@ impl Kept {
         self.session.settle(&fates, &self.follower());
     }
 
-    /// A copy as it is sent. Fails where the disk does.
+    /// Converts a stored copy to a delivery. Fails on a disk error.
     pub fn delivery(&self, copy: &KeptCopy) -> io::Result<(Stage, Option<Delivery>)> {
         let Some(stored) = &copy.message else {
             return Ok((Stage::Received, None));
@@ -126,7 +126,7 @@ impl Kept {
 }
 
 impl Session {
-    /// As [`Session::complete`], for a publish that the cluster may keep under a key.
+    /// Like [`Session::complete`], for a publish that the cluster may store under a key.
     pub fn complete_kept(
         self: &Arc<Self>,
         key: Option<&WillKey>,
@@ -137,7 +137,7 @@ impl Session {
             return self.complete(ticket, reason);
         };
         if reason.is_error() {
-            // [MQTT-4.3.3-4]: the client may use the packet id again, and no PUBREL comes.
+            // [MQTT-4.3.3-4]: free the packet id first, because no PUBREL follows and the client may reuse the id.
             let session = Arc::clone(self);
             let refused = move || session.complete(ticket, reason);
             let id = ticket.packet_id().value();

@@ -1,5 +1,5 @@
-//! Retained messages reach a client that subscribes on two ways: replayed, and live from publishers that are at it just then.
-//! Here is kept which came on which way, so that none comes on both, and none behind a later one of its topic.
+//! Deduplicates retained messages. A new subscriber can receive them in two ways: by replay, and live from active publishers.
+//! This module tracks both, so that no message arrives twice or after a newer message of its topic.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -8,19 +8,19 @@ use std::hash::BuildHasher as _;
 use flotte_mqtt::QoS;
 use foldhash::quality::RandomState;
 
-/// So many are kept in mind of each way. A client that is that slow may get one twice.
+/// The most topics tracked for each of the two ways. A client that is slow enough to exceed this may get a duplicate.
 const KEPT_MAX: usize = 10_000;
 
-/// A message whose index is that far below the one at which its replay began has long been placed: it comes live no more.
+/// A message this far below the index of its replay was placed long ago, and can no longer arrive live.
 const RECENT_INDEXES: u64 = 10_000;
 
-/// What came to one session since it began to subscribe, by a hash of the topic.
+/// The retained messages that one session has received since it began to subscribe, by topic hash.
 #[derive(Debug, Default)]
 pub(super) struct Meeting {
-    /// None = no replay is to come: one that is asked for later shows what came live before it, too.
+    /// `None` while no replay is pending. A later replay also sends the messages that arrived live before it.
     live: Option<HashMap<u64, Live, RandomState>>,
     replayed: HashMap<u64, Shown, RandomState>,
-    /// Of live messages.
+    /// Counts live messages.
     arrivals: u64,
     hasher: RandomState,
 }
@@ -32,15 +32,15 @@ struct Live {
     arrival: u64,
 }
 
-/// What was replayed of a topic.
+/// The replayed message of a topic.
 #[derive(Debug, Clone, Copy)]
 struct Shown {
     index: u64,
-    /// Of its copies, one bit for each QoS; 0 = in forms that do not come live.
+    /// One bit for each QoS at which it was replayed. 0 if the copies had different identifiers, so no live copy equals them.
     qos: u8,
     id: u32,
     is_alone: bool,
-    /// An older one came live behind it.
+    /// An older message of the topic was delivered live after the replay.
     is_overtaken: bool,
 }
 
@@ -49,20 +49,20 @@ struct Shown {
 pub struct Replayed {
     /// The meta index at which it was retained.
     pub index: u64,
-    /// That of the replay.
+    /// The meta index of the replay.
     pub upto: u64,
-    /// No other subscription of the session matches its topic: what is older was sent before this one was acknowledged.
+    /// No other subscription of the session matches the topic. So older messages predate the SUBACK and can be dropped.
     pub is_alone: bool,
 }
 
 impl Replayed {
-    /// Whether it may still come live.
+    /// Tells whether the message at `index` may still arrive live.
     pub fn is_recent(index: u64, upto: u64) -> bool {
         index > upto.saturating_sub(RECENT_INDEXES)
     }
 }
 
-/// A copy for the client: two of the same form differ in their RETAIN flag at most.
+/// The QoS and identifier of a copy. Two copies of a message with the same form differ at most in their RETAIN flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Form {
     /// Its QoS.
@@ -72,7 +72,7 @@ pub struct Form {
 }
 
 impl Form {
-    /// None = the copy of several subscriptions, which no replay makes.
+    /// Returns `None` for a copy with several subscription identifiers, which a replay never produces.
     pub fn new(qos: QoS, ids: &[u32]) -> Option<Form> {
         match ids {
             [] => Some(Form { qos, id: 0 }),
@@ -110,7 +110,7 @@ impl Shown {
         form.is_some_and(|form| form.id == self.id && self.qos & form.qos_bit() != 0)
     }
 
-    /// Whether a message of its topic comes live behind it.
+    /// Tells whether a live message of the topic may be delivered after this replayed message.
     fn lets_live(&mut self, index: u64, form: Option<Form>) -> bool {
         match index.cmp(&self.index) {
             Ordering::Greater => true,
@@ -124,18 +124,18 @@ impl Shown {
 }
 
 impl Meeting {
-    /// From now on messages come on both ways. Returns since when, for the replay.
+    /// Starts tracking live messages. Returns the `since` mark for the replay.
     pub fn begin(&mut self) -> u64 {
         self.live.get_or_insert_default();
         self.arrivals
     }
 
-    /// All replays are over.
+    /// Stops tracking live messages after the last replay.
     pub fn end(&mut self) {
         self.live = None;
     }
 
-    /// A message retained at this meta index comes live. False = the client has the same copy, or a later one, by replay.
+    /// Records a live message retained at this meta index. Returns `false` if the same copy or a newer message was replayed.
     pub fn comes_live(&mut self, index: u64, topic: &str, form: Option<Form>) -> bool {
         if self.live.is_none() && self.replayed.is_empty() {
             return true;
@@ -158,14 +158,14 @@ impl Meeting {
         is_new
     }
 
-    /// Whether such a message, or a later one of its topic, came live since.
+    /// Tells whether this message, or a newer message of its topic, arrived live after `since`.
     pub fn came_live(&self, index: u64, topic: &str, since: u64) -> bool {
         let live = self.live.as_ref();
         let latest = live.and_then(|live| live.get(&self.hasher.hash_one(topic)));
         latest.is_some_and(|latest| latest.index >= index && latest.arrival > since)
     }
 
-    /// Such a message is replayed in this form.
+    /// Records that a message is replayed in this form.
     pub fn is_replayed(&mut self, message: &Replayed, topic: &str, form: Option<Form>) {
         let Some(form) = form.filter(|_| Replayed::is_recent(message.index, message.upto)) else {
             return;
@@ -180,7 +180,7 @@ impl Meeting {
         }
     }
 
-    /// Whether something was replayed that may still come live.
+    /// Tells whether any replayed message may still arrive live.
     pub fn has_replayed(&self) -> bool {
         !self.replayed.is_empty()
     }

@@ -1,5 +1,5 @@
-//! The sessions that this node holds, and the threads' way into them: whoever routes a message puts it into the outbound
-//! half of the subscriber's session and writes it to the socket at the end of its own wake-up.
+//! The sessions of this node, shared between threads. The thread that routes a message puts it into the outbound half of the
+//! subscriber's session. The same thread writes it to the socket at the end of its wake-up.
 
 mod access;
 mod flush;
@@ -38,12 +38,12 @@ use crate::auth::Proof;
 use crate::auth::acl::Subject;
 use crate::router::Router;
 
-/// The time that sessions run on, in ms: steady, whatever the wall clock does, and through sleep of the machine.
+/// The session clock in ms. It is monotonic and keeps running while the machine is suspended.
 pub fn now_ms() -> u64 {
     boot_ns() / 1_000_000
 }
 
-/// Wall clock in ms since the epoch, for people.
+/// The wall clock in ms since the Unix epoch, for display.
 pub fn wall_ms() -> u64 {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -51,68 +51,68 @@ pub fn wall_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The limits of sessions, from the configuration; shared by all.
+/// The configured limits, shared by all sessions.
 #[derive(Debug, Clone, Default)]
 pub struct Limits {
-    /// Of the outbound half.
+    /// The limits of the outbound half.
     pub outbound: Arc<OutboundConfig>,
-    /// Of the inbound half.
+    /// The limits of the inbound half.
     pub inbound: InboundConfig,
-    /// Of what the cluster keeps.
+    /// The limits of the durable queue.
     pub queue: QueueLimits,
 }
 
 /// One subscription of a session.
 #[derive(Debug, Clone)]
 pub struct Subscription {
-    /// As the client named it.
+    /// The filter, including any mountpoint.
     pub filter: SubscriptionFilter,
-    /// As granted.
+    /// The granted options.
     pub options: SubscribeOptions,
-    /// 0 = none.
+    /// The subscription identifier; 0 if there is none.
     pub id: u32,
 }
 
 /// A session that this node holds in memory, with or without its client connected.
 #[derive(Debug)]
 pub struct Session {
-    /// Its client.
+    /// The client id.
     pub client: ClientId,
-    /// Of the latest Open; fences everything older.
+    /// The epoch of the latest Open. It fences all older connections.
     epoch: AtomicU64,
-    /// It outlives its connection.
+    /// The session outlives its connection.
     durable: AtomicBool,
-    /// It is no more: nothing is delivered any longer.
+    /// The session has ended and gets no more deliveries.
     ended: AtomicBool,
     output: Mutex<Output>,
     inbound: Mutex<Inbound>,
     subscriptions: Mutex<SubscriptionSet>,
-    /// It ends with its connection, whatever its expiry: the cluster gave it to another node, or ended it.
+    /// The session ends with its connection despite its expiry, because the cluster ended it or gave it to another node.
     doomed: AtomicBool,
     attachment: Mutex<Attachment>,
-    /// Generation of the rules that grant all its subscriptions wholly; 0 = deliveries are to be judged, if there are rules.
+    /// The generation of the ACL rules that fully grant all subscriptions. 0 means that deliveries need ACL checks.
     granted: AtomicU32,
-    /// Until when what former connections of the client have published may still be on its way, in s by [`now_ms`]; 0 = it is not.
+    /// Until when publishes of previous connections may be in flight, in seconds on the clock of [`now_ms`]; 0 if none are.
     overtakes_until_s: AtomicU32,
-    /// Where the cluster keeps the session: this is its connection's part of it, and ends with that.
+    /// Set if the cluster stores the session. This `Session` is then only the local part, and ends with the connection.
     kept: Option<Box<Kept>>,
 }
 
-/// A session's connection, for whoever wants it closed or described.
+/// A session's connection, for callers that close or describe it.
 #[derive(Default)]
 struct Attachment {
     client: Option<Box<Attached>>,
     rare: Option<Box<Rare>>,
 }
 
-/// What most sessions do without.
+/// State that most sessions do not need.
 #[derive(Default)]
 struct Rare {
-    /// Called once the connection is closed; bounded by the kicks of the cluster, one for each later Open.
+    /// Called once the connection is closed. Bounded by the cluster's kicks: one for each later Open.
     closers: Vec<Closer>,
-    /// Whose the session is, while there are rules.
+    /// The ACL subject, while there are rules.
     subject: Option<Arc<Subject>>,
-    /// Generation of the rules by which what waits was judged when its client last came.
+    /// The generation of the rules that checked the queued messages when the client last connected.
     judged: u32,
 }
 
@@ -124,14 +124,14 @@ impl Attachment {
     }
 }
 
-/// Told once that a connection is closed. It takes no lock of the registry's.
+/// Called once when a connection is closed. It must not lock the registry.
 pub type Closer = Box<dyn FnOnce() + Send>;
 
 /// The connection that holds a session.
 #[derive(Debug)]
 struct Attached {
     info: ClientInfo,
-    /// Wakes its task; it is here before the connection has its output, so that no order to close comes too early.
+    /// Wakes the connection's task. It is set before the output is connected, so an early request to close is not lost.
     signal: Arc<Signal>,
 }
 
@@ -146,25 +146,25 @@ impl std::fmt::Debug for Attachment {
 /// A connected client, as operators see it.
 #[derive(Debug, Clone)]
 pub struct ClientInfo {
-    /// Who it proved to be.
+    /// The authenticated user name.
     pub username: Option<Arc<str>>,
-    /// How it did.
+    /// How the client authenticated.
     pub proof: Proof,
-    /// Where it came from; none for a unix socket. A [`std::net::SocketAddr`] would take 32 bytes.
+    /// The client's address, or `None` on a Unix socket. A [`std::net::SocketAddr`] would take 32 bytes.
     pub address: Option<IpAddr>,
     pub port: u16,
     /// Its protocol version.
     pub version: Version,
-    /// Wall clock, ms.
+    /// When the client connected, on the wall clock.
     pub connected_at_ms: u64,
-    /// 0 = none.
+    /// The keep-alive interval; 0 disables it.
     pub keep_alive_s: u16,
-    /// It asked for a new session.
+    /// The client asked for a new session.
     pub clean_start: bool,
 }
 
 impl Progress for Session {
-    /// Some more of a large publish of its client has arrived where it goes.
+    /// Reports that another part of the client's large publish has reached its destination.
     fn progressed(&self) {
         if let Some(signal) = self.output.lock().signal() {
             signal.raise(Wake::PROGRESS);
@@ -191,7 +191,7 @@ impl Session {
         }
     }
 
-    /// The same for a session that the cluster keeps. `me` is where it will be; [`Kept::begin`] follows.
+    /// Creates the local part of a durable session. `me` will point to the result. Call [`Kept::begin`] afterwards.
     pub fn of_kept(
         client: ClientId,
         limits: &Limits,
@@ -208,14 +208,14 @@ impl Session {
         }
     }
 
-    /// For a while its client's messages say that older ones of it are to be refused.
+    /// Marks the client's messages for `FENCED_MS`, so that receivers reject messages from its previous connections.
     pub fn set_overtaking(&self) {
         let until_s = (now_ms() + FENCED_MS) / 1_000;
         self.overtakes_until_s
             .store(u32::try_from(until_s).unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// What a message of a connection of its client says of itself.
+    /// Returns the origin for a message from the connection with this epoch.
     pub fn origin(&self, epoch: u64) -> Origin {
         let until_s = self.overtakes_until_s.load(Ordering::Relaxed);
         Origin {
@@ -224,7 +224,7 @@ impl Session {
         }
     }
 
-    /// What the cluster has of it.
+    /// Returns the handle to the durable session, if the cluster stores one.
     pub fn kept(&self) -> Option<&Kept> {
         self.kept.as_deref()
     }
@@ -234,22 +234,22 @@ impl Session {
         self.epoch.load(Ordering::Acquire)
     }
 
-    /// Whether it outlives its connection.
+    /// Tells whether the session outlives its connection.
     pub fn is_durable(&self) -> bool {
         self.durable.load(Ordering::Acquire)
     }
 
-    /// Whether it is no more.
+    /// Tells whether the session has ended.
     pub fn is_ended(&self) -> bool {
         self.ended.load(Ordering::Acquire)
     }
 
-    /// Whether it outlives its connection, from now on.
+    /// Sets whether the session outlives its connection.
     pub fn set_durable(&self, durable: bool) {
         self.durable.store(durable, Ordering::Release);
     }
 
-    /// The outbound half and its socket. The lock is short: encode, write, go.
+    /// The outbound half and its socket. Hold the lock only to encode and write.
     pub fn output(&self) -> &Mutex<Output> {
         &self.output
     }
@@ -264,8 +264,8 @@ impl Session {
         &self.subscriptions
     }
 
-    /// A connection takes the session; one that still had it is closed. Returns who waited for that: the epoch fences
-    /// the former one from now on.
+    /// Attaches a connection and tells the previous connection to close. Returns the callbacks that wait for that close. They may
+    /// run at once, because the epoch now fences the previous connection.
     #[must_use]
     fn attach(&self, info: ClientInfo, signal: Arc<Signal>) -> Vec<Closer> {
         let mut attachment = self.attachment.lock();
@@ -276,7 +276,7 @@ impl Session {
         attachment.take_closers()
     }
 
-    /// The connection with this signal is closed; whoever waited for that is told. Nothing, if a later one is attached.
+    /// Detaches the connection with this signal and runs the close callbacks. Does nothing if a newer connection is attached.
     pub fn detach(&self, signal: &Arc<Signal>) {
         let mut attachment = self.attachment.lock();
         let attached = attachment.client.as_ref();
@@ -291,7 +291,7 @@ impl Session {
         }
     }
 
-    /// Has the connection closed; `done` is called when it is. Gives `done` back where there is no connection.
+    /// Tells the connection to close, and calls `done` once it is closed. Returns `done` if there is no connection.
     pub fn close(&self, wake: Wake, done: Closer) -> Option<Closer> {
         let mut attachment = self.attachment.lock();
         let Some(attached) = &attachment.client else {
@@ -303,7 +303,7 @@ impl Session {
         None
     }
 
-    /// Wakes its connection, where there is one.
+    /// Wakes the connection, if there is one.
     pub fn wake(&self, wake: Wake) {
         if let Some(attached) = &self.attachment.lock().client {
             attached.signal.raise(wake);
@@ -321,22 +321,22 @@ impl Session {
         Some(attachment.client.as_ref()?.info.clone())
     }
 
-    /// It ends with its connection, from now on.
+    /// Makes the session end with its connection.
     pub fn doom(&self) {
         self.doomed.store(true, Ordering::Release);
     }
 
-    /// Whether it ends with its connection.
+    /// Tells whether this local `Session` ends with its connection.
     pub fn ends_with_connection(&self) -> bool {
         self.doomed.load(Ordering::Acquire) || !self.is_durable() || self.kept().is_some()
     }
 
-    /// Whether its client finds it again, here or elsewhere, when it comes back.
+    /// Tells whether the client can resume the session, on this node or another.
     pub fn goes_on(&self) -> bool {
         self.is_durable() && !self.doomed.load(Ordering::Acquire)
     }
 
-    /// A publish of its client is placed, or refused: the acknowledgement may go out in its turn.
+    /// Marks a publish of the client as placed or rejected. Its acknowledgement is then sent in order.
     pub fn complete(&self, ticket: Ticket, reason: ReasonCode) {
         self.inbound.lock().complete(ticket, reason);
         if let Some(signal) = self.output.lock().signal() {
@@ -350,7 +350,7 @@ mod size {
     use super::*;
     #[test]
     fn an_idle_session_is_small() {
-        // With the counts of its Arc.
+        // The 16 bytes are the reference counts of the `Arc`.
         assert!(size_of::<Session>() + 16 <= 376, "{}", size_of::<Session>());
         assert!(size_of::<Attached>() <= 56, "{}", size_of::<Attached>());
     }

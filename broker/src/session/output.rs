@@ -18,14 +18,13 @@ use super::signal::{Signal, Wake};
 use crate::metrics::{self, Count};
 use crate::transport::Socket;
 
-/// A packet for the client is dropped without a word where this much waits for its socket: it sends requests and never
-/// reads the answers.
+/// `send` fails once more than this many bytes wait for the socket. Such a client sends requests but never reads the answers.
 const UNREAD_BYTES_MAX: usize = 4 << 20;
 
-/// So much of a payload that stands apart is written before others have their turn.
+/// How many bytes of a large payload are written before other connections get a turn.
 const TURN_BYTES: usize = 256 << 10;
 
-/// A client that takes nothing of such a payload for this long is given up: it would hold it for ever.
+/// A client that reads nothing of a large payload for this long is disconnected. Otherwise it could pin the payload forever.
 const STALL_MS: u64 = 60_000;
 
 /// The connection that a session's output goes to.
@@ -42,15 +41,15 @@ pub struct OutputLink {
 pub struct Output {
     outbound: Outbound,
     link: Option<OutputLink>,
-    /// Encoded and not yet taken by the socket; without capacity while there is nothing.
+    /// Encoded bytes that are not written yet. The allocation is freed when it is empty.
     buffer: BytesMut,
-    /// It stands in a thread's list of those to be flushed.
+    /// The session is in a thread's flush list.
     dirty: bool,
-    /// The socket took no more, or may be given no more: the connection's task waits for it.
+    /// Writing is paused, for example because the socket is full. The connection's task resumes it.
     blocked: bool,
-    /// It is blocked for want of a lease, and of what is encoded nothing is written.
+    /// Writing is paused because the node has no lease. None of the buffered bytes were written.
     withheld: bool,
-    /// While retained messages are replayed and shortly after: which came on which way.
+    /// Deduplicates replayed and live retained messages, during a replay and shortly after.
     meeting: Option<Box<Meeting>>,
 }
 
@@ -68,7 +67,7 @@ impl Output {
         }
     }
 
-    /// Takes a connection; what was under way is sent again behind what `first` says (CONNACK).
+    /// Attaches a connection. Queues `first` (CONNACK), then resends the messages that were in flight.
     pub fn connect(&mut self, link: OutputLink, peer: Peer, first: &Packet, now_ms: u64) {
         self.buffer = BytesMut::new();
         (self.blocked, self.withheld) = (false, false);
@@ -81,7 +80,7 @@ impl Output {
         }
     }
 
-    /// The connection is gone.
+    /// Detaches the connection and discards unwritten bytes.
     pub fn disconnect(&mut self) {
         metrics::count(&self.outbound.disconnect());
         self.buffer = BytesMut::new();
@@ -90,7 +89,7 @@ impl Output {
         self.link = None;
     }
 
-    /// The session is no more.
+    /// Drops all copies when the session ends.
     pub fn end(&mut self) {
         metrics::count(&self.outbound.end());
     }
@@ -105,7 +104,7 @@ impl Output {
         }
     }
 
-    /// Takes out the shared copies that others should get; see [`Outbound::take_undelivered_shared`].
+    /// Removes the shared copies that other members should get; see [`Outbound::take_undelivered_shared`].
     pub fn take_undelivered_shared(
         &mut self,
         is_wanted: impl Fn(&SubscriptionFilter) -> bool,
@@ -140,77 +139,77 @@ impl Output {
         self.outbound.version()
     }
 
-    /// Copies held, and of them those under way.
+    /// Returns the number of copies held, and how many of them are in flight.
     pub fn counts(&self) -> (usize, usize) {
         (self.outbound.queued(), self.outbound.inflight())
     }
 
-    /// Of the copies held, those that the cluster keeps, too.
+    /// Returns how many of the held copies come from the durable queue.
     pub fn kept_copies(&self) -> usize {
         self.outbound.held_stored()
     }
 
-    /// Whether hardly more fits into the queue.
+    /// Tells whether the queue is nearly full.
     pub fn is_nearly_full(&self) -> bool {
         self.outbound.is_nearly_full()
     }
 
-    /// Whether a copy of this size leaves most of the queue to what comes live.
+    /// Tells whether a replayed copy of this size leaves most of the queue free for live messages.
     pub fn has_room_to_replay(&self, bytes: usize) -> bool {
         self.outbound.has_room_to_replay(bytes)
     }
 
-    /// Where the line of what the client is to get ends now.
+    /// Returns the current end of the client's queue, for `is_done_before`.
     pub fn line_end(&self) -> u64 {
         self.outbound.line_end()
     }
 
-    /// Whether the client has all that stood in its line before that end, or it was dropped.
+    /// Tells whether every copy queued before `end` was delivered or dropped.
     pub fn is_done_before(&self, end: u64) -> bool {
         self.outbound.is_done_before(end)
     }
 
-    /// Whether the client takes more of what the cluster keeps for it.
+    /// Tells whether the client has room for more copies from the durable queue.
     pub fn wants_stored(&self) -> bool {
         self.outbound.wants_stored()
     }
 
-    /// Copies that the cluster keeps and that the client has not done, as far as they came here.
+    /// Returns how many copies were read from the durable queue and are not completed.
     pub fn held_stored(&self) -> usize {
         self.outbound.held_stored()
     }
 
-    /// How many QoS 1 and 2 copies the client takes at once; none while there is no connection.
+    /// Returns how many QoS 1 and 2 copies may be in flight, or `None` without a connection.
     pub fn window(&self) -> Option<u16> {
         self.outbound.window()
     }
 
-    /// The sequence of the next copy that is to be put in.
+    /// Returns the sequence number of the next copy to read from the durable queue.
     pub fn next_stored(&self) -> u64 {
         self.outbound.next_stored()
     }
 
-    /// Sends no more of what the cluster keeps. Returns the sequence from which on nothing was sent.
+    /// Stops sending from the durable queue. Returns the first sequence number that was not sent.
     pub fn end_stored(&mut self) -> u64 {
         self.outbound.end_stored()
     }
 
-    /// The sequence before which the client has all that the cluster keeps for it.
+    /// Returns the sequence number below which the client has all copies of the durable queue.
     pub fn stored_done_end(&self) -> u64 {
         self.outbound.stored_done_end()
     }
 
-    /// How many copies beside the line the client has acknowledged, and how many there were; see [`Outbound::aside_progress`].
+    /// Counts the copies outside the main queue: acknowledged, and total. See [`Outbound::aside_progress`].
     pub fn aside_progress(&self) -> (u64, u64) {
         self.outbound.aside_progress()
     }
 
-    /// Whether the client has yet to acknowledge retained messages that the cluster does not keep for it.
+    /// Tells whether any replayed message outside the durable queue is unacknowledged.
     pub fn holds_replayed(&self) -> bool {
         self.outbound.holds_replayed()
     }
 
-    /// Puts in a copy that the cluster keeps; see [`Outbound::enqueue_stored`].
+    /// Queues a copy from the durable queue; see [`Outbound::enqueue_stored`].
     pub fn enqueue_stored(
         &mut self,
         sequence: u64,
@@ -222,12 +221,12 @@ impl Output {
             .enqueue_stored(sequence, stage, void, delivery);
     }
 
-    /// What became of copies that the cluster keeps.
+    /// Takes the outcomes of copies from the durable queue.
     pub fn take_settled(&mut self) -> Vec<(u64, Settled)> {
         self.outbound.take_settled()
     }
 
-    /// The cluster has noted that the client has these QoS 2 messages.
+    /// Call when the cluster has committed that the client received these QoS 2 messages.
     pub fn handle_noted(&mut self, sequences: &[u64]) {
         let tally = self.outbound.handle_noted(sequences, &mut self.buffer);
         metrics::count(&tally);
@@ -243,12 +242,12 @@ impl Output {
         self.outbound.bytes()
     }
 
-    /// Puts one copy in. Says whether the session is to be flushed by the caller's thread.
+    /// Queues a copy. Returns whether the caller's thread must flush the session.
     pub fn enqueue(&mut self, delivery: Delivery, now_ms: u64) -> bool {
         self.enqueue_at(Stage::New, delivery, now_ms)
     }
 
-    /// The same for a copy that a former connection may have been sent.
+    /// Like `enqueue`, for a copy that may have been sent on a previous connection.
     pub fn enqueue_at(&mut self, stage: Stage, delivery: Delivery, now_ms: u64) -> bool {
         let enqueued = self
             .outbound
@@ -257,15 +256,15 @@ impl Output {
         self.needs_flush()
     }
 
-    /// Puts one encoded QoS 0 copy in, if it can go as it is. None = use [`Output::enqueue`].
+    /// Queues an encoded QoS 0 copy if it can be sent unchanged. On `None`, use [`Output::enqueue`].
     pub fn enqueue_frame(&mut self, frame: &[u8]) -> Option<bool> {
         let tally = self.outbound.enqueue_frame(frame, &mut self.buffer)?;
         metrics::count(&tally);
         Some(self.needs_flush())
     }
 
-    /// Writes a packet that is no publish. An error ends the connection: the client does not read what it asked for, or
-    /// takes no packet of that size.
+    /// Queues a packet other than PUBLISH. Fails if the client does not read its answers, or if the packet exceeds the client's
+    /// maximum size. An error ends the connection.
     pub fn send(&mut self, packet: &Packet) -> Result<(), ReasonCode> {
         let Some(version) = self.version() else {
             return Ok(());
@@ -285,12 +284,12 @@ impl Output {
         Ok(())
     }
 
-    /// Bytes of the greatest packet that the client takes.
+    /// The client's maximum packet size.
     pub fn packet_bytes_max(&self) -> usize {
         self.outbound.packet_bytes_max()
     }
 
-    /// Lets the outbound half handle an acknowledgement; what the window allows then goes into the buffer.
+    /// Passes an acknowledgement to the outbound half, which then encodes the copies that fit into the window.
     pub fn acknowledge<T>(
         &mut self,
         handle: impl FnOnce(&mut Outbound, &mut BytesMut) -> (T, Tally),
@@ -300,15 +299,15 @@ impl Output {
         result
     }
 
-    /// Whether the caller's thread has to flush this session: only the first who put something in.
+    /// Tells whether the caller's thread must flush this session. Only the first caller that queued output gets `true`.
     pub fn needs_flush(&mut self) -> bool {
         let first = !self.dirty && !self.blocked && !self.buffer.is_empty() && self.link.is_some();
         self.dirty |= first;
         first
     }
 
-    /// Writes what there is, and what the outbound half has beyond, until the socket takes no more. Not `leased`, nothing is
-    /// written: the client may be served by another node by now.
+    /// Writes the buffer and further queued copies until the socket is full. Writes nothing unless `leased`, because another node
+    /// may serve the client by now.
     pub fn flush(&mut self, now_ms: u64, leased: bool) {
         self.dirty = false;
         if self.blocked {
@@ -344,7 +343,7 @@ impl Output {
         (self.blocked, self.withheld) = (true, true);
     }
 
-    /// Writes what is encoded. False = the socket takes no more, or it is the turn of others.
+    /// Writes the encoded bytes. Returns `false` if the socket is full or broken, or if other connections must get a turn.
     fn write_out(&mut self) -> bool {
         let Some(link) = &self.link else { return true };
         let before = self.buffer.len();
@@ -374,13 +373,13 @@ impl Output {
         false
     }
 
-    /// The socket takes bytes again, or may. Says whether it still does when all was tried; not where it is not `leased`.
+    /// Resumes writing when the socket may have room. Returns `false` if the output is blocked again, or if not `leased`.
     pub fn writable(&mut self, now_ms: u64, leased: bool) -> bool {
         if !leased {
             return false;
         }
         (self.blocked, self.withheld) = (false, false);
-        // Also where nothing is left here: a layer may hold what it has sealed.
+        // Write even if the buffer is empty: the TLS or WebSocket layer may still hold bytes.
         if !self.write_out() {
             return false;
         }
@@ -392,14 +391,13 @@ impl Output {
         !self.blocked
     }
 
-    /// Whether so much waits for the socket that nothing more should be read from the client: what it asks for is
-    /// answered into the same buffer.
+    /// Tells whether reading must pause because too much output is unwritten. Answers to more requests would add to it.
     pub fn is_overfull(&self) -> bool {
         self.buffer.len() > UNREAD_BYTES_MAX / 4
     }
 
-    /// Whether a DISCONNECT may be the next that the client reads: what was withheld is left out for it, but for CONNACK, which
-    /// has to come before.
+    /// Tells whether a DISCONNECT can be written next. Output that was withheld without a lease is skipped, except for CONNACK,
+    /// which must come first.
     pub fn takes_last_words(&mut self) -> bool {
         let is_connack = |first: &u8| first >> 4 == PacketType::ConnAck as u8;
         self.is_flushed() || self.withheld && !self.buffer.first().is_some_and(is_connack)
@@ -410,15 +408,15 @@ impl Output {
         self.buffer.is_empty() && self.outbound.tail_mut().is_none()
     }
 
-    /// Bytes of a payload that stands apart and of what goes with it, while there is one.
+    /// Returns the unwritten bytes of a large payload plus the buffer, or `None` if no large payload is pending.
     pub fn tail_left(&mut self) -> Option<usize> {
         let buffered = self.buffer.len();
         let tail = self.outbound.tail_mut()?;
         Some(buffered + tail.payload.len())
     }
 
-    /// When the client has to go, should it take nothing of such a payload until then; on the clock of `now_ms`, which
-    /// nobody sets. None = there is no such payload.
+    /// Returns when to disconnect the client if it reads no more of a large payload, on the monotonic clock of `now_ms`. Returns
+    /// `None` if no large payload is pending.
     pub fn stalled_at(&mut self, now_ms: u64) -> Option<u64> {
         let tail = self.outbound.tail_mut()?;
         let since = tail.stuck_since_ms.get_or_insert(now_ms);
@@ -426,8 +424,8 @@ impl Output {
     }
 }
 
-/// Writes what stands before a payload, then a piece of that, and last what stands behind it. As [`Socket::write`]; whether
-/// it was the socket or the turn that ended is not told: the task that waits for the socket sees at once.
+/// Like [`Socket::write`]: writes the bytes before a large payload, a piece of the payload, and finally the bytes after it.
+/// `WouldBlock` can also mean that the turn is over. The connection's task then finds the socket writable at once.
 fn write_turn(socket: &Socket, buffer: &mut BytesMut, tail: &mut Tail) -> io::Result<()> {
     let before = buffer.len() + tail.payload.len();
     let written = write_parts(socket, buffer, tail);

@@ -1,5 +1,5 @@
-//! Which sessions this node holds, by client, and which Opens of them are pending: a kick that names an epoch whose Open
-//! has not come back yet must not be forgotten.
+//! The sessions of this node by client id, and their pending Opens. A kick can name an epoch before the Open of that epoch has
+//! returned, and such a kick must not be lost.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -13,31 +13,31 @@ use parking_lot::Mutex;
 
 use super::{ClientInfo, Closer, Session, Signal};
 
-/// Locks are short, but connects and kicks come from all workers.
+/// The registry is sharded: locks are short, but connects and kicks come from all workers.
 const SHARDS: usize = 16;
 
-/// What a connection found when its Open had come back.
+/// The result of claiming a session after the Open has returned.
 #[derive(Debug)]
 pub enum Claim {
-    /// The session is its own; and the one that it replaces, to be ended.
+    /// The connection owns the session.
     Mine {
-        /// To attach to.
+        /// The session to which the connection is attached.
         session: Arc<Session>,
-        /// The session goes on.
+        /// An existing local session was resumed.
         present: bool,
-        /// Ends: the client started anew, or it was lost.
+        /// The previous local session, if it was not resumed. The caller must end it.
         replaced: Option<Arc<Session>>,
     },
-    /// A later Open of the same client has kicked it already.
+    /// A later Open of the same client has already taken over.
     TakenOver,
 }
 
-/// Opens of a client that have not come back.
+/// The pending Opens of one client.
 #[derive(Debug, Default)]
 struct Pending {
-    /// How many; never 0.
+    /// The number of pending Opens; never 0.
     opens: u32,
-    /// Number of the latest, while any is pending.
+    /// The number given to the latest Open.
     latest: u64,
     /// Highest epoch kicked meanwhile.
     kicked: u64,
@@ -50,10 +50,10 @@ pub struct Registry {
     shards: [Mutex<Shard>; SHARDS],
 }
 
-/// The sessions of some clients: no client has two.
+/// The sessions of some clients, at most one per client.
 #[derive(Debug, Default)]
 struct Shard {
-    /// Under the hash of their client; one pointer each.
+    /// Keyed by the hash of the client id, so an entry is only one pointer.
     sessions: HashTable<Arc<Session>>,
     pending: HashMap<ClientId, Pending, RandomState>,
 }
@@ -68,7 +68,7 @@ impl Default for Registry {
 }
 
 impl Registry {
-    /// An Open of this client is about to be proposed. Returns its number among those that are pending.
+    /// Registers an Open before it is proposed. Returns its number among the client's pending Opens.
     pub fn opening(&self, client: &ClientId) -> u64 {
         let mut shard = self.shard(self.hash(client)).lock();
         let pending = shard.pending.entry(client.clone()).or_default();
@@ -77,26 +77,26 @@ impl Registry {
         pending.latest
     }
 
-    /// Whether an Open that is pending is the latest of its client here: none came after it.
+    /// Tells whether a pending Open is the client's latest Open on this node.
     pub fn is_latest(&self, client: &ClientId, number: u64) -> bool {
         let shard = self.shard(self.hash(client)).lock();
         let pending = shard.pending.get(client);
         pending.is_some_and(|pending| pending.latest == number)
     }
 
-    /// Whether any Open has not come back.
+    /// Tells whether any Open is pending.
     pub fn is_opening(&self) -> bool {
         let mut shards = self.shards.iter();
         shards.any(|shard| !shard.lock().pending.is_empty())
     }
 
-    /// The Open failed.
+    /// Unregisters an Open that failed.
     pub fn open_failed(&self, client: &ClientId) {
         self.shard(self.hash(client)).lock().settle(client);
     }
 
-    /// The Open came back: claims the session, or makes it. The connection is attached to it in the same moment, so that
-    /// a kick either finds the Open pending or a connection that hears it.
+    /// Claims or creates the session after the Open has returned. The connection is attached under the same lock, so a kick finds
+    /// either the pending Open or the connection.
     pub fn opened(
         &self,
         client: &ClientId,
@@ -117,7 +117,7 @@ impl Registry {
         claim
     }
 
-    /// A kick came. Returns the session it is about, if that is at or below the epoch.
+    /// Records a kick. Returns the client's session if its epoch is at most `epoch`.
     pub fn kicked(&self, client: &ClientId, epoch: u64) -> Option<Arc<Session>> {
         let hash = self.hash(client);
         let mut shard = self.shard(hash).lock();
@@ -130,7 +130,7 @@ impl Registry {
             .cloned()
     }
 
-    /// A session ended. Says whether it was this one that stood here: whoever gets true cleans up.
+    /// Removes a session and marks it as ended. Only the first caller gets `true`, and that caller must clean up.
     pub fn remove(&self, session: &Arc<Session>) -> bool {
         let hash = self.hash(&session.client);
         let mut shard = self.shard(hash).lock();
@@ -151,7 +151,7 @@ impl Registry {
         self.shard(hash).lock().find(hash, &client).cloned()
     }
 
-    /// The first sessions whose clients' ids come after this one, in their order; `""` comes before all.
+    /// Returns up to `count` sessions whose client id sorts after `after`, in order. Pass `""` for the first page.
     pub fn page(&self, after: &str, count: usize) -> Vec<Arc<Session>> {
         let mut first: BTreeMap<ClientId, Arc<Session>> = BTreeMap::new();
         for shard in &self.shards {
@@ -186,7 +186,7 @@ impl Registry {
         shards.map(|shard| shard.lock().sessions.len()).sum()
     }
 
-    /// Whether there are none.
+    /// Tells whether there are no sessions.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -196,7 +196,7 @@ impl Registry {
     }
 
     fn shard(&self, hash: u64) -> &Mutex<Shard> {
-        // Not the bits that the tables use.
+        // Use other bits of the hash than the hash tables do.
         &self.shards[(hash >> 32) as usize % SHARDS]
     }
 
@@ -246,7 +246,7 @@ impl Shard {
         self.sessions.find(hash, |held| held.client == *client)
     }
 
-    /// An Open of this client has come back, or failed.
+    /// Unregisters an Open that has returned or failed.
     fn settle(&mut self, client: &ClientId) {
         if let Some(pending) = self.pending.get_mut(client) {
             pending.opens -= 1;

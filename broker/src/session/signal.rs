@@ -1,4 +1,4 @@
-//! How other tasks and threads wake the task of a connection: flags and one waker, nothing queued.
+//! Lets other tasks and threads wake the task of a connection. It uses flags and one waker, and no queue.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -6,41 +6,41 @@ use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
 
-/// Reasons to wake; a set.
+/// A set of reasons to wake a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wake(u32);
 
 impl Wake {
     /// Acknowledgements may go out.
     pub const ACKS: Wake = Wake(1);
-    /// The socket took less than there was: wait until it takes more.
+    /// The output is blocked. Wait until the socket is writable.
     pub const BLOCKED: Wake = Wake(2);
     /// A deadline passed.
     pub const TIMER: Wake = Wake(4);
     /// Another connection of the same client took over.
     pub const TAKEN_OVER: Wake = Wake(8);
-    /// The node closes this connection: an operator, or the node's end.
+    /// An operator disconnects the client.
     pub const CLOSE: Wake = Wake(16);
-    /// This start of the node is over: close without a word to the cluster.
+    /// The node's incarnation has ended. Close without reporting to the cluster.
     pub const RESET: Wake = Wake(32);
-    /// The socket failed while someone else wrote to it.
+    /// A write to the socket failed, possibly in another task.
     pub const BROKEN: Wake = Wake(64);
-    /// The node drains, and the cluster knows that this client goes: now, unless there is more for it.
+    /// The node is draining. Disconnect the client now, unless work for it is pending.
     pub const DRAIN: Wake = Wake(128);
-    /// The client may not be here any more: its user is gone.
+    /// The client is no longer authorized, for example because its user was removed.
     pub const UNAUTHORIZED: Wake = Wake(256);
-    /// The node drains: the client goes, whatever waits for it.
+    /// The node is draining. Disconnect the client even if work for it is pending.
     pub const GO: Wake = Wake(512);
-    /// Some more of a large publish of the client has arrived where it goes.
+    /// Another part of the client's large publish has reached its destination.
     pub const PROGRESS: Wake = Wake(1024);
 
-    /// Whether any of `other` is in it.
+    /// Tells whether this set contains any reason of `other`.
     pub fn has(self, other: Wake) -> bool {
         self.0 & other.0 != 0
     }
 }
 
-/// Wakes one connection's task. Raising what is raised already costs one atomic operation.
+/// Wakes one connection's task. Raising a flag that is already set costs one atomic operation.
 #[derive(Debug, Default)]
 pub struct Signal {
     flags: AtomicU32,
@@ -57,7 +57,7 @@ impl Signal {
 
     /// Waits for reasons and takes them all. One task waits at a time.
     pub fn poll_wait(&self, cx: &mut Context<'_>) -> Poll<Wake> {
-        // First, so that what is raised from here on wakes.
+        // Register before reading the flags, so that no wake-up is lost.
         self.task.register(cx.waker());
         if self.flags.load(Ordering::Acquire) == 0 {
             return Poll::Pending;

@@ -1,5 +1,5 @@
-//! The subscriptions of one session. Most sessions have one or a few, and an idle client must cost little: they stand in a
-//! plain list. A client that asks for thousands gets a tree, so that no request costs more with each that was before it.
+//! The subscriptions of one session. Most sessions have only a few, and a plain list keeps an idle client cheap. A session with
+//! many subscriptions uses a tree, so that requests stay fast even with thousands of them.
 
 use std::collections::BTreeMap;
 
@@ -8,21 +8,20 @@ use flotte_mqtt::topic::SubscriptionFilter;
 
 use super::Subscription;
 
-/// So many stand in the list at most.
+/// The maximum length of the list.
 const FEW: usize = 32;
 
-/// The subscriptions of a session, one for each filter [MQTT-3.8.4-3]. Bounded by `session.subscriptions_max`, which
-/// whoever inserts has to check.
+/// The subscriptions of a session, one per filter [MQTT-3.8.4-3]. The caller must enforce `session.subscriptions_max`.
 #[derive(Debug)]
 pub enum SubscriptionSet {
-    /// In no order.
+    /// An unordered list.
     Few(Vec<Subscription>),
-    /// By filter, with options and identifier. It is a list again once it is empty.
+    /// A map from filter to options and identifier. It becomes a list again once it is empty.
     Many(Box<BTreeMap<SubscriptionFilter, (SubscribeOptions, u32)>>),
 }
 
 impl SubscriptionSet {
-    /// How many there are.
+    /// Returns the number of subscriptions.
     pub fn len(&self) -> usize {
         match self {
             SubscriptionSet::Few(list) => list.len(),
@@ -30,12 +29,12 @@ impl SubscriptionSet {
         }
     }
 
-    /// Whether there are none.
+    /// Tells whether there are no subscriptions.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Each filter, with what was granted.
+    /// Returns each filter with its granted options.
     pub fn iter(&self) -> impl Iterator<Item = (&SubscriptionFilter, SubscribeOptions)> {
         let (list, tree) = match self {
             SubscriptionSet::Few(list) => (&list[..], None),
@@ -46,7 +45,7 @@ impl SubscriptionSet {
         list.chain(tree.map(|(filter, (options, _))| (filter, *options)))
     }
 
-    /// Whether there is one with this filter.
+    /// Tells whether a subscription has this filter.
     pub fn contains(&self, filter: &SubscriptionFilter) -> bool {
         match self {
             SubscriptionSet::Few(list) => list.iter().any(|known| known.filter == *filter),
@@ -54,7 +53,7 @@ impl SubscriptionSet {
         }
     }
 
-    /// Adds one, or replaces that with the same filter. Says whether there was one.
+    /// Adds a subscription. Returns whether it replaced a subscription with the same filter.
     pub fn insert(&mut self, subscription: Subscription) -> bool {
         match self {
             SubscriptionSet::Few(list) => {
@@ -80,7 +79,7 @@ impl SubscriptionSet {
         }
     }
 
-    /// Removes that with this filter. Says whether there was one.
+    /// Removes the subscription with this filter. Returns whether it existed.
     pub fn remove(&mut self, filter: &SubscriptionFilter) -> bool {
         match self {
             SubscriptionSet::Few(list) => {
@@ -98,7 +97,7 @@ impl SubscriptionSet {
         }
     }
 
-    /// The filters of all.
+    /// Returns the filters of all subscriptions.
     pub fn into_filters(self) -> Vec<SubscriptionFilter> {
         match self {
             SubscriptionSet::Few(list) => list.into_iter().map(|one| one.filter).collect(),

@@ -1,4 +1,4 @@
-//! Which retained messages go out by replay, and which live: the output sends none twice.
+//! Keeps the output from sending a retained message twice, once by replay and once live.
 
 use flotte_mqtt::session::Delivery;
 
@@ -6,12 +6,12 @@ use super::Output;
 use crate::session::meeting::{Form, Replayed};
 
 impl Output {
-    /// A subscription is about to be made whose retained messages are to be replayed. Returns since when, for that replay.
+    /// Call before adding a subscription that needs a replay. Returns the `since` mark for that replay.
     pub fn expect_replay(&mut self) -> u64 {
         self.meeting.get_or_insert_default().begin()
     }
 
-    /// All replays are over. Says whether something was replayed that may still come live.
+    /// Call when all replays have finished. Returns whether a replayed message may still arrive live.
     pub fn replays_done(&mut self) -> bool {
         self.meeting.as_mut().is_some_and(|meeting| {
             meeting.end();
@@ -19,25 +19,25 @@ impl Output {
         })
     }
 
-    /// And nothing of them comes live any more.
+    /// Frees the deduplication state once no replayed message can arrive live.
     pub fn forget_replays(&mut self) {
         self.meeting = None;
     }
 
-    /// A message retained at this meta index comes live. False = the client has it, or a later one, by replay.
+    /// Records a live message retained at this meta index. Returns `false` if it, or a newer message, was already replayed.
     pub fn comes_live(&mut self, retain_index: u64, topic: &str, form: Option<Form>) -> bool {
         let meeting = self.meeting.as_mut();
         meeting.is_none_or(|meeting| meeting.comes_live(retain_index, topic, form))
     }
 
-    /// Whether a later message of its topic came live since the replay of one that was retained at this index was asked for.
+    /// Tells whether a message of this topic that is newer than `index` arrived live after `since`.
     pub fn is_outdated(&self, index: u64, topic: &str, since: u64) -> bool {
         let meeting = self.meeting.as_ref();
         meeting.is_some_and(|meeting| meeting.came_live(index + 1, topic, since))
     }
 
-    /// Whether one message of a replay is to be put in: neither it nor a later one of its topic came live since that was asked for. Live
-    /// copies of it are dropped from now on.
+    /// Tells whether to queue a replayed message: neither it nor a newer message of its topic arrived live after `since`. If so,
+    /// live copies of the message are dropped from now on.
     pub fn is_to_be_replayed(
         &mut self,
         replayed: &Replayed,

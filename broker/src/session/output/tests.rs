@@ -1,5 +1,4 @@
-//! A client that takes nothing of a large payload, and one that takes a little of it now and then; and what is not written
-//! for want of a lease.
+//! Tests for clients that read a large payload slowly or not at all, and for output that is withheld without a lease.
 
 #![allow(clippy::unwrap_used)]
 
@@ -16,7 +15,7 @@ use flotte_mqtt::{ClientId, QoS};
 use super::*;
 use crate::transport::{Accepted, Stream};
 
-/// A minute, as the documents say.
+/// The documented stall timeout.
 const LIMIT_MS: u64 = 60_000;
 
 struct Bench {
@@ -84,7 +83,7 @@ impl Bench {
         self.output.enqueue(delivery, 0);
     }
 
-    /// What the client reads now.
+    /// Returns all bytes that the client can read now.
     fn read(&mut self) -> Vec<u8> {
         let (mut all, mut buffer) = (Vec::new(), [0; 1 << 10]);
         while let Ok(read @ 1..) = self.client.read(&mut buffer) {
@@ -93,7 +92,7 @@ impl Bench {
         all
     }
 
-    /// The client reads what there is, and the connection's task writes on as long as it has turns.
+    /// The client reads all available bytes, then the output resumes writing.
     async fn client_reads(&mut self) -> usize {
         let (mut bytes, mut buffer) = (0, vec![0; 64 << 10]);
         while let Ok(read @ 1..) = self.client.read(&mut buffer) {
@@ -114,7 +113,7 @@ async fn a_client_that_takes_nothing_of_a_large_payload_has_a_minute() {
     bench.deliver(vec![7; 4 << 20]);
     let has_to_go = 1_000 + LIMIT_MS;
     assert_eq!(bench.output.stalled_at(1_000), Some(has_to_go));
-    // Whatever else is sent to it, and however often one looks.
+    // Neither other packets nor repeated checks move the deadline.
     let answer = Packet::PingResp;
     for now_ms in [5_000, 30_000, has_to_go, has_to_go + 1] {
         bench.output.send(&answer).unwrap();
@@ -167,7 +166,7 @@ async fn last_words_do_not_wait_for_what_was_withheld() {
     );
     bench.output.flush(0, false);
     assert!(bench.output.takes_last_words());
-    // Of this something is written: a packet is complete or the last.
+    // The next packet is only partly written, so no DISCONNECT can follow it.
     assert!(bench.output.writable(0, true));
     bench.deliver(vec![7; 4 << 20]);
     bench.output.flush(0, false);
