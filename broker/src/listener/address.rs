@@ -1,5 +1,5 @@
-//! The addresses of a configuration on this machine: names are resolved, and what is not there yet is waited for. At boot,
-//! services start before the network has all its addresses.
+//! Resolves the configured bind addresses and waits until this machine has them. At boot, services can start before the network
+//! has all its addresses.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -14,15 +14,15 @@ use crate::config::{Address, Config};
 
 /// How long an address may take to appear.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How often it is looked for.
+/// The pause between checks for a missing address.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Where the ports of a node are to be opened.
+/// The resolved bind addresses of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Addresses {
     pub cluster: SocketAddr,
     pub admin: SocketAddr,
-    /// Of each listener; none for a unix socket.
+    /// The address of each listener, or `None` for a Unix socket.
     pub listeners: Vec<Option<SocketAddr>>,
 }
 
@@ -36,7 +36,7 @@ pub struct Missing {
 }
 
 impl Addresses {
-    /// Finds them all; waits for what is not there yet.
+    /// Resolves all addresses, and waits for those that do not exist yet.
     pub async fn find(config: &Config) -> Result<Addresses, Missing> {
         let until = Instant::now() + PATIENCE;
         let mut listeners = Vec::with_capacity(config.listeners.len());
@@ -54,7 +54,7 @@ impl Addresses {
         })
     }
 
-    /// Takes the port of one of them.
+    /// Reserves the port of one of these addresses.
     pub fn take(&self, address: SocketAddr) -> io::Result<Port> {
         let family = match self.has_ipv4_beside(address.port()) {
             true => Family::Alone,
@@ -63,7 +63,7 @@ impl Addresses {
         Port::take(address, family)
     }
 
-    /// Whether an address of IPv4 has the same port: then one of IPv6 is for IPv6 alone.
+    /// Tells whether an IPv4 address uses this port. An IPv6 socket on the same port must then be IPv6-only.
     fn has_ipv4_beside(&self, port: u16) -> bool {
         let listeners = self.listeners.iter().flatten();
         let mut all = listeners.chain([&self.cluster, &self.admin]);
@@ -106,7 +106,7 @@ async fn look_for(address: &Address, until: Instant) -> io::Result<SocketAddr> {
             let found = timeout_at(until, found)
                 .await
                 .map_err(|_| io::ErrorKind::TimedOut)??;
-            // Most clients that know a name of both kinds fall back to IPv4, and some know nothing else.
+            // Prefer IPv4: most dual-stack clients fall back to it, and some clients support nothing else.
             let first = found.min_by_key(SocketAddr::is_ipv6);
             first.ok_or(io::ErrorKind::AddrNotAvailable)?
         }
@@ -115,7 +115,7 @@ async fn look_for(address: &Address, until: Instant) -> io::Result<SocketAddr> {
     any_port.set_port(0);
     match UdpSocket::bind(any_port) {
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => Err(error),
-        // Whatever else is wrong will be said when the port itself is bound.
+        // Any other error is reported when the real port is bound.
         _ => Ok(found),
     }
 }
@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(found.listeners, [None]);
     }
 
-    /// TEST-NET-1 (RFC 5737): nobody has it.
+    /// Uses TEST-NET-1 (RFC 5737), which is assigned to no machine.
     #[tokio::test(start_paused = true)]
     async fn an_address_that_never_comes_is_waited_for_and_named() {
         let begin = Instant::now();

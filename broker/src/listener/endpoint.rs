@@ -1,4 +1,4 @@
-//! Where clients reach the listeners of this node, as it tells the other nodes: they send theirs here when they drain.
+//! The listener addresses that this node advertises to other nodes. A draining node refers its clients to them.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,7 +8,7 @@ use super::Listener;
 use crate::config::listener::{self, Bind, Protocol};
 use crate::config::{Config, HostPort};
 
-/// Of all listeners that others reach. `cluster` is where the cluster port is.
+/// Returns the endpoints of all reachable listeners. `cluster` is the address of the cluster port.
 pub fn endpoints(config: &Config, cluster: SocketAddr, listeners: &[Listener]) -> Vec<Endpoint> {
     let node = config.cluster.advertised(cluster);
     let all = listeners.iter().filter_map(|listener| {
@@ -23,7 +23,7 @@ pub fn endpoints(config: &Config, cluster: SocketAddr, listeners: &[Listener]) -
     all.collect()
 }
 
-/// host:port of a listener that is bound to an address, on a node that others reach as `node`.
+/// Returns the `host:port` at which clients reach a listener. `node` is the node's advertised cluster address.
 fn reached_at(config: &listener::Config, bound: &Bind, node: &HostPort) -> Option<String> {
     if config.protocol == Protocol::Unix {
         return None;
@@ -40,7 +40,7 @@ fn reached_at(config: &listener::Config, bound: &Bind, node: &HostPort) -> Optio
             None => Some(format!("{}:{}", node.host(), bound.port())),
         };
     }
-    // Only clients of one machine reach it: they are referred to it where all nodes are on that.
+    // Only local clients reach a loopback address, so advertise it only if the whole cluster runs on this machine.
     let is_here = |host: &str| {
         let ip = host.parse::<IpAddr>();
         ip.map_or(host == "localhost", |ip| ip.is_loopback())

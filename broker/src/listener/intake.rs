@@ -1,5 +1,5 @@
-//! What becomes of an accepted socket: its client is taken, or hears why not, or is closed without a word. Where there are as many open
-//! files as there may be, the log says so once for each spell.
+//! Decides whether an accepted socket is admitted, rejected with a reason, or closed silently. A shortage of file descriptors is
+//! logged once, when it begins.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use crate::admission::Refusal;
 use crate::connection::{Accepted, Counted, ListenerInfo, Shared};
 use crate::transport;
 
-/// The clients of one listener.
+/// Admission control for one listener.
 pub(super) struct Intake {
     shared: Arc<Shared>,
     info: Arc<ListenerInfo>,
@@ -25,13 +25,13 @@ impl Intake {
         Self { shared, info }
     }
 
-    /// None = it is closed.
+    /// Prepares a socket for a worker. Returns `None` if the socket was closed.
     pub(super) fn take(&self, stream: transport::Accepted, peer: SocketAddr) -> Option<Accepted> {
         let admission = Arc::clone(&self.shared.admission);
         let (stream, refusal) = match admission.descriptors.set_apart(stream) {
             Ok(stream) => (stream, self.refusal()),
             Err(stream) => {
-                // For the next one.
+                // Free a descriptor for the next client.
                 admission.arrivals.make_room();
                 (stream, Some(Refusal::Files))
             }
@@ -65,7 +65,7 @@ impl Intake {
         })
     }
 
-    /// No more clients fit, or nearly none. With an error where not even a socket could be accepted.
+    /// Logs that few or no more clients fit, once per shortage. `error` is set if `accept` itself failed.
     pub(super) fn is_short(&self, error: Option<&io::Error>) {
         if !self.shared.admission.shortage.begins() {
             return;
@@ -83,7 +83,7 @@ impl Intake {
         );
     }
 
-    /// Why no more is taken here.
+    /// Returns the reason to reject a new client, if a limit is reached.
     fn refusal(&self) -> Option<Refusal> {
         let info = &self.info;
         let max = info.config.max_connections.map(|max| max as usize);

@@ -28,14 +28,14 @@ use crate::transport::{self, Layering};
 use crate::unix_socket::SocketFile;
 use intake::Intake;
 
-/// Sockets that the kernel holds for us.
+/// How many connections the kernel queues until they are accepted.
 const BACKLOG: i32 = 4_096;
-/// Of a unix socket: user and group may connect.
+/// The file mode of a Unix socket: user and group may connect.
 const SOCKET_MODE: u32 = 0o660;
-/// While no more sockets can be accepted, such as with no file descriptors left.
+/// The retry delay while no socket can be accepted, for example when no file descriptor is left.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How often the log says that certificates or revocation lists are over.
+/// How often expired certificates and revocation lists are logged.
 const TELL_ENDS_EVERY: Duration = Duration::from_secs(3_600);
 
 /// Why a listener does not start.
@@ -46,14 +46,14 @@ pub struct ListenError {
     source: io::Error,
 }
 
-/// A listening address that is bound: nobody else has it.
+/// A listener whose address is bound, so no other process can take it.
 #[derive(Debug)]
 pub struct Listener {
     socket: Bound,
     info: Arc<ListenerInfo>,
-    /// The real one, also where any free port was asked for.
+    /// The bound address, with the actual port if port 0 was configured.
     bind: Bind,
-    /// Goes with the listener.
+    /// The file of a Unix socket. It is removed when the listener is dropped.
     file: Option<SocketFile>,
 }
 
@@ -64,8 +64,8 @@ enum Bound {
 }
 
 impl Listener {
-    /// Binds an address, which was found among `addresses`. It does not listen yet: clients are refused until the node serves. Those of
-    /// a unix socket wait for that.
+    /// Binds `address`, which is one of `addresses`. Until the node serves, TCP connections are refused and clients of a Unix
+    /// socket wait.
     pub fn bind(
         config: &config::listener::Config,
         layering: Layering,
@@ -113,12 +113,12 @@ impl Listener {
         self.info.config.name.to_string()
     }
 
-    /// What its connections know of it.
+    /// The state that the listener shares with its connections.
     pub fn info(&self) -> &Arc<ListenerInfo> {
         &self.info
     }
 
-    /// Listens; from now on the kernel takes clients.
+    /// Starts listening. From now on the kernel accepts connections.
     pub fn listen(&mut self) -> io::Result<()> {
         match &mut self.socket {
             Bound::Tcp(port) => port.open(BACKLOG),
@@ -164,20 +164,19 @@ impl Listener {
     }
 }
 
-/// The listeners of a node, for what concerns them all.
+/// All listeners of a node.
 #[derive(Debug, Default)]
 pub struct Listeners(Vec<Arc<ListenerInfo>>);
 
 impl Listeners {
-    /// Those that were bound.
+    /// Collects the bound listeners.
     pub fn new(listeners: &[Listener]) -> Listeners {
         let infos = listeners.iter().map(|listener| Arc::clone(listener.info()));
         Listeners(infos.collect())
     }
 
-    /// Reads certificates, keys, authorities and revocation lists again; blocks. New connections use them.
-    /// All is read before anything changes: on an error, which names key and file, all stays as it was. Returns what is to be
-    /// said of the new ones.
+    /// Reloads certificates, keys, CAs and revocation lists for new connections. This call blocks. All files are read first, so
+    /// an error changes nothing. The error names the config key and the file. Returns warnings about the new files.
     pub fn reload(&self) -> Result<Vec<String>, String> {
         let (mut loaded, mut errors) = (Vec::new(), Vec::new());
         for tls in self.0.iter().filter_map(|info| info.layering.tls()) {
@@ -198,7 +197,7 @@ impl Listeners {
         Ok(doubts)
     }
 
-    /// Says now and then which certificates and revocation lists are over.
+    /// Periodically logs the certificates and revocation lists that have expired.
     pub async fn tell_ends(&self) {
         let all = || self.0.iter().filter_map(|info| info.layering.tls());
         while all().next().is_some() {
@@ -223,7 +222,7 @@ impl Acceptor {
     }
 
     async fn accept(&self) -> io::Result<(transport::Accepted, SocketAddr)> {
-        // Clients wait in the system's queue meanwhile: refused in words they would hold descriptors, too.
+        // The node itself needs a descriptor. Leave clients in the backlog, because rejecting them takes descriptors too.
         while are_awaited() {
             tokio::time::sleep(PAUSE).await;
         }
@@ -234,7 +233,7 @@ impl Acceptor {
             }
             Acceptor::Unix(listener) => {
                 let (stream, _) = listener.accept().await?;
-                // It is on this machine.
+                // The peer of a Unix socket is on this machine.
                 let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
                 Ok((transport::Accepted::Unix(stream.into_std()?), peer))
             }
@@ -242,7 +241,7 @@ impl Acceptor {
     }
 }
 
-/// Whether this process or machine has no room for one more socket, which a pause may change.
+/// Tells whether the process or machine lacks the resources for another socket. A later retry may succeed.
 fn is_shortage(error: &io::Error) -> bool {
     let shortages = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
     Errno::from_io_error(error).is_some_and(|errno| shortages.contains(&errno))

@@ -1,20 +1,20 @@
-//! A TCP port that is taken before the node joins its cluster, and opened only when it serves.
+//! A TCP port that is reserved before the node joins its cluster, and opened only when the node serves.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Whom an address of IPv6 is for.
+/// The IP versions that an IPv6 socket accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Family {
-    /// `[::]` takes clients of IPv4, too.
+    /// `[::]` also accepts IPv4 clients.
     Both,
-    /// Another socket has the port for IPv4.
+    /// IPv6 only, because another socket has the port for IPv4.
     Alone,
 }
 
-/// A port of ours that nobody can connect to yet.
+/// A reserved port that accepts no connections until it is opened.
 #[derive(Debug)]
 pub struct Port {
     socket: Socket,
@@ -23,7 +23,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// Takes a port: clients are refused, and so is any other process that wants it.
+    /// Reserves a port. Connections are refused, and no other process can bind it.
     pub fn take(address: SocketAddr, family: Family) -> io::Result<Port> {
         let socket = bind(address, family)?;
         if address.port() != 0 {
@@ -37,17 +37,17 @@ impl Port {
         })
     }
 
-    /// The real address, also where any free port was asked for.
+    /// The bound address, with the actual port if port 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Opens it: from now on the kernel takes clients, as many as `backlog` at once.
+    /// Starts listening. The kernel queues up to `backlog` connections.
     pub fn open(&mut self, backlog: i32) -> io::Result<()> {
-        // As connections of the last process may be in TIME_WAIT.
+        // Connections of the previous process may still be in TIME_WAIT.
         self.socket.set_reuse_address(true)?;
         match self.socket.listen(backlog) {
-            // Kernels other than Linux need not take a socket that has listened before.
+            // Kernels other than Linux may reject `listen` on a socket that has listened before.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 self.socket = bind(self.address, self.family)?;
                 self.socket.listen(backlog)
@@ -74,8 +74,8 @@ fn bind(address: SocketAddr, family: Family) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// With SO_REUSEADDR, which a restart needs, two processes can bind one port, and only the second one that listens fails. So it
-/// listens for a moment, which fails where somebody does, and then has the port for itself.
+/// Makes the bind exclusive. A restart needs SO_REUSEADDR, but with it two processes can bind one port, and only the second
+/// `listen` fails. So listen briefly to detect another listener, then clear the option.
 fn hold(socket: &Socket) -> io::Result<()> {
     socket.listen(1)?;
     socket.shutdown(Shutdown::Both)?;
@@ -121,7 +121,7 @@ mod tests {
             let mut port = Port::take(address, Family::Both).unwrap();
             port.open(8).unwrap();
             let mut client = TcpStream::connect(address).unwrap();
-            // Whoever closes first keeps the port in TIME_WAIT.
+            // The side that closes first keeps the port in TIME_WAIT.
             let socket = port.into_socket();
             socket.set_nonblocking(false).unwrap();
             drop(socket.accept().unwrap());
@@ -135,7 +135,7 @@ mod tests {
         let ipv6 = SocketAddr::new("::".parse().unwrap(), ipv4.port());
         let mut first = Port::take(ipv4, Family::Both).unwrap();
         let Ok(mut second) = Port::take(ipv6, Family::Alone) else {
-            // A machine without IPv6 has nothing to show here.
+            // Skip the test on a machine without IPv6.
             assert!(TcpListener::bind("[::1]:0").is_err());
             return;
         };
