@@ -14,7 +14,7 @@ pub mod raft_request {
         Append(super::AppendRequest),
         #[prost(message, tag = "3")]
         Vote(super::VoteRequest),
-        /// As `vote`, but nobody changes its term for it.
+        /// Like `vote`, but no node changes its term.
         #[prost(message, tag = "4")]
         PreVote(super::VoteRequest),
         #[prost(message, tag = "5")]
@@ -42,12 +42,12 @@ pub mod raft_response {
         Snapshot(super::SnapshotResponse),
         #[prost(message, tag = "5")]
         Transfer(super::TransferResponse),
-        /// The group could not handle the request now: not here, stopping, or too much under way.
+        /// The group cannot handle the request now: it is not on this node, is stopping, or has too many requests in flight.
         #[prost(string, tag = "6")]
         Failed(::prost::alloc::string::String),
     }
 }
-/// Who leads, or wants to lead, a term. `committed`: a quorum has granted it.
+/// The leader or candidate of a term. `committed`: a quorum has granted the vote.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftVote {
     #[prost(uint64, tag = "1")]
@@ -64,8 +64,8 @@ pub struct LogId {
     #[prost(uint64, tag = "2")]
     pub index: u64,
 }
-/// The vote of a replica as it is kept on disk. `seen`: the last entry that was there when its log was removed, as the group had
-/// moved away; older versions know only the other fields.
+/// A replica's vote as stored on disk. `seen` is the last entry of a log that was removed because the group moved to other nodes.
+/// Older versions do not know `seen`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoredVote {
     #[prost(uint64, tag = "1")]
@@ -81,7 +81,7 @@ pub struct StoredVote {
 pub struct AppendRequest {
     #[prost(message, optional, tag = "1")]
     pub vote: ::core::option::Option<RaftVote>,
-    /// The entry before the first one; absent = the beginning of the log.
+    /// The entry just before `entries`; absent = the beginning of the log.
     #[prost(message, optional, tag = "2")]
     pub previous: ::core::option::Option<LogId>,
     #[prost(message, repeated, tag = "3")]
@@ -107,7 +107,7 @@ pub mod append_response {
         HigherVote(super::RaftVote),
     }
 }
-/// The log agrees with the leader's up to here; absent = nothing yet.
+/// The log matches the leader's log up to `last`; absent = no entry matches yet.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Matching {
     #[prost(message, optional, tag = "1")]
@@ -120,7 +120,7 @@ pub struct LogEntry {
     #[prost(message, optional, tag = "2")]
     pub payload: ::core::option::Option<LogPayload>,
 }
-/// What a journal record holds: index and term stand beside it.
+/// The content of a journal record. Index and term are stored separately.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LogPayload {
     #[prost(oneof = "log_payload::Payload", tags = "1, 2, 3")]
@@ -130,7 +130,7 @@ pub struct LogPayload {
 pub mod log_payload {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Payload {
-        /// What a new leader begins with.
+        /// The first entry of a new leader.
         #[prost(message, tag = "1")]
         Blank(super::Blank),
         #[prost(bytes, tag = "2")]
@@ -143,7 +143,7 @@ pub mod log_payload {
 pub struct Blank {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RaftMembership {
-    /// Two of them while voters change.
+    /// Holds two sets while the voters change (joint consensus).
     #[prost(message, repeated, tag = "1")]
     pub voters: ::prost::alloc::vec::Vec<VoterSet>,
     #[prost(message, repeated, tag = "2")]
@@ -181,7 +181,7 @@ pub struct VoteResponse {
     #[prost(message, optional, tag = "3")]
     pub last: ::core::option::Option<LogId>,
 }
-/// The head of a snapshot file.
+/// The header of a snapshot file.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotMeta {
     #[prost(uint32, tag = "1")]
@@ -193,12 +193,12 @@ pub struct SnapshotMeta {
     #[prost(message, optional, tag = "4")]
     pub membership: ::core::option::Option<RaftMembership>,
 }
-/// A piece of a snapshot file as it is on the leader's disk.
+/// A chunk of the snapshot file on the leader's disk.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotChunk {
     #[prost(message, optional, tag = "1")]
     pub vote: ::core::option::Option<RaftVote>,
-    /// The last entry the snapshot covers: names the transfer, together with the size.
+    /// The last entry that the snapshot covers. Together with `size`, it identifies the transfer.
     #[prost(message, optional, tag = "2")]
     pub last: ::core::option::Option<LogId>,
     #[prost(uint64, tag = "3")]
@@ -212,7 +212,7 @@ pub struct SnapshotChunk {
 pub struct SnapshotResponse {
     #[prost(message, optional, tag = "1")]
     pub vote: ::core::option::Option<RaftVote>,
-    /// Where the next piece has to begin; the size once the snapshot is installed.
+    /// The offset of the next expected chunk. Equals the size once the snapshot is installed.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
 }
@@ -227,25 +227,25 @@ pub struct TransferRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferResponse {
-    /// Why the new leader did not take over; empty = it did.
+    /// Why the new leader did not take over; empty = success.
     #[prost(string, tag = "1")]
     pub rejected: ::prost::alloc::string::String,
 }
-/// One Raft entry of a group: the batches of several proposers, under one time.
+/// One Raft entry of a group: the batches of several proposers, with one timestamp.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupEntry {
     /// State time, ms since the epoch, by the leader's clocks; apply never lets it run backwards.
-    /// An entry without batches only moves it on.
+    /// An entry without batches only advances the time.
     #[prost(uint64, tag = "1")]
     pub time_ms: u64,
     #[prost(message, repeated, tag = "2")]
     pub batches: ::prost::alloc::vec::Vec<Batch>,
-    /// That of the cluster as the leader knew it: a replica that knows less stops here, and what no version knows at this level is
-    /// void for all. 0 = of a version that did not say it, and knew no more than level 3.
+    /// The cluster's feature level as known to the leader. A replica with a lower level stops here. A command that does not exist at
+    /// this level is void on all replicas. 0 = written by a version without this field, which supported at most level 3.
     #[prost(uint32, tag = "3")]
     pub feature_level: u32,
 }
-/// What one node proposes to one group, in order.
+/// The commands that one node proposes to one group, in order.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Batch {
     #[prost(uint64, tag = "1")]
@@ -258,8 +258,8 @@ pub struct Batch {
     /// MetaCommand for group 0, SessionCommand for the others.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub commands: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// Messages have a line of their own to each session group, with sequences of its own: so nothing else waits behind them. From
-    /// feature level 4 on.
+    /// The batch is from the message proposer. Each session group has a separate proposer for messages, with its own sequences, so
+    /// that other commands do not wait behind messages. From feature level 4 on.
     #[prost(bool, tag = "5")]
     pub messages: bool,
 }
@@ -277,7 +277,7 @@ pub mod batch_reply {
     pub enum Result {
         #[prost(message, tag = "2")]
         Replies(super::Replies),
-        /// Nothing changed: the last sequence taken; resend from the next.
+        /// Nothing changed. This is the last accepted sequence; resend from the next sequence.
         #[prost(uint64, tag = "3")]
         Gap(u64),
         /// Nothing changed: the node is Down or a newer incarnation is current.
@@ -286,7 +286,7 @@ pub mod batch_reply {
         /// Nothing changed: why the node may not propose for now (not a member, a version that is too old).
         #[prost(string, tag = "5")]
         Refused(::prost::alloc::string::String),
-        /// The same, and it never may again: its id was removed, or its disk is an older copy.
+        /// Like `refused`, but permanent: the node's id was removed, or its disk is an older copy.
         #[prost(string, tag = "6")]
         Banned(::prost::alloc::string::String),
     }
@@ -316,34 +316,34 @@ pub struct Member {
     /// Meta index of the last Up or Down.
     #[prost(uint64, tag = "6")]
     pub since_index: u64,
-    /// State time of it.
+    /// State time of the last Up or Down.
     #[prost(uint64, tag = "7")]
     pub since_ms: u64,
-    /// It is to leave: its replicas go elsewhere, and it gets none.
+    /// The member is leaving: its replicas move to other nodes, and it gets no new replicas.
     #[prost(bool, tag = "8")]
     pub leaving: bool,
-    /// It is to go though it may still serve: the leader answers its renewals no more, and declares it Down.
+    /// The member is removed by force and may still be serving. The leader stops renewing its lease and declares it Down.
     #[prost(bool, tag = "9")]
     pub expelled: bool,
-    /// It went down for a link that was cut: it comes up again once it reaches every node that is Up.
+    /// The member was declared Down because of a cut link. It comes Up again once it reaches every node that is Up.
     #[prost(bool, tag = "10")]
     pub cut: bool,
-    /// It sends its clients away: nobody refers clients to it, and it leads nothing where others can.
+    /// The member is disconnecting its clients. No clients are redirected to it, and it leads no group that another node can lead.
     #[prost(bool, tag = "20")]
     pub draining: bool,
     /// Where its clients connect.
     #[prost(message, repeated, tag = "21")]
     pub endpoints: ::prost::alloc::vec::Vec<Endpoint>,
-    /// The highest feature level that it knows, as it said last; 0 counts as 1.
+    /// The highest feature level that the member supports, as last reported; 0 counts as 1.
     #[prost(uint32, tag = "22")]
     pub feature_level: u32,
-    /// As its last Up said.
+    /// From the member's last Up.
     #[prost(uint64, tag = "40")]
     pub process: u64,
     #[prost(uint32, tag = "41")]
     pub down_after_ms: u32,
 }
-/// A listener of a node, as its clients reach it.
+/// A listener of a node, with the address that clients use.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Endpoint {
     #[prost(string, tag = "1")]
@@ -426,43 +426,43 @@ pub struct Placement {
     pub group: u32,
     #[prost(uint64, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<u64>,
-    /// Its first members, each of which makes the group with exactly this list; empty = those in `members`.
+    /// The initial members. Each of them creates the group with exactly this list; empty = same as `members`.
     #[prost(uint64, repeated, tag = "3")]
     pub first: ::prost::alloc::vec::Vec<u64>,
-    /// The group itself has not followed yet.
+    /// The group has not changed to these members yet.
     #[prost(bool, tag = "4")]
     pub moving: bool,
 }
-/// Of the proposing node.
+/// Declares the proposing node Up.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Up {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub advertise: ::prost::alloc::string::String,
-    /// It was draining before, and goes on with it.
+    /// The node was already draining and continues to drain.
     #[prost(bool, tag = "20")]
     pub draining: bool,
     #[prost(message, repeated, tag = "21")]
     pub endpoints: ::prost::alloc::vec::Vec<Endpoint>,
     #[prost(uint32, tag = "22")]
     pub feature_level: u32,
-    /// Drawn at random by the process: of two with the same incarnation, one has an older copy of the other's disk.
+    /// Random id of the process. If two processes have the same incarnation, one runs on an older copy of the other's disk.
     #[prost(uint64, tag = "40")]
     pub process: u64,
-    /// Its own `cluster.node_down_after_ms`, by which its leases are counted; 0 = not said.
+    /// The node's own `cluster.node_down_after_ms`, which sets the length of its leases; 0 = not reported.
     #[prost(uint32, tag = "41")]
     pub down_after_ms: u32,
 }
-/// Of the proposing node, whether it sends its clients away. Up says it anew.
+/// Sets whether the proposing node is draining. The next Up overwrites this.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Draining {
     #[prost(bool, tag = "1")]
     pub draining: bool,
 }
-/// Decided by the leader of that term, and taken in no other: the leader of a later one may have answered the node since.
-/// Term 0: the node says so itself, as it leaves.
-/// `cut`: it and another node did not reach each other, though both reached the leader.
+/// Declares a node Down. Valid only in the deciding leader's `term`, because a later leader may have renewed the node's lease.
+/// Term 0: the node declares itself Down as it leaves.
+/// `cut`: this node and another node could not reach each other, although both reached the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Down {
     #[prost(uint64, tag = "1")]
@@ -474,36 +474,36 @@ pub struct Down {
     #[prost(bool, tag = "4")]
     pub cut: bool,
 }
-/// Node route of the proposing node, set or withdrawn.
+/// Sets or withdraws a route to the proposing node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetRoute {
     #[prost(bytes = "bytes", tag = "1")]
     pub filter: ::prost::bytes::Bytes,
     #[prost(bool, tag = "2")]
     pub present: bool,
-    /// Its subscribers get QoS 1 and 2 from the session groups that keep their sessions. From feature level 4 on.
+    /// The route is for QoS 0 only: the subscribers get QoS 1 and 2 from their session groups. From feature level 4 on.
     #[prost(bool, tag = "3")]
     pub qos0_only: bool,
 }
-/// Sessions that a session group keeps have subscribed to a filter, or none has any more. Taken only where it is newer than what is
-/// known. From feature level 4 on.
+/// Sets or withdraws the route to a session group whose durable sessions subscribe to a filter. Ignored if the known route is
+/// newer. From feature level 4 on.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetGroupRoute {
     #[prost(uint32, tag = "1")]
     pub group: u32,
     #[prost(bytes = "bytes", tag = "2")]
     pub filter: ::prost::bytes::Bytes,
-    /// Of a shared subscription, whose queue the group has: its name.
+    /// The share name, if the route is for the queue of a shared subscription in this group.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub share: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(enumeration = "Wants", tag = "4")]
     pub wants: i32,
-    /// Index of the group at which that changed.
+    /// The group's log index of this change.
     #[prost(uint64, tag = "5")]
     pub version: u64,
 }
-/// Live members of a shared subscription on the proposing node; 0 withdraws.
-/// `away`: none of the members is connected; they are durable sessions that wait for their clients.
+/// Sets the number of live members of a shared subscription on the proposing node; 0 withdraws the route.
+/// `away`: all members are durable sessions whose clients are offline.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetShare {
     #[prost(bytes = "bytes", tag = "1")]
@@ -519,50 +519,50 @@ pub struct SetShare {
 pub struct Retain {
     #[prost(message, optional, tag = "1")]
     pub message: ::core::option::Option<RetainedMessage>,
-    /// What is left of its life when it is proposed; unset = it stays. Apply makes it an end in state time.
+    /// The remaining lifetime when proposed; unset = never expires. Apply converts it to a deadline in state time.
     #[prost(uint64, optional, tag = "2")]
     pub expiry_ms: ::core::option::Option<u64>,
-    /// Of a will: it may be proposed again, and a repeat must not replace what was stored since.
+    /// Set for a will. A will may be proposed again, and the duplicate must not replace a newer retained message.
     #[prost(message, optional, tag = "3")]
     pub will: ::core::option::Option<WillKey>,
-    /// The limits of the proposing node, whose client adds to what is retained; 0 = none.
+    /// The limits for retained messages on the publisher's node; 0 = no limit.
     #[prost(uint64, tag = "4")]
     pub messages_max: u64,
     #[prost(uint64, tag = "5")]
     pub bytes_max: u64,
-    /// Where the limits refuse it, what was retained before goes nevertheless: its publisher is told of success.
+    /// If the limits reject the message, delete the previous retained message anyway, because the publisher sees success.
     #[prost(bool, tag = "6")]
     pub evict: bool,
-    /// The payload came in parts under this number, and that of the message is empty; 0 = it did not.
+    /// The payload was sent in parts with this number, and the payload in `message` is empty; 0 = not sent in parts.
     #[prost(uint64, tag = "30")]
     pub assembly: u64,
-    /// Of the publisher's connection; unset = any. From feature level 4 on.
+    /// The publisher's connection; unset = the epoch is not checked. From feature level 4 on.
     #[prost(message, optional, tag = "31")]
     pub origin: ::core::option::Option<Origin>,
 }
-/// The connection that a message comes from: what a client sent through a node that hangs must not come behind what it has sent since
-/// through another one.
+/// The connection that published a message. Messages delayed in a frozen node must not arrive after messages that the client sent
+/// later through another node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Origin {
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
-    /// Messages of its former connections may still be on their ways: from now on they are refused.
+    /// Messages from the client's previous connections may still be in flight. From now on they are rejected.
     #[prost(bool, tag = "2")]
     pub overtakes: bool,
 }
-/// A part of the payload of a retained message that is too large for one command. What has come so far belongs to the
-/// present start of the proposing node and ends with it; Retain makes it the payload of a message. The reply is that of Retain.
+/// A part of a retained payload that is too large for one command. Received parts are dropped when the incarnation of the
+/// proposing node ends. Retain turns them into the payload of a message. The reply is RetainReply.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetainPart {
-    /// Of the message, among those of this start of the node; never used again.
+    /// Identifies the message within the node's incarnation; never reused.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// Where in the payload it goes: all before it has come.
+    /// The offset in the payload. All earlier bytes must have arrived.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
     #[prost(bytes = "bytes", tag = "3")]
     pub data: ::prost::bytes::Bytes,
-    /// With the first part: what there is to be room for.
+    /// Set in the first part: the space to reserve.
     #[prost(message, optional, tag = "4")]
     pub begin: ::core::option::Option<RetainBegin>,
 }
@@ -572,7 +572,7 @@ pub struct RetainBegin {
     pub topic: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub payload_bytes: u64,
-    /// Of topic, properties and payload.
+    /// The total size of topic, properties and payload.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
     /// As in Retain.
@@ -589,7 +589,7 @@ pub struct RetainedMessage {
     pub qos: u32,
     #[prost(bytes = "bytes", tag = "3")]
     pub properties: ::prost::bytes::Bytes,
-    /// Empty deletes.
+    /// An empty payload deletes the retained message.
     #[prost(bytes = "bytes", tag = "4")]
     pub payload: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "5")]
@@ -598,7 +598,7 @@ pub struct RetainedMessage {
     #[prost(uint64, tag = "6")]
     pub expires_at_ms: u64,
 }
-/// A will in the outbox of a session group; what is below the floor is done.
+/// Identifies a will in the outbox of a session group. All keys below `floor` are done.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WillKey {
     #[prost(uint32, tag = "1")]
@@ -608,8 +608,8 @@ pub struct WillKey {
     #[prost(uint64, tag = "3")]
     pub floor: u64,
 }
-/// A node that is not a member yet becomes one (Down until its Up). A member of the same name under another id is
-/// replaced: its id is refused for ever.
+/// Adds a node as a member; it is Down until its Up. A member with the same name and another id is replaced, and the old id is
+/// banned permanently.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Join {
     #[prost(uint64, tag = "1")]
@@ -621,7 +621,7 @@ pub struct Join {
     #[prost(uint32, tag = "4")]
     pub feature_level: u32,
 }
-/// A member is to leave, or stays after all. `expel`: whether it wants or not.
+/// Marks a member as leaving; `stays` cancels this. `expel`: remove the member by force.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Leaving {
     #[prost(uint64, tag = "1")]
@@ -631,13 +631,13 @@ pub struct Leaving {
     #[prost(bool, tag = "3")]
     pub expel: bool,
 }
-/// A member is no more, and its id is refused for ever. Refused while it is Up, unless it says so itself.
+/// Removes a member and bans its id permanently. Rejected while the member is Up, unless it proposes this itself.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Forget {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
 }
-/// One replica of a session group goes, comes or is replaced. Void where the members are not `from` any more, or still move.
+/// Adds, removes or replaces one replica of a session group. Ignored if the members differ from `from` or a move is pending.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Place {
     #[prost(uint32, tag = "1")]
@@ -647,7 +647,7 @@ pub struct Place {
     #[prost(uint64, repeated, tag = "3")]
     pub members: ::prost::alloc::vec::Vec<u64>,
 }
-/// The members of a session group are now those that they should be.
+/// The members of a session group now match its placement.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Settled {
     #[prost(uint32, tag = "1")]
@@ -683,7 +683,7 @@ pub mod retain_reply {
         Stored = 0,
         Deleted = 1,
         Quota = 2,
-        /// Nothing changed: its publisher has sent more since through another connection.
+        /// Nothing changed: the publisher has since sent messages on a newer connection.
         Overtaken = 3,
     }
     impl Result {
@@ -739,12 +739,12 @@ pub mod meta_record {
         Fence(super::FenceRecord),
         #[prost(message, tag = "30")]
         Assembly(super::AssemblyRecord),
-        /// Belongs to the Retained or Assembly before it.
+        /// A payload part of the preceding RetainedRecord or AssemblyRecord.
         #[prost(bytes, tag = "31")]
         PayloadPart(::prost::bytes::Bytes),
     }
 }
-/// A payload that has not come whole yet. The `held_bytes` that have follow as parts.
+/// An incomplete payload. The `held_bytes` received so far follow as parts.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AssemblyRecord {
     #[prost(uint64, tag = "1")]
@@ -863,7 +863,7 @@ pub struct RetainedRecord {
     pub index: u64,
     #[prost(uint64, tag = "3")]
     pub time_ms: u64,
-    /// Of a payload that follows as parts; 0 = it is in the message.
+    /// The size of a payload that follows as parts; 0 = the payload is in `message`.
     #[prost(uint64, tag = "30")]
     pub payload_bytes: u64,
 }
@@ -936,16 +936,16 @@ pub struct Will {
     pub payload: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "6")]
     pub delay_s: u32,
-    /// Whom rules judge when the will is published; unset = it was judged at its CONNECT alone. From feature level 3 on.
+    /// The identity to authorise when the will is published; unset = authorised only at CONNECT. From feature level 3 on.
     #[prost(message, optional, tag = "7")]
     pub author: ::core::option::Option<WillAuthor>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WillAuthor {
-    /// Proven; unset = the client has none.
+    /// The authenticated user name; unset = the client has no user.
     #[prost(string, optional, tag = "1")]
     pub user: ::core::option::Option<::prost::alloc::string::String>,
-    /// 4 or 16 bytes; empty = it has none.
+    /// The IP address, 4 or 16 bytes; empty = the client has no IP address.
     #[prost(bytes = "bytes", tag = "2")]
     pub address: ::prost::bytes::Bytes,
 }
@@ -956,38 +956,38 @@ pub struct Open {
     pub client: ::prost::bytes::Bytes,
     #[prost(bool, tag = "2")]
     pub clean: bool,
-    /// 0 = ends with the connection; 0xFFFFFFFF = never.
+    /// The session expiry. 0 = ends with the connection; 0xFFFFFFFF = never expires.
     #[prost(uint32, tag = "3")]
     pub expiry_s: u32,
     #[prost(message, optional, tag = "4")]
     pub will: ::core::option::Option<Will>,
-    /// Meta index of the Up of the owner: a leader judges the incarnation only once it has applied it.
+    /// Meta index of the owner's Up. A leader must have applied this index before it decides that the incarnation is gone.
     #[prost(uint64, tag = "5")]
     pub up_index: u64,
-    /// The last epoch of the group that the proposing node had seen when the CONNECT arrived: what another node opened later is newer
-    /// than this CONNECT, and is not displaced by it. 0 = it had seen nothing.
+    /// The group's last epoch that the proposing node had seen when the CONNECT arrived; 0 = none. A connection that another node
+    /// opened later is newer than this CONNECT and is not taken over.
     #[prost(uint64, tag = "6")]
     pub displaces: u64,
-    /// The proposing node publishes the wills of the client's former connections, before anything that the new one publishes. From
+    /// The proposing node publishes the wills of the client's previous connections before any message of the new connection. From
     /// feature level 2 on.
     #[prost(bool, tag = "7")]
     pub wills_first: bool,
-    /// Whose the client is from now on, by a proven name; unset = nobody's. From feature level 3 on.
+    /// The authenticated user who owns the client from now on; unset = no user. From feature level 3 on.
     #[prost(string, optional, tag = "8")]
     pub user: ::core::option::Option<::prost::alloc::string::String>,
-    /// Nobody takes over the client of another user: while that is connected nothing changes, and a session that waits for it ends.
-    /// From feature level 3 on.
+    /// Forbids taking over the client of another user. If that client is connected, nothing changes. If it is offline, its session
+    /// ends. From feature level 3 on.
     #[prost(bool, tag = "9")]
     pub owned: bool,
-    /// What the group may keep: refused is what adds more. Unset = anything. From feature level 3 on.
+    /// The group's quota. An Open that adds usage beyond it is rejected. Unset = no limit. From feature level 3 on.
     #[prost(message, optional, tag = "10")]
     pub limits: ::core::option::Option<Limits>,
-    /// The group keeps the session, where that outlives its connection: its subscriptions and what waits for the client. Unset = the home
-    /// does. From feature level 4 on.
+    /// If set, the group stores the subscriptions and the queue of a durable session. Unset = the home stores them. From feature
+    /// level 4 on.
     #[prost(message, optional, tag = "11")]
     pub queue: ::core::option::Option<QueueLimits>,
 }
-/// What waits for a client whose session a group keeps.
+/// The limits of a queue that a group stores.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueueLimits {
     #[prost(uint32, tag = "1")]
@@ -996,29 +996,29 @@ pub struct QueueLimits {
     pub bytes: u64,
     #[prost(enumeration = "Overflow", tag = "3")]
     pub overflow: i32,
-    /// QoS 0 waits, too.
+    /// QoS 0 is queued too.
     #[prost(bool, tag = "4")]
     pub qos0: bool,
-    /// The owner may send so many messages from the first on that is not settled. What it may have sent is never removed.
+    /// How many messages the owner may send, counted from the first unsettled message. Possibly sent messages are never removed.
     #[prost(uint32, tag = "5")]
     pub reach: u32,
 }
-/// The limits of the proposing node, less what the other groups keep as far as it knows.
+/// The limits of the proposing node, minus the usage of the other groups as known to that node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Limits {
-    /// Of all clients.
+    /// The limit for all clients together.
     #[prost(message, optional, tag = "1")]
     pub all: ::core::option::Option<Usage>,
-    /// Of the clients of the same user.
+    /// The limit for the clients of the same user.
     #[prost(message, optional, tag = "2")]
     pub user: ::core::option::Option<Usage>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Usage {
-    /// Sessions that outlive their connections.
+    /// The number of durable sessions.
     #[prost(uint64, tag = "1")]
     pub sessions: u64,
-    /// Of wills, and of the identifiers of clients that have a will or such a session.
+    /// The size of wills, plus the ids of clients that have a will or a durable session.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
 }
@@ -1028,35 +1028,35 @@ pub struct OpenReply {
     pub epoch: u64,
     #[prost(bool, tag = "2")]
     pub session_present: bool,
-    /// The former owner, whose connection has to be closed first; 0 = none.
+    /// The previous owner, whose connection must be closed first; 0 = none.
     #[prost(message, optional, tag = "3")]
     pub former: ::core::option::Option<Owner>,
-    /// The former home, whose session has to be ended; 0 = none.
+    /// The previous home, whose session must be ended; 0 = none.
     #[prost(message, optional, tag = "4")]
     pub former_home: ::core::option::Option<Owner>,
-    /// Nothing changed: another node opened the client at this epoch, which the proposing node had not seen; 0 = it is open.
+    /// Nothing changed: another node opened the client at this epoch, which the proposing node had not seen. 0 = no conflict.
     #[prost(uint64, tag = "5")]
     pub conflict: u64,
-    /// With `wills_first`; unset = there are none.
+    /// With `wills_first`: the wills to publish; unset = none.
     #[prost(message, optional, tag = "6")]
     pub wills: ::core::option::Option<ReturnedWills>,
-    /// With `wills_first`: a will that waited for the client's return is dropped.
+    /// With `wills_first`: a delayed will was dropped because the client reconnected.
     #[prost(bool, tag = "7")]
     pub drops_will: bool,
-    /// With `owned`: nothing changed, as the client of another user is connected.
+    /// With `owned`: nothing changed, because another user is connected with this client id.
     #[prost(bool, tag = "8")]
     pub taken: bool,
-    /// With `limits`: nothing changed, as this one is reached.
+    /// With `limits`: nothing changed, because this limit is reached.
     #[prost(enumeration = "KeptLimit", tag = "9")]
     pub full: i32,
-    /// With `queue`: the group keeps the session, new or not.
+    /// With `queue`: the group stores the session, whether new or resumed.
     #[prost(bool, tag = "10")]
     pub kept: bool,
-    /// With `queue`: what former connections of the client have published may still be on its way.
+    /// With `queue`: messages published on the client's previous connections may still be in flight.
     #[prost(bool, tag = "11")]
     pub overtakes: bool,
 }
-/// The wills of former connections of a client that came back, which are not done. The node that opened it publishes them.
+/// The pending wills from previous connections of a client that reconnected. The client's new node publishes them.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReturnedWills {
     #[prost(message, repeated, tag = "1")]
@@ -1064,10 +1064,10 @@ pub struct ReturnedWills {
     /// Keys below this one are done.
     #[prost(uint64, tag = "2")]
     pub floor: u64,
-    /// There are more, with higher keys: TakeWills gets them.
+    /// More wills with higher keys exist; TakeWills fetches them.
     #[prost(bool, tag = "3")]
     pub more: bool,
-    /// Another node has opened the client since, and publishes them.
+    /// The client has since connected to another node, and that node publishes the wills.
     #[prost(bool, tag = "4")]
     pub elsewhere: bool,
 }
@@ -1077,22 +1077,22 @@ pub struct ReturnedWill {
     pub key: u64,
     #[prost(message, optional, tag = "2")]
     pub will: ::core::option::Option<Will>,
-    /// The former owner has not said yet how the connection ended: the client may have said goodbye.
+    /// The previous owner has not yet reported how the connection ended. The client may have sent DISCONNECT.
     #[prost(bool, tag = "3")]
     pub waits: bool,
 }
-/// Asks for the wills of former connections; the reply is ReturnedWills.
+/// Fetches the wills of previous connections. The reply is ReturnedWills.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TakeWills {
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
-    /// Of the new connection.
+    /// The epoch of the new connection.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Nobody will say any more how the former connections ended: their wills count.
+    /// Stop waiting for reports of how the previous connections ended: their wills are due.
     #[prost(bool, tag = "3")]
     pub is_over: bool,
-    /// Only those with higher keys.
+    /// Return only wills with higher keys.
     #[prost(uint64, tag = "4")]
     pub after: u64,
 }
@@ -1105,31 +1105,30 @@ pub struct Owner {
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
 }
-/// The connection ended. Old epochs change nothing but a will that waits for this word.
+/// The connection ended. With an old epoch, this affects only a will that waits for this report.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Close {
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// The will goes with it (DISCONNECT 0x00).
+    /// Discard the will (DISCONNECT 0x00).
     #[prost(bool, tag = "3")]
     pub discard_will: bool,
     /// A new session expiry interval from DISCONNECT.
     #[prost(uint32, optional, tag = "4")]
     pub expiry_s: ::core::option::Option<u32>,
-    /// The node sent the client away: its will is published once the client has stayed away for so long. From feature level 2 on.
+    /// The broker disconnected the client. The will is published if the client stays offline this long. From feature level 2 on.
     #[prost(uint32, optional, tag = "5")]
     pub will_after_s: ::core::option::Option<u32>,
-    /// Of a session that the group keeps: messages from this sequence on were not sent. Unset = the owner does not know. From feature
-    /// level 4 on.
+    /// For a durable session: messages from this sequence on were not sent. Unset = unknown to the owner. From feature level 4 on.
     #[prost(uint64, optional, tag = "6")]
     pub sent_end: ::core::option::Option<u64>,
-    /// Some of what the client has published is on its way still. From feature level 4 on.
+    /// Some of the client's publishes are still in flight. From feature level 4 on.
     #[prost(bool, tag = "7")]
     pub unsettled: bool,
 }
-/// Owner is Down or superseded.
+/// Marks a client as offline because its owner is Down or superseded.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Offline {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1162,10 +1161,10 @@ pub struct End {
 pub struct Purge {
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
-    /// Only if it is away.
+    /// Only if the client is offline.
     #[prost(bool, tag = "2")]
     pub away: bool,
-    /// Only if its last connection was this one; 0 = whichever it was. From feature level 4 on.
+    /// Only if the client's last connection had this epoch; 0 = any epoch. From feature level 4 on.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
 }
@@ -1182,38 +1181,38 @@ pub struct Enqueue {
     /// For No Local.
     #[prost(bytes = "bytes", tag = "2")]
     pub publisher: ::prost::bytes::Bytes,
-    /// It may come again under this key, and is dropped then.
+    /// Deduplication key: a repeat with the same key is dropped.
     #[prost(message, optional, tag = "3")]
     pub key: ::core::option::Option<WillKey>,
-    /// For this client alone, whatever it has subscribed to.
+    /// Enqueue only for this client, regardless of its subscriptions.
     #[prost(message, optional, tag = "4")]
     pub to: ::core::option::Option<Addressee>,
-    /// Unset = any.
+    /// The publisher's connection; unset = the epoch is not checked.
     #[prost(message, optional, tag = "5")]
     pub origin: ::core::option::Option<Origin>,
     #[prost(message, optional, tag = "10")]
     pub assembled: ::core::option::Option<Assembled>,
-    /// For the queue of this shared subscription alone, `$share/NAME/FILTER`; empty = for no queue of that kind.
+    /// Enqueue only for this shared subscription, `$share/NAME/FILTER`; empty = not for any shared queue.
     #[prost(bytes = "bytes", tag = "20")]
     pub share: ::prost::bytes::Bytes,
 }
-/// A part of the properties and the payload of a message, one behind the other, that is too large for one command. What has come so
-/// far belongs to the present start of the proposing node and ends with it. The reply is MessagePartReply.
+/// A part of a message that is too large for one command. The parts hold the properties, then the payload. Received parts are
+/// dropped when the incarnation of the proposing node ends. The reply is MessagePartReply.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MessagePart {
-    /// Of the message, among those of this start of the node; never used again.
+    /// Identifies the message within the node's incarnation; never reused.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// Where it goes: all before it has come.
+    /// The offset of this part. All earlier bytes must have arrived.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
     #[prost(bytes = "bytes", tag = "3")]
     pub data: ::prost::bytes::Bytes,
-    /// With the first part: of all parts together.
+    /// Set in the first part: the total size of all parts.
     #[prost(uint64, tag = "4")]
     pub total: u64,
 }
-/// Encoded as nothing where the part was taken.
+/// Encodes to zero bytes if the part was accepted.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MessagePartReply {
     #[prost(enumeration = "message_part_reply::Result", tag = "1")]
@@ -1221,7 +1220,7 @@ pub struct MessagePartReply {
 }
 /// Nested message and enum types in `MessagePartReply`.
 pub mod message_part_reply {
-    /// FULL: so much is on its way into the group that the message is to begin later. LOST: what had come before it is gone.
+    /// FULL: the group holds too many bytes of incomplete messages; retry later. LOST: the earlier parts are gone.
     #[derive(
         Clone,
         Copy,
@@ -1262,7 +1261,7 @@ pub mod message_part_reply {
         }
     }
 }
-/// The message came in parts under this number: its own properties and payload are empty.
+/// The message was sent in parts with this number, so its own properties and payload are empty.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Assembled {
     #[prost(uint64, tag = "1")]
@@ -1283,10 +1282,10 @@ pub struct Publication {
     pub properties: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "5")]
     pub payload: ::prost::bytes::Bytes,
-    /// What is left of its life when it is proposed; unset = it stays.
+    /// The remaining lifetime when proposed; unset = never expires.
     #[prost(uint64, optional, tag = "6")]
     pub expiry_ms: ::core::option::Option<u64>,
-    /// Meta index of the Retain that this publish is; 0 = not retained.
+    /// Meta index of the Retain command for this publish; 0 = not retained.
     #[prost(uint64, tag = "7")]
     pub retain_index: u64,
 }
@@ -1294,22 +1293,22 @@ pub struct Publication {
 pub struct Addressee {
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
-    /// Of its connection: of an older one nothing is taken.
+    /// The epoch of the client's connection. A message for an outdated epoch is not accepted.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
     #[prost(uint32, repeated, tag = "3")]
     pub subscription_ids: ::prost::alloc::vec::Vec<u32>,
-    /// It is a retained message for a subscription.
+    /// Set if this is a retained message replayed for a subscription.
     #[prost(message, optional, tag = "4")]
     pub replay: ::core::option::Option<ReplayStep>,
-    /// Only while that connection is there.
+    /// Enqueue only while that connection is open.
     #[prost(bool, tag = "20")]
     pub connected: bool,
 }
-/// With the message the replay moves on to its topic. Nothing changes where the replay does not stand at `after`, or the queue is full.
+/// Advances a replay to the topic of the message. Nothing changes if the replay is not at `after` or the queue is full.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplayStep {
-    /// Of the subscription.
+    /// The filter of the subscription.
     #[prost(bytes = "bytes", tag = "1")]
     pub filter: ::prost::bytes::Bytes,
     /// As in Replay.
@@ -1317,76 +1316,76 @@ pub struct ReplayStep {
     pub since: u64,
     #[prost(bytes = "bytes", tag = "3")]
     pub after: ::prost::bytes::Bytes,
-    /// Its node has seen the queue up to this sequence, and no later retained message of the topic in it.
+    /// The client's node has read the queue up to this sequence and found no newer retained message for the topic.
     #[prost(uint64, tag = "4")]
     pub seen_end: u64,
 }
-/// Encoded as nothing where a session has it.
+/// Encodes to zero bytes if a session accepted the message.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EnqueueReply {
     /// No session of the group has subscribed to the topic, or there is no such shared subscription.
     #[prost(bool, tag = "1")]
     pub unmatched: bool,
-    /// Of a session that is full, and whose publishers are told.
+    /// A full queue with the REFUSE policy rejected the message.
     #[prost(bool, tag = "2")]
     pub refused: bool,
-    /// Nothing changed: its publisher has sent more since through another connection, or the parts of the message are gone.
+    /// Nothing changed: the publisher has since sent messages on a newer connection, or the parts of the message are gone.
     #[prost(bool, tag = "3")]
     pub overtaken: bool,
-    /// A step of a replay that was not taken.
+    /// The replay step was not applied.
     #[prost(bool, tag = "4")]
     pub held: bool,
-    /// One past its sequence, where it was a step that was taken.
+    /// For an applied replay step: one past the sequence of the message.
     #[prost(uint64, tag = "5")]
     pub end: u64,
 }
-/// The subscriptions of a client change. The reply is SubscribeReply.
+/// Changes the subscriptions of a client. The reply is SubscribeReply.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Subscribe {
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// New, or in the place of those with the same filter.
+    /// Subscriptions to add. Each replaces an existing subscription with the same filter.
     #[prost(message, repeated, tag = "3")]
     pub set: ::prost::alloc::vec::Vec<Subscription>,
-    /// Filters.
+    /// The filters to unsubscribe from.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub removed: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Subscription {
-    /// As the client names it, below its mountpoint: with `$share/NAME/` where it is a shared one.
+    /// The client's filter with its mountpoint applied. A shared subscription starts with `$share/NAME/`.
     #[prost(bytes = "bytes", tag = "1")]
     pub filter: ::prost::bytes::Bytes,
     /// As in a SUBSCRIBE packet of MQTT 5.
     #[prost(uint32, tag = "2")]
     pub options: u32,
-    /// 0 = none.
+    /// The subscription identifier; 0 = none.
     #[prost(uint32, tag = "3")]
     pub id: u32,
-    /// In snapshots: since which index of the group its filter was wanted when it was made.
+    /// In snapshots: the route version at the time of subscribing, that is, the group index since which the filter was wanted.
     #[prost(uint64, tag = "4")]
     pub version: u64,
-    /// The client has yet to get retained messages by it. In Subscribe: it asks for all.
+    /// Set while the replay of retained messages is unfinished. In Subscribe, it requests a full replay.
     #[prost(message, optional, tag = "5")]
     pub replay: ::core::option::Option<Replay>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Replay {
-    /// Index of the group at which it was asked for.
+    /// The group index at which the replay was requested.
     #[prost(uint64, tag = "1")]
     pub since: u64,
-    /// The client has all up to this topic; empty = none.
+    /// The client has received all retained messages up to this topic; empty = none yet.
     #[prost(bytes = "bytes", tag = "2")]
     pub after: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubscribeReply {
-    /// The client was opened elsewhere since, and nothing changed.
+    /// Nothing changed: the client has since connected elsewhere.
     #[prost(bool, tag = "1")]
     pub elsewhere: bool,
-    /// What the group wants for each filter that was set, and since which of its indexes.
+    /// For each filter in `set`: which messages the group wants, and since which group index.
     #[prost(message, repeated, tag = "2")]
     pub wants: ::prost::alloc::vec::Vec<GroupWants>,
 }
@@ -1397,7 +1396,7 @@ pub struct GroupWants {
     #[prost(uint64, tag = "2")]
     pub version: u64,
 }
-/// What became of messages that were sent, or will never be.
+/// Reports the outcomes of messages that were sent or will never be sent.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Settle {
     #[prost(message, repeated, tag = "1")]
@@ -1405,11 +1404,11 @@ pub struct Settle {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SettleReply {
-    /// Places in `sessions`, rising, of connections that do not have their sessions any more: they send no PUBREL.
+    /// Ascending positions in `sessions` of the connections that have lost their session. They must not send PUBREL.
     #[prost(uint32, repeated, tag = "1")]
     pub elsewhere: ::prost::alloc::vec::Vec<u32>,
 }
-/// Messages that have expired and were never sent leave the queues of these clients, if they are away, and of these shared subscriptions.
+/// Drops expired, unsent messages from the queues of these clients (if offline) and of these shared subscriptions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DropExpired {
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -1427,7 +1426,7 @@ pub struct SettledSession {
     pub runs: ::prost::alloc::vec::Vec<SettledRun>,
     #[prost(message, repeated, tag = "4")]
     pub replayed: ::prost::alloc::vec::Vec<Replayed>,
-    /// Of what it was given as a member of this shared subscription, by the numbers that it has there; empty = of its own queue.
+    /// The runs refer to this shared subscription and use the member's delivery numbers; empty = the session's own queue.
     #[prost(bytes = "bytes", tag = "20")]
     pub share: ::prost::bytes::Bytes,
 }
@@ -1452,8 +1451,8 @@ pub struct SettledRun {
     #[prost(enumeration = "Fate", tag = "3")]
     pub fate: i32,
 }
-/// A QoS 2 publish of a client whose session the group keeps: it goes on under the key in the reply, and comes again if the node
-/// fails before WillDone. The reply is PostReply.
+/// Stores a QoS 2 publish from a client with a durable session. The node then routes it under the key in the reply. If the node
+/// fails before WillDone, the message is published again. The reply is PostReply.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Post {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1469,13 +1468,13 @@ pub struct Post {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PostReply {
-    /// 0 = it was posted before: its client only did not hear so.
+    /// 0 = a duplicate: the message was posted before, but the client missed the acknowledgement.
     #[prost(uint64, tag = "1")]
     pub key: u64,
     /// Keys below this one are done.
     #[prost(uint64, tag = "2")]
     pub floor: u64,
-    /// The client was opened elsewhere since, or the parts of the message are gone: nothing changed.
+    /// Nothing changed: the client has since connected elsewhere, or the parts of the message are gone.
     #[prost(bool, tag = "3")]
     pub elsewhere: bool,
 }
@@ -1491,12 +1490,12 @@ pub struct Release {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReleaseReply {
-    /// The connection does not have the session any more: the ids are not free.
+    /// The connection has lost the session, so the ids were not freed.
     #[prost(bool, tag = "1")]
     pub elsewhere: bool,
 }
-/// A client that is connected to the proposing node takes messages of a shared subscription from now on, or on other terms. One whose
-/// session outlives its connection begins the queue, if there is none. The reply is JoinShareReply.
+/// Adds a client of the proposing node to a shared subscription, or updates its options. A member with a durable session creates
+/// the queue if needed. The reply is JoinShareReply.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinShare {
     /// `$share/NAME/FILTER`.
@@ -1504,7 +1503,7 @@ pub struct JoinShare {
     pub share: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     pub client: ::prost::bytes::Bytes,
-    /// Of its connection.
+    /// The epoch of the client's connection.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
     /// As in Subscription.
@@ -1512,16 +1511,16 @@ pub struct JoinShare {
     pub options: u32,
     #[prost(uint32, tag = "5")]
     pub id: u32,
-    /// So many messages it is given at once.
+    /// The maximum number of messages assigned to the member at once.
     #[prost(uint32, tag = "6")]
     pub window: u32,
-    /// Its session outlives its connection, and a group keeps it: it stays a member while it is away.
+    /// The client has a durable session, so it stays a member while offline.
     #[prost(bool, tag = "7")]
     pub durable: bool,
-    /// Of the queue.
+    /// The limits of the queue.
     #[prost(message, optional, tag = "8")]
     pub limits: ::core::option::Option<QueueLimits>,
-    /// The same: that of who joined last counts.
+    /// The strategy of the queue. The value from the last member to join applies.
     #[prost(enumeration = "ShareStrategy", tag = "9")]
     pub strategy: i32,
 }
@@ -1533,11 +1532,11 @@ pub struct JoinShareReply {
     /// The client has a newer connection, and nothing changed.
     #[prost(bool, tag = "2")]
     pub elsewhere: bool,
-    /// What the route of the queue has to say.
+    /// The required values for the route to the queue.
     #[prost(message, optional, tag = "3")]
     pub wants: ::core::option::Option<GroupWants>,
 }
-/// The connection of a member is over, or its subscription.
+/// A member disconnected or unsubscribed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaveShare {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1546,17 +1545,17 @@ pub struct LeaveShare {
     pub client: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
-    /// It is no member any more; else one whose session goes on stays one.
+    /// The membership ends. Otherwise a client with a durable session stays a member.
     #[prost(bool, tag = "4")]
     pub ended: bool,
-    /// What it was given from this number on was not sent to it. Unset = all may have been.
+    /// Assigned messages from this delivery number on were not sent. Unset = all may have been sent.
     #[prost(uint64, optional, tag = "5")]
     pub sent_end: ::core::option::Option<u64>,
-    /// It is still connected, and completes what it was sent: nobody else gets that.
+    /// The client is still connected and completes the messages already sent, so no other member gets them.
     #[prost(bool, tag = "6")]
     pub completes: bool,
 }
-/// What became of QoS 2 messages that were to go into the session of the member that was chosen for them.
+/// Reports the results of moving QoS 2 messages into the sessions of their chosen members.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Moved {
     #[prost(message, repeated, tag = "1")]
@@ -1566,11 +1565,11 @@ pub struct Moved {
 pub struct MovedCopy {
     #[prost(uint64, tag = "1")]
     pub key: u64,
-    /// The session has it; else another member is to have it.
+    /// The session accepted the message. Otherwise another member must get it.
     #[prost(bool, tag = "2")]
     pub taken: bool,
 }
-/// A former home was told what is over, and its Close did not say so.
+/// Records that a previous home was told to drop the client up to this epoch. Needed if no Close from that home confirmed it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Told {
     #[prost(uint64, tag = "1")]
@@ -1580,7 +1579,7 @@ pub struct Told {
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
 }
-/// This start of a node is no more, nor are those before it: it has to be told nothing.
+/// This incarnation of a node and all earlier incarnations are gone, so they need no more kicks.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HomeGone {
     #[prost(uint64, tag = "1")]
@@ -1610,7 +1609,7 @@ pub mod group_record {
         Outbox(super::OutboxRecord),
         #[prost(message, tag = "5")]
         Untold(super::UntoldRecord),
-        /// Behind all clients.
+        /// Follows all client records.
         #[prost(message, tag = "6")]
         Message(super::StoredMessage),
         #[prost(message, tag = "7")]
@@ -1625,10 +1624,10 @@ pub mod group_record {
         Fence(super::FenceRecord),
         #[prost(message, tag = "30")]
         Assembly(super::AssemblyRecord),
-        /// The next part of what the record before all parts announces.
+        /// The next payload part of the last record that is not a part.
         #[prost(bytes, tag = "31")]
         PayloadPart(::prost::bytes::Bytes),
-        /// Behind all sessions; its copies follow.
+        /// Follows all session records. The queue's copies come next.
         #[prost(message, tag = "40")]
         Queue(super::QueueRecord),
         #[prost(message, tag = "41")]
@@ -1652,10 +1651,10 @@ pub struct ClientRecord {
     pub client: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Connected there; unset = offline.
+    /// The node that the client is connected to; unset = offline.
     #[prost(message, optional, tag = "3")]
     pub owner: ::core::option::Option<Owner>,
-    /// Holds the session; unset = lost with its node.
+    /// The node that holds the session; unset = the session was lost with its node.
     #[prost(message, optional, tag = "4")]
     pub home: ::core::option::Option<Owner>,
     #[prost(uint32, tag = "5")]
@@ -1671,14 +1670,14 @@ pub struct ClientRecord {
     /// As in Open.
     #[prost(string, optional, tag = "9")]
     pub user: ::core::option::Option<::prost::alloc::string::String>,
-    /// The node of its latest connection. From feature level 4 on.
+    /// The node of the client's latest connection. From feature level 4 on.
     #[prost(uint64, tag = "10")]
     pub opened_by: u64,
-    /// State time up to which what it has published may still be on its way.
+    /// State time until which the client's publishes may still be in flight.
     #[prost(uint64, tag = "11")]
     pub unsettled_until_ms: u64,
 }
-/// A message that sessions hold. The records of copies behind it name it by its number.
+/// A message that sessions hold. Later copy records refer to it by `number`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoredMessage {
     #[prost(uint64, tag = "1")]
@@ -1688,14 +1687,14 @@ pub struct StoredMessage {
     /// State time; 0 = never.
     #[prost(uint64, tag = "3")]
     pub expires_at_ms: u64,
-    /// State time at which it came.
+    /// State time at which the message was enqueued.
     #[prost(uint64, tag = "4")]
     pub since_ms: u64,
-    /// Of a payload that follows as parts; 0 = it is in the message.
+    /// The size of a payload that follows as parts; 0 = the payload is in `message`.
     #[prost(uint64, tag = "10")]
     pub payload_bytes: u64,
 }
-/// The session of a client that stands before it.
+/// The session of a client whose ClientRecord comes earlier in the snapshot.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SessionRecord {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1707,16 +1706,16 @@ pub struct SessionRecord {
     /// Sequence of the first message that is not settled.
     #[prost(uint64, tag = "4")]
     pub first: u64,
-    /// Messages before this sequence may have been sent on former connections.
+    /// Messages before this sequence may have been sent on previous connections.
     #[prost(uint64, tag = "5")]
     pub sent_end: u64,
     /// QoS 2 publishes of the client between PUBLISH and PUBREL.
     #[prost(uint32, repeated, tag = "6")]
     pub begun: ::prost::alloc::vec::Vec<u32>,
-    /// Epoch of its first connection.
+    /// The epoch of the session's first connection.
     #[prost(uint64, tag = "7")]
     pub since: u64,
-    /// State time before which nothing is looked for that has expired.
+    /// The earliest state time for the next scan for expired messages.
     #[prost(uint64, tag = "8")]
     pub expires_from_ms: u64,
 }
@@ -1733,21 +1732,21 @@ pub struct QueueRecord {
     /// Messages from this sequence on were never given to a member.
     #[prost(uint64, tag = "4")]
     pub sent_end: u64,
-    /// Index of the group at which it began.
+    /// The group index at which the queue was created.
     #[prost(uint64, tag = "5")]
     pub version: u64,
-    /// Which of the members is next.
+    /// The position of the member whose turn is next.
     #[prost(uint32, tag = "6")]
     pub turn: u32,
     #[prost(message, repeated, tag = "7")]
     pub members: ::prost::alloc::vec::Vec<MemberRecord>,
-    /// Of messages that may come again.
+    /// Deduplication keys of messages that may be enqueued again.
     #[prost(message, repeated, tag = "8")]
     pub keys: ::prost::alloc::vec::Vec<WillKeysRecord>,
     /// Sequences that members gave back.
     #[prost(uint64, repeated, tag = "9")]
     pub returned: ::prost::alloc::vec::Vec<u64>,
-    /// From which on new members number what they are given.
+    /// The first delivery number for new members.
     #[prost(uint64, tag = "10")]
     pub next_number: u64,
     #[prost(enumeration = "ShareStrategy", tag = "11")]
@@ -1758,13 +1757,13 @@ pub struct QueueRecord {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MemberRecord {
-    /// As it joined; its share is that of the queue.
+    /// The options that the member joined with. The share name comes from the queue.
     #[prost(message, optional, tag = "1")]
     pub terms: ::core::option::Option<JoinShare>,
-    /// Where it is connected; unset = nowhere.
+    /// The node that the member is connected to; unset = offline.
     #[prost(message, optional, tag = "2")]
     pub owner: ::core::option::Option<Owner>,
-    /// Number of the first message that it was given and has not done.
+    /// The delivery number of the member's first unfinished message.
     #[prost(uint64, tag = "3")]
     pub first: u64,
     #[prost(message, repeated, tag = "4")]
@@ -1774,7 +1773,7 @@ pub struct MemberRecord {
 pub struct GivenRecord {
     #[prost(enumeration = "given_record::State", tag = "1")]
     pub state: i32,
-    /// Its sequence in the queue, or its key while it moves.
+    /// The message's sequence in the queue, or its key while it is being moved.
     #[prost(uint64, tag = "2")]
     pub number: u64,
     #[prost(uint32, tag = "3")]
@@ -1825,7 +1824,7 @@ pub mod given_record {
         }
     }
 }
-/// QoS 2 messages on their ways into the sessions of members.
+/// QoS 2 messages that are being moved into the sessions of members.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MovesRecord {
     #[prost(uint64, tag = "1")]
@@ -1847,7 +1846,7 @@ pub struct MoveRecord {
     pub client: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "6")]
     pub epoch: u64,
-    /// Of the member.
+    /// The member's delivery number for this message.
     #[prost(uint64, tag = "7")]
     pub number: u64,
     #[prost(uint32, tag = "8")]
@@ -1855,7 +1854,7 @@ pub struct MoveRecord {
     #[prost(bool, tag = "9")]
     pub retain: bool,
 }
-/// The next copies of the session or queue before it, in order.
+/// The next copies of the preceding session or queue, in order.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CopiesRecord {
     #[prost(message, repeated, tag = "1")]
@@ -1863,7 +1862,7 @@ pub struct CopiesRecord {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CopyRecord {
-    /// 0 = it is settled, or the client has it: see `stage`.
+    /// The number of the StoredMessage; 0 = the copy is settled or the client has received it (see `stage`).
     #[prost(uint64, tag = "1")]
     pub message: u64,
     #[prost(uint32, tag = "2")]
@@ -1917,7 +1916,7 @@ pub mod copy_record {
         }
     }
 }
-/// Copies since the group began, by what became of them.
+/// Counts of copies by outcome, since the group was created.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CountsRecord {
     #[prost(uint64, tag = "1")]
@@ -1944,27 +1943,27 @@ pub struct OutboxRecord {
     pub client: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "3")]
     pub will: ::core::option::Option<Will>,
-    /// Of the connection whose will it is; 0 where nothing is waited for.
+    /// The epoch of the will's connection; 0 if no Close is awaited.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
-    /// State time up to which the leader does not publish it; unset = it does.
+    /// The leader does not publish the will before this state time; unset = no delay.
     #[prost(uint64, optional, tag = "5")]
     pub held_until_ms: ::core::option::Option<u64>,
-    /// The client is back, and the node that opened it publishes the will.
+    /// The client has reconnected, and its new node publishes the will.
     #[prost(bool, tag = "6")]
     pub returned: bool,
     /// As in StoredMessage.
     #[prost(uint64, tag = "10")]
     pub payload_bytes: u64,
 }
-/// A former home that has not said that what it holds of a client, up to this epoch, is over.
+/// A previous home that has not yet confirmed that it dropped the client's state up to this epoch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UntoldRecord {
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "2")]
     pub home: ::core::option::Option<Owner>,
-    /// State time since which it is to be told.
+    /// State time since which the kick has been pending.
     #[prost(uint64, tag = "3")]
     pub since_ms: u64,
 }
@@ -2005,7 +2004,7 @@ impl Wants {
 pub enum Overflow {
     DropOld = 0,
     DropNew = 1,
-    /// As DROP_NEW, and its publisher is told.
+    /// Like DROP_NEW, but the publisher is notified.
     Refuse = 2,
 }
 impl Overflow {
@@ -2068,7 +2067,7 @@ impl KeptLimit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Fate {
-    /// Acknowledged to the end, or refused, by the client.
+    /// The client has fully acknowledged or rejected the message.
     Delivered = 0,
     /// QoS 2: PUBREC came, and PUBREL is due.
     Received = 1,
@@ -2077,11 +2076,11 @@ pub enum Fate {
     Invalid = 4,
     Unmounted = 5,
     Denied = 6,
-    /// Of a shared subscription: a member has it, and is counted with that.
+    /// Shared subscriptions: the message was handed to a member and is counted there.
     Handed = 20,
-    /// The same: another member is to have it.
+    /// Shared subscriptions: another member must get the message.
     Returned = 21,
-    /// The same: it may have been sent to a member that is gone, and goes to nobody else.
+    /// Shared subscriptions: the message may have been sent to a member that left, so no other member gets it.
     Abandoned = 22,
 }
 impl Fate {
@@ -2120,16 +2119,16 @@ impl Fate {
         }
     }
 }
-/// Which of the members that have room gets the next message.
+/// How to choose the recipient of the next message among the members with free capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ShareStrategy {
     InTurn = 0,
-    /// The one that has the fewest.
+    /// The member with the fewest messages in flight.
     LeastInflight = 1,
-    /// The same for each topic.
+    /// The same topic always goes to the same member.
     ByTopic = 2,
-    /// The one that joined first.
+    /// The member that joined first.
     Sticky = 3,
 }
 impl ShareStrategy {
@@ -2168,22 +2167,22 @@ pub struct Hello {
     pub incarnation: u64,
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
-    /// host:port under which others reach the cluster port of this node.
+    /// The host:port at which other nodes reach this node's cluster port.
     #[prost(string, tag = "5")]
     pub advertise: ::prost::alloc::string::String,
-    /// Version of this protocol; a peer with another one is refused: for what feature levels cannot bridge.
+    /// Version of this protocol, for changes that feature levels cannot cover. A peer with another version is rejected.
     #[prost(uint32, tag = "6")]
     pub protocol: u32,
-    /// The highest feature level that the node knows; 0 counts as 1.
+    /// The highest feature level that the node supports; 0 counts as 1.
     #[prost(uint32, tag = "7")]
     pub feature_level: u32,
-    /// That of its cluster, as far as it has heard; 0 = nothing heard yet.
+    /// The cluster's feature level as known to the node; 0 = not known yet.
     #[prost(uint32, tag = "8")]
     pub cluster_level: u32,
-    /// Whom the caller expects: no other node gives it a stream. 0: whoever answers.
+    /// The node that the caller expects; any other node rejects the stream. 0 = any node.
     #[prost(uint64, tag = "9")]
     pub meant_for: u64,
-    /// Drawn at random by the process: of two with the same incarnation, one has an older copy of the other's disk.
+    /// Random id of the process. If two processes have the same incarnation, one runs on an older copy of the other's disk.
     #[prost(uint64, tag = "10")]
     pub process: u64,
 }
@@ -2192,12 +2191,12 @@ pub struct ControlFrame {
     #[prost(message, repeated, tag = "1")]
     pub envelopes: ::prost::alloc::vec::Vec<Envelope>,
 }
-/// One request or answer. Answers repeat the call number of their request.
+/// One request or response. A response repeats the call number of its request.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Envelope {
     #[prost(uint64, tag = "1")]
     pub call: u64,
-    /// It may wait a moment for others, with which it makes one frame, and its answer may too.
+    /// The envelope and its response may be delayed briefly, to share a frame with other envelopes.
     #[prost(bool, tag = "5")]
     pub may_wait: bool,
     #[prost(
@@ -2283,7 +2282,7 @@ pub mod propose_response {
         NotLeader(u64),
     }
 }
-/// A node asks the meta leader for its serve lease.
+/// A node asks the meta leader to renew its serve lease.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RenewRequest {
     #[prost(uint64, tag = "1")]
@@ -2296,10 +2295,10 @@ pub struct RenewRequest {
     /// Peers that this node cannot reach.
     #[prost(uint64, repeated, tag = "4")]
     pub unreachable: ::prost::alloc::vec::Vec<u64>,
-    /// Former owners that this node could not reach; the leader passes them on in its answers.
+    /// Kicks for previous owners that this node could not reach. The leader relays them in its lease responses.
     #[prost(message, repeated, tag = "5")]
     pub kicks: ::prost::alloc::vec::Vec<Kick>,
-    /// Kicks that came in lease answers and were carried out.
+    /// Kicks that this node received in lease responses and has executed.
     #[prost(message, repeated, tag = "6")]
     pub kicked: ::prost::alloc::vec::Vec<Kick>,
 }
@@ -2316,14 +2315,14 @@ pub mod renew_response {
         Lease(super::Lease),
         #[prost(uint64, tag = "2")]
         NotLeader(u64),
-        /// The node, under this incarnation, is Down or superseded: close all clients and come Up with the next one.
+        /// This incarnation is Down or superseded. The node must disconnect all clients and come Up with the next incarnation.
         #[prost(bool, tag = "3")]
         Down(bool),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Lease {
-    /// The lease holds once this meta index is applied.
+    /// The lease is valid once the node has applied this meta index.
     #[prost(uint64, tag = "1")]
     pub read_index: u64,
     /// Every Up node has applied at least this meta index.
@@ -2345,7 +2344,7 @@ pub struct AppliedResponse {
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
-/// End the connection (and, where `session` is set, the session) that this node holds for the client at or below this epoch.
+/// Tells a node to close the client's connection at or below this epoch. With `session`, the node also ends the session.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Kick {
     #[prost(uint32, tag = "1")]
@@ -2361,7 +2360,7 @@ pub struct Kick {
     #[prost(bool, tag = "6")]
     pub session: bool,
 }
-/// Answered when it has been closed.
+/// Answered when the connection is closed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KickRequest {
     #[prost(message, optional, tag = "1")]
@@ -2369,7 +2368,7 @@ pub struct KickRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KickResponse {}
-/// How many clients has the node? With `shed` it sends those above `keep` to the nodes named, at a rate.
+/// Asks for the node's client count. With `shed`, the node redirects the clients above `keep` to the nodes in `to`, rate-limited.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoadRequest {
     #[prost(message, optional, tag = "1")]
@@ -2384,20 +2383,20 @@ pub struct Shed {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoadResponse {
-    /// Connected.
+    /// The number of connected clients.
     #[prost(uint64, tag = "1")]
     pub clients: u64,
-    /// It is sending some away.
+    /// The node is shedding clients.
     #[prost(bool, tag = "2")]
     pub sheds: bool,
-    /// There is no room on its disk.
+    /// The node's disk is full.
     #[prost(bool, tag = "3")]
     pub full: bool,
-    /// Ends of connections that are not committed yet.
+    /// The number of disconnects that are not committed yet.
     #[prost(uint64, tag = "4")]
     pub closing: u64,
 }
-/// What an operator asks about the clients of the callee.
+/// An operator's request about the callee's clients.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClientsRequest {
     #[prost(oneof = "clients_request::Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
@@ -2407,28 +2406,28 @@ pub struct ClientsRequest {
 pub mod clients_request {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Ask {
-        /// Its sessions, in the order of their clients' ids.
+        /// List the callee's sessions, ordered by client id.
         #[prost(message, tag = "1")]
         Page(super::ClientsPage),
-        /// The session of this client.
+        /// Show the session of this client.
         #[prost(bytes, tag = "2")]
         Show(::prost::bytes::Bytes),
-        /// End the connection of this client.
+        /// Disconnect this client.
         #[prost(bytes, tag = "3")]
         Kick(::prost::bytes::Bytes),
-        /// What the session groups keep, by its replicas. From feature level 3 on.
+        /// List the clients stored in the callee's replicas of session groups. From feature level 3 on.
         #[prost(message, tag = "4")]
         Kept(super::KeptPage),
-        /// Why a client gets the messages of a topic, or does not. From feature level 4 on.
+        /// Explain why a client does or does not get the messages of a topic. From feature level 4 on.
         #[prost(message, tag = "5")]
         Why(super::WhyAsk),
-        /// The sessions of these clients. From feature level 4 on, as those below.
+        /// Show the sessions of these clients. From feature level 4 on, like the requests below.
         #[prost(message, tag = "6")]
         Named(super::NamedClients),
-        /// The session groups that it leads.
+        /// List the session groups that the callee leads.
         #[prost(bool, tag = "7")]
         Groups(bool),
-        /// The queues of shared subscriptions, by its replicas, in the order of their texts.
+        /// List the queues of shared subscriptions in the callee's replicas, ordered by `$share/NAME/FILTER`.
         #[prost(message, tag = "8")]
         Shares(super::ClientsPage),
     }
@@ -2448,7 +2447,7 @@ pub struct LedGroup {
     /// Copies in all its queues.
     #[prost(uint64, tag = "3")]
     pub messages: u64,
-    /// About what it keeps; a message counts in each queue that holds it.
+    /// Approximate stored size. A message counts in each queue that holds it.
     #[prost(uint64, tag = "4")]
     pub bytes: u64,
     /// Entries that the slowest replica lacks.
@@ -2461,19 +2460,19 @@ pub struct KeptShare {
     /// `$share/NAME/FILTER`.
     #[prost(string, tag = "1")]
     pub share: ::prost::alloc::string::String,
-    /// Members.
+    /// The number of connected members; `away` counts the offline members.
     #[prost(uint64, tag = "2")]
     pub connected: u64,
     #[prost(uint64, tag = "3")]
     pub away: u64,
-    /// Not acknowledged by any member; of them those that no member has.
+    /// Messages that no member has acknowledged; `waiting` counts those not assigned to a member.
     #[prost(uint64, tag = "4")]
     pub messages: u64,
     #[prost(uint64, tag = "5")]
     pub waiting: u64,
     #[prost(uint64, tag = "6")]
     pub bytes: u64,
-    /// Of the oldest message; unset = there is none.
+    /// Age of the oldest message; unset = the queue is empty.
     #[prost(uint64, optional, tag = "7")]
     pub age_ms: ::core::option::Option<u64>,
 }
@@ -2486,25 +2485,25 @@ pub struct WhyAsk {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeptPage {
-    /// Clients behind this id; empty = from the first on.
+    /// Start after this client id; empty = from the beginning.
     #[prost(bytes = "bytes", tag = "1")]
     pub after: ::prost::bytes::Bytes,
-    /// At most so many.
+    /// The maximum number of results.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
-    /// Only those of this user; empty = of clients without one.
+    /// Only the clients of this user; empty = only clients without a user.
     #[prost(string, optional, tag = "3")]
     pub user: ::core::option::Option<::prost::alloc::string::String>,
-    /// Only this one.
+    /// Only this client.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub client: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClientsPage {
-    /// Those behind this id; empty = from the first on.
+    /// Start after this id; empty = from the beginning.
     #[prost(bytes = "bytes", tag = "1")]
     pub after: ::prost::bytes::Bytes,
-    /// At most so many.
+    /// The maximum number of results.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
 }
@@ -2512,16 +2511,16 @@ pub struct ClientsPage {
 pub struct ClientsResponse {
     #[prost(message, repeated, tag = "1")]
     pub sessions: ::prost::alloc::vec::Vec<ClientSession>,
-    /// Of a page: there are more behind the last one.
+    /// More results follow this page.
     #[prost(bool, tag = "2")]
     pub more: bool,
-    /// Of a kick.
+    /// The result of `kick`.
     #[prost(enumeration = "clients_response::Kicked", tag = "3")]
     pub kicked: i32,
-    /// Of `kept`, in the order of their ids.
+    /// The result of `kept`, ordered by client id.
     #[prost(message, repeated, tag = "4")]
     pub kept: ::prost::alloc::vec::Vec<KeptClient>,
-    /// Of `why`; unset = no session of the client is known here.
+    /// The result of `why`; unset = the callee knows no session of the client.
     #[prost(message, optional, tag = "5")]
     pub why: ::core::option::Option<Why>,
     #[prost(message, repeated, tag = "6")]
@@ -2544,12 +2543,12 @@ pub mod clients_response {
     )]
     #[repr(i32)]
     pub enum Kicked {
-        /// There is no session of this client.
+        /// The client has no session.
         Unknown = 0,
-        /// It is not connected.
+        /// The client is not connected.
         Offline = 1,
         Closed = 2,
-        /// It was told to end, and has not yet.
+        /// The connection was told to close but is still open.
         Told = 3,
     }
     impl Kicked {
@@ -2579,13 +2578,13 @@ pub mod clients_response {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Why {
-    /// The client is connected here, so that the rules could be asked; else a replica says what the cluster keeps.
+    /// The client is connected to the callee, so the access rules were checked. Otherwise the data comes from a replica.
     #[prost(bool, tag = "1")]
     pub connected: bool,
-    /// All that it has.
+    /// The client's total number of subscriptions.
     #[prost(uint64, tag = "2")]
     pub subscriptions: u64,
-    /// Those that match.
+    /// The subscriptions that match the topic.
     #[prost(message, repeated, tag = "3")]
     pub matching: ::prost::alloc::vec::Vec<MatchingFilter>,
 }
@@ -2593,33 +2592,33 @@ pub struct Why {
 pub struct MatchingFilter {
     #[prost(string, tag = "1")]
     pub filter: ::prost::alloc::string::String,
-    /// As granted.
+    /// The granted QoS.
     #[prost(uint32, tag = "2")]
     pub qos: u32,
-    /// The rules forbid to deliver the topic.
+    /// The access rules forbid delivery of the topic.
     #[prost(bool, tag = "3")]
     pub forbidden: bool,
 }
-/// What a session group keeps of a client, connected or not.
+/// A session group's record of a client, connected or not.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeptClient {
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
     #[prost(string, optional, tag = "2")]
     pub user: ::core::option::Option<::prost::alloc::string::String>,
-    /// The node that holds its session; 0 = none does.
+    /// The node that holds the session; 0 = none.
     #[prost(uint64, tag = "3")]
     pub home: u64,
     /// As in Open.
     #[prost(uint32, tag = "4")]
     pub expiry_s: u32,
-    /// State time at which its connection ended; unset = it is connected.
+    /// State time of the disconnect; unset = the client is connected.
     #[prost(uint64, optional, tag = "5")]
     pub offline_since_ms: ::core::option::Option<u64>,
-    /// Of its will; 0 = it has none.
+    /// Size of the will; 0 = no will.
     #[prost(uint64, tag = "6")]
     pub will_bytes: u64,
-    /// Where the group keeps its session, what that holds.
+    /// The contents of the session, if the group stores it.
     #[prost(message, optional, tag = "7")]
     pub queue: ::core::option::Option<KeptQueue>,
     #[prost(uint32, tag = "8")]
@@ -2633,10 +2632,10 @@ pub struct KeptQueue {
     pub messages: u64,
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// State time at which the oldest message came; 0 = none waits.
+    /// State time at which the oldest message was enqueued; 0 = the queue is empty.
     #[prost(uint64, tag = "4")]
     pub oldest_ms: u64,
-    /// Messages that former connections may have been sent, and that are not acknowledged.
+    /// Unacknowledged messages that may have been sent on previous connections.
     #[prost(uint64, tag = "5")]
     pub in_flight: u64,
 }
@@ -2660,10 +2659,10 @@ pub struct ClientSession {
 pub struct ClientConnection {
     #[prost(string, optional, tag = "1")]
     pub username: ::core::option::Option<::prost::alloc::string::String>,
-    /// Of the protocol: 3, 4 or 5.
+    /// The MQTT protocol level: 3, 4 or 5.
     #[prost(uint32, tag = "2")]
     pub version: u32,
-    /// Where it comes from, for people.
+    /// The client's address, for display.
     #[prost(string, tag = "3")]
     pub address: ::prost::alloc::string::String,
     /// Wall clock, ms since the epoch.
@@ -2674,7 +2673,7 @@ pub struct ClientConnection {
     #[prost(bool, tag = "6")]
     pub clean_start: bool,
 }
-/// What does a session group keep for clients of the caller, which has no replica of it? From feature level 4 on.
+/// Reads the durable sessions of the caller's clients, if the caller has no replica of their group. From feature level 4 on.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SessionsRequest {
     #[prost(uint32, tag = "1")]
@@ -2699,10 +2698,10 @@ pub mod sessions_request {
         Subscribers(super::SubscribersAsked),
     }
 }
-/// For which clients is there more? Answered once there are some, or after a while.
+/// Long poll for clients with new messages. Answered when there are such clients, or after a timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NewsAsked {
-    /// The caller may have missed some before.
+    /// The caller starts polling and may have missed earlier notifications.
     #[prost(bool, tag = "1")]
     pub begins: bool,
 }
@@ -2710,31 +2709,31 @@ pub struct NewsAsked {
 pub struct SubscriptionsAsked {
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
-    /// Of its connection.
+    /// The epoch of the client's connection.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Those behind this filter; empty = from the first on.
+    /// Start after this filter; empty = from the beginning.
     #[prost(bytes = "bytes", tag = "3")]
     pub after: ::prost::bytes::Bytes,
 }
-/// What may be sent now.
+/// Asks for the copies that may be sent now.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CopiesAsked {
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Sequence of the first.
+    /// The sequence of the first copy.
     #[prost(uint64, tag = "3")]
     pub from: u64,
-    /// The caller has so many bytes of its payload.
+    /// How many payload bytes of the first copy the caller already has.
     #[prost(uint64, tag = "4")]
     pub offset: u64,
-    /// Those that it was given as a member of this shared subscription; empty = those of its session.
+    /// Read the copies assigned to the client by this shared subscription; empty = read the session's own queue.
     #[prost(bytes = "bytes", tag = "5")]
     pub share: ::prost::bytes::Bytes,
 }
-/// Which of these have the subscription no more?
+/// Asks which of these subscriptions no longer exist.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubscribersAsked {
     #[prost(message, repeated, tag = "1")]
@@ -2744,7 +2743,7 @@ pub struct SubscribersAsked {
 pub struct Subscriber {
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
-    /// Of a connection that is over.
+    /// The epoch of a connection that has ended.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
     #[prost(bytes = "bytes", tag = "3")]
@@ -2752,42 +2751,42 @@ pub struct Subscriber {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SessionsResponse {
-    /// What the callee's replica had applied.
+    /// The last index that the callee's replica had applied.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// There is more for these.
+    /// These clients have new messages.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub clients: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// There may be more for any client.
+    /// Any client may have new messages.
     #[prost(bool, tag = "3")]
     pub all: bool,
-    /// The client was opened elsewhere since, or its session is over.
+    /// The client has since connected elsewhere, or its session has ended.
     #[prost(bool, tag = "4")]
     pub elsewhere: bool,
-    /// In the order of their filters.
+    /// Ordered by filter.
     #[prost(message, repeated, tag = "5")]
     pub subscriptions: ::prost::alloc::vec::Vec<Subscription>,
-    /// There are subscriptions behind these.
+    /// More subscriptions follow this page.
     #[prost(bool, tag = "6")]
     pub more: bool,
-    /// With the first subscriptions: packet ids of QoS 2 publishes of the client between PUBLISH and PUBREL.
+    /// With the first page of subscriptions: the packet ids of the client's QoS 2 publishes between PUBLISH and PUBREL.
     #[prost(uint32, repeated, tag = "7")]
     pub begun: ::prost::alloc::vec::Vec<u32>,
     #[prost(message, repeated, tag = "8")]
     pub copies: ::prost::alloc::vec::Vec<ReadCopy>,
-    /// With subscriptions: one past the sequence of the last message that waits.
+    /// With subscriptions: one past the sequence of the last queued message.
     #[prost(uint64, tag = "9")]
     pub end: u64,
-    /// Places of subscribers that were asked for and are none any more.
+    /// Positions in `SubscribersAsked.all` of the subscriptions that no longer exist.
     #[prost(uint32, repeated, tag = "10")]
     pub former: ::prost::alloc::vec::Vec<u32>,
 }
-/// A message that waits for a client.
+/// A message queued for a client.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadCopy {
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
-    /// With what is left of its life; unset = the client has it, and PUBREL is due.
+    /// The message with its remaining lifetime; unset = the client has received it, and PUBREL is due.
     #[prost(message, optional, tag = "2")]
     pub message: ::core::option::Option<Publication>,
     #[prost(uint32, tag = "3")]
@@ -2796,10 +2795,10 @@ pub struct ReadCopy {
     pub retain: bool,
     #[prost(uint32, repeated, tag = "5")]
     pub subscription_ids: ::prost::alloc::vec::Vec<u32>,
-    /// A former connection may have been sent it.
+    /// The copy may have been sent on a previous connection.
     #[prost(bool, tag = "6")]
     pub repeated: bool,
-    /// Bytes of the payload, where the message has only a piece of it.
+    /// The total payload size, if `message` holds only a part of the payload.
     #[prost(uint64, tag = "7")]
     pub payload_bytes: u64,
 }
@@ -2823,7 +2822,7 @@ pub mod read_index_response {
         NotLeader(u64),
     }
 }
-/// What does the callee know of a group's state time?
+/// Asks for the callee's view of a group's state time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TimeRequest {
     #[prost(uint32, tag = "1")]
@@ -2834,10 +2833,10 @@ pub struct TimeResponse {
     /// Wall clock of the callee, ms since the epoch.
     #[prost(uint64, tag = "1")]
     pub wall_ms: u64,
-    /// State time now, ms; 0 = its process does not carry it.
+    /// The current state time in ms; 0 = the callee's process does not carry the time yet.
     #[prost(uint64, tag = "2")]
     pub time_ms: u64,
-    /// What its replica had applied before.
+    /// The last index that the callee's replica had applied before the time was read.
     #[prost(uint64, tag = "3")]
     pub applied: u64,
 }
@@ -2850,29 +2849,29 @@ pub struct LinkFrame {
     /// In the first frame after the handshake: the incarnation of the callee that the link is for.
     #[prost(uint64, tag = "3")]
     pub to_incarnation: u64,
-    /// Of the answers to shared deliveries, the caller has those up to this sequence.
+    /// The caller has received the results of shared deliveries up to this sequence.
     #[prost(uint64, tag = "4")]
     pub confirmed: u64,
-    /// Pieces of large messages, ahead of the messages that they belong to.
+    /// Parts of large messages. They are sent before the message that they belong to.
     #[prost(message, repeated, tag = "5")]
     pub parts: ::prost::alloc::vec::Vec<Part>,
 }
-/// A piece of what a large message holds. The pieces of one come in order; those of several, and messages, between them.
+/// A part of a large message. The parts of one message arrive in order; other parts and messages may come between them.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Part {
-    /// Counts up with each large message that begins on the links of one start of the caller to one start of the callee.
+    /// Identifies the large message. Counts up for each pair of caller incarnation and callee incarnation.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Bytes before this piece.
+    /// The byte offset of this part.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
-    /// Bytes of all pieces.
+    /// The total bytes of all parts.
     #[prost(uint64, tag = "3")]
     pub total: u64,
     #[prost(bytes = "bytes", tag = "4")]
     pub data: ::prost::bytes::Bytes,
 }
-/// How much of a large message the callee has.
+/// How many bytes of a large message the callee has received.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Taken {
     #[prost(uint64, tag = "1")]
@@ -2892,13 +2891,13 @@ pub struct LinkReply {
     /// Shared deliveries that found no member; each at or below `acked`.
     #[prost(uint64, repeated, tag = "4")]
     pub not_placed: ::prost::alloc::vec::Vec<u64>,
-    /// Shared deliveries that the caller need keep no longer: their member has acknowledged them, or they were dropped.
+    /// Shared deliveries that the caller can discard: their member acknowledged them, or they were dropped.
     #[prost(uint64, repeated, tag = "5")]
     pub settled: ::prost::alloc::vec::Vec<u64>,
-    /// In the first reply of a connection: shared deliveries up to `acked` that are not settled; all others are.
+    /// In the first reply of a connection: the unsettled shared deliveries up to `acked`. All others are settled.
     #[prost(uint64, repeated, tag = "6")]
     pub open: ::prost::alloc::vec::Vec<u64>,
-    /// Large messages of which something came; in the first reply of a connection all that wait for more or for their message.
+    /// Large messages with new parts. The first reply of a connection lists all that wait for more parts or for their Forward.
     #[prost(message, repeated, tag = "7")]
     pub taken: ::prost::alloc::vec::Vec<Taken>,
 }
@@ -2922,41 +2921,41 @@ pub struct Forward {
     /// Client id of the publisher, for No Local.
     #[prost(bytes = "bytes", tag = "7")]
     pub publisher: ::prost::bytes::Bytes,
-    /// Share picks: one member of each of these is to get the message; empty with `all` unset never occurs.
+    /// One member of each of these shared subscriptions gets the message. Never empty unless `all` is set.
     #[prost(message, repeated, tag = "8")]
     pub shares: ::prost::alloc::vec::Vec<SharePick>,
-    /// The ordinary subscriptions of the node get it.
+    /// The node's ordinary subscriptions get the message.
     #[prost(bool, tag = "9")]
     pub all: bool,
-    /// Fan-out of a will: its key, so that a repeat is dropped.
+    /// The key of a will, used to drop duplicates.
     #[prost(message, optional, tag = "10")]
     pub will: ::core::option::Option<WillKey>,
-    /// Ms after which the message expires, at least 1; 0 = never. Clocks of nodes may differ, so it is no time of day.
+    /// The remaining lifetime in ms, at least 1; 0 = never expires. It is relative because the clocks of nodes may differ.
     #[prost(uint64, tag = "11")]
     pub expires_in_ms: u64,
-    /// Meta index of the Retain that this publish is; 0 = not retained.
+    /// Meta index of the Retain command for this publish; 0 = not retained.
     #[prost(uint64, tag = "12")]
     pub retain_index: u64,
-    /// `properties` and `payload` are empty here and came in parts, which the callee has said to have.
+    /// If set, `properties` and `payload` are empty. They were sent in parts, and the callee has acknowledged all parts.
     #[prost(message, optional, tag = "13")]
     pub large: ::core::option::Option<Large>,
-    /// Of the publisher's connection; unset = any.
+    /// The publisher's connection; unset = the epoch is not checked.
     #[prost(message, optional, tag = "14")]
     pub origin: ::core::option::Option<Origin>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Large {
-    /// Of its parts.
+    /// The id used in the parts.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Bytes of the properties, which stand first.
+    /// The size of the properties, which precede the payload.
     #[prost(uint64, tag = "2")]
     pub properties_bytes: u64,
     /// Bytes of all parts.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
 }
-/// `last`: no other node takes it: a member that is full, blocked or not connected has to.
+/// `last`: no other node accepts the message, so even a full, blocked or offline member must take it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SharePick {
     #[prost(bytes = "bytes", tag = "1")]
@@ -2974,7 +2973,7 @@ pub struct ProbeRequest {
     pub bootstrap_expect: u32,
     #[prost(enumeration = "probe_request::Ask", tag = "3")]
     pub ask: i32,
-    /// GRANT: the attempt of the asker; RELEASE: that under which the grant was given, and no other is freed.
+    /// GRANT: the caller's attempt number. RELEASE: the attempt that got the grant; a grant of another attempt is not released.
     #[prost(uint64, tag = "4")]
     pub attempt: u64,
 }
@@ -3030,10 +3029,10 @@ pub struct ProbeResponse {
     /// Members of the callee's cluster, if it is in one.
     #[prost(message, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<Member>,
-    /// Who holds the callee's bootstrap grant; 0 = nobody.
+    /// The node that holds the callee's bootstrap grant; 0 = none.
     #[prost(uint64, tag = "3")]
     pub grant_holder: u64,
-    /// Why what was asked is refused; empty = done.
+    /// Why the request was rejected; empty = success.
     #[prost(string, tag = "4")]
     pub refused: ::prost::alloc::string::String,
     /// 0 = none known.
@@ -3041,13 +3040,13 @@ pub struct ProbeResponse {
     pub meta_leader: u64,
     #[prost(uint32, tag = "6")]
     pub bootstrap_expect: u32,
-    /// The asker was a member of the callee's cluster, and never will be again.
+    /// The caller was a member of the callee's cluster and can never rejoin.
     #[prost(bool, tag = "7")]
     pub banned: bool,
-    /// The attempt of the holder under which the grant was given.
+    /// The holder's attempt number when it got the grant.
     #[prost(uint64, tag = "8")]
     pub grant_attempt: u64,
-    /// host:port of others that the callee, in no cluster yet, has heard of.
+    /// The host:port of other nodes known to the callee, if the callee is not in a cluster yet.
     #[prost(string, repeated, tag = "9")]
     pub heard: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -3142,7 +3141,7 @@ pub mod node_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Requests and answers of one ordered pair of nodes, for all groups. The caller's first envelope is `hello`.
+        /// Carries the requests and responses of one ordered pair of nodes, for all groups. The caller's first envelope is `hello`.
         pub async fn control(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::ControlFrame>,
@@ -3164,7 +3163,7 @@ pub mod node_client {
             req.extensions_mut().insert(GrpcMethod::new("flotte.v1.Node", "Control"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Publishes from the caller to the callee; acknowledgements come back. The caller's first frame carries `hello`.
+        /// Carries publishes to the callee and acknowledgements back. The caller's first frame carries `hello`.
         pub async fn link(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::LinkFrame>,
@@ -3186,7 +3185,7 @@ pub mod node_client {
             req.extensions_mut().insert(GrpcMethod::new("flotte.v1.Node", "Link"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Who are you, and what do you know? Needs no membership; carries bootstrap grants.
+        /// Asks for the callee's identity and its view of the cluster. Needs no membership; carries bootstrap grants.
         pub async fn probe(
             &mut self,
             request: impl tonic::IntoRequest<super::ProbeRequest>,
@@ -3226,7 +3225,7 @@ pub mod node_server {
             >
             + std::marker::Send
             + 'static;
-        /// Requests and answers of one ordered pair of nodes, for all groups. The caller's first envelope is `hello`.
+        /// Carries the requests and responses of one ordered pair of nodes, for all groups. The caller's first envelope is `hello`.
         async fn control(
             &self,
             request: tonic::Request<tonic::Streaming<super::ControlFrame>>,
@@ -3237,12 +3236,12 @@ pub mod node_server {
             >
             + std::marker::Send
             + 'static;
-        /// Publishes from the caller to the callee; acknowledgements come back. The caller's first frame carries `hello`.
+        /// Carries publishes to the callee and acknowledgements back. The caller's first frame carries `hello`.
         async fn link(
             &self,
             request: tonic::Request<tonic::Streaming<super::LinkFrame>>,
         ) -> std::result::Result<tonic::Response<Self::LinkStream>, tonic::Status>;
-        /// Who are you, and what do you know? Needs no membership; carries bootstrap grants.
+        /// Asks for the callee's identity and its view of the cluster. Needs no membership; carries bootstrap grants.
         async fn probe(
             &self,
             request: tonic::Request<super::ProbeRequest>,
