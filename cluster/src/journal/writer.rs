@@ -311,6 +311,8 @@ impl Writer {
             return Err(full.clone());
         }
         self.spares.ensure(self.active.number + 1)?;
+        // Recovery expects a Start record also in a segment that was too small for any entry.
+        self.start();
         let flushed = self.flush()?;
         if let (Room::Append, Flushed::WithoutAppends, Some(full)) = (room, flushed, &self.full) {
             return Err(full.clone());
@@ -335,7 +337,12 @@ impl Writer {
             self.rewind();
             let mut restaged = Ok(());
             for one in std::mem::take(&mut self.staged) {
-                if matches!(one.request.op, Op::Append { .. }) {
+                if let Op::Append { records, .. } = &one.request.op {
+                    if one.places.iter().any(|place| place.0 != self.active.number) {
+                        // Its first records are already durable in an earlier segment.
+                        let (group, first) = (one.request.group, records[0].index);
+                        restaged = restaged.and_then(|()| self.put_truncate(group, first));
+                    }
                     self.refuse(one.request);
                 } else {
                     // The request was in this buffer before, so it fits.

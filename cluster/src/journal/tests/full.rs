@@ -170,6 +170,37 @@ fn write_without_room_refuses_the_appends_of_the_batch_and_keeps_the_rest() {
 }
 
 #[test]
+fn a_small_first_segment_that_no_entry_fits_into_is_read_again() {
+    let (rig, world) = filled(3);
+    let disk = rig.disk.reboot(Fate::AllLost);
+    let mut rig = Rig::open(&disk, small()).unwrap();
+    disk.limit(100 * 4096);
+    rig.submit(1, Step::Append(records(world.log(1).next(), 1, 500)));
+    rig.turn().unwrap();
+    assert_eq!(rig.results(), [Ok(())]);
+    assert_eq!(reopened(&rig), *rig.world());
+}
+
+#[test]
+fn an_append_refused_in_a_later_segment_leaves_nothing_in_the_first() {
+    let mut refused = 0;
+    for writes in 0..8 {
+        let disk = SimDisk::new();
+        let mut rig = Rig::open(&disk, small()).unwrap();
+        disk.fail(Fault::NoRoomLater(writes));
+        rig.submit(1, Step::Append(records(1, 8, 500)));
+        if let Err(error) = rig.turn() {
+            // The fault hit the header of a new segment, which is fatal.
+            assert!(error.to_string().contains("prepare a segment"), "{error}");
+            continue;
+        }
+        refused += usize::from(is_full(&rig.results()[0]));
+        assert_eq!(reopened(&rig), World::of(&rig.shared).unwrap(), "{writes}");
+    }
+    assert!(refused >= 2, "a write to each segment has failed");
+}
+
+#[test]
 fn a_vote_that_could_not_be_written_again_keeps_its_segment() {
     for writes in 0..4 {
         let disk = SimDisk::new();
