@@ -306,3 +306,28 @@ fn live_members_go_over_to_the_queue() {
         assert!(got.iter().copied().eq(0..60), "{got:?}");
     });
 }
+
+/// A message enters the log for the queue of the share, and once more for the session of the chosen member.
+#[test]
+fn a_qos_2_message_moves_into_the_session_of_its_member_once() {
+    const MESSAGES: u16 = 10;
+    const MARK: &[u8] = b"the payload of this test";
+    block_on(async {
+        let node = Launch::new("moves").start();
+        let mut member = come(node.mqtt(), "member").await;
+        member.subscribe("$share/g/t", 2).await;
+        let mut publisher = reconnect(node.mqtt(), Version::V5, connect("publisher")).await;
+        for id in 1..=MESSAGES {
+            publisher.publish(publish("t").qos2(id).payload(MARK)).await;
+            member.take(MARK).await;
+        }
+        let files = std::fs::read_dir(node.data_dir().join("journal")).expect("a journal");
+        let copies = files.flatten().map(|file| {
+            let bytes = std::fs::read(file.path()).unwrap_or_default();
+            let written = bytes.windows(MARK.len()).take(1 << 20);
+            written.filter(|bytes| *bytes == MARK).count()
+        });
+        // A slow commit is proposed again.
+        assert_eq!(copies.sum::<usize>() / usize::from(MESSAGES), 2);
+    });
+}

@@ -14,6 +14,8 @@ use flotte_proto::{
     EnqueueReply, GroupWants, Moved, MovedCopy, SetGroupRoute, Subscriber, SubscribersAsked, Wants,
     meta_command,
 };
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -70,6 +72,7 @@ impl Sharing {
             looked_at: 0,
             asking: None,
         };
+        let mut reports = FuturesUnordered::new();
         let mut led = false;
         loop {
             let leads = self.leads();
@@ -86,10 +89,12 @@ impl Sharing {
                 Some(first) = answers.recv() => {
                     let mut copies = vec![first];
                     copies.extend(std::iter::from_fn(|| answers.try_recv().ok()));
-                    under_way.keys.retain(|key| copies.iter().all(|copy| copy.key != *key));
-                    // The proposer retries until the command is committed or this incarnation ends.
-                    drop(self.life.propose_session(self.group, Command::Moved(Moved { copies })));
+                    let keys: BTreeSet<u64> = copies.iter().map(|copy| copy.key).collect();
+                    let moved = self.life.propose_session(self.group, Command::Moved(Moved { copies }));
+                    reports.push(moved.map(|_| keys));
                 }
+                // The state lists a move until its report is applied. Forgetting the key earlier would start the move again.
+                Some(keys) = reports.next() => under_way.keys.retain(|key| !keys.contains(key)),
                 _ = look.tick() => if leads {
                     self.end_former(&mut under_way);
                     self.set_missing();
