@@ -224,7 +224,10 @@ impl Outbound {
         } else if qos == QoS::AtMostOnce {
             let Some(link) = &mut self.link else { return };
             let settled = match link.write(&waiting.delivery, None, Dup::First, now_ms, dst) {
-                Ok(()) => Settled::Delivered,
+                Ok(()) => {
+                    tally.publish_one(&waiting.delivery);
+                    Settled::Delivered
+                }
                 Err(reason) => Settled::Dropped(reason),
             };
             self.settle(sequence, settled);
@@ -464,6 +467,14 @@ mod tests {
         bench.put(1, Stage::New, copy("b", 0));
         assert_eq!(bench.written(), ["b/0"]);
         assert_eq!(bench.0.take_settled().len(), 2);
+    }
+
+    #[test]
+    fn a_copy_at_qos_0_counts_as_a_sent_packet() {
+        let mut bench = Bench::new(9);
+        bench.0.enqueue_stored(0, Stage::New, None, copy("abc", 0));
+        let tally = bench.0.poll_send(10, &mut bench.1);
+        assert_eq!((tally.published[0], tally.payload_bytes), (1, 3));
     }
 
     #[test]
