@@ -278,6 +278,10 @@ impl Network {
                 u128::from(ours.to_bits() ^ theirs.to_bits()) << 96
             }
             (IpAddr::V6(ours), IpAddr::V6(theirs)) => ours.to_bits() ^ theirs.to_bits(),
+            // A rule may write an IPv4 network as `::ffff:a.b.c.d`.
+            (IpAddr::V6(ours), IpAddr::V4(theirs)) if ours.to_ipv4_mapped().is_some() => {
+                ours.to_bits() ^ theirs.to_ipv6_mapped().to_bits()
+            }
             _ => return false,
         };
         // Compare only the first `prefix` bits. For prefix 0, the shift by 128 gives `None` and every address matches.
@@ -375,6 +379,7 @@ mod tests {
         assert!(holds("0.0.0.0/0", "192.0.2.1") && !holds("0.0.0.0/0", "::1"));
         assert!(holds("fd00::/8", "fdff::1") && !holds("fd00::/8", "fe00::1"));
         assert!(holds("::/0", "2001:db8::1") && holds("127.0.0.1", "::ffff:127.0.0.1"));
+        assert!(holds("::ffff:10.0.0.0/104", "10.1.2.3") && !holds("::ffff:10.0.0.1", "10.0.0.2"));
         for wrong in [
             "",
             "10.0.0.0/33",
