@@ -49,7 +49,9 @@ pub fn payload(bytes: &[u8]) -> String {
     let mut shown = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for line in chunk.valid().split_inclusive('\n') {
-            let text = line.trim_end_matches(['\r', '\n']);
+            let text = line
+                .strip_suffix('\n')
+                .map_or(line, |text| text.trim_end_matches('\r'));
             for (at, part) in text.split('\t').enumerate() {
                 shown.push_str(if at == 0 { "" } else { "\t" });
                 let _ = write!(shown, "{}", Visible(part));
@@ -147,6 +149,7 @@ mod tests {
             payload(text.as_bytes()),
             "{\r\n\t\"a\": 1\n}\\u{1b}[2J\\rx\n"
         );
+        assert_eq!(payload(b"a\r\xffb"), "a\\r\\xFFb");
         assert_eq!(payload(b"a\xff\x9b\x00b"), "a\\xFF\\x9B\\0b");
     }
 
