@@ -3,8 +3,15 @@
 # shellcheck shell=bash
 
 room="${FLOTTE_ROOM:-}"
-static="${FLOTTE_STATIC_BIN:-$target/$(uname -m)-unknown-linux-gnu/debug/flotte}"
+static="${FLOTTE_STATIC_BIN:-$target/debug/flotte-static}"
 image="localhost/flotte:latest"
+
+# Only the link step differs from the debug build, so nothing else is compiled again. Cargo puts both binaries at one path.
+link_static() {
+    local node=(--locked --package flotte --bin flotte)
+    cargo rustc "${node[@]}" -- -C target-feature=+crt-static -C strip=debuginfo &&
+        cp "$target/debug/flotte" "$static" && cargo build "${node[@]}"
+}
 
 # enter SCRIPT NAME: everything that needs the network or takes long, then SCRIPT again in namespaces of its own: network,
 # so that no port, address or firewall rule meets those of the machine; processes and mounts, so that nothing is left.
@@ -21,10 +28,7 @@ enter() {
         exit
     fi
     if [[ -z "${FLOTTE_STATIC_BIN:-}" ]]; then
-        # The time of a whole build of the dependencies, on a machine that does other things as well.
-        STEP_SECONDS=1500 step "static binary" env RUSTFLAGS="-C target-feature=+crt-static -C strip=debuginfo" \
-            cargo build --locked --package flotte --bin flotte --target "$(uname -m)-unknown-linux-gnu" ||
-            { finish "$name"; exit 1; }
+        step "static binary" link_static || { finish "$name"; exit 1; }
     fi
     # Short: sockets are made in it, whose paths have 108 bytes.
     room="$(mktemp -d -t flotte.XXXXXX)"
