@@ -36,14 +36,17 @@ class Client:
     def subscribe(self, lists):
         """Sends one SUBSCRIBE for each list of filters, all at once, and waits for the answers."""
         for number, filters in enumerate(lists, 1):
-            self.socket.sendall(packet(SUBSCRIBE, number.to_bytes(2, "big") + b"".join(text(one) + b"\1" for one in filters)))
+            self.send_subscribe(number, filters)
         for _ in lists:
             if set(self.receive()[2:]) != {1}:
                 raise ConnectionRefusedError("a subscription was refused")
 
-    def publish(self, topic, payload):
+    def send_subscribe(self, number, filters):
+        self.socket.sendall(packet(SUBSCRIBE, number.to_bytes(2, "big") + b"".join(text(one) + b"\1" for one in filters)))
+
+    def publish(self, topic, payload, *, retain=False):
         """Waits for the PUBACK."""
-        self.socket.sendall(packet(PUBLISH_QOS1, text(topic) + b"\0\1" + payload))
+        self.socket.sendall(packet(PUBLISH_QOS1 | retain, text(topic) + b"\0\1" + payload))
         self.receive()
 
     def receive(self):

@@ -153,6 +153,24 @@ def filters(bench):
         return [Figure("800,000 new filters at once", "s", time.monotonic() - began), Figure("  clients closed", "", closed, 0)]
 
 
+def replay(bench):
+    """15,000 durable clients subscribe at once, and each gets four retained messages of 4 KiB."""
+    with three(bench.args.broker) as members, ThreadPoolExecutor(200) as pool:
+        clients = list(pool.map(lambda number: Client(members[number % 3].addr, f"r{number}", durable=True), range(15_000)))
+        for number in range(4):
+            clients[0].publish(f"config/{number}", bytes(4096), retain=True)
+        began, before = time.monotonic(), members[0].written_bytes()
+        for client in clients:
+            client.send_subscribe(1, ["config/#"])
+        for client in clients:
+            # The SUBACK and the messages.
+            if sum(len(client.receive()) > 4096 for _ in range(5)) != 4:
+                bench.faults.append("a retained message is missing")
+        written_kib = (members[0].written_bytes() - before) / 1024
+        return [Figure("15,000 replays of 16 KiB at once", "s", time.monotonic() - began),
+                Figure("  written by a node", "KiB each", written_kib / len(clients), 4)]
+
+
 def longest_wait(address, group):
     """Publishes for the session of a group for four seconds."""
     with contextlib.closing(Client(address, f"publisher-{group}", durable=True)) as client:
@@ -189,5 +207,5 @@ def kill(bench):
 
 DURABLE = {"durable": one_node} | {
     f"durable-{measure.__name__}": measure
-    for measure in (across, puback, offline, connect, disk, written, backlog, sessions, restart, filters, kill)
+    for measure in (across, puback, offline, connect, disk, written, backlog, sessions, restart, filters, replay, kill)
 }
