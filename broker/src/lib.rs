@@ -11,6 +11,7 @@ pub mod drain;
 mod files;
 mod former_sessions;
 pub mod host;
+pub mod interface;
 pub mod listener;
 pub mod local;
 pub mod log;

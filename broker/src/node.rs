@@ -20,11 +20,11 @@ use crate::admin::{Admin, Orders};
 use crate::admission::Admission;
 use crate::auth::Authenticator;
 use crate::auth::acl::Acl;
-use crate::cli::Exit;
 use crate::config::{Config, Loaded, Sources};
 use crate::connection::{PendingConnects, Shared, Workers};
 use crate::files::{Files, NOBODY};
 use crate::former_sessions;
+use crate::interface::Exit;
 use crate::listener::{Listener, Listeners};
 use crate::local::LocalClients;
 use crate::notices::Notices;
@@ -354,7 +354,7 @@ impl Running {
             self.admin_address
         ));
         self.open.cancel();
-        crate::cli::tell(format_args!("{ready}"));
+        crate::interface::output::tell(format_args!("{ready}"));
         Ok(Some(workers))
     }
 }

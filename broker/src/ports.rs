@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use tracing::error;
 
-use crate::cli::Exit;
 use crate::config::Config;
+use crate::interface::Exit;
 use crate::listener::{Addresses, Listener, Port};
 use crate::transport::Layering;
 

@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 use tracing::{error, info, warn};
 
 use crate::auth::acl::Subject;
-use crate::cli::ctl::model::{Reload, ReloadedPart};
 use crate::config::log::Level;
 use crate::config::{self, Config, Effective, Sources};
 use crate::connection::Shared;
+use crate::interface::model::{Reload, ReloadedPart};
 use crate::log;
 use crate::session::{Session, Wake};
 

@@ -9,7 +9,7 @@ use flotte_cluster::handle::{NodeStatus, Role, State as NodeState, Status};
 use flotte_cluster::id::NodeId;
 
 use super::Context;
-use crate::cli::ctl::model;
+use crate::interface::model;
 
 /// The default page size.
 pub(super) const LIMIT: usize = 100;

@@ -23,8 +23,8 @@ use super::Context;
 use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::problem::problem;
 use super::{groups, why};
-use crate::cli::ctl::model;
 use crate::connection::Shared;
+use crate::interface::model;
 use crate::session::{Session, Wake};
 
 /// How long a kicked connection may take to close.

@@ -15,8 +15,8 @@ use tracing::info;
 
 use super::Context;
 use super::problem::problem;
-use crate::cli::ctl::model::{Drain, Join, Joining, Leave, NodeLoad, Rebalance};
 use crate::config::HostPort;
+use crate::interface::model::{Drain, Join, Joining, Leave, NodeLoad, Rebalance};
 use crate::rebalance;
 
 /// How long to wait for the node to accept clients again after a drain is cancelled.

@@ -40,13 +40,12 @@ use tracing::warn;
 use crate::config::Config;
 use crate::config::admin::Exposure;
 use crate::connection::Shared;
+use crate::interface::SOCKET;
 use crate::listener::Port;
 use crate::reload::Reloader;
 use crate::unix_socket::SocketFile;
 use serving::CONNECTIONS_MAX;
 
-/// The name of the socket in the data directory.
-pub const SOCKET: &str = "admin.sock";
 /// Only the node's own user may connect to the socket.
 const SOCKET_MODE: u32 = 0o600;
 const SOCKET_BACKLOG: i32 = 1_024;

@@ -11,8 +11,8 @@ use tracing::info;
 
 use super::Context;
 use super::problem::problem;
-use crate::cli::ctl::model::{LogLevel, Reload};
 use crate::config::log::Level;
+use crate::interface::model::{LogLevel, Reload};
 
 pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new()

@@ -20,8 +20,8 @@ use tracing::info;
 use super::Context;
 use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::problem::problem;
-use crate::cli::ctl::model;
 use crate::connection::Shared;
+use crate::interface::model;
 use crate::session::{Session, wall_ms};
 
 pub(super) fn routes() -> axum::Router<Context> {

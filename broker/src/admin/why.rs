@@ -17,8 +17,8 @@ use super::Context;
 use super::clients::{self, ask_all};
 use super::problem::problem;
 use super::sessions;
-use crate::cli::ctl::model;
 use crate::connection::Shared;
+use crate::interface::model;
 use crate::session::Session;
 
 pub(super) fn routes() -> axum::Router<Context> {

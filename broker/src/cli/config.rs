@@ -7,11 +7,12 @@ use std::time::SystemTime;
 
 use clap::Subcommand;
 
-use super::output::{print, tell};
 use super::serve::{a_file, refused};
-use super::{Exit, written};
+use super::written;
 use crate::config::{Config, FILE_VARIABLE, Sources, default_file, effective_values, reference};
 use crate::files::{Files, NOBODY};
+use crate::interface::Exit;
+use crate::interface::output::{print, tell};
 use crate::transport::Layering;
 
 #[derive(Debug, Subcommand)]

@@ -3,10 +3,8 @@
 
 mod client;
 mod config;
-pub mod ctl;
+mod ctl;
 mod dev;
-mod exit;
-mod output;
 mod passwd;
 mod serve;
 mod verify;
@@ -15,8 +13,7 @@ use std::io;
 
 use clap::{Parser, Subcommand};
 
-pub use exit::{Exit, Failure};
-pub(crate) use output::tell;
+use crate::interface::{Exit, Failure, output};
 
 /// A clustered MQTT broker for fleets of devices.
 #[derive(Debug, Parser)]

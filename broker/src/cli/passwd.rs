@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use rustix::fs::FlockOperation;
 
-use super::output::tell;
-use super::{Exit, Failure};
 use crate::auth::{FILE_BYTES_MAX, hash_new, is_blank};
+use crate::interface::output::tell;
+use crate::interface::{Exit, Failure};
 use crate::text_file::{self, TextError};
 
 /// The longest password of MQTT.

@@ -6,9 +6,9 @@ use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
-use super::Exit;
-use super::output::tell;
 use crate::config::{Config, FILE_VARIABLE, Flag, Loaded, Raw, Sources};
+use crate::interface::Exit;
+use crate::interface::output::tell;
 use crate::log;
 
 /// A path parser that accepts an empty variable. Clap's own path parser rejects it.

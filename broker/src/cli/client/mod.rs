@@ -16,7 +16,7 @@ use flotte_mqtt::text::TextError;
 pub use publish::PubArguments;
 pub use subscribe::SubArguments;
 
-use super::{Exit, Failure};
+use crate::interface::{Exit, Failure};
 
 /// Why a client ended before its work was done.
 #[derive(Debug, thiserror::Error)]

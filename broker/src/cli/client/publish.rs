@@ -14,8 +14,8 @@ use super::connection::Connection;
 use super::options::{ConnectOptions, parse_qos};
 use super::source::Source;
 use super::{ClientError, block_on};
-use crate::cli::Exit;
-use crate::cli::output::tell;
+use crate::interface::Exit;
+use crate::interface::output::tell;
 
 /// The maximum number of QoS 1 and 2 messages in flight, even if the broker accepts more.
 const IN_FLIGHT_MAX: u16 = 100;

@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep_until};
 use super::connection::Connection;
 use super::options::{ConnectOptions, parse_qos, parse_seconds};
 use super::{ClientError, block_on};
-use crate::cli::Exit;
-use crate::cli::output::{print_payload, tell};
+use crate::interface::Exit;
+use crate::interface::output::{print_payload, tell};
 use crate::visible::Visible;
 
 /// The timeout for finishing pending handshakes after the message count is reached.

@@ -10,10 +10,9 @@ use ureq::config::Config;
 use ureq::http::StatusCode;
 use ureq::unversioned::resolver::DefaultResolver;
 
-use super::model::{Problem, Ready};
 use super::socket::SocketConnector;
-use crate::admin::SOCKET;
-use crate::cli::{Exit, Failure};
+use crate::interface::model::{Problem, Ready};
+use crate::interface::{Exit, Failure, SOCKET};
 use crate::text_file;
 use crate::unix_socket;
 

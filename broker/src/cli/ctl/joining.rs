@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::http::{Api, CtlError};
-use super::model::{Join, Joining, Status};
 use super::{pretty, write};
-use crate::cli::Exit;
+use crate::interface::Exit;
+use crate::interface::model::{Join, Joining, Status};
 
 /// The timeout for the node to drain, restart and receive the cluster's log.
 const WAIT_MAX: Duration = Duration::from_secs(180);

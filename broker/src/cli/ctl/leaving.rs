@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::http::{ANSWER_TIMEOUT, Api, CtlError};
-use super::model::{Leave, Node, Status};
 use super::{pretty, write};
-use crate::cli::Exit;
-use crate::cli::output::tell;
+use crate::interface::Exit;
+use crate::interface::model::{Leave, Node, Status};
+use crate::interface::output::tell;
 
 /// The polling interval. A node keeps answering for one second after it has left.
 const ASK_EVERY: Duration = Duration::from_millis(200);

@@ -3,7 +3,6 @@
 mod http;
 mod joining;
 mod leaving;
-pub mod model;
 mod rebalance;
 mod sessions;
 mod show;
@@ -21,12 +20,14 @@ use serde_json::{Value, json};
 
 pub use http::CtlError;
 use http::{Api, Place, path_segment};
-use model::{Client, Drain, LogLevel, Node, Page, Reload, Retained, Routes, Status, Why};
 use sessions::SessionsCommand;
 
-use super::Exit;
-use super::output::{print, print_payload, tell};
 use crate::config::node;
+use crate::interface::Exit;
+use crate::interface::model::{
+    Client, Drain, LogLevel, Node, Page, Reload, Retained, Routes, Status, Why,
+};
+use crate::interface::output::{print, print_payload, tell};
 use crate::visible::{self, Visible};
 
 /// The page size of list requests.

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::http::{Api, CtlError};
-use super::model::Rebalance;
 use super::{pretty, write};
-use crate::cli::Exit;
+use crate::interface::Exit;
+use crate::interface::model::Rebalance;
 
 /// The timeout. It covers ten passes of one minute each.
 const WAIT_MAX: Duration = Duration::from_secs(660);
@@ -43,7 +43,7 @@ pub(super) fn rebalance(api: &Api, json: bool) -> Result<Exit, CtlError> {
 }
 
 fn shown(state: &Rebalance) -> String {
-    let line = |node: &super::model::NodeLoad| match node.clients {
+    let line = |node: &crate::interface::model::NodeLoad| match node.clients {
         Some(clients) => format!("{:<20} {clients} clients\n", node.name),
         None => format!("{:<20} does not answer\n", node.name),
     };

@@ -4,12 +4,12 @@ use clap::Subcommand;
 use serde_json::json;
 
 use super::http::{Api, CtlError, path_segment};
-use super::model::{Page, Queue, Session};
 use super::show::{or_dash, yes_or_no};
 use super::table::Table;
 use super::{PAGE, list, pretty, write};
-use crate::cli::Exit;
-use crate::cli::output::tell;
+use crate::interface::Exit;
+use crate::interface::model::{Page, Queue, Session};
+use crate::interface::output::tell;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SessionsCommand {

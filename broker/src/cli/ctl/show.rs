@@ -2,10 +2,10 @@
 
 use std::time::SystemTime;
 
-use super::model::{
+use super::table::Table;
+use crate::interface::model::{
     Client, Group, Node, Reload, Retained, Routes, SessionGroup, Share, Status, Subscription, Why,
 };
-use super::table::Table;
 
 /// What was reloaded.
 pub fn reload(reload: &Reload) -> String {

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use clap::Parser;
 
 use super::*;
-use crate::cli::Failure as _;
+use crate::interface::Failure as _;
 use crate::unix_socket::SocketFile;
 
 #[derive(Debug, Parser)]

@@ -15,8 +15,8 @@ use clap::Args;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::sleep;
 
-use super::output::{print, tell};
-use super::{Exit, Failure};
+use crate::interface::output::{print, tell};
+use crate::interface::{Exit, Failure};
 use nodes::{Ended, Nodes};
 use plan::{NODES_MAX, Plan};
 

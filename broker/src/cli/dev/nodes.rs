@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 use super::plan::{NodePlan, Plan};
 use super::{DevError, console};
-use crate::cli::Exit;
 use crate::cli::serve::DEV_PARENT_VARIABLE;
+use crate::interface::Exit;
 
 /// The colours of names on a terminal, one for each node.
 const COLORS: [u8; 5] = [36, 33, 35, 32, 34];

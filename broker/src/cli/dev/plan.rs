@@ -236,7 +236,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::cli::{Exit, Failure as _};
+    use crate::interface::{Exit, Failure as _};
 
     #[derive(Debug, Parser)]
     struct Line {

@@ -23,8 +23,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::client::options::{Access, parse_qos, parse_seconds, parse_version};
 use super::client::{ClientError, block_on};
-use super::output::{print, tell};
-use super::{Exit, written};
+use super::written;
+use crate::interface::Exit;
+use crate::interface::output::{print, tell};
 use publisher::{Line, Publisher};
 use roam::{Phase, Roamer, Session, World};
 use subscriber::Subscriber;

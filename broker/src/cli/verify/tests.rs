@@ -3,7 +3,7 @@
 use clap::Parser;
 
 use super::*;
-use crate::cli::Failure as _;
+use crate::interface::Failure as _;
 
 #[derive(Debug, Parser)]
 #[command(disable_help_flag = true)]

@@ -1,0 +1,11 @@
+//! What the node, its admin API and the commands have in common: JSON types, exit codes and terminal output. This module imports
+//! none of the three.
+
+mod exit;
+pub mod model;
+pub mod output;
+
+pub use exit::{Exit, Failure};
+
+/// The name of the admin socket in the data directory.
+pub const SOCKET: &str = "admin.sock";
