@@ -9,21 +9,19 @@
 //! serve it. The client is notified only after the commit. An earlier reconnect would be a takeover and publish its will.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flotte_mqtt::ByteStr;
 use flotte_mqtt::reason::ReasonCode;
 use metrics::gauge;
-use parking_lot::Mutex;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::config::listener::Config as Listener;
-use crate::connection::Shared;
 use crate::session::{Session, Wake};
+use crate::state::Shared;
 
 /// Interval between checks of which clients are next and which have received their queued messages.
 const LOOK: Duration = Duration::from_millis(20);
@@ -40,82 +38,6 @@ const LAST_WORDS: Duration = Duration::from_millis(200);
 const COMMIT_MAX: Duration = Duration::from_secs(2);
 /// Time allowed at the end of a drain to commit the disconnects and to let clients read the final packets.
 const CLOSE_GRACE: Duration = Duration::from_secs(5);
-
-/// Why the node no longer accepts clients.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Departure {
-    /// Temporary: the node drains.
-    ForNow,
-    /// Permanent: the node leaves the cluster.
-    ForGood,
-}
-
-/// The drain state: whether clients are being disconnected, and which node the next client is referred to.
-#[derive(Debug, Default)]
-pub struct Departures {
-    departure: Mutex<Option<Departure>>,
-    /// Round-robin counter that spreads server references over the other nodes.
-    turn: AtomicUsize,
-    /// Clients that will be notified once their disconnect is committed.
-    silent: AtomicUsize,
-    /// Clients that were notified before the commit.
-    too_early: AtomicUsize,
-    /// Cancelled to stop waiting for these commits. Each departure has a new token.
-    over: Mutex<CancellationToken>,
-}
-
-impl Departures {
-    /// Starts turning clients away. A permanent departure never becomes temporary.
-    pub fn begin(&self, departure: Departure) {
-        let mut begun = self.departure.lock();
-        if *begun != Some(Departure::ForGood) {
-            *begun = Some(departure);
-        }
-    }
-
-    /// Accepts clients again.
-    pub fn end(&self) {
-        *self.departure.lock() = None;
-        // Notify the silent clients now, because nothing would notify them later.
-        std::mem::take(&mut *self.over.lock()).cancel();
-        gauge!("flotte_drain_clients_left").set(0.0);
-    }
-
-    /// Counts a client that is no longer served and has not been notified yet.
-    pub fn falls_silent(&self) {
-        self.silent.fetch_add(1, Ordering::AcqRel);
-    }
-
-    /// Resolves when a silent client may be notified: its disconnect is committed, or the wait was cancelled.
-    pub async fn may_be_told(&self, commit: JoinHandle<()>) {
-        let over = self.over.lock().clone();
-        tokio::select! {
-            biased;
-            _ = commit => {}
-            () = over.cancelled() => {
-                self.too_early.fetch_add(1, Ordering::Relaxed);
-            }
-        }
-    }
-
-    /// Records that a silent client has been notified.
-    pub fn told(&self) {
-        self.silent.fetch_sub(1, Ordering::AcqRel);
-    }
-
-    fn silent(&self) -> usize {
-        self.silent.load(Ordering::Acquire)
-    }
-
-    /// The reason code for new and drained clients. Returns `None` while the node accepts clients.
-    pub fn reason(&self) -> Option<ReasonCode> {
-        let departure = *self.departure.lock();
-        departure.map(|departure| match departure {
-            Departure::ForNow => ReasonCode::UseAnotherServer,
-            Departure::ForGood => ReasonCode::ServerMoved,
-        })
-    }
-}
 
 /// The Server Reference (MQTT 5.0) to send with this reason code to a client of this listener, if any.
 pub fn reference(shared: &Shared, listener: &Listener, reason: ReasonCode) -> Option<ByteStr> {
@@ -355,18 +277,5 @@ mod tests {
         assert_eq!(rate(7_000, time).round(), 1_000.0);
         assert_eq!(rate(0, time), RATE_MIN);
         assert!(rate(3, Duration::ZERO).is_finite());
-    }
-
-    #[test]
-    fn who_left_for_good_does_not_come_back() {
-        let departures = Departures::default();
-        assert_eq!(departures.reason(), None);
-        departures.begin(Departure::ForNow);
-        assert_eq!(departures.reason(), Some(ReasonCode::UseAnotherServer));
-        departures.begin(Departure::ForGood);
-        departures.begin(Departure::ForNow);
-        assert_eq!(departures.reason(), Some(ReasonCode::ServerMoved));
-        departures.end();
-        assert_eq!(departures.reason(), None, "it stays after all");
     }
 }

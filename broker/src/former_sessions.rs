@@ -8,9 +8,9 @@ use flotte_cluster::level::FeatureLevel;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::connection::Shared;
 use crate::drain;
 use crate::session::Session;
+use crate::state::Shared;
 
 /// Interval between checks of the feature level and of the remaining legacy sessions.
 const LOOK: Duration = Duration::from_secs(1);

@@ -24,6 +24,7 @@ pub mod reload;
 pub mod router;
 pub mod session;
 mod slip;
+pub mod state;
 pub mod sys;
 mod text_file;
 pub mod transport;

@@ -15,11 +15,11 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use crate::admin::clients;
-use crate::connection::Shared;
 use crate::metrics::{self, Count};
 use crate::rebalance;
 use crate::router::{Outgoing, Round};
 use crate::session::{Wake, flush_dirty, now_ms};
+use crate::state::Shared;
 use crate::wills;
 
 /// The cluster's interface to this node's clients. The cluster receives it before any client can connect.

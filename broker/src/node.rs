@@ -21,15 +21,16 @@ use crate::admission::Admission;
 use crate::auth::Authenticator;
 use crate::auth::acl::Acl;
 use crate::config::{Config, Loaded, Sources};
-use crate::connection::{PendingConnects, Shared, Workers};
+use crate::connection::Workers;
 use crate::files::{Files, NOBODY};
 use crate::former_sessions;
 use crate::interface::Exit;
-use crate::listener::{Listener, Listeners};
+use crate::listener::Listener;
 use crate::local::LocalClients;
 use crate::notices::Notices;
 use crate::reload::{self, Reloader};
 use crate::router::Router;
+use crate::state::{Listeners, PendingConnects, Shared};
 use crate::sys::Sys;
 use crate::{log, metrics, ports};
 use settings::{cluster_config, limits};
@@ -217,7 +218,10 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     tokio::spawn(async move { ends.listeners.tell_ends().await });
     tokio::spawn(former_sessions::end_them(Arc::clone(shared)));
     if let Some(sys) = Sys::new(&shared.config.sys, shared) {
-        shared.router.set_sys(Arc::clone(&sys));
+        let values = Arc::clone(&sys);
+        shared
+            .router
+            .set_sys(Box::new(move |filter| values.matching(filter)));
         let ended = shutdown.clone();
         tokio::spawn(async move { ended.run_until_cancelled(sys.run()).await });
     }
@@ -245,7 +249,7 @@ fn share(
         admission: Admission::new(&config.limits),
         auth,
         notices,
-        listeners: Listeners::new(listeners),
+        listeners: Listeners(listeners.iter().map(Listener::info).cloned().collect()),
         connections: Default::default(),
         connections_most: Default::default(),
         pending: PendingConnects::new(config.mqtt.pending_connect_bytes.as_usize()),

@@ -3,19 +3,18 @@
 //! because only their node has their state.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flotte_cluster::handle::{Cluster, Load, Shed};
 use flotte_cluster::id::NodeId;
 use flotte_mqtt::Version;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::connection::Shared;
 use crate::drain;
 use crate::session::Session;
+use crate::state::Shared;
 
 /// Maximum number of passes. MQTT 3.x clients get no server reference and may return to the same node.
 const PASSES_MAX: u32 = 10;
@@ -29,31 +28,6 @@ const QUIET: Duration = Duration::from_secs(1);
 const RETURN_MAX: Duration = Duration::from_secs(20);
 /// A node spreads its disconnects over this time. A small surplus takes less.
 const SHED_TIME: Duration = Duration::from_secs(10);
-
-/// This node's part in a rebalance.
-#[derive(Debug, Default)]
-pub struct Rebalancing {
-    /// Set while this node coordinates a rebalance.
-    runs: AtomicBool,
-    /// The target nodes, while this node sheds clients.
-    sheds: Mutex<Option<Vec<NodeId>>>,
-}
-
-impl Rebalancing {
-    /// Whether this node coordinates a rebalance.
-    pub fn runs(&self) -> bool {
-        self.runs.load(Ordering::Acquire)
-    }
-
-    /// The nodes that disconnected clients are referred to. Empty means any node.
-    pub fn targets(&self) -> Vec<NodeId> {
-        self.sheds.lock().clone().unwrap_or_default()
-    }
-
-    fn sheds(&self) -> bool {
-        self.sheds.lock().is_some()
-    }
-}
 
 /// Starts a rebalance, unless this node already coordinates one.
 pub fn begin(shared: &Arc<Shared>) {

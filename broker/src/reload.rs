@@ -14,10 +14,10 @@ use tracing::{error, info, warn};
 use crate::auth::acl::Subject;
 use crate::config::log::Level;
 use crate::config::{self, Config, Effective, Sources};
-use crate::connection::Shared;
 use crate::interface::model::{Reload, ReloadedPart};
 use crate::log;
 use crate::session::{Session, Wake};
+use crate::state::Shared;
 
 /// Applies a part that has been read. Returns warnings.
 pub type Apply = Box<dyn FnOnce() -> Result<Vec<String>, String> + Send>;

@@ -5,43 +5,19 @@ use std::sync::Arc;
 
 use flotte_cluster::handle::{FiredWill, Wanted, WillPlaced};
 use flotte_cluster::wire::{RetainResult, WillAuthor, WillKey};
+use flotte_mqtt::ClientId;
 use flotte_mqtt::property::PropertyId;
-use flotte_mqtt::topic::TopicName;
-use flotte_mqtt::{ClientId, QoS};
 use futures::FutureExt;
-use metrics::counter;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use crate::auth::acl::{Refusal, Subject};
-use crate::connection::{RetainRefusal, Shared, retain_command};
+use crate::auth::acl::Subject;
+use crate::connection::{RetainRefusal, may_publish_will, retain_command};
 use crate::local::{properties_from, qos_from, topic_from};
-use crate::notices::Cause;
 use crate::router::{Notify, Outgoing, Placing};
 use crate::session::{flush_dirty, now_ms};
-
-/// Whether the rules allow this will. Checked at CONNECT and again on publishing, because the rules may have changed.
-pub fn may_publish(
-    shared: &Shared,
-    subject: &Subject,
-    topic: &TopicName,
-    (qos, retain): (QoS, bool),
-) -> bool {
-    let Some(rules) = shared.router.acl().rules() else {
-        return true;
-    };
-    if rules.may_publish(subject, topic, qos, retain) {
-        return true;
-    }
-    counter!("flotte_acl_denied_total", "action" => "will").increment(1);
-    let client = subject.client.as_str();
-    shared.notices.tell(Cause::Rules("will"), client, || {
-        let why: Refusal = rules.refusal_to_publish(subject, topic, (qos, retain));
-        format!("{}: {why}", topic.as_str())
-    });
-    false
-}
+use crate::state::Shared;
 
 /// Publishes a will, unless it is denied or invalid. Returns `None` if this node failed and the will must be retried.
 pub(crate) async fn publish(
@@ -58,7 +34,7 @@ pub(crate) async fn publish(
     if let Some(author) = author {
         let as_what = (message.qos, message.retain);
         let subject = subject_of(author, message.publisher.clone());
-        if !may_publish(&shared, &subject, &message.topic, as_what) {
+        if !may_publish_will(&shared, &subject, &message.topic, as_what) {
             return Some(done());
         }
     }

@@ -23,9 +23,9 @@ use super::Context;
 use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::problem::problem;
 use super::{groups, why};
-use crate::connection::Shared;
 use crate::interface::model;
 use crate::session::{Session, Wake};
+use crate::state::Shared;
 
 /// How long a kicked connection may take to close.
 const KICK_WAIT: Duration = Duration::from_secs(2);

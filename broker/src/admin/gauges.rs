@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use flotte_cluster::handle::Role;
 use metrics::gauge;
 
-use crate::connection::Shared;
 use crate::metrics::ShareLags;
+use crate::state::Shared;
 use crate::sys::Census;
 
 /// Sets the gauges that are not updated anywhere else.

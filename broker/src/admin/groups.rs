@@ -13,8 +13,8 @@ use super::Context;
 use super::api::{LIMIT, LIMIT_MAX};
 use super::clients::{PAGE_BYTES_MAX, ask_all};
 use super::sessions::Names;
-use crate::connection::Shared;
 use crate::interface::model;
+use crate::state::Shared;
 
 pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new()

@@ -39,10 +39,10 @@ use tracing::warn;
 
 use crate::config::Config;
 use crate::config::admin::Exposure;
-use crate::connection::Shared;
 use crate::interface::SOCKET;
 use crate::listener::Port;
 use crate::reload::Reloader;
+use crate::state::Shared;
 use crate::unix_socket::SocketFile;
 use serving::CONNECTIONS_MAX;
 

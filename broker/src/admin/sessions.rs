@@ -20,8 +20,8 @@ use super::Context;
 use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::clients::ask_all;
 use super::problem::problem;
-use crate::connection::Shared;
 use crate::interface::model;
+use crate::state::Shared;
 
 pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new()

@@ -20,9 +20,9 @@ use tracing::info;
 use super::Context;
 use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::problem::problem;
-use crate::connection::Shared;
 use crate::interface::model;
 use crate::session::{Session, wall_ms};
+use crate::state::Shared;
 
 pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new()

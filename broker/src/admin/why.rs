@@ -17,9 +17,9 @@ use super::Context;
 use super::clients::{self, ask_all};
 use super::problem::problem;
 use super::sessions;
-use crate::connection::Shared;
 use crate::interface::model;
 use crate::session::Session;
+use crate::state::Shared;
 
 pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new().route("/why", get(why))

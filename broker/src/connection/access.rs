@@ -9,14 +9,13 @@ use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
 use flotte_mqtt::{QoS, Version};
 use metrics::counter;
 
-use super::worker::Shared;
 use super::{Connection, End};
 use crate::auth::Proof;
 use crate::auth::acl::{Granted, Refusal, Rights, Rules, Subject};
 use crate::config::mqtt::AclRefused;
 use crate::notices::Cause;
 use crate::session::{Session, Signal, Wake};
-use crate::wills;
+use crate::state::Shared;
 
 impl Connection {
     /// Tells whether the ACL allows this publish.
@@ -145,8 +144,30 @@ pub(super) fn check_will(
         counter!("flotte_acl_denied_total", "action" => "will").increment(1);
         return Err(ReasonCode::NotAuthorized);
     }
-    match wills::may_publish(shared, subject, topic, (will.qos, will.retain)) {
+    match may_publish_will(shared, subject, topic, (will.qos, will.retain)) {
         true => Ok(()),
         false => Err(ReasonCode::NotAuthorized),
     }
+}
+
+/// Whether the rules allow this will. Checked at CONNECT and again on publishing, because the rules may have changed.
+pub fn may_publish_will(
+    shared: &Shared,
+    subject: &Subject,
+    topic: &TopicName,
+    (qos, retain): (QoS, bool),
+) -> bool {
+    let Some(rules) = shared.router.acl().rules() else {
+        return true;
+    };
+    if rules.may_publish(subject, topic, qos, retain) {
+        return true;
+    }
+    counter!("flotte_acl_denied_total", "action" => "will").increment(1);
+    let client = subject.client.as_str();
+    shared.notices.tell(Cause::Rules("will"), client, || {
+        let why: Refusal = rules.refusal_to_publish(subject, topic, (qos, retain));
+        format!("{}: {why}", topic.as_str())
+    });
+    false
 }

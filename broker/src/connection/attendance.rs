@@ -11,8 +11,8 @@ use tracing::debug;
 use super::admit::{Admitted, Denied};
 use super::handshake::Arrival;
 use super::opening::{ENDED_MS, REST_BYTES_MAX};
-use super::pending::PendingConnect;
 use super::read_some;
+use crate::state::PendingConnect;
 
 impl Arrival {
     /// Admits a client unless it leaves first. Returns `None` if the client left or must be disconnected.

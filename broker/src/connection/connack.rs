@@ -8,8 +8,8 @@ use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::{ByteStr, QoS};
 
 use super::admit::Admitted;
-use super::worker::Shared;
 use crate::config::listener::Config as Listener;
+use crate::state::Shared;
 
 /// The largest remaining length of a packet. A whole packet can be five bytes longer, but some clients reject a higher limit.
 const ANNOUNCED_MAX: u32 = 268_435_455;

@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 
 use metrics::gauge;
 
-use super::worker::{ListenerInfo, Shared};
 use crate::config::listener::Config as Listener;
 use crate::metrics::Count;
+use crate::state::{ListenerInfo, Shared};
 
 /// A guard that keeps the connection counts correct, however the connection ends.
 pub struct Counted {

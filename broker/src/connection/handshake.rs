@@ -21,10 +21,9 @@ use tracing::{Span, debug};
 
 use super::admit::{Admitted, Denied};
 use super::counted::Counted;
-use super::pending::PendingConnect;
 use super::timers::Since;
 use super::waiting::WaitingLine;
-use super::worker::{Accepted, ListenerInfo};
+use super::worker::Accepted;
 use super::{Connection, Deadline, Worker, access, read_some, resuming};
 use crate::admission::Refusal;
 use crate::config::listener::Protocol;
@@ -32,6 +31,7 @@ use crate::drain;
 use crate::metrics::Count;
 use crate::notices::Cause;
 use crate::session::{Claim, ClientInfo, Kept, OutputLink, Session, Signal, Wake, now_ms, wall_ms};
+use crate::state::{ListenerInfo, PendingConnect};
 use crate::transport::{Broken, Socket, Speech};
 
 /// How long to wait for the CONNECT of a client that is already rejected. CONNACK can give the reason only after CONNECT.

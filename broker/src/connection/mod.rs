@@ -16,7 +16,6 @@ mod handshake;
 mod leaving;
 mod opening;
 mod packets;
-mod pending;
 mod posting;
 mod publish;
 mod replays;
@@ -29,12 +28,12 @@ mod timers;
 mod waiting;
 mod worker;
 
+pub(crate) use access::may_publish_will;
 pub use counted::Counted;
 pub use end::End;
-pub use pending::PendingConnects;
 pub(crate) use publish::{RetainRefusal, retain_command};
 pub use timers::{Deadline, Wheel};
-pub use worker::{Accepted, ListenerInfo, Shared, Worker, Workers};
+pub use worker::{Accepted, Worker, Workers};
 
 use std::future::poll_fn;
 use std::io;

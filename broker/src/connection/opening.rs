@@ -16,10 +16,10 @@ use tracing::debug;
 
 use super::admit::Admitted;
 use super::handshake::Arrival;
-use super::pending::PendingConnect;
 use super::read_some;
 use crate::admission::Refusal;
 use crate::session::Wake;
+use crate::state::PendingConnect;
 
 /// How many bytes after CONNECT are buffered during the handshake. The rest stays in the socket.
 pub(super) const REST_BYTES_MAX: usize = 64 << 10;

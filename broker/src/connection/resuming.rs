@@ -8,9 +8,9 @@ use flotte_mqtt::ByteStr;
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::topic::SubscriptionFilter;
 
-use super::worker::Shared;
 use crate::router::{Noted, Replay};
 use crate::session::{Session, Subscription};
+use crate::state::Shared;
 
 /// CONNACK waits this long for the routes of a session with at most `ROUTED_MAX` subscriptions. Late routes lose only QoS 0.
 const ROUTED_WITHIN: Duration = Duration::from_millis(200);

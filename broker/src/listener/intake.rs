@@ -11,7 +11,8 @@ use rustix::io::Errno;
 use tracing::{debug, info, warn};
 
 use crate::admission::Refusal;
-use crate::connection::{Accepted, Counted, ListenerInfo, Shared};
+use crate::connection::{Accepted, Counted};
+use crate::state::{ListenerInfo, Shared};
 use crate::transport;
 
 /// Admission control for one listener.

@@ -12,7 +12,7 @@ pub use port::Port;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use flotte_cluster::descriptors::are_awaited;
 use rustix::io::Errno;
@@ -23,7 +23,8 @@ use tracing::{debug, warn};
 
 use crate::config;
 use crate::config::listener::Bind;
-use crate::connection::{ListenerInfo, Shared, Workers};
+use crate::connection::Workers;
+use crate::state::{ListenerInfo, Shared};
 use crate::transport::{self, Layering};
 use crate::unix_socket::SocketFile;
 use intake::Intake;
@@ -34,9 +35,6 @@ const BACKLOG: i32 = 4_096;
 const SOCKET_MODE: u32 = 0o660;
 /// The retry delay while no socket can be accepted, for example when no file descriptor is left.
 const PAUSE: Duration = Duration::from_millis(50);
-
-/// How often expired certificates and revocation lists are logged.
-const TELL_ENDS_EVERY: Duration = Duration::from_secs(3_600);
 
 /// Why a listener does not start.
 #[derive(Debug, thiserror::Error)]
@@ -160,49 +158,6 @@ impl Listener {
             if let Some(accepted) = intake.take(stream, peer) {
                 workers.hand_over(accepted).await;
             }
-        }
-    }
-}
-
-/// All listeners of a node.
-#[derive(Debug, Default)]
-pub struct Listeners(Vec<Arc<ListenerInfo>>);
-
-impl Listeners {
-    /// Collects the bound listeners.
-    pub fn new(listeners: &[Listener]) -> Listeners {
-        let infos = listeners.iter().map(|listener| Arc::clone(listener.info()));
-        Listeners(infos.collect())
-    }
-
-    /// Reloads certificates, keys, CAs and revocation lists for new connections. This call blocks. All files are read first, so
-    /// an error changes nothing. The error names the config key and the file. Returns warnings about the new files.
-    pub fn reload(&self) -> Result<Vec<String>, String> {
-        let (mut loaded, mut errors) = (Vec::new(), Vec::new());
-        for tls in self.0.iter().filter_map(|info| info.layering.tls()) {
-            match tls.read() {
-                Ok(read) => loaded.push((tls, read)),
-                Err(e) => errors.push(e.to_string()),
-            }
-        }
-        if !errors.is_empty() {
-            return Err(errors.join("; "));
-        }
-        let (now, mut doubts) = (SystemTime::now(), Vec::new());
-        for (tls, read) in loaded {
-            tls.replace(read);
-            tls.tell_ends(now);
-            doubts.extend(tls.doubts(now));
-        }
-        Ok(doubts)
-    }
-
-    /// Periodically logs the certificates and revocation lists that have expired.
-    pub async fn tell_ends(&self) {
-        let all = || self.0.iter().filter_map(|info| info.layering.tls());
-        while all().next().is_some() {
-            all().for_each(|tls| tls.tell_ends(SystemTime::now()));
-            tokio::time::sleep(TELL_ENDS_EVERY).await;
         }
     }
 }

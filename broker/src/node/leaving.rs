@@ -8,7 +8,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::Running;
-use crate::drain::{self, Departure};
+use crate::drain;
+use crate::state::Departure;
 
 /// How long a node keeps reporting that it has left the cluster. Waiting callers poll several times a second.
 const LEFT_TOLD: Duration = Duration::from_secs(1);

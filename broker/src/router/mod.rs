@@ -24,6 +24,8 @@ use announce::Announcements;
 pub use choosing::Round;
 pub use drawing::Drawing;
 use drawing::Drawings;
+use flotte_mqtt::session::Message;
+use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 pub use matched::{MatchCache, Matched, MatchedShare};
 pub use members::Members;
 pub use placing::{Notify, Placing};
@@ -44,7 +46,6 @@ use flotte_cluster::handle::{Cluster, Refused};
 use flotte_cluster::meta::BranchEpochs;
 use flotte_cluster::wire::{QueueLimits, WillKeys};
 use flotte_mqtt::packet::SubscribeOptions;
-use flotte_mqtt::topic::SubscriptionFilter;
 use foldhash::quality::RandomState;
 use hashbrown::HashMap;
 use parking_lot::{Mutex, RwLock};
@@ -54,7 +55,9 @@ use crate::config::durability;
 use crate::config::shared::Strategy;
 use crate::notices::Notices;
 use crate::session::Session;
-use crate::sys::Sys;
+
+/// Returns the current `$SYS` messages that match a filter.
+pub type SysValues = Box<dyn Fn(&TopicFilter) -> Vec<Message> + Send + Sync>;
 
 /// The router of this node; shared by all workers.
 pub struct Router {
@@ -91,7 +94,7 @@ pub struct Router {
     /// The node is draining.
     leaving: AtomicBool,
     /// The source of `$SYS` values. Unset if there are none.
-    sys: OnceLock<Arc<Sys>>,
+    sys: OnceLock<SysValues>,
     /// The most retained messages per second for one replay. `None` means as fast as the client accepts them.
     retained_rate: Option<NonZeroU32>,
 }
@@ -130,7 +133,7 @@ impl Router {
     }
 
     /// Sets the source of `$SYS` values.
-    pub fn set_sys(&self, sys: Arc<Sys>) {
+    pub fn set_sys(&self, sys: SysValues) {
         let _ = self.sys.set(sys);
     }
 
@@ -243,5 +246,32 @@ impl Router {
     /// Number of subscriptions of this node's sessions.
     pub fn subscription_count(&self) -> usize {
         self.subscriptions.read().len()
+    }
+}
+
+/// Whether a filter can match `$SYS` topics. A wildcard in the first level cannot [MQTT-4.7.2-1].
+fn is_sys_filter(filter: &TopicFilter) -> bool {
+    filter.levels().next() == Some("$SYS")
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_in_the_first_level_does_not_match_sys_topics() {
+        for (filter, wanted) in [
+            ("$SYS/#", true),
+            ("$SYS/broker/+", true),
+            ("$SYS", true),
+            ("#", false),
+            ("+/broker/uptime", false),
+            ("$SYSTEM/x", false),
+            ("a/$SYS/x", false),
+        ] {
+            let parsed = TopicFilter::try_from(filter).unwrap();
+            assert_eq!(is_sys_filter(&parsed), wanted, "{filter}");
+        }
     }
 }

@@ -59,9 +59,9 @@ impl Router {
         }
         let after = replay.noted.as_ref().map(|noted| noted.after.clone());
         let mut cursor = after.filter(|topic| !topic.is_empty());
-        if cursor.is_none() && crate::sys::concerns(&replay.filter) {
+        if cursor.is_none() && super::is_sys_filter(&replay.filter) {
             // Send this node's `$SYS` values. The status messages of bridges are ordinary retained messages.
-            let values = self.sys.get().map(|sys| sys.matching(&replay.filter));
+            let values = self.sys.get().map(|sys| sys(&replay.filter));
             let values = values.into_iter().flatten().map(|one| (0, one)).collect();
             if !self.deliver(&mut replay, values).await? {
                 return Ok(None);

@@ -105,7 +105,7 @@ impl Subscriptions {
             let before = entry.wants();
             let new = usize::from(entry.put(subscriber));
             self.count += new;
-            if new > 0 && crate::sys::concerns(&filter.filter) {
+            if new > 0 && super::is_sys_filter(&filter.filter) {
                 self.sys += 1;
             }
             return entry.change_since(before);
@@ -150,7 +150,7 @@ impl Subscriptions {
             self.tree.remove(&filter.filter);
         }
         self.count -= 1;
-        if filter.share.is_none() && crate::sys::concerns(&filter.filter) {
+        if filter.share.is_none() && super::is_sys_filter(&filter.filter) {
             self.sys -= 1;
         }
         Some(change)

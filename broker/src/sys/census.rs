@@ -1,6 +1,6 @@
 //! Counts the sessions of this node. This scans all sessions, so it runs only on demand.
 
-use crate::connection::Shared;
+use crate::state::Shared;
 
 /// A snapshot of the counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

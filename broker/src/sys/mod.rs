@@ -20,19 +20,14 @@ use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 
 use crate::config::sys::Config;
-use crate::connection::Shared;
 use crate::router::Outgoing;
 use crate::session::flush_dirty;
+use crate::state::Shared;
 use load::Loads;
 use reading::Reading;
 
 /// How long a reading is reused for new subscribers, because collecting it scans all sessions.
 const FRESH: Duration = Duration::from_secs(1);
-
-/// Whether a filter can match `$SYS` topics. A wildcard in the first level cannot [MQTT-4.7.2-1].
-pub fn concerns(filter: &TopicFilter) -> bool {
-    filter.levels().next() == Some("$SYS")
-}
 
 /// The `$SYS` topics of this node.
 pub struct Sys {
@@ -154,27 +149,5 @@ fn outgoing(topic: TopicName, payload: Bytes) -> Outgoing {
         retain_index: 0,
         will: None,
         origin: None,
-    }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_wildcard_in_the_first_level_asks_for_it() {
-        for (filter, wanted) in [
-            ("$SYS/#", true),
-            ("$SYS/broker/+", true),
-            ("$SYS", true),
-            ("#", false),
-            ("+/broker/uptime", false),
-            ("$SYSTEM/x", false),
-            ("a/$SYS/x", false),
-        ] {
-            let parsed = TopicFilter::try_from(filter).unwrap();
-            assert_eq!(concerns(&parsed), wanted, "{filter}");
-        }
     }
 }

@@ -8,8 +8,8 @@ use flotte_mqtt::PacketType;
 
 use super::census::Census;
 use super::load::{Loads, all_in, all_out, dropped};
-use crate::connection::Shared;
 use crate::metrics::{Count, packets_in, packets_out};
+use crate::state::Shared;
 
 /// All values at one moment.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -1,0 +1,61 @@
+//! The state of the listeners that connections and reloads use.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::{Duration, SystemTime};
+
+use crate::admission::Arrivals;
+use crate::transport::Layering;
+
+/// How often expired certificates and revocation lists are logged.
+const TELL_ENDS_EVERY: Duration = Duration::from_secs(3_600);
+
+/// The state of a listener that its connections use.
+#[derive(Debug)]
+pub struct ListenerInfo {
+    /// Its section of the configuration.
+    pub config: crate::config::listener::Config,
+    /// The number of its connections.
+    pub connections: AtomicUsize,
+    /// The connections that have not sent their CONNECT yet.
+    pub arrivals: Arrivals,
+    /// The layers between the socket and MQTT, such as TLS and WebSocket.
+    pub layering: Layering,
+}
+
+/// All listeners of a node.
+#[derive(Debug, Default)]
+pub struct Listeners(pub Vec<Arc<ListenerInfo>>);
+
+impl Listeners {
+    /// Reloads certificates, keys, CAs and revocation lists for new connections. This call blocks. All files are read first, so
+    /// an error changes nothing. The error names the config key and the file. Returns warnings about the new files.
+    pub fn reload(&self) -> Result<Vec<String>, String> {
+        let (mut loaded, mut errors) = (Vec::new(), Vec::new());
+        for tls in self.0.iter().filter_map(|info| info.layering.tls()) {
+            match tls.read() {
+                Ok(read) => loaded.push((tls, read)),
+                Err(e) => errors.push(e.to_string()),
+            }
+        }
+        if !errors.is_empty() {
+            return Err(errors.join("; "));
+        }
+        let (now, mut doubts) = (SystemTime::now(), Vec::new());
+        for (tls, read) in loaded {
+            tls.replace(read);
+            tls.tell_ends(now);
+            doubts.extend(tls.doubts(now));
+        }
+        Ok(doubts)
+    }
+
+    /// Periodically logs the certificates and revocation lists that have expired.
+    pub async fn tell_ends(&self) {
+        let all = || self.0.iter().filter_map(|info| info.layering.tls());
+        while all().next().is_some() {
+            all().for_each(|tls| tls.tell_ends(SystemTime::now()));
+            tokio::time::sleep(TELL_ENDS_EVERY).await;
+        }
+    }
+}
