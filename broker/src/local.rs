@@ -2,12 +2,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use flotte_cluster::handle::{FiredWill, Kept, Kick, Load, Local, Shed, Wanted, WillPlaced};
 use flotte_cluster::wire::{ClientsRequest, ClientsResponse, Forward, SharePick, WillKey};
-use flotte_mqtt::property::{Context, Properties};
-use flotte_mqtt::session::{DropReason, Keeper, Tally};
-use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter, TopicName};
+use flotte_mqtt::session::{DropReason, Keeper, Message, Tally};
+use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter};
 use flotte_mqtt::{ByteStr, ClientId, QoS};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -17,7 +15,7 @@ use tracing::warn;
 use crate::admin::clients;
 use crate::metrics::{self, Count};
 use crate::rebalance;
-use crate::router::{Outgoing, Round};
+use crate::router::{Outgoing, Round, properties_from, qos_from, topic_from};
 use crate::session::{Wake, flush_dirty, now_ms};
 use crate::state::Shared;
 use crate::wills;
@@ -158,29 +156,19 @@ async fn reset(shared: &Arc<Shared>) {
 fn outgoing_from(publish: Forward) -> Option<Outgoing> {
     let expires_in_ms = Some(publish.expires_in_ms).filter(|left| *left != 0);
     Some(Outgoing {
-        topic: topic_from(publish.topic)?,
-        payload: publish.payload,
-        properties: properties_from(publish.properties)?,
-        qos: qos_from(publish.qos)?,
-        retain: publish.retain,
-        publisher: ClientId::try_from(publish.publisher).ok()?,
-        expires_at_ms: expires_in_ms.map(|left| now_ms().saturating_add(left)),
+        content: Message {
+            topic: topic_from(publish.topic)?,
+            payload: publish.payload,
+            properties: properties_from(publish.properties)?,
+            qos: qos_from(publish.qos)?,
+            retain: publish.retain,
+            publisher: ClientId::try_from(publish.publisher).ok()?,
+            expires_at_ms: expires_in_ms.map(|left| now_ms().saturating_add(left)),
+        },
         retain_index: publish.retain_index,
         will: publish.will,
         origin: publish.origin,
     })
-}
-
-pub(crate) fn topic_from(bytes: Bytes) -> Option<TopicName> {
-    TopicName::parse(ByteStr::try_from(bytes).ok()?).ok()
-}
-
-pub(crate) fn qos_from(value: u32) -> Option<QoS> {
-    QoS::try_from(u8::try_from(value).ok()?).ok()
-}
-
-pub(crate) fn properties_from(mut bytes: Bytes) -> Option<Properties> {
-    Properties::decode(&mut bytes, Context::Publish).ok()
 }
 
 fn share_of(pick: &SharePick) -> Option<SubscriptionFilter> {

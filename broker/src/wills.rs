@@ -7,6 +7,7 @@ use flotte_cluster::handle::{FiredWill, Wanted, WillPlaced};
 use flotte_cluster::wire::{RetainResult, WillAuthor, WillKey};
 use flotte_mqtt::ClientId;
 use flotte_mqtt::property::PropertyId;
+use flotte_mqtt::session::Message;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -14,8 +15,7 @@ use tracing::warn;
 
 use crate::auth::acl::Subject;
 use crate::connection::{RetainRefusal, may_publish_will, retain_command};
-use crate::local::{properties_from, qos_from, topic_from};
-use crate::router::{Notify, Outgoing, Placing};
+use crate::router::{Notify, Outgoing, Placing, properties_from, qos_from, topic_from};
 use crate::session::{flush_dirty, now_ms};
 use crate::state::Shared;
 
@@ -87,13 +87,15 @@ fn will_message(fired: FiredWill, key: WillKey) -> Option<Outgoing> {
         .map(|seconds| now_ms() + u64::from(seconds) * 1_000);
     properties.remove(PropertyId::MessageExpiry);
     Some(Outgoing {
-        topic: topic_from(will.topic)?,
-        payload: will.payload,
-        properties,
-        qos: qos_from(will.qos)?,
-        retain: will.retain,
-        publisher: ClientId::try_from(fired.client).ok()?,
-        expires_at_ms,
+        content: Message {
+            topic: topic_from(will.topic)?,
+            payload: will.payload,
+            properties,
+            qos: qos_from(will.qos)?,
+            retain: will.retain,
+            publisher: ClientId::try_from(fired.client).ok()?,
+            expires_at_ms,
+        },
         retain_index: 0,
         will: Some(key),
         origin: None,

@@ -6,7 +6,7 @@ use flotte_cluster::handle::Progress;
 use flotte_cluster::wire::{Retain, RetainedMessage};
 use flotte_mqtt::packet::{Packet, PubAck, PubRec, Publish};
 use flotte_mqtt::reason::ReasonCode;
-use flotte_mqtt::session::{AckKind, AckOut, Begin, Ticket};
+use flotte_mqtt::session::{AckKind, AckOut, Begin, Message, Ticket};
 use flotte_mqtt::topic::TopicName;
 use flotte_mqtt::{PacketId, QoS, Version};
 use tokio::task::JoinHandle;
@@ -188,13 +188,15 @@ impl Connection {
     fn outgoing(&self, publish: &Publish, topic: TopicName) -> Outgoing {
         let expiry = publish.properties.message_expiry();
         Outgoing {
-            topic,
-            payload: publish.payload.clone(),
-            properties: without_expiry(publish),
-            qos: publish.qos,
-            retain: publish.retain,
-            publisher: self.session.client.clone(),
-            expires_at_ms: expiry.map(|seconds| now_ms() + u64::from(seconds) * 1_000),
+            content: Message {
+                topic,
+                payload: publish.payload.clone(),
+                properties: without_expiry(publish),
+                qos: publish.qos,
+                retain: publish.retain,
+                publisher: self.session.client.clone(),
+                expires_at_ms: expiry.map(|seconds| now_ms() + u64::from(seconds) * 1_000),
+            },
             retain_index: 0,
             will: None,
             origin: Some(self.session.origin(self.epoch)),

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use flotte_mqtt::QoS;
 use flotte_mqtt::session::{Delivery, Keeper, Message, Readiness, SharedCopy};
 
+use super::Outgoing;
 use super::access::allowed_qos;
 use super::members::{Member, Members, Offered};
-use super::publish::{Frames, Outgoing};
+use super::publish::Frames;
 use crate::auth::acl::Rules;
 use crate::notices::Notices;
 use crate::session::{Session, mark_dirty};

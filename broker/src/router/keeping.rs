@@ -2,43 +2,19 @@
 
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use flotte_cluster::handle::Progress;
 use flotte_cluster::id::GroupId;
 use flotte_cluster::link::Lane;
-use flotte_cluster::wire::{Enqueue, EnqueueReply, Publication};
+use flotte_cluster::wire::{Enqueue, EnqueueReply};
 use flotte_mqtt::QoS;
 
-use super::Router;
 use super::matched::{Matched, MatchedShare};
 use super::placing::Placing;
-use super::publish::Outgoing;
+use super::{Outgoing, Router};
 use crate::config::durability::Ack;
 use crate::metrics::Count;
 use crate::session::now_ms;
-
-impl Outgoing {
-    /// Converts the message for a session group. The expiry becomes relative to `now_ms`.
-    pub(super) fn publication(&self, now_ms: u64) -> Publication {
-        let mut properties = BytesMut::new();
-        let encoded = self.properties.encode(&mut properties);
-        debug_assert!(
-            encoded.is_ok(),
-            "properties that were decoded can be encoded"
-        );
-        Publication {
-            topic: self.topic.text().as_bytes().clone(),
-            qos: u32::from(self.qos as u8),
-            retain: self.retain,
-            properties: properties.freeze(),
-            payload: self.payload.clone(),
-            expiry_ms: self
-                .expires_at_ms
-                .map(|at| at.saturating_sub(now_ms).max(1)),
-            retain_index: self.retain_index,
-        }
-    }
-}
 
 impl Matched {
     /// Tells whether any session group stores a message of this QoS.

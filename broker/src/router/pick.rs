@@ -11,12 +11,11 @@ use flotte_mqtt::QoS;
 use flotte_mqtt::session::{DropReason, Keeper, Tally};
 use parking_lot::Mutex;
 
-use super::Router;
 use super::choosing::{Round, Tried};
 use super::matched::MatchedShare;
 use super::placing::Placing;
-use super::publish::Outgoing;
 use super::share::Share;
+use super::{Outgoing, Router};
 use crate::metrics;
 use crate::session::{flush_dirty, now_ms};
 

@@ -3,52 +3,22 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use flotte_cluster::handle::Placement;
 use flotte_cluster::id::{GroupId, NodeRef};
 use flotte_cluster::link::{Lane, Pushed};
-use flotte_cluster::wire::{Forward, Origin, WillKey};
+use flotte_cluster::wire::{Forward, Origin};
 use flotte_mqtt::codec;
 use flotte_mqtt::packet::PublishParts;
-use flotte_mqtt::property::Properties;
 use flotte_mqtt::session::{Delivery, Message, TAIL_BYTES};
-use flotte_mqtt::topic::TopicName;
-use flotte_mqtt::{ClientId, QoS, Version};
+use flotte_mqtt::{QoS, Version};
 
-use super::Router;
 use super::matched::Matched;
 use super::placing::Placing;
 use super::subscriptions::Target;
+use super::{Outgoing, Router};
 use crate::metrics::Count;
 use crate::session::{Form, mark_dirty, now_ms};
-
-/// A smaller payload is copied when its message is queued, because a slice would pin the whole read buffer.
-const COPY_BYTES_MAX: usize = 16 << 10;
-
-/// A message to publish, from any source.
-#[derive(Debug, Clone)]
-pub struct Outgoing {
-    /// The topic, including any mountpoint.
-    pub topic: TopicName,
-    /// The payload.
-    pub payload: Bytes,
-    /// The properties that are forwarded to subscribers, without the message expiry.
-    pub properties: Properties,
-    /// The QoS as published.
-    pub qos: QoS,
-    /// RETAIN as published.
-    pub retain: bool,
-    /// The publisher's client id, for No Local.
-    pub publisher: ClientId,
-    /// When the message expires, on the clock of [`now_ms`].
-    pub expires_at_ms: Option<u64>,
-    /// The meta index of its Retain command; 0 if the message is not retained.
-    pub retain_index: u64,
-    /// The deduplication key of a message that may be published again: a will, or QoS 2 from a durable session.
-    pub will: Option<WillKey>,
-    /// The publisher's connection, for fencing. A message without an origin is never fenced.
-    pub origin: Option<Origin>,
-}
 
 /// The immediate result of routing a publish.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -66,82 +36,6 @@ pub enum Full {
     Link(NodeRef, Lane),
     /// A lane of the queue to a session group.
     Group(GroupId, Lane),
-}
-
-impl Outgoing {
-    /// A copy that pins no read buffer.
-    pub fn compact(mut self) -> Outgoing {
-        self.topic = self.topic.compact();
-        if self.payload.len() < COPY_BYTES_MAX {
-            self.payload = Bytes::copy_from_slice(&self.payload);
-        }
-        self.properties = self.properties.compact();
-        self
-    }
-
-    pub(super) fn message(&self) -> Arc<Message> {
-        let kept = self.clone().compact();
-        Arc::new(Message {
-            topic: kept.topic,
-            payload: kept.payload,
-            properties: kept.properties,
-            qos: kept.qos,
-            retain: kept.retain,
-            publisher: kept.publisher,
-            expires_at_ms: kept.expires_at_ms,
-        })
-    }
-
-    /// The bytes that the message counts against the limits of a queue.
-    pub(super) fn held_bytes(&self) -> usize {
-        Message::held_bytes_of(&self.topic, &self.payload, &self.properties)
-    }
-
-    /// Converts the message for another node. The expiry becomes relative to `now_ms`.
-    pub(super) fn forward(&self, now_ms: u64) -> Forward {
-        let mut properties = BytesMut::new();
-        let encoded = self.properties.encode(&mut properties);
-        debug_assert!(
-            encoded.is_ok(),
-            "properties that were decoded can be encoded"
-        );
-        Forward {
-            sequence: 0,
-            topic: self.topic.text().as_bytes().clone(),
-            qos: u32::from(self.qos as u8),
-            retain: self.retain,
-            properties: properties.freeze(),
-            payload: self.payload.clone(),
-            publisher: self.publisher.as_bytes().clone(),
-            shares: Vec::new(),
-            all: true,
-            will: self.will,
-            expires_in_ms: self
-                .expires_at_ms
-                .map_or(0, |at| at.saturating_sub(now_ms).max(1)),
-            retain_index: self.retain_index,
-            large: None,
-            origin: self.origin,
-        }
-    }
-}
-
-impl From<&Message> for Outgoing {
-    /// Converts a queued message for redelivery.
-    fn from(message: &Message) -> Outgoing {
-        Outgoing {
-            topic: message.topic.clone(),
-            payload: message.payload.clone(),
-            properties: message.properties.clone(),
-            qos: message.qos,
-            retain: message.retain,
-            publisher: message.publisher.clone(),
-            expires_at_ms: message.expires_at_ms,
-            retain_index: 0,
-            will: None,
-            origin: None,
-        }
-    }
 }
 
 impl Router {

@@ -25,18 +25,18 @@ use flotte_cluster::link::{Placed, Pushed};
 use flotte_cluster::meta::ShareMembers;
 use flotte_cluster::wire::{Forward, SharePick};
 use flotte_mqtt::QoS;
-use flotte_mqtt::session::{Delivery, DropReason, Keeper, Tally};
+use flotte_mqtt::session::{Delivery, DropReason, Keeper, Message, Tally};
 use flotte_mqtt::topic::SubscriptionFilter;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use super::Router;
 use super::choosing::{Ask, Chooser, Round, Tried, key_of};
 use super::handing::Handing;
 use super::matched::MatchedShare;
 use super::pick::Pick;
 use super::placing::Placing;
-use super::publish::{Frames, Outgoing};
+use super::publish::Frames;
+use super::{Outgoing, Router};
 use crate::config::shared::Strategy;
 use crate::metrics;
 use crate::session::{Session, flush_dirty, now_ms};
@@ -125,7 +125,7 @@ impl Router {
             let share = self.share(copy.filter());
             let pick = Pick::again(
                 self,
-                Outgoing::from(&*delivery.message),
+                Outgoing::from(Message::clone(&delivery.message)),
                 share,
                 copy.keeper(),
             );

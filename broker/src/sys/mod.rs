@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 
 use crate::config::sys::Config;
-use crate::router::Outgoing;
 use crate::session::flush_dirty;
 use crate::state::Shared;
 use load::Loads;
@@ -90,7 +89,9 @@ impl Sys {
         let Some(told) = told else { return };
         for (topic, value) in reading.changes_since(&told) {
             if let Ok(topic) = TopicName::try_from(topic) {
-                shared.router.deliver_all(&outgoing(topic, value.clone()));
+                shared
+                    .router
+                    .deliver_all(&message(topic, value.clone()).into());
             }
         }
         flush_dirty(shared.cluster().lease());
@@ -134,20 +135,5 @@ fn message(topic: TopicName, payload: Bytes) -> Message {
         retain: true,
         publisher: ClientId::default(),
         expires_at_ms: None,
-    }
-}
-
-fn outgoing(topic: TopicName, payload: Bytes) -> Outgoing {
-    Outgoing {
-        topic,
-        payload,
-        properties: Properties::new(),
-        qos: QoS::AtMostOnce,
-        retain: true,
-        publisher: ClientId::default(),
-        expires_at_ms: None,
-        retain_index: 0,
-        will: None,
-        origin: None,
     }
 }

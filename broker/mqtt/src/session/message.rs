@@ -44,12 +44,7 @@ impl Message {
 
     /// The size that counts against a queue's byte limit. A message shared by many queues counts in each.
     pub fn held_bytes(&self) -> usize {
-        Self::held_bytes_of(&self.topic, &self.payload, &self.properties)
-    }
-
-    /// Computes [`held_bytes`](Self::held_bytes) before the message is created.
-    pub fn held_bytes_of(topic: &TopicName, payload: &Bytes, properties: &Properties) -> usize {
-        COPY_BYTES + topic.as_str().len() + payload.len() + properties.held_bytes()
+        COPY_BYTES + self.topic.as_str().len() + self.payload.len() + self.properties.held_bytes()
     }
 }
 
