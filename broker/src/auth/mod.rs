@@ -7,6 +7,7 @@
 pub mod acl;
 mod hash;
 mod password_file;
+mod problem;
 mod turns;
 
 use std::net::{IpAddr, SocketAddr};
@@ -21,9 +22,8 @@ use crate::config;
 use crate::config::auth::Method;
 
 pub use hash::{Hash, HashError, hash_new};
-pub use password_file::{
-    FILE_BYTES_MAX, PasswordFileError, PasswordTable, Problem, ProblemKind, is_blank,
-};
+pub use password_file::{FILE_BYTES_MAX, PasswordFileError, PasswordTable, ProblemKind, is_blank};
+pub use problem::Problem;
 
 use turns::{Called, Turn, Turns};
 
@@ -152,7 +152,7 @@ impl Authenticator {
     }
 
     /// The first few errors in the password file.
-    pub fn problems(&self) -> Vec<Problem> {
+    pub fn problems(&self) -> Vec<Problem<ProblemKind>> {
         let problems = |passwords: &Passwords| passwords.table.read().problems().to_vec();
         self.passwords.as_ref().map(problems).unwrap_or_default()
     }

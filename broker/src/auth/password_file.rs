@@ -1,7 +1,6 @@
 //! Reads a password file of `user:hash` lines into a table, and caches verified passwords. An invalid line locks out only its own
 //! user.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -10,6 +9,7 @@ use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
 use super::hash::{Hash, HashError, hash_new};
+use crate::auth::problem::{Problem, shown};
 use crate::text_file;
 
 /// Enough for about a million users. More users belong in a database.
@@ -28,7 +28,7 @@ pub struct PasswordTable {
     /// Users whose line is invalid. Such a line accepts no password.
     refused: HashSet<Box<str>, foldhash::quality::RandomState>,
     /// The first few errors in the file.
-    problems: Vec<Problem>,
+    problems: Vec<Problem<ProblemKind>>,
     /// The random key for the digests of cached passwords. It never leaves this process.
     secret: [u8; 32],
 }
@@ -55,7 +55,7 @@ pub enum PasswordFileError {
     #[error("password file {}: {}", path.display(), shown(problems))]
     Malformed {
         path: PathBuf,
-        problems: Vec<Problem>,
+        problems: Vec<Problem<ProblemKind>>,
     },
     #[error("no random numbers: {0}")]
     Random(String),
@@ -67,15 +67,7 @@ struct Entries {
     users: Vec<User>,
     refused: HashSet<Box<str>, foldhash::quality::RandomState>,
     /// At most [`PROBLEMS_MAX`].
-    problems: Vec<Problem>,
-}
-
-/// What is wrong with a line.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
-    /// The line number, starting at 1.
-    pub line: usize,
-    pub why: ProblemKind,
+    problems: Vec<Problem<ProblemKind>>,
 }
 
 /// What can be wrong with a line.
@@ -91,17 +83,6 @@ pub enum ProblemKind {
     Letter,
     #[error("user {user:?} cannot log in: {error}")]
     Hash { user: Box<str>, error: HashError },
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "line {}: {}", self.line, self.why)
-    }
-}
-
-fn shown(problems: &[Problem]) -> String {
-    let shown: Vec<String> = problems.iter().map(Problem::to_string).collect();
-    shown.join("; ")
 }
 
 impl PasswordTable {
@@ -189,7 +170,7 @@ impl PasswordTable {
     }
 
     /// The first few errors in the file.
-    pub fn problems(&self) -> &[Problem] {
+    pub fn problems(&self) -> &[Problem<ProblemKind>] {
         &self.problems
     }
 

@@ -1,12 +1,11 @@
 //! A bind address: an IP address or host name of this machine. Names are resolved when the node starts, not here.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 
 use super::types::HostPort;
-use super::value::{Raw, Refusal, Setting, quoted};
+use super::value::TextSetting;
 
 /// An IP address or a host name, with a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,18 +86,8 @@ fn ends_with_a_number(host: &str) -> bool {
     last.is_some_and(|last| last.parse::<u64>().is_ok())
 }
 
-impl Setting for Address {
-    fn allowed() -> Cow<'static, str> {
-        "an IP address or a name of this machine, and a port, as 127.0.0.1:1883, [::1]:1883 or localhost:1883".into()
-    }
-    fn parse(raw: &Raw) -> Result<Self, Refusal> {
-        raw.text()
-            .and_then(|text| text.parse().ok())
-            .ok_or(Refusal::Bad)
-    }
-    fn to_toml(&self) -> Option<String> {
-        Some(quoted(&self.to_string()))
-    }
+impl TextSetting for Address {
+    const ALLOWED: &str = "an IP address or a name of this machine, and a port, as 127.0.0.1:1883, [::1]:1883 or localhost:1883";
 }
 
 #[cfg(test)]

@@ -1,11 +1,10 @@
 //! `cluster.discover_dns`: the DNS name for node discovery. This module only parses the name and does not resolve it.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
 use super::types::{HostPort, NoHostPort};
-use super::value::{Raw, Refusal, Setting, quoted};
+use super::value::TextSetting;
 
 /// A DNS name that resolves to nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,19 +38,8 @@ impl fmt::Display for DiscoverDns {
     }
 }
 
-impl Setting for DiscoverDns {
-    fn allowed() -> Cow<'static, str> {
-        "a name and a port, as nodes.example:7883, or the name of SRV records, as _flotte._tcp.example"
-            .into()
-    }
-    fn parse(raw: &Raw) -> Result<Self, Refusal> {
-        raw.text()
-            .and_then(|text| text.parse().ok())
-            .ok_or(Refusal::Bad)
-    }
-    fn to_toml(&self) -> Option<String> {
-        Some(quoted(&self.to_string()))
-    }
+impl TextSetting for DiscoverDns {
+    const ALLOWED: &str = "a name and a port, as nodes.example:7883, or the name of SRV records, as _flotte._tcp.example";
 }
 
 #[cfg(test)]

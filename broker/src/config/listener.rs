@@ -12,7 +12,7 @@ use flotte_mqtt::{QoS, Version};
 use super::address::Address;
 use super::section::section;
 use super::types::{HostPort, ListenerName, ShortText};
-use super::value::{Raw, Refusal, Setting, choice, quoted};
+use super::value::{Raw, Refusal, Setting, TextSetting, choice, quoted};
 
 choice! {
     /// The protocol of a listener.
@@ -157,18 +157,8 @@ impl FromStr for Bind {
     }
 }
 
-impl Setting for Bind {
-    fn allowed() -> Cow<'static, str> {
-        "an IP address or a name of this machine, and a port, as 127.0.0.1:1883, [::1]:1883 or localhost:1883, or the path of a unix socket, as unix:/run/flotte.sock".into()
-    }
-    fn parse(raw: &Raw) -> Result<Self, Refusal> {
-        raw.text()
-            .and_then(|text| text.parse().ok())
-            .ok_or(Refusal::Bad)
-    }
-    fn to_toml(&self) -> Option<String> {
-        Some(quoted(&self.to_string()))
-    }
+impl TextSetting for Bind {
+    const ALLOWED: &str = "an IP address or a name of this machine, and a port, as 127.0.0.1:1883, [::1]:1883 or localhost:1883, or the path of a unix socket, as unix:/run/flotte.sock";
 }
 
 impl Setting for Mountpoint {

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
-use super::value::{Raw, Refusal, Setting, quoted};
+use super::value::{Raw, Refusal, Setting, TextSetting, quoted};
 
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
@@ -186,18 +186,8 @@ impl FromStr for HostPort {
     }
 }
 
-impl Setting for HostPort {
-    fn allowed() -> Cow<'static, str> {
-        "a host name or IP address and a port, as node1.example:7883".into()
-    }
-    fn parse(raw: &Raw) -> Result<Self, Refusal> {
-        raw.text()
-            .and_then(|text| text.parse().ok())
-            .ok_or(Refusal::Bad)
-    }
-    fn to_toml(&self) -> Option<String> {
-        Some(quoted(&self.to_string()))
-    }
+impl TextSetting for HostPort {
+    const ALLOWED: &str = "a host name or IP address and a port, as node1.example:7883";
 }
 
 /// The name of a node. It appears in metrics and `$SYS` topics, so it is limited to 1 to 64 letters, digits, `.`, `_` and `-`.

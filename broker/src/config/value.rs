@@ -122,6 +122,26 @@ pub trait Setting: Sized + PartialEq {
     }
 }
 
+/// A setting that is parsed from a string and printed as one.
+pub trait TextSetting: std::str::FromStr + std::fmt::Display + PartialEq {
+    /// The allowed values, for error messages and the reference.
+    const ALLOWED: &str;
+}
+
+impl<T: TextSetting> Setting for T {
+    fn allowed() -> Cow<'static, str> {
+        T::ALLOWED.into()
+    }
+    fn parse(raw: &Raw) -> Result<Self, Refusal> {
+        raw.text()
+            .and_then(|text| text.parse().ok())
+            .ok_or(Refusal::Bad)
+    }
+    fn to_toml(&self) -> Option<String> {
+        Some(quoted(&self.to_string()))
+    }
+}
+
 impl<T: Setting> Setting for Option<T> {
     fn kind() -> Cow<'static, str> {
         T::kind()

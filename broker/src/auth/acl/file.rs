@@ -1,10 +1,10 @@
 //! Reads a whole ACL file in either format, and reports errors with their line numbers.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::rules::{Rules, Wide};
 use super::{flotte, mosquitto};
+use crate::auth::problem::{Problem, shown};
 use crate::config::acl::{Effect, Format};
 use crate::text_file;
 
@@ -31,28 +31,9 @@ pub enum AclFileError {
     OtherFormat { path: PathBuf, format: Format },
 }
 
-/// What is wrong with a line.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
-    /// The line number, starting at 1.
-    pub line: usize,
-    pub why: String,
-}
-
 /// The problems found in a file so far.
 #[derive(Debug, Default)]
 pub(super) struct Problems(Vec<Problem>);
-
-impl fmt::Display for Problem {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "line {}: {}", self.line, self.why)
-    }
-}
-
-fn shown(problems: &[Problem]) -> String {
-    let shown: Vec<String> = problems.iter().map(Problem::to_string).collect();
-    shown.join("; ")
-}
 
 impl Problems {
     pub(super) fn add(&mut self, line: usize, why: impl Into<String>) {

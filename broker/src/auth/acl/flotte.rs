@@ -7,11 +7,12 @@ use flotte_mqtt::QoS;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::file::{Problem, Problems};
+use super::file::Problems;
 use super::identifiers::Identifier;
 use super::pattern::Pattern;
 use super::rules::{Action, QosSet, Refusal, Rule};
 use super::subject::{Glob, Network, User, Who};
+use crate::auth::problem::Problem;
 use crate::config::acl::Effect;
 use crate::{slip, text_file};
 

@@ -22,7 +22,8 @@ use parking_lot::RwLock;
 use crate::config;
 use crate::config::acl::{Effect, Format};
 
-pub use file::{AclFileError, Problem};
+pub use crate::auth::problem::Problem;
+pub use file::AclFileError;
 pub use rights::Rights;
 pub use rules::{Granted, Refusal, Rules};
 pub use subject::Subject;

@@ -7,10 +7,11 @@
 
 use std::collections::HashMap;
 
-use super::file::{Problem, Problems};
+use super::file::Problems;
 use super::pattern::Pattern;
 use super::rules::{Action, QosSet, Refusal, Rule};
 use super::subject::{Glob, User, Who};
+use crate::auth::problem::Problem;
 use crate::config::acl::Effect;
 
 /// The clients that a line applies to. Patterns are checked last.

@@ -11,10 +11,10 @@ use smallvec::SmallVec;
 
 pub use refusal::Refusal;
 
-use super::file::Problem;
 use super::identifiers::Identifier;
 use super::pattern::{Pattern, Relation};
 use super::subject::{Subject, User, Who};
+use crate::auth::problem::Problem;
 use crate::config::acl::Effect;
 
 /// One rule.
