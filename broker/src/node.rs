@@ -8,7 +8,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster::handle::{self, Cluster, Death, StartError};
+use flotte_cluster::handle::{Cluster, Death, StartError};
 use flotte_cluster::journal::JournalError;
 use flotte_cluster::store::StoreError;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -166,7 +166,7 @@ async fn serve(
     let shutdown = CancellationToken::new();
     let local = Arc::new(LocalClients::default());
     let to_start = cluster_config(&config, ports.cluster, &ports.listeners);
-    let cluster = handle::start(to_start, local.clone(), shutdown.clone())
+    let cluster = Cluster::start(to_start, local.clone(), shutdown.clone())
         .await
         .map_err(|e| refused_start(&e))?;
     drop(starting);

@@ -1,7 +1,6 @@
-//! The broker's interface to the cluster. The cluster's interface to the broker is in `local`.
+//! The broker's interface to the cluster. The cluster's interface to the broker is in `port`.
 
 mod clients;
-mod local;
 mod membership;
 mod operators;
 mod sessions;
@@ -12,9 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter};
-use flotte_proto::{Forward, KeptLimit, Retain, retain_reply};
+use flotte_proto::{Forward, Retain, retain_reply};
 use futures::future::BoxFuture;
 use smallvec::SmallVec;
+use tokio_util::sync::CancellationToken;
 
 use crate::id::{NodeId, NodeRef};
 use crate::lease::Lease;
@@ -27,36 +27,17 @@ pub use crate::assemblies::PART_BYTES;
 pub use crate::config::Config;
 pub use crate::group::{FiredWill, Follower, KeptCopy, NEVER_S, ShareQueue};
 pub use crate::link::Kept;
+pub use crate::port::{
+    Kick, Load, Local, Placement, Progress, Refused, Shed, Unanswered, Wanted, WillPlaced,
+};
 pub use crate::raft::{Death, Role};
 pub use crate::runtime::{
     GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, NodeStatus, StartError, State,
-    Status, start,
+    Status,
 };
 pub use clients::{Arrived, Opened};
-pub use local::{Kick, Local, Placement, Progress, Wanted, WillPlaced};
-pub use operators::{Load, Shed, Unanswered};
 pub use sessions::{KeptSession, Subscribed};
 pub use shares::{SharePart, ShareTerms};
-
-/// Why the cluster rejected a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
-    /// This node has no quorum, is not Up, or is shutting down. A retry may succeed soon.
-    #[error("this node does not serve now")]
-    NotServing,
-    /// The request took longer than two elections plus 2 T.
-    #[error("the cluster did not answer in time")]
-    TimedOut,
-    /// The client has a newer connection at another node.
-    #[error("the client has connected elsewhere since")]
-    Overtaken,
-    /// Another user's client is connected with the same client id.
-    #[error("the client identifier is in use by another user")]
-    Taken,
-    /// A limit on stored sessions or wills is reached, for the client's user or for all clients.
-    #[error("there is no room for more sessions or wills")]
-    Full(KeptLimit),
-}
 
 /// One node's handle to the cluster. Cheap to clone.
 #[derive(Clone)]
@@ -65,8 +46,14 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(node: Arc<Node>) -> Self {
-        Cluster { node }
+    /// Starts this node's part in the cluster. The node is Up once [`Cluster::me`] returns a value.
+    pub async fn start(
+        config: Config,
+        local: Arc<dyn Local>,
+        shutdown: CancellationToken,
+    ) -> Result<Cluster, StartError> {
+        let node = crate::runtime::start(config, local, shutdown).await?;
+        Ok(Cluster { node })
     }
 
     #[cfg(test)]

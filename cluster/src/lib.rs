@@ -24,6 +24,7 @@ pub mod log_limit;
 pub mod membership;
 pub mod meta;
 pub mod net;
+mod port;
 pub mod proposer;
 pub mod raft;
 pub mod room;

@@ -10,8 +10,9 @@ use futures::future::BoxFuture;
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::{Cluster, KeptSession, Refused};
+use super::{Cluster, KeptSession};
 use crate::level::FeatureLevel;
+use crate::port::Refused;
 use crate::runtime::{Opening, Returned};
 
 /// The arrival time of a CONNECT, and the highest epoch that this node had seen by then. Higher epochs are newer connections.

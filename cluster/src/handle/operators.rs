@@ -7,48 +7,7 @@ use flotte_proto::{ClientsRequest, ClientsResponse, KeptPage, Subscription};
 use super::Cluster;
 use crate::group::Usage;
 use crate::id::{GroupId, NodeId};
-
-/// An order to send clients to other nodes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shed {
-    /// The number of clients that stay.
-    pub keep: u64,
-    /// The nodes to which the other clients are redirected.
-    pub to: Vec<NodeId>,
-}
-
-impl From<flotte_proto::Shed> for Shed {
-    fn from(shed: flotte_proto::Shed) -> Shed {
-        Shed {
-            keep: shed.keep,
-            to: shed.to.into_iter().map(NodeId).collect(),
-        }
-    }
-}
-
-/// The client load of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Load {
-    /// Connected clients.
-    pub clients: u64,
-    /// Closed connections whose end is not committed yet.
-    pub closing: u64,
-    /// The node is currently sending clients to other nodes.
-    pub sheds: bool,
-}
-
-/// Why a node did not answer a query.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unanswered {
-    /// The node is unreachable, or the request timed out.
-    #[error("does not answer")]
-    NotReached,
-    /// The node's version does not support the query.
-    #[error(
-        "is of an older version, which tells other nodes nothing of its clients: ask it itself"
-    )]
-    OlderVersion,
-}
+use crate::port::{Load, Shed, Unanswered};
 
 impl Cluster {
     /// The ids and names of the nodes that are Up and neither draining nor leaving, sorted by id.

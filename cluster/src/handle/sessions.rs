@@ -15,10 +15,11 @@ use futures::future::{BoxFuture, join_all};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use super::{Cluster, LedSessions, Progress, Refused};
+use super::{Cluster, LedSessions};
 use crate::group::{Follower, GroupMachine, KeptCopy, parse_filter};
 use crate::id::GroupId;
 use crate::link::Lane;
+use crate::port::{Progress, Refused};
 use crate::runtime::{Beginning, Distant, Life, Message, Node, Whose};
 
 /// The limits of one page: copies and bytes.

@@ -11,9 +11,10 @@ use flotte_proto::{Fate, JoinShare, JoinShareReply, LeaveShare, QueueLimits, Sha
 use futures::future::BoxFuture;
 use prost::Message;
 
-use super::{Cluster, Refused};
+use super::Cluster;
 use crate::group::{Follower, GroupMachine, KeptCopy, ShareQueue, Shares};
 use crate::id::GroupId;
+use crate::port::Refused;
 use crate::runtime::{Distant, Life, Node, Whose};
 
 /// The limits of one page: copies and bytes.

@@ -14,9 +14,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::budget::{Budget, Share};
 use super::core::{Core, Outcome, Refusal, Waiting};
 use super::queue::{Pending, Queue, Ticket};
-use crate::handle::Refused;
 use crate::id::NodeRef;
 use crate::ledger::Line;
+use crate::port::Refused;
 
 /// Pause before a batch without an answer is sent again.
 const RETRY: Duration = Duration::from_millis(20);

@@ -21,10 +21,10 @@ use super::life::Life;
 use super::node::Node;
 use super::reading::{APPLIED_WITHIN, NEWS_EVERY};
 use crate::group::{Followers, KeptCopy, Shares, Stored};
-use crate::handle::Refused;
 use crate::id::{GroupId, NodeId};
 use crate::lease::boot_ns;
 use crate::level::FeatureLevel;
+use crate::port::Refused;
 
 /// Pause before another node is asked.
 const AGAIN: Duration = Duration::from_millis(50);

@@ -12,10 +12,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::barrier::Barrier;
-use crate::handle::Refused;
 use crate::id::NodeRef;
 use crate::meta::MetaMachine;
 use crate::net::Network;
+use crate::port::Refused;
 
 const QUEUE: usize = 4_096;
 /// How long a node may take to apply an index before the request is retried.

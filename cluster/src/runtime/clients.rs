@@ -5,9 +5,9 @@ use std::time::Duration;
 use flotte_proto::{ClientsRequest, ClientsResponse, envelope};
 
 use super::node::Node;
-use crate::handle::Unanswered;
 use crate::id::NodeId;
 use crate::net::CallError;
+use crate::port::Unanswered;
 
 /// The timeout for an answer. A request that closes a connection is answered only after the close.
 const ANSWER_MAX: Duration = Duration::from_secs(3);

@@ -8,8 +8,8 @@ use futures::future::join_all;
 
 use super::node::Node;
 use super::replicas::LAG_MAX;
-use crate::handle::{Load, Shed};
 use crate::id::{GroupId, NodeId};
+use crate::port::{Load, Shed};
 use crate::raft::Group;
 
 /// The timeout for announcing a drain. Without a quorum the commit never comes, but the clients must still leave.

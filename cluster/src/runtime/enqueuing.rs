@@ -17,9 +17,9 @@ use tokio::sync::Notify;
 use super::life::Life;
 use super::parting::Parting;
 use crate::assemblies::{PART_BYTES, cut};
-use crate::handle::{Progress, Refused};
 use crate::id::GroupId;
 use crate::link::Lane;
+use crate::port::{Progress, Refused};
 use crate::proposer::Reply;
 
 /// The backlog, in messages and bytes, at which publishers of large messages get backpressure.

@@ -16,10 +16,10 @@ use super::callers::{Judged, STRANGER, Standing};
 use super::node::Node;
 use super::reading::read_sessions;
 use super::receiving::receive;
-use crate::handle::{Kick, Shed};
 use crate::id::{GroupId, NodeId};
 use crate::membership::{Bootstrap, Grant};
 use crate::net::{Handler, Haste, InboundLink, PeerIdentity, check};
+use crate::port::{Kick, Shed};
 use crate::raft::Death;
 
 /// The request handler. It is created before the node and rejects requests until the node is set.

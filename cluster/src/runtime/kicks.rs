@@ -12,10 +12,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::group::node_ref;
-use crate::handle::{Kick, Local};
 use crate::id::{GroupId, NodeRef};
 use crate::meta::MetaMachine;
 use crate::net::Network;
+use crate::port::{Kick, Local};
 
 /// How long CONNACK waits for the previous connection to close. After that, the epoch fences the previous connection.
 const FORMER_WAIT: Duration = Duration::from_millis(500);

@@ -25,11 +25,11 @@ use super::parting::Parting;
 use super::reads::Reads;
 use super::settling::Settling;
 use crate::group::Users;
-use crate::handle::Refused;
 use crate::id::{GroupId, NodeId, NodeRef};
 use crate::leader::{Leader, check, refusal, reply_response};
 use crate::link::{Keeps, Receiver};
 use crate::meta::{MetaMachine, check as check_command};
+use crate::port::Refused;
 use crate::proposer::{Pending, Proposer, Refusal, Reply, Route};
 use crate::raft::Death;
 

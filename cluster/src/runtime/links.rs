@@ -11,12 +11,12 @@ use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, info, info_span};
 
-use crate::handle::Placement;
 use crate::id::{NodeId, NodeRef};
 use crate::link::{Lane, LinkLimits, Meter, Placed, Pushed, Queued, Sender};
 use crate::log_limit::LogLimit;
 use crate::meta::MetaMachine;
 use crate::net::{Network, OutboundLink};
+use crate::port::Placement;
 
 /// How much a link holds before it applies backpressure.
 const LIMITS: LinkLimits = LinkLimits {

@@ -25,10 +25,10 @@ use super::settling::Settling;
 use super::sharing::Sharing;
 use crate::beat;
 use crate::group::Users;
-use crate::handle::Refused;
 use crate::id::{GroupId, NodeId, NodeRef};
 use crate::ledger::Line;
 use crate::link::Receiver;
+use crate::port::Refused;
 use crate::proposer::{Budget, Proposer};
 use crate::raft::Death;
 

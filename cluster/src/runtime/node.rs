@@ -21,7 +21,6 @@ use super::outages::Outages;
 use super::upkeep::Disk;
 use crate::config::Config;
 use crate::group::{GroupMachine, PayloadDir};
-use crate::handle::Local;
 use crate::id::{GroupId, NodeId};
 use crate::leader::Leader;
 use crate::lease::Lease;
@@ -29,6 +28,7 @@ use crate::log_limit::LogLimit;
 use crate::membership::Bootstrap;
 use crate::meta::MetaMachine;
 use crate::net::{Identity, Network};
+use crate::port::Local;
 use crate::raft::{Death, Group, GroupStatus, Host};
 use crate::store::Store;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::handle::Refused;
+use crate::port::Refused;
 
 /// How many messages are sent in parts at once; further messages wait. This limits their share of the proposer's window.
 const AT_ONCE: usize = 3;

@@ -8,8 +8,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::node::Node;
-use crate::handle::Refused;
 use crate::net::Haste;
+use crate::port::Refused;
 use crate::raft::Group;
 
 const QUEUE: usize = 4_096;

@@ -10,10 +10,10 @@ use tracing::{info, warn};
 
 use super::life::Life;
 use super::node::{Line, Node};
-use crate::handle::Local;
 use crate::id::NodeRef;
 use crate::link::{Arrival, Connection, Keeps, Receiver, Resumed, bytes_of, received_bytes};
 use crate::net::{InboundLink, PeerIdentity};
+use crate::port::Local;
 
 /// The timeout for a link's first frame, which the sender writes right after the handshake.
 const FIRST_FRAME_MAX: Duration = Duration::from_secs(10);
@@ -246,9 +246,10 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::handle::{FiredWill, Kick, Load, Shed, Wanted, WillPlaced};
+    use crate::handle::FiredWill;
     use crate::id::NodeId;
     use crate::link::Kept;
+    use crate::port::{Kick, Load, Shed, Wanted, WillPlaced};
 
     const SENDER: NodeRef = NodeRef {
         node: NodeId(1),

@@ -12,7 +12,7 @@ use prost::Message;
 use super::life::Life;
 use super::node::Node;
 use crate::assemblies::cut;
-use crate::handle::{Progress, Refused};
+use crate::port::{Progress, Refused};
 
 /// The byte limit for a message's properties. They must fit into one command, and the leader rejects batches of 6 MiB.
 pub(crate) const PROPERTIES_MAX: usize = 5 << 20;

@@ -14,8 +14,8 @@ use super::node::{Node, Replica};
 use crate::beat;
 use crate::duties::{Done, Duties, Order, View};
 use crate::group::FiredWill;
-use crate::handle::WillPlaced;
 use crate::id::{GroupId, NodeRef};
+use crate::port::WillPlaced;
 
 /// The maximum delay of a timer.
 const TICK: Duration = Duration::from_millis(100);

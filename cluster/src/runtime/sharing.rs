@@ -25,8 +25,8 @@ use super::node::{Node, Replica};
 use super::reading::APPLIED_WITHIN;
 use crate::beat;
 use crate::group::{Absent, parse_filter};
-use crate::handle::Refused;
 use crate::id::GroupId;
+use crate::port::Refused;
 
 /// How often offline members and routes are checked.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

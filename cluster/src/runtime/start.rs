@@ -24,7 +24,6 @@ use super::meeting::Newcomers;
 use super::node::{Line, Node};
 use crate::config::Config;
 use crate::group::PayloadDir;
-use crate::handle::{Cluster, Local};
 use crate::id::{GroupId, NodeId};
 use crate::journal::{Journal, JournalError};
 use crate::leader::{Leader, wall_ms};
@@ -32,6 +31,7 @@ use crate::lease::Lease;
 use crate::membership::{Bootstrap, Grant, Probed, Step, place, voter_count};
 use crate::meta::MetaMachine;
 use crate::net::{Claims, Identity, NameError, Names, NetConfig, NetError, Network};
+use crate::port::Local;
 use crate::proposer::Route;
 use crate::raft::{
     Death, FatalSignal, Group, GroupConfig, Host, NodeInfo, SnapshotError, SnapshotStore,
@@ -68,13 +68,12 @@ pub enum StartError {
     Snapshots(#[from] SnapshotError),
 }
 
-/// Opens the data directory, binds the cluster port, and starts to found, join or rejoin a cluster. The node is Up once
-/// [`Cluster::me`] returns a value.
+/// Opens the data directory, binds the cluster port, and starts to found, join or rejoin a cluster.
 pub async fn start(
     mut config: Config,
     local: Arc<dyn Local>,
     shutdown: CancellationToken,
-) -> Result<Cluster, StartError> {
+) -> Result<Arc<Node>, StartError> {
     let store = Store::open(&config.data_dir)?;
     let id = store.node_id()?;
     config.joins(store.joined()?);
@@ -156,7 +155,7 @@ pub async fn start(
     tokio::spawn(quorums);
     let life = Arc::clone(&node);
     tokio::spawn(async move { shutdown.run_until_cancelled(life.live(downs)).await });
-    Ok(Cluster::new(node))
+    Ok(node)
 }
 
 /// Binds the cluster port and connects to the peers saved by the previous run.

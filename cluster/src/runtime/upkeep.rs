@@ -13,9 +13,9 @@ use tracing::{debug, error, info, warn};
 
 use super::node::Node;
 use crate::beat;
-use crate::handle::Shed;
 use crate::id::{GroupId, NodeId};
 use crate::meta::Placed;
+use crate::port::Shed;
 use crate::raft::Group;
 use crate::room::{Room, Usage};
 

@@ -16,8 +16,8 @@ use super::kicks::{Answer, Former};
 use super::life::Life;
 use super::node::Node;
 use crate::group::{FiredWill, UNHEARD_MS};
-use crate::handle::{Refused, Wanted, WillPlaced};
 use crate::id::GroupId;
+use crate::port::{Refused, Wanted, WillPlaced};
 
 /// How long the previous owner may take to report how its connection ended.
 const UNHEARD: Duration = Duration::from_millis(UNHEARD_MS);

@@ -11,9 +11,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::config::{Config, DiskLimits, KeptLimits, RetainedLimits, Usage};
-use crate::handle::{Cluster, FiredWill, Kept, Kick, Load, Local, Wanted, WillPlaced, start};
+use crate::handle::{Cluster, FiredWill, Kept};
 use crate::journal::{Journal, JournalConfig};
 use crate::level::FeatureLevel;
+use crate::port::{Kick, Load, Local, Wanted, WillPlaced};
 
 const MB: u64 = 1 << 20;
 const LIMIT: Duration = Duration::from_secs(30);
@@ -92,7 +93,7 @@ async fn node(dir: &std::path::Path, shutdown: &CancellationToken) -> Cluster {
         disk: limits(),
         feature_level: FeatureLevel::KNOWN,
     };
-    let node = start(config, Arc::new(Nobody), shutdown.clone());
+    let node = Cluster::start(config, Arc::new(Nobody), shutdown.clone());
     let node = node.await.unwrap();
     tokio::time::timeout(LIMIT, node.up()).await.unwrap();
     node

@@ -1,12 +1,11 @@
-//! The cluster's interface to the broker: actions on local clients, and callbacks about their publishes.
+//! The traits that the broker implements for the cluster, and the errors that it gets back. `runtime` and `handle` both build on them.
 
 use bytes::Bytes;
-use flotte_proto::{ClientsRequest, ClientsResponse, Forward, WillKey};
+use flotte_proto::{ClientsRequest, ClientsResponse, Forward, KeptLimit, WillKey};
 use futures::future::BoxFuture;
 
-use super::{Load, Shed};
 use crate::group::FiredWill;
-use crate::id::NodeRef;
+use crate::id::{NodeId, NodeRef};
 use crate::link::{Kept, Placed};
 
 /// How the cluster acts on the clients of this node. Calls must not block.
@@ -64,4 +63,66 @@ pub trait Placement: Send + Sync {
 pub trait Progress: Send + Sync {
     /// Called when the operation has made progress. Must not block.
     fn progressed(&self);
+}
+
+/// Why the cluster rejected a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Refused {
+    /// This node has no quorum, is not Up, or is shutting down. A retry may succeed soon.
+    #[error("this node does not serve now")]
+    NotServing,
+    /// The request took longer than two elections plus 2 T.
+    #[error("the cluster did not answer in time")]
+    TimedOut,
+    /// The client has a newer connection at another node.
+    #[error("the client has connected elsewhere since")]
+    Overtaken,
+    /// Another user's client is connected with the same client id.
+    #[error("the client identifier is in use by another user")]
+    Taken,
+    /// A limit on stored sessions or wills is reached, for the client's user or for all clients.
+    #[error("there is no room for more sessions or wills")]
+    Full(KeptLimit),
+}
+
+/// An order to send clients to other nodes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Shed {
+    /// The number of clients that stay.
+    pub keep: u64,
+    /// The nodes to which the other clients are redirected.
+    pub to: Vec<NodeId>,
+}
+
+impl From<flotte_proto::Shed> for Shed {
+    fn from(shed: flotte_proto::Shed) -> Shed {
+        Shed {
+            keep: shed.keep,
+            to: shed.to.into_iter().map(NodeId).collect(),
+        }
+    }
+}
+
+/// The client load of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Load {
+    /// Connected clients.
+    pub clients: u64,
+    /// Closed connections whose end is not committed yet.
+    pub closing: u64,
+    /// The node is currently sending clients to other nodes.
+    pub sheds: bool,
+}
+
+/// Why a node did not answer a query.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Unanswered {
+    /// The node is unreachable, or the request timed out.
+    #[error("does not answer")]
+    NotReached,
+    /// The node's version does not support the query.
+    #[error(
+        "is of an older version, which tells other nodes nothing of its clients: ask it itself"
+    )]
+    OlderVersion,
 }
