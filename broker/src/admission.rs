@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use flotte_cluster::descriptors::share;
-use flotte_cluster::line::Line;
+use flotte_cluster::eviction::Line;
 use flotte_cluster::wire::KeptLimit;
 use flotte_mqtt::reason::ReasonCode;
 use metrics::gauge;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use flotte_proto::Endpoint;
 
+pub use crate::disk_space::DiskLimits;
 pub use crate::group::Usage;
 use crate::level::FeatureLevel;
 pub use crate::meta::RetainedLimits;
-pub use crate::room::DiskLimits;
 
 /// Longest election timeout of the meta group, in ms.
 pub const META_ELECTION_MS_MAX: u64 = 600;

@@ -20,7 +20,7 @@ use crate::{group, meta};
 
 /// Why a command is not applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum InvalidCommand {
     /// No version can apply the command.
     #[error("{0}")]
     Void(String),
@@ -53,7 +53,7 @@ pub fn level_of(entry: &GroupEntry) -> FeatureLevel {
 }
 
 /// Checks that all replicas can apply the batch in an entry of this level.
-pub fn check(id: GroupId, batch: &Batch, level: FeatureLevel) -> Result<(), Unfit> {
+pub fn check(id: GroupId, batch: &Batch, level: FeatureLevel) -> Result<(), InvalidCommand> {
     let mut commands = batch.commands.iter().cloned();
     match id {
         GroupId::META => commands.try_for_each(|one| meta::read_command(one, level).map(drop)),
@@ -62,9 +62,9 @@ pub fn check(id: GroupId, batch: &Batch, level: FeatureLevel) -> Result<(), Unfi
 }
 
 /// Builds the error for an unknown command. A command is a protobuf message with one field set, and the error names its tag.
-pub fn unknown_command(command: &Bytes) -> Unfit {
+pub fn unknown_command(command: &Bytes) -> InvalidCommand {
     let field = prost::encoding::decode_key(&mut command.clone());
-    Unfit::Void(field.map_or_else(
+    InvalidCommand::Void(field.map_or_else(
         |_| "an empty command".into(),
         |(tag, _)| format!("there is no command {tag} at this feature level"),
     ))
@@ -122,6 +122,9 @@ mod tests {
         // Field 99, of length 0.
         let why = unknown_command(&Bytes::from_static(&[0x9a, 0x06, 0x00])).to_string();
         assert!(why.contains("command 99"), "{why}");
-        assert!(matches!(unknown_command(&Bytes::new()), Unfit::Void(_)));
+        assert!(matches!(
+            unknown_command(&Bytes::new()),
+            InvalidCommand::Void(_)
+        ));
     }
 }

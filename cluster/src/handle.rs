@@ -36,8 +36,8 @@ pub use crate::runtime::{
     Status,
 };
 pub use clients::{Arrived, Opened};
-pub use sessions::{KeptSession, Subscribed};
-pub use shares::{SharePart, ShareTerms};
+pub use sessions::{DurableSession, Subscribed};
+pub use shares::{ShareMembership, ShareTerms};
 
 /// One node's handle to the cluster. Cheap to clone.
 #[derive(Clone)]

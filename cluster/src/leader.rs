@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::entries::{self, Unfit};
+use crate::entries::{self, InvalidCommand};
 use crate::id::{GroupId, NodeId, NodeRef};
 use crate::level::FeatureLevel;
 use crate::meta::{MetaMachine, MetaState};
@@ -113,15 +113,15 @@ pub fn refusal(group: GroupId, batch: &Batch, meta: &MetaState) -> Option<Propos
 pub fn check(group: GroupId, batch: &Batch, level: FeatureLevel) -> Result<(), Option<BatchReply>> {
     let bytes = size(batch);
     let checked = match bytes > BATCH_BYTES_MAX {
-        true => Err(Unfit::Void(format!(
+        true => Err(InvalidCommand::Void(format!(
             "a batch of {bytes} bytes, and no entry takes more than {BATCH_BYTES_MAX}"
         ))),
         false => entries::check(group, batch, level),
     };
     match checked {
         Ok(()) => Ok(()),
-        Err(Unfit::Early(_)) => Err(None),
-        Err(Unfit::Void(why)) => {
+        Err(InvalidCommand::Early(_)) => Err(None),
+        Err(InvalidCommand::Void(why)) => {
             let group = group.to_string();
             counter!("flotte_raft_proposals_total", "group" => group, "result" => "unfit")
                 .increment(1);

@@ -1,8 +1,8 @@
 //! The data directory and its small state: node id, incarnation, bootstrap grant and the last known peer addresses. The state is
 //! stored in sled. Every write is synced before the node relies on it.
 
-mod aside;
-mod ballast;
+mod rejoin;
+mod reserve;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -101,7 +101,7 @@ impl Store {
         clear_unfinished(dir).map_err(failed)?;
         make_room(dir).map_err(failed)?;
         check_format(dir)?;
-        aside::finish(dir).map_err(failed)?;
+        rejoin::finish(dir).map_err(failed)?;
         let config = sled::Config::new()
             .path(dir.join("state"))
             .cache_capacity(SLED_CACHE_BYTES)
@@ -152,13 +152,13 @@ impl Store {
     pub fn mark_join(&self, addresses: &[String]) -> Result<(), StoreError> {
         let now_s = wall_ms() / 1_000;
         let failed = |e| StoreError::Io(self.dir.clone(), e);
-        aside::mark(&self.dir, addresses, now_s).map_err(failed)
+        rejoin::mark(&self.dir, addresses, now_s).map_err(failed)
     }
 
     /// The addresses that a previous incarnation was told to join.
     pub fn joined(&self) -> Result<Vec<String>, StoreError> {
         let failed = |e| StoreError::Io(self.dir.clone(), e);
-        aside::joined(&self.dir).map_err(failed)
+        rejoin::joined(&self.dir).map_err(failed)
     }
 
     /// Free and total bytes of the directory's volume.
@@ -168,12 +168,12 @@ impl Store {
 
     /// Reserves some space for when the disk is full, as far as `spare` allows. `space` is the result of [`Store::space`].
     pub fn keep_reserve(&self, space: (u64, u64), spare: u64) -> io::Result<()> {
-        ballast::keep(&self.dir, space, spare)
+        reserve::keep(&self.dir, space, spare)
     }
 
     /// Releases at least `bytes` of the reserved space. Returns `false` if that is not possible.
     pub fn lend_reserve(&self, bytes: u64) -> bool {
-        ballast::lend(&self.dir, bytes).unwrap_or(false)
+        reserve::lend(&self.dir, bytes).unwrap_or(false)
     }
 
     /// The directory.
@@ -356,7 +356,7 @@ fn make_room(dir: &Path) -> io::Result<()> {
     if space(dir)?.0 >= WRITE_BYTES {
         return Ok(());
     }
-    if ballast::spend(dir)? {
+    if reserve::spend(dir)? {
         tracing::warn!(dir = %dir.display(), "the disk is full: its reserved room is used");
     }
     match space(dir)?.0 < WRITE_BYTES {

@@ -14,7 +14,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::serve::Listener;
-use flotte_cluster::line::{Line, Place, Places};
+use flotte_cluster::eviction::{Line, Place, Places};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;

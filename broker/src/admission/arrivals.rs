@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster::line::{Line, Place};
+use flotte_cluster::eviction::{Line, Place};
 
 /// A client that has sent nothing can be evicted after this time. The delay lets a busy worker see the first bytes.
 const SILENT: Duration = Duration::from_millis(50);

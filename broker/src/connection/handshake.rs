@@ -8,8 +8,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use flotte_cluster::eviction::Place;
 use flotte_cluster::handle::Opened;
-use flotte_cluster::line::Place;
 use flotte_mqtt::codec::{self, Decoder};
 use flotte_mqtt::packet::{ConnAck, Connect, Packet};
 use flotte_mqtt::property::{Properties, Property};

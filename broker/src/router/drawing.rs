@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Weak};
 
-use flotte_cluster::handle::{Follower, KeptCopy, Refused, SharePart, ShareTerms};
+use flotte_cluster::handle::{Follower, KeptCopy, Refused, ShareMembership, ShareTerms};
 use flotte_cluster::wire::{Fate, ShareStrategy};
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::session::{Delivery, Keeper, SharedCopy};
@@ -34,7 +34,7 @@ pub struct Drawing {
     me: Weak<Drawing>,
     router: Arc<Router>,
     session: Weak<Session>,
-    part: SharePart,
+    part: ShareMembership,
     /// Numbers of QoS 2 messages that moved to the client's session and are not known to be received. Bounded by the window.
     moved: Mutex<VecDeque<u64>>,
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use flotte_cluster::handle::{Follower, KeptCopy, KeptSession};
+use flotte_cluster::handle::{DurableSession, Follower, KeptCopy};
 use flotte_cluster::wire::{Fate, WillKey};
 use flotte_mqtt::QoS;
 use flotte_mqtt::reason::ReasonCode;
@@ -17,7 +17,7 @@ use crate::router::{Drawing, Router};
 /// A connection's handle to its durable session.
 #[derive(Debug)]
 pub struct Kept {
-    session: KeptSession,
+    session: DurableSession,
     feeding: Arc<Feeding>,
     /// Each copy below this sequence number needs an ACL check: its subscription or rules may no longer exist.
     judged_before: AtomicU64,
@@ -38,7 +38,7 @@ impl std::fmt::Debug for Feeding {
 }
 
 impl Kept {
-    pub(super) fn new(kept: KeptSession, session: &Weak<Session>, router: &Arc<Router>) -> Self {
+    pub(super) fn new(kept: DurableSession, session: &Weak<Session>, router: &Arc<Router>) -> Self {
         let feeding = Arc::new(Feeding {
             router: Arc::clone(router),
             session: Weak::clone(session),
@@ -69,7 +69,7 @@ impl Kept {
     }
 
     /// Returns the cluster's handle to the session.
-    pub fn session(&self) -> &KeptSession {
+    pub fn session(&self) -> &DurableSession {
         &self.session
     }
 

@@ -24,7 +24,7 @@ use std::sync::{Arc, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use flotte_cluster::fences::FENCED_MS;
-use flotte_cluster::handle::{KeptSession, Progress};
+use flotte_cluster::handle::{DurableSession, Progress};
 use flotte_cluster::lease::boot_ns;
 use flotte_cluster::wire::{Origin, QueueLimits};
 use flotte_mqtt::packet::SubscribeOptions;
@@ -195,7 +195,7 @@ impl Session {
     pub fn of_kept(
         client: ClientId,
         limits: &Limits,
-        kept: KeptSession,
+        kept: DurableSession,
         me: &Weak<Session>,
         router: &Arc<Router>,
     ) -> Session {

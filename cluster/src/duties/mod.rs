@@ -2,10 +2,10 @@
 //! offline, fires timers, publishes wills, notifies previous homes of ended sessions, and maintains the routes to the group. The
 //! work restarts after each election and needs no memory of earlier events.
 
+mod end_notices;
+mod expiry;
 mod publishing;
 mod routing;
-mod sweeping;
-mod telling;
 #[cfg(test)]
 mod tests;
 
@@ -15,10 +15,10 @@ use flotte_proto::{SetGroupRoute, WillKey};
 use crate::group::{Applied, Ended, FiredWill, GroupState};
 use crate::id::{GroupId, NodeRef};
 use crate::meta::Routes;
+use end_notices::{Telling, homes_gone};
+use expiry::Sweeping;
 use publishing::Publishing;
 use routing::Routing;
-use sweeping::Sweeping;
-use telling::{Telling, homes_gone};
 
 /// The maximum number of timer commands in one round, and also of Offline commands.
 const ROUND_MAX: usize = 1_000;

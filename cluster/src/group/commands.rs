@@ -6,19 +6,19 @@ use flotte_proto::session_command::Command;
 use prost::Message;
 
 use super::sessions::parse;
-use crate::entries::{Unfit, unknown_command};
+use crate::entries::{InvalidCommand, unknown_command};
 use crate::level::FeatureLevel;
 
 /// Decodes and validates a command for a log entry of feature level `level`.
-pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, Unfit> {
+pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, InvalidCommand> {
     let decoded =
-        SessionCommand::decode(command.clone()).map_err(|e| Unfit::Void(e.to_string()))?;
+        SessionCommand::decode(command.clone()).map_err(|e| InvalidCommand::Void(e.to_string()))?;
     let decoded = decoded.command.ok_or_else(|| unknown_command(&command))?;
     let since = came_with(&decoded);
     if since > level {
-        return Err(Unfit::Early(since));
+        return Err(InvalidCommand::Early(since));
     }
-    check(&decoded).map_err(Unfit::Void)?;
+    check(&decoded).map_err(InvalidCommand::Void)?;
     Ok(decoded)
 }
 

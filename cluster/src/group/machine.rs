@@ -10,12 +10,12 @@ use flotte_proto::{AssemblyRecord, Batch, BatchReply, GroupRecord};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
-use super::abroad::Abroad;
-use super::followers::Followers;
+use super::pending_kicks::Ended;
+use super::queue_watchers::Followers;
 use super::records::{Restoring, assembly_records};
+use super::remote_polls::RemotePolls;
 use super::sessions::{FrozenSession, PayloadDir, Unwanted, Written};
 use super::state::{Effects, GroupState};
-use super::untold::Ended;
 use super::users::Users;
 use crate::assemblies::Held;
 use crate::entries::Voids;
@@ -41,7 +41,7 @@ pub struct GroupMachine {
     /// The connections on this node that send the sessions' messages. They outlive this replica.
     followers: Arc<Followers>,
     /// Other nodes that read sessions from this replica.
-    abroad: Abroad,
+    abroad: RemotePolls,
     /// This node no longer holds the replica, so no more entries are applied.
     is_retired: AtomicBool,
     /// Ended shared subscriptions that the runtime has not taken yet. Bounded by [`LEFT_MAX`].
@@ -101,7 +101,7 @@ impl GroupMachine {
             last_epoch: AtomicU64::new(0),
             applied: Mutex::default(),
             followers,
-            abroad: Abroad::default(),
+            abroad: RemotePolls::default(),
             is_retired: AtomicBool::new(false),
             ended_shares: Mutex::default(),
             work: Notify::new(),
@@ -157,7 +157,7 @@ impl GroupMachine {
     }
 
     /// Other nodes that read sessions from this replica.
-    pub fn abroad(&self) -> &Abroad {
+    pub fn abroad(&self) -> &RemotePolls {
         &self.abroad
     }
 

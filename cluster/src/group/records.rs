@@ -8,9 +8,9 @@ use flotte_proto::{
 };
 
 use super::outbox::{FiredWill, Held};
+use super::pending_kicks::Ended;
 use super::sessions::{FrozenSession, PayloadDir, Reading, Written, take_large};
 use super::state::{Client, GroupState, node_ref, owner};
-use super::untold::Ended;
 use crate::assemblies::{self, Held as HeldParts, cut};
 use crate::id::NodeId;
 

@@ -30,8 +30,8 @@ use prost::Message;
 use super::clients::Clients;
 use super::commands::read_command;
 use super::outbox::{Held, Outbox};
+use super::pending_kicks::{Ended, PendingKicks};
 use super::sessions::{PayloadDir, SessionNo, Sessions, Unwanted};
-use super::untold::{Ended, Untold};
 use super::users::Users;
 use crate::assemblies::Assemblies;
 use crate::entries;
@@ -122,7 +122,7 @@ pub struct GroupState {
     /// be overdue but must not be handled yet.
     put_off: BTreeSet<(u64, Bytes)>,
     pub(super) outbox: Outbox,
-    pub(super) untold: Untold,
+    pub(super) untold: PendingKicks,
     pub(super) sessions: Sessions,
     /// Partial messages whose parts are still arriving.
     pub(super) assemblies: Assemblies,
@@ -430,7 +430,7 @@ impl GroupState {
     }
 
     /// Previous homes that must be notified of ended sessions.
-    pub fn untold(&self) -> &Untold {
+    pub fn untold(&self) -> &PendingKicks {
         &self.untold
     }
 

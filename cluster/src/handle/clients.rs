@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::{Cluster, KeptSession};
+use super::{Cluster, DurableSession};
 use crate::level::FeatureLevel;
 use crate::port::Refused;
 use crate::runtime::{Opening, Returned};
@@ -41,7 +41,7 @@ pub struct Opened {
     /// rejected after all and does not return.
     pub drops_will: bool,
     /// The durable session, if the session group stores one.
-    pub kept: Option<KeptSession>,
+    pub kept: Option<DurableSession>,
     /// Publishes of the client's previous connections may still be in flight: see [`flotte_proto::Origin`].
     pub overtakes: bool,
 }
@@ -108,7 +108,7 @@ impl Cluster {
             true => {
                 let (here, who) = ((&self.node, &life), (&open.client, reply.epoch));
                 let reach = open.queue.map_or(0, |limits| limits.reach);
-                let kept = KeptSession::open(here, (group, index), who, reach).await;
+                let kept = DurableSession::open(here, (group, index), who, reach).await;
                 // Close on failure. Otherwise the rejected client would count as connected, and its session would never expire.
                 Some(kept.inspect_err(|_| drop(self.close(unopened(&open, &reply))))?)
             }

@@ -20,7 +20,7 @@ use crate::group::{Follower, GroupMachine, KeptCopy, parse_filter};
 use crate::id::GroupId;
 use crate::link::Lane;
 use crate::port::{Progress, Refused};
-use crate::runtime::{Beginning, Distant, Life, Message, Node, Whose};
+use crate::runtime::{InitialState, Life, Message, Node, QueueKey, RemoteReader};
 
 /// The limits of one page: copies and bytes.
 const PAGE: (usize, u64) = (256, 256 << 10);
@@ -28,7 +28,7 @@ const PAGE: (usize, u64) = (256, 256 << 10);
 const NEAR_WITHIN: Duration = Duration::from_millis(500);
 
 /// A connection's handle to its durable session. Reads from the local replica, or from another node if there is none.
-pub struct KeptSession {
+pub struct DurableSession {
     node: Arc<Node>,
     life: Arc<Life>,
     group: GroupId,
@@ -41,9 +41,9 @@ pub struct KeptSession {
     /// The local replica at the time of the Open.
     near: Option<Arc<GroupMachine>>,
     /// The remote reader. Created on demand when there is no local replica.
-    afar: OnceLock<Arc<Distant>>,
+    afar: OnceLock<Arc<RemoteReader>>,
     /// The state of the session at the time of the Open.
-    beginning: Beginning,
+    beginning: InitialState,
 }
 
 /// The result of a subscription change.
@@ -55,7 +55,7 @@ pub struct Subscribed {
     pub routed: Option<u64>,
 }
 
-impl std::fmt::Debug for KeptSession {
+impl std::fmt::Debug for DurableSession {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut shown = f.debug_struct("KeptSession");
         shown
@@ -65,7 +65,7 @@ impl std::fmt::Debug for KeptSession {
     }
 }
 
-impl KeptSession {
+impl DurableSession {
     /// Loads the session of a client whose Open has this log index.
     pub(super) async fn open(
         (node, life): (&Arc<Node>, &Arc<Life>),
@@ -84,14 +84,14 @@ impl KeptSession {
             reach,
             near: near.await.ok().flatten(),
             afar: OnceLock::new(),
-            beginning: Beginning::default(),
+            beginning: InitialState::default(),
         };
         kept.beginning = match &kept.near {
             Some(machine) => {
                 let state = machine.read();
                 let session = state.client(client).and_then(|client| client.session);
                 let sessions = state.sessions();
-                session.map_or_else(Beginning::default, |number| Beginning {
+                session.map_or_else(InitialState::default, |number| InitialState {
                     subscriptions: sessions.subscriptions(number),
                     begun: sessions.begun(number),
                     end: sessions.queue_end(number),
@@ -174,15 +174,15 @@ impl KeptSession {
         }
     }
 
-    fn afar(&self) -> &Arc<Distant> {
+    fn afar(&self) -> &Arc<RemoteReader> {
         self.afar.get_or_init(|| {
-            let whose = Whose {
+            let whose = QueueKey {
                 client: self.client.clone(),
                 epoch: self.epoch,
                 share: Bytes::new(),
             };
             let from = (self.group, self.index);
-            Arc::new(Distant::new((&self.node, &self.life), from, whose))
+            Arc::new(RemoteReader::new((&self.node, &self.life), from, whose))
         })
     }
 
@@ -360,7 +360,7 @@ impl KeptSession {
     }
 }
 
-impl Drop for KeptSession {
+impl Drop for DurableSession {
     fn drop(&mut self) {
         let followers = self.node.followers(self.group);
         followers.remove(&self.client, self.epoch);

@@ -15,7 +15,7 @@ use super::Cluster;
 use crate::group::{Follower, GroupMachine, KeptCopy, ShareQueue, Shares};
 use crate::id::GroupId;
 use crate::port::Refused;
-use crate::runtime::{Distant, Life, Node, Whose};
+use crate::runtime::{Life, Node, QueueKey, RemoteReader};
 
 /// The limits of one page: copies and bytes.
 const PAGE: (usize, u64) = (256, 256 << 10);
@@ -23,7 +23,7 @@ const PAGE: (usize, u64) = (256, 256 << 10);
 const FEW: u32 = 32;
 
 /// One connection's membership in a shared subscription. The connection leaves when this is dropped.
-pub struct SharePart {
+pub struct ShareMembership {
     node: Arc<Node>,
     life: Arc<Life>,
     group: GroupId,
@@ -40,7 +40,7 @@ pub struct SharePart {
     is_last: AtomicBool,
     is_narrow: AtomicBool,
     /// The remote reader. Created on demand when there is no local replica.
-    afar: OnceLock<Arc<Distant>>,
+    afar: OnceLock<Arc<RemoteReader>>,
 }
 
 /// The parameters with which a client joins a shared subscription.
@@ -60,7 +60,7 @@ pub struct ShareTerms {
     pub strategy: ShareStrategy,
 }
 
-impl std::fmt::Debug for SharePart {
+impl std::fmt::Debug for ShareMembership {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut shown = f.debug_struct("SharePart");
         shown
@@ -70,7 +70,7 @@ impl std::fmt::Debug for SharePart {
     }
 }
 
-impl SharePart {
+impl ShareMembership {
     /// The subscription.
     pub fn filter(&self) -> &SubscriptionFilter {
         &self.filter
@@ -91,14 +91,14 @@ impl SharePart {
         self.node.machine_of(self.group)
     }
 
-    fn afar(&self) -> &Arc<Distant> {
+    fn afar(&self) -> &Arc<RemoteReader> {
         self.afar.get_or_init(|| {
-            let whose = Whose {
+            let whose = QueueKey {
                 client: self.client.clone(),
                 epoch: self.epoch,
                 share: self.share.clone(),
             };
-            Arc::new(Distant::new(
+            Arc::new(RemoteReader::new(
                 (&self.node, &self.life),
                 (self.group, 0),
                 whose,
@@ -217,24 +217,24 @@ impl SharePart {
     }
 }
 
-impl Drop for SharePart {
+impl Drop for ShareMembership {
     fn drop(&mut self) {
         self.leave(false);
     }
 }
 
 impl Cluster {
-    /// Creates a connection's membership, which starts with [`SharePart::join`]. Returns `None` if this node is not Up.
+    /// Creates a connection's membership, which starts with [`ShareMembership::join`]. Returns `None` if this node is not Up.
     pub fn share_part(
         &self,
         filter: &SubscriptionFilter,
         client: &[u8],
         epoch: u64,
-    ) -> Option<SharePart> {
+    ) -> Option<ShareMembership> {
         let life = self.node.life()?;
         let share: Bytes = filter.to_string().into();
         let group = life.group_of(&share);
-        Some(SharePart {
+        Some(ShareMembership {
             node: Arc::clone(&self.node),
             life,
             group,

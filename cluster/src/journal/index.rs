@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::found::{Found, OnDisk};
+use super::lookup::{Found, OnDisk};
 use super::{GroupId, JournalError, Mark, Record};
 
 /// Bytes that a cached entry uses in addition to its data.

@@ -20,8 +20,8 @@
 mod disk;
 mod error;
 mod format;
-mod found;
 mod index;
+mod lookup;
 mod queue;
 mod read;
 mod reclaim;

@@ -10,10 +10,12 @@ use super::disk::{Disk, DiskFile};
 use super::format::{
     self, BadHeader, Kind, RECORD_HEADER, RecordHeader, SEGMENT_HEADER, SegmentHeader, VERSION,
 };
-use super::found::OnDisk;
 use super::index::{Index, Place};
+use super::lookup::OnDisk;
 use super::queue::{Segment, Shared};
-use super::spare::{FRESH, Maker, RECYCLED, Spares, floor_sequence, segment_name, segment_number};
+use super::spare::{
+    FRESH, RECYCLED, SegmentAllocator, Spares, floor_sequence, segment_name, segment_number,
+};
 use super::writer::{Kept, Position, Writer};
 use super::{GroupId, JournalConfig, JournalError, Mark};
 
@@ -85,7 +87,7 @@ pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened,
             "the journal had a torn tail, which was cut off"
         );
     }
-    let mut maker = Maker::new(disk, &config, leftovers.recycled, leftovers.floor);
+    let mut maker = SegmentAllocator::new(disk, &config, leftovers.recycled, leftovers.floor);
     maker
         .raise_floor(replay.expected - 1)
         .map_err(|error| JournalError::open("raise the floor", &error))?;

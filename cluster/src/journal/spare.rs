@@ -67,7 +67,7 @@ pub(super) fn floor_sequence(name: &str) -> Option<u64> {
 }
 
 /// Creates, recycles and removes segment files.
-pub(super) struct Maker {
+pub(super) struct SegmentAllocator {
     disk: Arc<dyn Disk>,
     segment_bytes: u64,
     min_free_bytes: u64,
@@ -79,7 +79,7 @@ pub(super) struct Maker {
     failed: Option<JournalError>,
 }
 
-impl Maker {
+impl SegmentAllocator {
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         config: &JournalConfig,
@@ -237,22 +237,22 @@ enum Task {
     },
 }
 
-/// The thread on which the `Maker` runs.
-enum Workshop {
+/// The thread on which the `SegmentAllocator` runs.
+enum AllocatorThread {
     /// The writer's own thread, until `spawn` is called.
-    Here(Maker),
+    Here(SegmentAllocator),
     Thread {
         tasks: SyncSender<Task>,
         made: Receiver<Result<Segment, JournalError>>,
         handle: JoinHandle<()>,
     },
-    /// The `Maker` has stopped.
+    /// The `SegmentAllocator` has stopped.
     Closed,
 }
 
-/// The writer's handle to the `Maker`. Keeps one spare segment ready.
+/// The writer's handle to the `SegmentAllocator`. Keeps one spare segment ready.
 pub(super) struct Spares {
-    workshop: Workshop,
+    workshop: AllocatorThread,
     /// A segment was requested but not fetched yet.
     asked: bool,
     ready: Option<Segment>,
@@ -261,9 +261,9 @@ pub(super) struct Spares {
 }
 
 impl Spares {
-    pub(super) fn new(maker: Maker) -> Self {
+    pub(super) fn new(maker: SegmentAllocator) -> Self {
         Self {
-            workshop: Workshop::Here(maker),
+            workshop: AllocatorThread::Here(maker),
             asked: false,
             ready: None,
             failed: None,
@@ -272,7 +272,8 @@ impl Spares {
 
     /// Moves the work to a thread of its own.
     pub(super) fn spawn(&mut self) -> std::io::Result<()> {
-        let Workshop::Here(mut maker) = std::mem::replace(&mut self.workshop, Workshop::Closed)
+        let AllocatorThread::Here(mut maker) =
+            std::mem::replace(&mut self.workshop, AllocatorThread::Closed)
         else {
             return Ok(());
         };
@@ -293,7 +294,7 @@ impl Spares {
         let handle = std::thread::Builder::new()
             .name("journal-spare".to_owned())
             .spawn(work)?;
-        self.workshop = Workshop::Thread {
+        self.workshop = AllocatorThread::Thread {
             tasks,
             made,
             handle,
@@ -305,7 +306,7 @@ impl Spares {
     pub(super) fn prepare(&mut self, number: u64) {
         if self.ready.is_none()
             && !self.asked
-            && let Workshop::Thread { tasks, .. } = &self.workshop
+            && let AllocatorThread::Thread { tasks, .. } = &self.workshop
         {
             self.asked = tasks.send(Task::Make(number)).is_ok();
         }
@@ -333,16 +334,16 @@ impl Spares {
         self.prepare(number);
         self.asked = false;
         match &mut self.workshop {
-            Workshop::Here(maker) => maker.make(number),
-            Workshop::Thread { made, .. } => made.recv().unwrap_or_else(|_| Err(closed())),
-            Workshop::Closed => Err(closed()),
+            AllocatorThread::Here(maker) => maker.make(number),
+            AllocatorThread::Thread { made, .. } => made.recv().unwrap_or_else(|_| Err(closed())),
+            AllocatorThread::Closed => Err(closed()),
         }
     }
 
     /// Length of the spare segment in bytes, or 0 if it is not ready. Never waits.
     pub(super) fn prepared(&mut self) -> u64 {
         if self.asked
-            && let Workshop::Thread { made, .. } = &self.workshop
+            && let AllocatorThread::Thread { made, .. } = &self.workshop
             && let Ok(segment) = made.try_recv()
         {
             self.asked = false;
@@ -363,21 +364,23 @@ impl Spares {
     /// Discards unused segments. All records up to `floor` must be durable.
     pub(super) fn discard(&mut self, segments: Vec<Arc<Segment>>, floor: u64) {
         match &mut self.workshop {
-            Workshop::Here(maker) => maker.discard_all(segments, floor),
+            AllocatorThread::Here(maker) => maker.discard_all(segments, floor),
             // If the thread has exited, the next `ensure` reports the error.
-            Workshop::Thread { tasks, .. } => drop(tasks.send(Task::Discard { segments, floor })),
-            Workshop::Closed => {}
+            AllocatorThread::Thread { tasks, .. } => {
+                drop(tasks.send(Task::Discard { segments, floor }))
+            }
+            AllocatorThread::Closed => {}
         }
     }
 }
 
 impl Drop for Spares {
     fn drop(&mut self) {
-        if let Workshop::Thread {
+        if let AllocatorThread::Thread {
             tasks,
             made,
             handle,
-        } = std::mem::replace(&mut self.workshop, Workshop::Closed)
+        } = std::mem::replace(&mut self.workshop, AllocatorThread::Closed)
         {
             drop(tasks);
             drop(made);

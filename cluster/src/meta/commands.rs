@@ -8,21 +8,22 @@ use flotte_proto::{Found, MetaCommand};
 use prost::Message;
 
 use super::routes::{parse_filter, parse_share_name};
-use crate::entries::{Unfit, unknown_command};
+use crate::entries::{InvalidCommand, unknown_command};
 use crate::level::FeatureLevel;
 
 /// Maximum number of session groups; the configuration allows fewer. Each group takes memory on all nodes.
 const SESSION_GROUPS_MAX: u32 = 1_024;
 
 /// Decodes and validates a command for a log entry of feature level `level`.
-pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, Unfit> {
-    let decoded = MetaCommand::decode(command.clone()).map_err(|e| Unfit::Void(e.to_string()))?;
+pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, InvalidCommand> {
+    let decoded =
+        MetaCommand::decode(command.clone()).map_err(|e| InvalidCommand::Void(e.to_string()))?;
     let decoded = decoded.command.ok_or_else(|| unknown_command(&command))?;
     let since = came_with(&decoded);
     if since > level {
-        return Err(Unfit::Early(since));
+        return Err(InvalidCommand::Early(since));
     }
-    check(&decoded).map_err(Unfit::Void)?;
+    check(&decoded).map_err(InvalidCommand::Void)?;
     Ok(decoded)
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::outbox::{Outbox, PushError};
-use super::{CallError, Haste, PeerIdentity, UNKNOWN_REQUEST};
+use super::{CallError, PeerIdentity, Priority, UNKNOWN_REQUEST};
 
 /// Limit for the bytes of bulk requests in flight: 42 ms on a 100 Mbit/s link. A larger request is sent alone.
 const BULK_BYTES_MAX: usize = 512 << 10;
@@ -58,10 +58,10 @@ impl Session {
     }
 
     /// Queues a request. Requests of one task go out in the order of these calls.
-    pub async fn send(self: &Arc<Self>, body: Body, haste: Haste) -> Result<Answer, CallError> {
+    pub async fn send(self: &Arc<Self>, body: Body, haste: Priority) -> Result<Answer, CallError> {
         let _bulk = match haste {
-            Haste::Bulk => self.bulk_room(body.encoded_len()).await?,
-            Haste::Now | Haste::MayWait => None,
+            Priority::Bulk => self.bulk_room(body.encoded_len()).await?,
+            Priority::Now | Priority::MayWait => None,
         };
         let permit = Arc::clone(&self.permits)
             .acquire_owned()
@@ -83,7 +83,7 @@ impl Session {
         let envelope = Envelope {
             call,
             body: Some(body),
-            may_wait: haste == Haste::MayWait,
+            may_wait: haste == Priority::MayWait,
         };
         match self.outbox.push(envelope).await {
             Ok(()) => Ok(answer),
@@ -182,11 +182,11 @@ mod tests {
             8,
         ));
         let send = |bytes, haste| session.send(Body::Error("x".repeat(bytes)), haste).boxed();
-        let first = send(2 * BULK_BYTES_MAX, Haste::Bulk).await.unwrap();
-        let mut second = send(BULK_BYTES_MIN, Haste::Bulk);
+        let first = send(2 * BULK_BYTES_MAX, Priority::Bulk).await.unwrap();
+        let mut second = send(BULK_BYTES_MIN, Priority::Bulk);
         assert!((&mut second).now_or_never().is_none());
-        assert!(send(BULK_BYTES_MAX, Haste::Now).now_or_never().is_some());
-        assert!(send(100, Haste::Bulk).now_or_never().is_some());
+        assert!(send(BULK_BYTES_MAX, Priority::Now).now_or_never().is_some());
+        assert!(send(100, Priority::Bulk).now_or_never().is_some());
         session.answered(Envelope {
             call: first.call,
             ..Envelope::default()

@@ -23,11 +23,11 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
 use super::NetError;
+use super::first_message::Opened;
 use super::network::{CONNECTION_WINDOW, STREAM_WINDOW, Shared, chain};
-use super::opening::Opened;
 use super::service::Service;
 use crate::descriptors;
-use crate::line::{Place, Places};
+use crate::eviction::{Place, Places};
 use crate::log_limit::LogLimit;
 
 /// A connection is closed after this time without an accepted stream.

@@ -9,16 +9,16 @@
 
 mod backoff;
 mod calls;
+mod diagnosis;
+mod first_message;
 mod identity;
 mod link;
 mod listener;
 mod names;
 mod network;
-mod opening;
 mod outbox;
 mod peer;
 mod service;
-mod stranger;
 
 #[cfg(test)]
 mod tests;
@@ -33,12 +33,12 @@ use futures::future::BoxFuture;
 
 pub use crate::id::NodeId;
 pub use calls::Answer;
+pub use diagnosis::Stranger;
 pub use identity::{Claims, Identity, PROTOCOL, PeerIdentity, check};
 pub use link::{InboundLink, OutboundLink};
 pub use names::{NameError, Names, Records};
 pub use network::{Bound, Network};
 use outbox::OutboxLimits;
-pub use stranger::Stranger;
 
 /// Limits and timeouts of the transport.
 #[derive(Clone, Debug)]
@@ -117,7 +117,7 @@ pub const NO_MEMBER_YET: &str = "is no member of this cluster yet";
 
 /// Whether a request may wait for others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Haste {
+pub enum Priority {
     /// The request and its response are sent at once.
     Now,
     /// The request and its response may wait briefly to share a frame with other messages.

@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::peer::Peer;
 use super::{
-    Answer, CallError, Handler, Haste, Identity, NetConfig, NetError, NodeId, OutboundLink,
+    Answer, CallError, Handler, Identity, NetConfig, NetError, NodeId, OutboundLink, Priority,
     Stranger, link, listener,
 };
 
@@ -178,7 +178,7 @@ impl Network {
         limit: Duration,
     ) -> Result<Body, CallError> {
         let session = self.session_of(to)?;
-        let call = async move { session.send(request, Haste::Now).await?.wait().await };
+        let call = async move { session.send(request, Priority::Now).await?.wait().await };
         timeout(limit, call)
             .await
             .unwrap_or(Err(CallError::Timeout))
@@ -190,7 +190,7 @@ impl Network {
         to: NodeId,
         request: Body,
         limit: Duration,
-        haste: Haste,
+        haste: Priority,
     ) -> Result<Answer, CallError> {
         let session = self.session_of(to)?;
         timeout(limit, session.send(request, haste))

@@ -18,12 +18,14 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::first_message::turned_away;
 use super::link::{FRAMES_MAX, InboundFrames, Queue};
 use super::listener::Caller;
 use super::network::{Kind, Shared, chain};
-use super::opening::turned_away;
 use super::outbox::{self, Outbox, PushError};
-use super::{Haste, InboundLink, NO_MEMBER_YET, NodeId, PeerIdentity, UNKNOWN_REQUEST, identity};
+use super::{
+    InboundLink, NO_MEMBER_YET, NodeId, PeerIdentity, Priority, UNKNOWN_REQUEST, identity,
+};
 use crate::log_limit::LogLimit;
 
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -366,8 +368,8 @@ impl Inbound {
     async fn dispatch(&mut self, envelope: Envelope) {
         let call = envelope.call;
         let haste = match envelope.may_wait {
-            true => Haste::MayWait,
-            false => Haste::Now,
+            true => Priority::MayWait,
+            false => Priority::Now,
         };
         let request = match envelope.body {
             Some(body) if is_request(&body) => body,
@@ -397,15 +399,15 @@ impl Inbound {
     }
 
     async fn answer(&self, call: u64, body: Body) {
-        answer(&self.queue, call, body, Haste::Now).await;
+        answer(&self.queue, call, body, Priority::Now).await;
     }
 }
 
-async fn answer(queue: &Outbox, call: u64, body: Body, haste: Haste) {
+async fn answer(queue: &Outbox, call: u64, body: Body, haste: Priority) {
     let envelope = Envelope {
         call,
         body: Some(body),
-        may_wait: haste == Haste::MayWait,
+        may_wait: haste == Priority::MayWait,
     };
     if let Err(error @ PushError::TooLarge { .. }) = queue.push(envelope).await {
         let body = Some(Body::Error(error.to_string()));

@@ -211,7 +211,7 @@ async fn requests_are_handed_over_in_the_order_they_were_sent() {
         });
         answers.push(
             a.network
-                .send(b.id, request, LIMIT, Haste::Now)
+                .send(b.id, request, LIMIT, Priority::Now)
                 .await
                 .unwrap(),
         );
@@ -234,7 +234,11 @@ async fn a_slow_request_holds_up_no_other() {
     a.knows(&b);
     connected(&a, &b).await;
     let slow = Body::KickRequest(KickRequest::default());
-    let slow = a.network.send(b.id, slow, LIMIT, Haste::Now).await.unwrap();
+    let slow = a
+        .network
+        .send(b.id, slow, LIMIT, Priority::Now)
+        .await
+        .unwrap();
     let start = Instant::now();
     assert_eq!(a.ask(b.id, 1).await, Ok(2));
     assert!(start.elapsed() < Duration::from_millis(250));
@@ -256,12 +260,12 @@ async fn too_many_requests_are_answered_busy_but_consensus_and_leases_go_on() {
     let hang = || Body::ReadIndexRequest(ReadIndexRequest::default());
     let _first = a
         .network
-        .send(b.id, hang(), LIMIT, Haste::Now)
+        .send(b.id, hang(), LIMIT, Priority::Now)
         .await
         .unwrap();
     let _second = a
         .network
-        .send(b.id, hang(), LIMIT, Haste::Now)
+        .send(b.id, hang(), LIMIT, Priority::Now)
         .await
         .unwrap();
     match a.ask(b.id, 1).await {
@@ -316,7 +320,11 @@ async fn a_stopped_peer_fails_calls_at_once_and_comes_back() {
     a.knows(&b);
     connected(&a, &b).await;
     let hang = Body::ReadIndexRequest(ReadIndexRequest::default());
-    let under_way = a.network.send(b.id, hang, LIMIT, Haste::Now).await.unwrap();
+    let under_way = a
+        .network
+        .send(b.id, hang, LIMIT, Priority::Now)
+        .await
+        .unwrap();
     let address = b.address;
     b.stop().await;
     assert_eq!(under_way.wait().await, Err(CallError::Unreachable));

@@ -39,7 +39,7 @@ use super::status::{
 use super::types::{Command, NodeInfo, Raft, Reply, Types};
 use super::watcher::Watcher;
 use crate::journal::{GroupId, Journal};
-use crate::net::{Haste, Network, NodeId};
+use crate::net::{Network, NodeId, Priority};
 
 /// The resources that all groups of a node share.
 #[derive(Clone)]
@@ -68,7 +68,7 @@ struct Inner {
     snapshots: Arc<GroupSnapshots>,
     progress: Arc<Progress>,
     status: watch::Receiver<GroupStatus>,
-    /// Number of pending reads with `Haste::Now`.
+    /// Number of pending reads with `Priority::Now`.
     urgent: Arc<AtomicUsize>,
     rounds: Rounds,
     /// Cancelled once the group has stopped.
@@ -217,8 +217,8 @@ impl Group {
 
     /// Returns an index that a quorum confirmed in a round started after this call. A replica that has applied this index sees
     /// everything committed before the call. Leader only.
-    pub async fn read_index(&self, haste: Haste) -> Result<u64, ReadError> {
-        let _urgent = (haste == Haste::Now).then(|| Urgent::new(&self.inner.urgent));
+    pub async fn read_index(&self, haste: Priority) -> Result<u64, ReadError> {
+        let _urgent = (haste == Priority::Now).then(|| Urgent::new(&self.inner.urgent));
         let began = Instant::now();
         let linearizer = self.inner.raft.get_read_linearizer(ReadPolicy::ReadIndex);
         match linearizer.await {

@@ -22,8 +22,8 @@ use super::apply::blocking;
 use super::codec::{self, Malformed};
 use super::group::Host;
 use super::snapshot::{GroupSnapshots, Staged};
+use super::snapshot_writers::passes_sync;
 use super::types::{LogId, Raft, Types, Vote};
-use super::writing::passes_sync;
 use crate::journal::{GroupId, Journal};
 use crate::net::NodeId;
 

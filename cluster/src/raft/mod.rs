@@ -12,22 +12,22 @@
 //! ```
 
 mod apply;
+mod beat_runtime;
+mod cleanup;
 mod codec;
 mod config;
-mod former;
 mod group;
 mod inbound;
 mod log;
 mod machine;
-mod pace;
 mod peers;
 mod purges;
 mod rounds;
 mod snapshot;
+mod snapshot_writers;
 mod status;
 mod types;
 mod watcher;
-mod writing;
 
 #[cfg(test)]
 pub(crate) mod tests;

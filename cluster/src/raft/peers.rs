@@ -27,7 +27,7 @@ use super::codec::{self, Malformed};
 use super::snapshot::SnapshotFile;
 use super::types::{CommittedLeaderId, NodeInfo, Types, Vote};
 use crate::journal::GroupId;
-use crate::net::{CallError, Haste, Network, NodeId};
+use crate::net::{CallError, Network, NodeId, Priority};
 
 /// Limit for append requests in flight to one member.
 const PIPELINE: usize = 32;
@@ -98,7 +98,7 @@ impl Client {
             Request::Snapshot(chunk) if chunk.offset + (chunk.data.len() as u64) < chunk.size => {
                 self.haste_of_data()
             }
-            _ => Haste::Now,
+            _ => Priority::Now,
         };
         let sent = self
             .peers
@@ -109,10 +109,10 @@ impl Client {
     }
 
     /// The meta group never waits for the entries and snapshots of session groups.
-    fn haste_of_data(&self) -> Haste {
+    fn haste_of_data(&self) -> Priority {
         match self.peers.group {
-            GroupId::META => Haste::Now,
-            _ => Haste::Bulk,
+            GroupId::META => Priority::Now,
+            _ => Priority::Bulk,
         }
     }
 
@@ -127,13 +127,13 @@ impl Client {
     async fn begin_append(self, request: AppendEntriesRequest<Types>) -> Queued {
         let body = self.envelope(Request::Append(codec::append_out(request)));
         let haste = match self.kind {
-            Kind::Heartbeats if self.peers.urgent.load(Ordering::Acquire) == 0 => Haste::MayWait,
-            Kind::Heartbeats => Haste::Now,
+            Kind::Heartbeats if self.peers.urgent.load(Ordering::Acquire) == 0 => Priority::MayWait,
+            Kind::Heartbeats => Priority::Now,
             Kind::Log => self.haste_of_data(),
         };
         let limit = match haste {
-            Haste::Bulk => BULK_TIMEOUT,
-            Haste::Now | Haste::MayWait => self.peers.append_timeout,
+            Priority::Bulk => BULK_TIMEOUT,
+            Priority::Now | Priority::MayWait => self.peers.append_timeout,
         };
         let network = &self.peers.network;
         let sent = network.send(self.target, body, limit, haste).await;

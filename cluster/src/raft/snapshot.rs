@@ -20,8 +20,8 @@ pub use file::{SnapshotFile, Staged};
 
 use super::codec;
 use super::machine::FrozenState;
+use super::snapshot_writers::{CrcWriter, SyncingWriter};
 use super::types::SnapshotMeta;
-use super::writing::{Steady, Summed};
 use crate::descriptors::patiently;
 use crate::dirs;
 use crate::journal::GroupId;
@@ -247,8 +247,8 @@ impl GroupSnapshots {
             path: staged.path.clone(),
             source,
         };
-        let mut out = Summed {
-            inner: BufWriter::with_capacity(COPY_BYTES, Steady::new(&staged.file)),
+        let mut out = CrcWriter {
+            inner: BufWriter::with_capacity(COPY_BYTES, SyncingWriter::new(&staged.file)),
             crc: crc32fast::Hasher::new(),
         };
         let encoded = codec::meta_out(self.group.0, meta).encode_to_vec();
@@ -260,7 +260,7 @@ impl GroupSnapshots {
         out.write_all(&length.to_le_bytes()).map_err(failed)?;
         out.write_all(&encoded).map_err(failed)?;
         state.write(&mut out).map_err(failed)?;
-        let Summed { mut inner, crc } = out;
+        let CrcWriter { mut inner, crc } = out;
         inner
             .write_all(&crc.finalize().to_le_bytes())
             .map_err(failed)?;

@@ -55,7 +55,7 @@ impl openraft::RaftTypeConfig for Types {
     type Vote = Vote;
     type Payload = Payload;
     type Entry = Entry;
-    type AsyncRuntime = super::pace::Paced;
+    type AsyncRuntime = super::beat_runtime::BeatRuntime;
     type Responder<T>
         = Reply<T>
     where

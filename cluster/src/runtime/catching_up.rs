@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use tracing::info;
 
-use super::life::Life;
+use super::incarnation::Life;
 use super::node::Node;
-use super::reads::read_index;
+use super::read_index::read_index;
 use crate::id::GroupId;
 
 /// The pause before a lagging replica is checked again.

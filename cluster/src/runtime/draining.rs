@@ -23,7 +23,7 @@ pub(super) struct Drains(AtomicBool);
 
 /// Which nodes may take over a leadership from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Heirs {
+pub(super) enum Successors {
     /// Nodes that are neither draining nor leaving.
     Staying,
     /// Staying nodes whose log has nearly caught up.
@@ -42,7 +42,7 @@ impl Node {
     pub(crate) async fn drain(&self) {
         self.drains.0.store(true, Ordering::Release);
         self.tell_draining().await;
-        self.hand_over(self.all_groups(), Heirs::Staying).await;
+        self.hand_over(self.all_groups(), Successors::Staying).await;
     }
 
     /// Cancels a drain. Resolves after the commit or a timeout.
@@ -141,19 +141,19 @@ impl Node {
     }
 
     /// Transfers this node's leaderships to eligible nodes, if there are any. The transfers run concurrently.
-    pub(super) async fn hand_over(&self, groups: Vec<Group>, heirs: Heirs) {
+    pub(super) async fn hand_over(&self, groups: Vec<Group>, heirs: Successors) {
         let led = groups.into_iter().filter(Group::is_leader);
         let handed = led.filter_map(|group| {
             let heir = self.heir(&group, heirs);
             // Failures are ignored. Callers that need the transfer check again later.
-            (heir.is_some() || heirs == Heirs::Any)
+            (heir.is_some() || heirs == Successors::Any)
                 .then_some(async move { drop(group.transfer_leader(heir).await) })
         });
         join_all(handed).await;
     }
 
     /// Chooses the next leader of a group: a voter that is connected and Up, preferably with a nearly complete log.
-    fn heir(&self, group: &Group, heirs: Heirs) -> Option<NodeId> {
+    fn heir(&self, group: &Group, heirs: Successors) -> Option<NodeId> {
         let (near, status) = (group.caught_up(LAG_MAX), group.status());
         let meta = self.meta.read();
         let member = |id: &NodeId| meta.members().get(id).filter(|member| member.up);
@@ -169,9 +169,9 @@ impl Node {
             .collect();
         let choices = [best, staying, able];
         let count = match heirs {
-            Heirs::Near => 1,
-            Heirs::Staying => 2,
-            Heirs::Any => 3,
+            Successors::Near => 1,
+            Successors::Staying => 2,
+            Successors::Any => 3,
         };
         let mut choices = choices.iter().take(count);
         pick(choices.find(|choice| !choice.is_empty())?, group.id())

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::Notify;
 
-use super::life::Life;
-use super::parting::Parting;
+use super::incarnation::Life;
+use super::large_messages::Parting;
 use crate::assemblies::{PART_BYTES, cut};
 use crate::id::GroupId;
 use crate::link::Lane;

@@ -14,11 +14,11 @@ use tracing::{info, warn};
 
 use super::callers::{Judged, STRANGER, Standing};
 use super::node::Node;
-use super::reading::read_sessions;
 use super::receiving::receive;
+use super::remote_read_server::read_sessions;
 use crate::id::{GroupId, NodeId};
 use crate::membership::{Bootstrap, Grant};
-use crate::net::{Handler, Haste, InboundLink, PeerIdentity, check};
+use crate::net::{Handler, InboundLink, PeerIdentity, Priority, check};
 use crate::port::{Kick, Shed};
 use crate::raft::Death;
 
@@ -231,7 +231,7 @@ async fn read_index(node: Arc<Node>, request: ReadIndexRequest) -> envelope::Bod
         },
     };
     let leader = group.status().leader;
-    let result = match group.read_index(Haste::Now).await {
+    let result = match group.read_index(Priority::Now).await {
         Ok(index) => read_index_response::Result::Index(index),
         Err(_) => read_index_response::Result::NotLeader(
             leader.filter(|l| *l != node.id).map_or(0, |l| l.0),

@@ -20,7 +20,7 @@ use crate::beat;
 use crate::id::{NodeId, NodeRef};
 use crate::lease::{Answer, Keeper, Lease, Renewal, Renewer, Timing, boot_ns};
 use crate::meta::MetaMachine;
-use crate::net::{CallError, Haste};
+use crate::net::{CallError, Priority};
 use crate::raft::{Group, GroupStatus, ReadError};
 
 /// The capacity of the keeper's queue. Each node has only a few renewals in flight.
@@ -201,7 +201,7 @@ impl KeeperService {
 /// That must not cost a node its lease. Every round starts after the renewals that wait for it arrived.
 async fn read_index(group: Group) -> Option<u64> {
     loop {
-        match group.read_index(Haste::MayWait).await {
+        match group.read_index(Priority::MayWait).await {
             Ok(index) => return Some(index),
             Err(ReadError::NoQuorum) => tokio::time::sleep(READ_AGAIN).await,
             Err(ReadError::NotLeader(_) | ReadError::Stopped) => return None,
@@ -341,7 +341,7 @@ impl RenewerTask {
         let network = self.node.network();
         let call = async {
             network
-                .send(leader, body, timeout, Haste::MayWait)
+                .send(leader, body, timeout, Priority::MayWait)
                 .await?
                 .wait()
                 .await

@@ -11,14 +11,14 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::afar::Afar;
+use super::address_check::Newcomers;
 use super::discovery::Discovery;
+use super::disk::Disk;
 use super::draining::Drains;
+use super::incarnation::Life;
 use super::leases::Leases;
-use super::life::Life;
-use super::meeting::Newcomers;
 use super::outages::Outages;
-use super::upkeep::Disk;
+use super::remote_reader::RemoteReads;
 use crate::config::Config;
 use crate::group::{GroupMachine, PayloadDir};
 use crate::id::{GroupId, NodeId};
@@ -82,7 +82,7 @@ pub struct Node {
     pub(super) life: RwLock<Option<Arc<Life>>>,
     pub(super) groups: RwLock<BTreeMap<GroupId, Replica>>,
     /// Lets local clients read their durable sessions.
-    pub(super) afar: Afar,
+    pub(super) afar: RemoteReads,
     /// Provides the addresses to probe for a cluster.
     pub(super) discovery: Discovery,
     /// Decides who founds the cluster while this node is empty.

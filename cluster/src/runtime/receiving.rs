@@ -8,10 +8,10 @@ use flotte_proto::{LinkFrame, LinkReply};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use super::life::Life;
+use super::incarnation::Life;
 use super::node::{Line, Node};
 use crate::id::NodeRef;
-use crate::link::{Arrival, Connection, Keeps, Receiver, Resumed, bytes_of, received_bytes};
+use crate::link::{Arrival, Connection, Receiver, Resumed, Settlements, bytes_of, received_bytes};
 use crate::net::{InboundLink, PeerIdentity};
 use crate::port::Local;
 
@@ -146,7 +146,7 @@ fn deliver(node: &Node, life: &Life, from: &Caller, frame: LinkFrame) -> Option<
 struct Caller {
     sender: NodeRef,
     name: String,
-    keeps: Arc<Keeps>,
+    keeps: Arc<Settlements>,
     connection: Connection,
 }
 
@@ -154,7 +154,7 @@ impl Caller {
     /// Starts a connection. The first reply reports the outcome of the messages from earlier connections.
     fn begin(
         (sender, name): (NodeRef, String),
-        keeps: Arc<Keeps>,
+        keeps: Arc<Settlements>,
         receiver: &Receiver,
     ) -> (Caller, LinkReply) {
         let Resumed {
@@ -296,7 +296,7 @@ mod tests {
     #[derive(Default)]
     struct Rig {
         receiver: Receiver,
-        keeps: Arc<Keeps>,
+        keeps: Arc<Settlements>,
         clients: Clients,
     }
 

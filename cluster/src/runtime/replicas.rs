@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use flotte_proto::{Member, Settled, meta_command};
 use tracing::{info, warn};
 
-use super::changing::advance;
-use super::draining::Heirs;
+use super::draining::Successors;
 use super::node::{Line, Node, Replica};
+use super::voter_change::advance;
 use crate::group::GroupMachine;
 use crate::id::{GroupId, NodeId};
 use crate::leader::Leader;
 use crate::membership::Goal;
 use crate::meta::Placed;
-use crate::net::Haste;
+use crate::net::Priority;
 use crate::raft::{Death, Group, GroupConfig, InitializeError, NodeInfo};
 
 /// How often the members of groups are compared with the placement. Every membership change in meta also triggers a check.
@@ -94,9 +94,10 @@ impl Node {
             let is_cut = members.get(&self.id).is_some_and(|me| me.cut && !me.up);
             let is_lost = unleased.handle_look(is_leased, Instant::now());
             if self.is_draining() || self.disk.sends_on() {
-                self.hand_over(self.all_groups(), Heirs::Staying).await;
+                self.hand_over(self.all_groups(), Successors::Staying).await;
             } else if is_lost || is_cut {
-                self.hand_over(self.session_groups(), Heirs::Staying).await;
+                self.hand_over(self.session_groups(), Successors::Staying)
+                    .await;
             }
             if unleased.handle_meta_look(self.config.node_down_after / 2, Instant::now()) {
                 self.give_up_meta().await;
@@ -125,7 +126,7 @@ impl Node {
         if !self.meta_group.is_leader() {
             return;
         }
-        let read = self.meta_group.read_index(Haste::Now);
+        let read = self.meta_group.read_index(Priority::Now);
         if let Ok(Ok(_)) = tokio::time::timeout(UNLEASED_MAX, read).await {
             if let Some(times) = self.is_due(Line::MetaGivenUp) {
                 warn!(
@@ -133,7 +134,7 @@ impl Node {
                     "this node leads the meta group and has no lease: another one is to lead it"
                 );
             }
-            self.hand_over(vec![self.meta_group.clone()], Heirs::Near)
+            self.hand_over(vec![self.meta_group.clone()], Successors::Near)
                 .await;
         }
     }

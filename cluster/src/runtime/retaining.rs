@@ -9,7 +9,7 @@ use flotte_proto::{Retain, RetainBegin, RetainPart, RetainReply, retain_reply};
 use futures::future::BoxFuture;
 use prost::Message;
 
-use super::life::Life;
+use super::incarnation::Life;
 use super::node::Node;
 use crate::assemblies::cut;
 use crate::port::{Progress, Refused};
@@ -43,7 +43,7 @@ pub(crate) fn propose_in_parts(
 ) -> BoxFuture<'static, Outcome> {
     Box::pin(async move {
         let (runtime, shutdown) = (life.retaining.runtime.clone(), life.shutdown.clone());
-        let going = Going {
+        let going = RetainTransfer {
             node,
             life,
             progress,
@@ -55,13 +55,13 @@ pub(crate) fn propose_in_parts(
 }
 
 /// The transfer of one large message.
-struct Going {
+struct RetainTransfer {
     node: Arc<Node>,
     life: Arc<Life>,
     progress: Option<Arc<dyn Progress>>,
 }
 
-impl Going {
+impl RetainTransfer {
     async fn run(self, mut retain: Retain) -> Outcome {
         let _turn = self.life.retaining.turn(&|| self.progressed()).await?;
         let message = retain.message.get_or_insert_default();

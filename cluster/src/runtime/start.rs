@@ -16,11 +16,11 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use super::address_check::Newcomers;
 use super::discovery::Discovery;
 use super::inbound::Inbound;
+use super::incarnation::ToLeader;
 use super::leases::Leases;
-use super::life::ToLeader;
-use super::meeting::Newcomers;
 use super::node::{Line, Node};
 use crate::config::Config;
 use crate::group::PayloadDir;

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::draining::Heirs;
+use super::draining::Successors;
 use super::node::Node;
 use super::problems::View;
 use super::replicas::LAG_MAX;
+use crate::disk_space::Usage;
 use crate::id::{GroupId, NodeId};
 use crate::leader::wall_ms;
 use crate::level::FeatureLevel;
 use crate::link::Queued;
 use crate::proposer::Pending;
 use crate::raft::{Joint, Role};
-use crate::room::Usage;
 
 /// The state of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -311,7 +311,7 @@ impl Node {
     pub(crate) async fn shutdown(self: &Arc<Self>) -> bool {
         self.leaving.cancel();
         if let Some(life) = self.life() {
-            self.hand_over(self.all_groups(), Heirs::Any).await;
+            self.hand_over(self.all_groups(), Successors::Any).await;
             // Stop serving any remaining clients. Other nodes rely on this once the Down is committed.
             self.lease.retire();
             if self.leave_for_good().await {

@@ -13,7 +13,7 @@ use tracing::{debug, info, warn};
 use super::node::Node;
 use crate::id::{GroupId, NodeId};
 use crate::leader::wall_ms;
-use crate::net::{Haste, Network};
+use crate::net::{Network, Priority};
 use crate::raft::{Group, Role};
 use crate::state_time::{Stamp, StateTime, Survey, Told, Verdict};
 
@@ -22,7 +22,7 @@ const AGAIN: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The task that obtains the state time for one replica.
-struct Keeping {
+struct TimeSync {
     me: NodeId,
     group: Group,
     time: Arc<StateTime>,
@@ -39,7 +39,7 @@ impl Node {
         time: Arc<StateTime>,
         shutdown: CancellationToken,
     ) {
-        let keeping = Keeping {
+        let keeping = TimeSync {
             me: self.id,
             group,
             time,
@@ -70,7 +70,7 @@ impl Node {
     }
 }
 
-impl Keeping {
+impl TimeSync {
     async fn run(self) {
         let mut status = self.group.watch();
         loop {
@@ -132,7 +132,7 @@ impl Keeping {
     }
 
     async fn has_applied_all(&self) -> bool {
-        match self.group.read_index(Haste::Now).await {
+        match self.group.read_index(Priority::Now).await {
             Ok(index) => self.group.wait_applied(index).await.is_ok(),
             Err(_) => false,
         }

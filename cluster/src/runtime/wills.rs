@@ -12,8 +12,8 @@ use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::incarnation::Life;
 use super::kicks::{Answer, Former};
-use super::life::Life;
 use super::node::Node;
 use crate::group::{FiredWill, UNHEARD_MS};
 use crate::id::GroupId;
@@ -88,7 +88,7 @@ impl Returned {
         mut wills: ReturnedWills,
         former: Option<Former>,
     ) -> Result<Vec<(u64, WillPlaced)>, Refused> {
-        let mut word = Word::of(former);
+        let mut word = CloseReport::of(former);
         let (mut placed, mut last) = (Vec::new(), 0);
         loop {
             let page = self.heard(wills, &mut word, last).await?;
@@ -111,7 +111,7 @@ impl Returned {
     async fn heard(
         &self,
         mut wills: ReturnedWills,
-        word: &mut Word,
+        word: &mut CloseReport,
         after: u64,
     ) -> Result<ReturnedWills, Refused> {
         let mut pause = Duration::ZERO;
@@ -165,15 +165,15 @@ impl Returned {
 }
 
 /// The wait for the previous owner's report of how its connection ended.
-struct Word {
+struct CloseReport {
     former: Option<Former>,
     is_gone: bool,
     until: Instant,
 }
 
-impl Word {
-    fn of(former: Option<Former>) -> Word {
-        Word {
+impl CloseReport {
+    fn of(former: Option<Former>) -> CloseReport {
+        CloseReport {
             former,
             is_gone: false,
             until: Instant::now() + UNHEARD,

@@ -44,7 +44,7 @@ pub enum Broken {
     /// A leader goes by its own T alone.
     OwnT,
     /// Former homes are told by the node that opened the client, and by nobody else.
-    Untold,
+    PendingKicks,
     /// A change of the voters that was cut between its two commits counts as done once the right ones are among those that vote.
     Joint,
     /// Whoever has a client sends it all that waits, and not only as far as its group lets it.

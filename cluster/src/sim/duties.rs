@@ -129,7 +129,7 @@ impl Process {
                     }
                     self.duties_done(ctx, group, Done::Sent(key.key));
                 }
-                Order::Tell(_) if ctx.broken == Some(Broken::Untold) => {}
+                Order::Tell(_) if ctx.broken == Some(Broken::PendingKicks) => {}
                 Order::Tell(ended) | Order::End(ended) => self.kick(ctx, kick_of(&ended)),
             }
         }

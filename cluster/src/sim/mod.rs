@@ -163,7 +163,7 @@ finds! {
     finds_leaders_that_go_by_their_own_clock: Survey by "state time";
     finds_opens_that_come_too_late: Displaces by "P4";
     finds_leaders_that_go_by_their_own_t: OwnT by "P7" | "P3";
-    finds_former_homes_that_nobody_tells: Untold by "P4" | "liveness";
+    finds_former_homes_that_nobody_tells: PendingKicks by "P4" | "liveness";
     finds_former_connections_that_go_on: Kicks by "P4" | "liveness";
     finds_groups_that_stay_joint: Joint by "voters";
     finds_owners_that_send_beyond_their_reach: Reach by "sequence";

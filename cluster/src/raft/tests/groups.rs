@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flotte_proto as proto;
 
 use super::nodes::{Cluster, GROUP, LIMIT, Node, POISON, is_follower, propose_at, quick, until};
-use crate::net::{Haste, NodeId};
+use crate::net::{NodeId, Priority};
 use crate::raft::{
     Death, GroupConfig, InitializeError, ProposeError, ReadError, Role, SubmitError, TransferError,
 };
@@ -139,7 +139,7 @@ async fn a_read_index_covers_all_that_was_committed_before() {
             .leader()
             .await
             .group
-            .read_index(Haste::Now)
+            .read_index(Priority::Now)
             .await
             .unwrap();
         for node in cluster.nodes.values() {
@@ -150,7 +150,7 @@ async fn a_read_index_covers_all_that_was_committed_before() {
     let leader = cluster.leader().await.id;
     for node in cluster.nodes.values().filter(|node| node.id != leader) {
         assert_eq!(
-            node.group.read_index(Haste::Now).await,
+            node.group.read_index(Priority::Now).await,
             Err(ReadError::NotLeader(Some(leader)))
         );
         assert!(matches!(
@@ -223,7 +223,7 @@ async fn a_minority_commits_nothing_and_answers_no_read() {
         matches!(refused, Some(ProposeError::NotLeader(_))),
         "{refused:?}"
     );
-    assert!(node.group.read_index(Haste::Now).await.is_err());
+    assert!(node.group.read_index(Priority::Now).await.is_err());
     assert_eq!(node.machine.len(), 10);
     // With one of the others back there is a quorum again.
     let other = [1, 2, 3].into_iter().find(|id| *id != alone).unwrap();

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::nodes::{Cluster, LIMIT, quick};
-use crate::net::Haste;
+use crate::net::Priority;
 use crate::raft::GroupConfig;
 
 /// The entries proposed and acknowledged so far.
@@ -61,7 +61,7 @@ impl History {
 
     /// Checks that all nodes catch up with the leader, agree, and hold every acknowledged entry.
     async fn check(&self, cluster: &Cluster) {
-        let index = cluster.leader().await.group.read_index(Haste::Now).await;
+        let index = cluster.leader().await.group.read_index(Priority::Now).await;
         let index = index.unwrap_or_else(|error| panic!("{error}"));
         for node in cluster.nodes.values() {
             let applied = tokio::time::timeout(LIMIT, node.group.wait_applied(index)).await;

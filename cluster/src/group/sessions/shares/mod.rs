@@ -25,7 +25,7 @@ use crate::id::{GroupId, NodeRef};
 use member::{Member, Terms, follower_of};
 use moves::Moves;
 pub use share::ShareQueue;
-use share::{Around, SentEnd, Share};
+use share::{SentEnd, Share, ShareContext};
 
 /// This bit in a key's group id distinguishes the keys of moves from the keys of wills.
 const MOVES: u32 = 1 << 31;
@@ -84,11 +84,11 @@ impl Shares {
         &mut self,
         text: &str,
         (counts, now_ms, news): (&mut Counts, u64, &mut News),
-        change: impl FnOnce(&mut Share, &mut Around<'_>) -> R,
+        change: impl FnOnce(&mut Share, &mut ShareContext<'_>) -> R,
     ) -> Option<R> {
         let share = self.all.get_mut(text)?;
         let (before, last_key) = (share.queue.bytes(), self.moves.last_key);
-        let mut around = Around {
+        let mut around = ShareContext {
             files: &mut self.files,
             moves: &mut self.moves,
             counts,

@@ -87,7 +87,7 @@ impl SentEnd {
 }
 
 /// The context needed to change a share.
-pub(super) struct Around<'a> {
+pub(super) struct ShareContext<'a> {
     /// Files for the payloads of long queues.
     pub files: &'a mut PayloadFiles,
     pub moves: &'a mut Moves,
@@ -119,7 +119,7 @@ impl Share {
     }
 
     /// Queues a message. The result tells whether the publisher must be notified of a rejection.
-    pub fn enqueue(&mut self, message: &Publication, around: &mut Around<'_>) -> Enqueued {
+    pub fn enqueue(&mut self, message: &Publication, around: &mut ShareContext<'_>) -> Enqueued {
         let copy = Copy {
             message: Some(Arc::new(Stored::kept(message, around.now_ms, around.files))),
             ids: Ids::default(),
@@ -139,7 +139,7 @@ impl Share {
     }
 
     /// Assigns waiting messages to members that have room.
-    pub fn deal(&mut self, around: &mut Around<'_>) {
+    pub fn deal(&mut self, around: &mut ShareContext<'_>) {
         while self.has_waiting() {
             let Some(next) = self.next_member() else {
                 return;
@@ -211,7 +211,7 @@ impl Share {
     }
 
     /// Takes the next waiting message that has not expired.
-    fn take_waiting(&mut self, around: &mut Around<'_>) -> Option<u64> {
+    fn take_waiting(&mut self, around: &mut ShareContext<'_>) -> Option<u64> {
         while self.has_waiting() {
             let sequence = self.returned.pop_first().unwrap_or_else(|| {
                 let next = self.queue.sent_end();
@@ -236,7 +236,7 @@ impl Share {
     }
 
     /// Records the outcomes that a member's node reports for assigned messages.
-    pub fn settle(&mut self, at: usize, runs: &[SettledRun], around: &mut Around<'_>) {
+    pub fn settle(&mut self, at: usize, runs: &[SettledRun], around: &mut ShareContext<'_>) {
         for run in runs {
             let member = &self.members[at];
             let end = run.first.saturating_add(run.count.into()).min(member.end());
@@ -285,7 +285,7 @@ impl Share {
     }
 
     /// Finishes a move. `is_taken` tells whether the chosen member's session accepted the message.
-    pub fn moved(&mut self, one: &Move, is_taken: bool, around: &mut Around<'_>) {
+    pub fn moved(&mut self, one: &Move, is_taken: bool, around: &mut ShareContext<'_>) {
         match is_taken {
             true => self.done(one.sequence, Fate::Handed, around.counts),
             false => drop(self.returned.insert(one.sequence)),

@@ -3,7 +3,7 @@
 use flotte_proto::{DropExpired, Origin, Release, ReleaseReply, SettleReply};
 
 use super::*;
-use crate::entries::Unfit;
+use crate::entries::InvalidCommand;
 
 #[test]
 fn a_session_whose_expiry_has_passed_is_not_resumed_before_its_end_is_committed() {
@@ -146,6 +146,6 @@ fn commands_of_kept_sessions_wait_for_their_feature_level() {
     let command = Some(Command::Enqueue(message("1")));
     let command = Bytes::from(SessionCommand { command }.encode_to_vec());
     let early = read_command(command.clone(), FeatureLevel::OWNED_CLIENTS);
-    assert!(matches!(early, Err(Unfit::Early(_))));
+    assert!(matches!(early, Err(InvalidCommand::Early(_))));
     assert!(read_command(command, FeatureLevel::KEPT_SESSIONS).is_ok());
 }

@@ -13,11 +13,11 @@ use tracing::{debug, error, info, warn};
 
 use super::node::Node;
 use crate::beat;
+use crate::disk_space::{Room, Usage};
 use crate::id::{GroupId, NodeId};
 use crate::meta::Placed;
 use crate::port::Shed;
 use crate::raft::Group;
-use crate::room::{Room, Usage};
 
 /// How often the disk is checked. The longer interval applies while `PLENTY` bytes are free beyond the required space.
 const LOOK_EVERY: Duration = Duration::from_millis(250);

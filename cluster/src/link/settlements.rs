@@ -14,13 +14,13 @@ const GATHER: Duration = Duration::from_millis(10);
 /// A guard that makes the peer keep one shared message. The delivery is settled when the last reference is dropped.
 #[derive(Debug)]
 pub struct Kept {
-    keeps: Arc<Keeps>,
+    keeps: Arc<Settlements>,
     sequence: u64,
 }
 
 /// The shared deliveries that one incarnation of a peer keeps for this node.
 #[derive(Debug, Default)]
-pub(crate) struct Keeps {
+pub(crate) struct Settlements {
     state: Mutex<State>,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct Resumed {
     pub(crate) not_placed: Vec<u64>,
 }
 
-impl Keeps {
+impl Settlements {
     /// Registers a received shared delivery.
     pub(crate) fn keep(self: &Arc<Self>, sequence: u64) -> Kept {
         self.state.lock().open.insert(sequence);
@@ -140,7 +140,7 @@ impl State {
 }
 
 impl Connection {
-    /// Resolves when [`Keeps::poll_settled`] is due. Cancel-safe if the caller also polls after every other event.
+    /// Resolves when [`Settlements::poll_settled`] is due. Cancel-safe if the caller also polls after every other event.
     pub(crate) async fn due(&self) {
         self.changed.notified().await;
         tokio::time::sleep(GATHER).await;
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn what_is_dropped_is_settled_and_told_once() {
-        let keeps = Arc::new(Keeps::default());
+        let keeps = Arc::new(Settlements::default());
         let connection = keeps.handle_connected().connection;
         let (one, two) = (keeps.keep(1), keeps.keep(2));
         assert!(keeps.poll_settled(&connection).unwrap().is_empty());
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_new_connection_learns_what_is_open_and_the_old_one_tells_nothing_more() {
-        let keeps = Arc::new(Keeps::default());
+        let keeps = Arc::new(Settlements::default());
         let old = keeps.handle_connected().connection;
         let (one, _two, three) = (keeps.keep(1), keeps.keep(2), keeps.keep(3));
         drop(one);
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn what_found_no_member_is_known_until_it_is_confirmed() {
-        let keeps = Keeps::default();
+        let keeps = Settlements::default();
         keeps.note_not_placed(4);
         keeps.note_not_placed(7);
         assert_eq!(keeps.handle_connected().not_placed, [4, 7]);
@@ -203,7 +203,7 @@ mod tests {
 
     #[tokio::test]
     async fn settlements_are_due_until_they_are_polled() {
-        let keeps = Arc::new(Keeps::default());
+        let keeps = Arc::new(Settlements::default());
         let connection = keeps.handle_connected().connection;
         drop(keeps.keep(1));
         connection.due().await;
@@ -215,7 +215,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_that_is_replaced_or_whose_node_goes_ends_though_nothing_comes() {
-        let keeps = Arc::new(Keeps::default());
+        let keeps = Arc::new(Settlements::default());
         let old = keeps.handle_connected().connection;
         assert!(keeps.handle_frame(&old, 0));
         let newer = keeps.handle_connected().connection;

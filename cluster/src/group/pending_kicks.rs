@@ -23,7 +23,7 @@ const TOLD_AFTER_MS: u64 = 100;
 
 /// Ended sessions that their homes have not confirmed. At most one entry per home and client, and none for homes that are gone.
 #[derive(Debug, Default)]
-pub struct Untold {
+pub struct PendingKicks {
     homes: BTreeMap<NodeId, BTreeMap<Bytes, Former>>,
 }
 
@@ -49,7 +49,7 @@ impl Former {
     }
 }
 
-impl Untold {
+impl PendingKicks {
     /// Iterates over all entries, each with the state time since which it is pending.
     pub fn iter(&self) -> impl Iterator<Item = (Ended, u64)> {
         self.homes.iter().flat_map(|(node, clients)| {

@@ -17,9 +17,9 @@ use flotte_proto::{
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::life::Life;
+use super::incarnation::Life;
 use super::node::Node;
-use super::reading::{APPLIED_WITHIN, NEWS_EVERY};
+use super::remote_read_server::{APPLIED_WITHIN, NEWS_EVERY};
 use crate::group::{Followers, KeptCopy, Shares, Stored};
 use crate::id::{GroupId, NodeId};
 use crate::lease::boot_ns;
@@ -34,7 +34,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const PAGES_MAX: usize = 32;
 
 /// The read state of all session groups.
-pub(super) struct Afar {
+pub(super) struct RemoteReads {
     /// At most one entry per session group.
     ways: Mutex<BTreeMap<GroupId, Arc<Way>>>,
     pages: Semaphore,
@@ -50,7 +50,7 @@ struct Way {
     source: Mutex<Option<NodeId>>,
 }
 
-impl Default for Afar {
+impl Default for RemoteReads {
     fn default() -> Self {
         Self {
             ways: Mutex::default(),
@@ -59,7 +59,7 @@ impl Default for Afar {
     }
 }
 
-impl Afar {
+impl RemoteReads {
     /// The local connections that are notified of new messages in a group.
     pub fn followers(&self, group: GroupId) -> Arc<Followers> {
         Arc::clone(&self.way(group).followers)
@@ -192,7 +192,7 @@ impl Node {
 
 /// A session as it was when its connection began.
 #[derive(Debug, Default)]
-pub struct Beginning {
+pub struct InitialState {
     pub subscriptions: Vec<Subscription>,
     /// Packet ids of QoS 2 publishes of the client that are not released.
     pub begun: Vec<u16>,
@@ -201,11 +201,11 @@ pub struct Beginning {
 }
 
 /// Reads one connection's messages from a remote replica.
-pub struct Distant {
+pub struct RemoteReader {
     node: Arc<Node>,
     life: Arc<Life>,
     group: GroupId,
-    whose: Whose,
+    whose: QueueKey,
     /// The connection's key among the followers of the group.
     follower: Arc<[u8]>,
     /// Reads never see a state older than this log index.
@@ -217,7 +217,7 @@ pub struct Distant {
 
 /// Identifies the queue to read.
 #[derive(Debug, Clone)]
-pub struct Whose {
+pub struct QueueKey {
     pub client: Bytes,
     /// The epoch of the connection.
     pub epoch: u64,
@@ -235,12 +235,12 @@ pub struct Reading {
     dry_since: Option<u64>,
 }
 
-impl Distant {
+impl RemoteReader {
     /// Creates a reader that sees the group's state at `index` or later.
     pub fn new(
         (node, life): (&Arc<Node>, &Arc<Life>),
         (group, index): (GroupId, u64),
-        whose: Whose,
+        whose: QueueKey,
     ) -> Self {
         let follower = match &*whose.share {
             [] => (&*whose.client).into(),
@@ -264,8 +264,8 @@ impl Distant {
     }
 
     /// Fetches the state of the session at the start of the connection.
-    pub async fn begin(&self) -> Result<Beginning, Refused> {
-        let mut found = Beginning::default();
+    pub async fn begin(&self) -> Result<InitialState, Refused> {
+        let mut found = InitialState::default();
         let all = async {
             loop {
                 let last = found.subscriptions.last().map(|one| one.filter.clone());

@@ -14,7 +14,7 @@ use prost::Message as _;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-use super::life::Life;
+use super::incarnation::Life;
 use crate::group::Follower;
 use crate::id::GroupId;
 
@@ -40,7 +40,7 @@ pub(crate) struct Settling {
 #[derive(Default)]
 struct Unsettled {
     /// Bounded by the messages in flight to clients.
-    clients: HashMap<Whose, Runs, RandomState>,
+    clients: HashMap<QueueKey, Runs, RandomState>,
     /// The task that notifies the waiters of the previous batch.
     telling: Option<JoinHandle<()>>,
     runs: usize,
@@ -48,7 +48,7 @@ struct Unsettled {
 
 /// Identifies the connection and the queue that acknowledgements belong to.
 #[derive(PartialEq, Eq, Hash)]
-struct Whose {
+struct QueueKey {
     /// The shared subscription, or empty for the client's own queue.
     share: Bytes,
     client: Bytes,
@@ -90,7 +90,7 @@ impl Settling {
         let mut unsettled = unsettled.lock();
         let runs = unsettled
             .clients
-            .entry(Whose {
+            .entry(QueueKey {
                 share: Bytes::new(),
                 client: client.clone(),
                 epoch,
@@ -132,7 +132,7 @@ impl Settling {
         };
         let mut unsettled = unsettled.lock();
         let clients = &mut unsettled.clients;
-        let whose = Whose {
+        let whose = QueueKey {
             share: Bytes::new(),
             client: client.clone(),
             epoch,
@@ -156,7 +156,7 @@ impl Settling {
         let Some(unsettled) = self.groups.get(&group) else {
             return;
         };
-        let whose = Whose {
+        let whose = QueueKey {
             share: share.clone(),
             client: client.clone(),
             epoch,

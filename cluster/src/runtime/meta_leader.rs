@@ -9,10 +9,10 @@ use flotte_proto::{Down, Place, meta_command};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use super::changing::{ChangeError, advance};
 use super::leases::Condemned;
 use super::node::{Line, Node};
 use super::replicas::LAG_MAX;
+use super::voter_change::{ChangeError, advance};
 use crate::beat;
 use crate::id::{GroupId, NodeId, NodeRef};
 use crate::membership::{Goal, Voting, next_move};

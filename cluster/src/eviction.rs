@@ -73,18 +73,18 @@ struct State {
 #[derive(Debug)]
 struct Waiting {
     since: Instant,
-    summons: Arc<Summons>,
+    summons: Arc<EvictionSignal>,
 }
 
 /// A waiter's eviction signal, shared by all its lines. `None` after it was evicted or has left. Lock order: the line first.
-type Summons = Mutex<Option<oneshot::Sender<()>>>;
+type EvictionSignal = Mutex<Option<oneshot::Sender<()>>>;
 
 /// A waiter's position in one or more lines. Dropping it leaves the lines.
 #[derive(Debug)]
 pub struct Place {
     /// Each line, with the waiter's number in it.
     lines: Vec<(Arc<Line>, u64)>,
-    summons: Arc<Summons>,
+    summons: Arc<EvictionSignal>,
     /// `None` after the eviction signal was received.
     sent_away: Option<oneshot::Receiver<()>>,
 }

@@ -18,9 +18,9 @@ const TIMER_MIN: Duration = Duration::from_millis(2);
 
 /// Tokio's runtime, except that `sleep_until` delays deadlines more than [`TIMER_MIN`] away to the next beat.
 #[derive(Debug)]
-pub struct Paced(TokioRuntime);
+pub struct BeatRuntime(TokioRuntime);
 
-impl AsyncRuntime for Paced {
+impl AsyncRuntime for BeatRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
@@ -97,12 +97,12 @@ mod tests {
     async fn timers_fall_on_the_beat_and_short_waits_do_not() {
         let now = tokio::time::Instant::now;
         beat::interval(beat::BEAT).tick().await;
-        Paced::sleep_until(TokioInstant::now() + Duration::from_millis(3)).await;
+        BeatRuntime::sleep_until(TokioInstant::now() + Duration::from_millis(3)).await;
         // Timers are exact to a millisecond.
         let just_before = now() - TIMER_MIN;
         assert!(beat::at_or_after(just_before) <= now(), "on the beat");
         let begin = now();
-        Paced::sleep_until(TokioInstant::now() + Duration::from_millis(1)).await;
+        BeatRuntime::sleep_until(TokioInstant::now() + Duration::from_millis(1)).await;
         assert!(now() - begin < beat::BEAT);
     }
 }

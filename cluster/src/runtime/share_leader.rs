@@ -20,9 +20,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::enqueuing::Message;
-use super::life::Life;
+use super::incarnation::Life;
 use super::node::{Node, Replica};
-use super::reading::APPLIED_WITHIN;
+use super::remote_read_server::APPLIED_WITHIN;
 use crate::beat;
 use crate::group::{Absent, parse_filter};
 use crate::id::GroupId;
@@ -38,7 +38,7 @@ const ASKED_MAX: usize = 500;
 const ABSENT_MAX: usize = 10_000;
 
 /// The duties for the shared subscriptions of one group during one incarnation.
-pub(super) struct Sharing {
+pub(super) struct ShareLeader {
     pub node: Arc<Node>,
     pub life: Arc<Life>,
     pub group: GroupId,
@@ -56,7 +56,7 @@ struct UnderWay {
     asking: Option<JoinHandle<()>>,
 }
 
-impl Sharing {
+impl ShareLeader {
     pub async fn run(self) {
         let (shutdown, stop) = (self.life.shutdown.clone(), self.replica.stop.clone());
         let forever = stop.run_until_cancelled(self.forever());
@@ -233,7 +233,7 @@ fn end_member(life: &Life, group: GroupId, member: Absent) {
     drop(life.propose_session(group, Command::LeaveShare(member.ends())));
 }
 
-/// Works like [`Sharing::end_former`], for clients of groups without a local replica.
+/// Works like [`ShareLeader::end_former`], for clients of groups without a local replica.
 async fn end_former_afar(
     node: Arc<Node>,
     life: Arc<Life>,

@@ -16,18 +16,18 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::error;
 
+use super::ack_batching::Settling;
 use super::barriers::Barriers;
 use super::enqueuing::Enqueuing;
 use super::kicks::Kicks;
+use super::large_messages::Parting;
 use super::links::Links;
 use super::node::Node;
-use super::parting::Parting;
-use super::reads::Reads;
-use super::settling::Settling;
+use super::read_index::Reads;
 use crate::group::Users;
 use crate::id::{GroupId, NodeId, NodeRef};
 use crate::leader::{Leader, check, refusal, reply_response};
-use crate::link::{Keeps, Receiver};
+use crate::link::{Receiver, Settlements};
 use crate::meta::{MetaMachine, check as check_command};
 use crate::port::Refused;
 use crate::proposer::{Pending, Proposer, Refusal, Reply, Route};
@@ -52,7 +52,7 @@ pub struct Life {
     /// Receiving ends of the links from all nodes; held while a frame is delivered.
     pub(super) receiver: Mutex<Receiver>,
     /// Tracks the shared messages that each other node keeps for this node. Holds only a sender's newest incarnation.
-    pub(super) keeps: Mutex<BTreeMap<NodeId, (u64, Arc<Keeps>)>>,
+    pub(super) keeps: Mutex<BTreeMap<NodeId, (u64, Arc<Settlements>)>>,
     /// One proposer for each group; proposals for groups that do not exist yet are refused.
     pub(super) proposers: BTreeMap<GroupId, Proposer>,
     /// A second proposer for each session group, used for messages.
@@ -68,7 +68,7 @@ pub struct Life {
 
 impl Life {
     /// The shared messages that `sender` keeps for this node. Returns `None` if the sender has a newer incarnation.
-    pub(super) fn keeps_of(&self, sender: NodeRef) -> Option<Arc<Keeps>> {
+    pub(super) fn keeps_of(&self, sender: NodeRef) -> Option<Arc<Settlements>> {
         let mut all = self.keeps.lock();
         let known = all.get(&sender.node);
         match known.map(|(incarnation, keeps)| (incarnation.cmp(&sender.incarnation), keeps)) {
@@ -77,7 +77,7 @@ impl Life {
             Some((Ordering::Less, older)) => older.handle_gone(),
             None => {}
         }
-        let keeps = Arc::new(Keeps::default());
+        let keeps = Arc::new(Settlements::default());
         all.insert(sender.node, (sender.incarnation, Arc::clone(&keeps)));
         Some(keeps)
     }

@@ -10,19 +10,19 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::asking::BANNED;
+use super::ack_batching::Settling;
 use super::barriers::Barriers;
 use super::enqueuing::Enqueuing;
+use super::incarnation::{Life, ToLeader};
+use super::join_requests::BANNED;
 use super::kicks::Kicks;
+use super::large_messages::Parting;
 use super::leases::{Condemned, RenewerTask};
-use super::life::{Life, ToLeader};
 use super::links::Links;
 use super::node::Node;
-use super::parting::Parting;
-use super::reads::Reads;
-use super::sessions::DutiesTask;
-use super::settling::Settling;
-use super::sharing::Sharing;
+use super::read_index::Reads;
+use super::session_leader::DutiesTask;
+use super::share_leader::ShareLeader;
 use crate::beat;
 use crate::group::Users;
 use crate::id::{GroupId, NodeId, NodeRef};
@@ -310,7 +310,7 @@ impl Node {
                     if came.contains(&group) {
                         let (node, life) = (Arc::clone(&node), Arc::clone(&life));
                         let shutdown = life.shutdown.clone();
-                        let sharing = Sharing {
+                        let sharing = ShareLeader {
                             node: Arc::clone(&node),
                             life: Arc::clone(&life),
                             group,

@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::node::Node;
-use crate::net::Haste;
+use crate::net::Priority;
 use crate::port::Refused;
 use crate::raft::Group;
 
@@ -60,7 +60,7 @@ async fn run(node: Arc<Node>, mut waiting: mpsc::Receiver<oneshot::Sender<u64>>)
 pub(super) async fn read_index(node: &Node, group: &Group) -> Option<u64> {
     let leader = group.status().leader?;
     if leader == node.id() {
-        return group.read_index(Haste::Now).await.ok();
+        return group.read_index(Priority::Now).await.ok();
     }
     let request = envelope::Body::ReadIndexRequest(ReadIndexRequest {
         group: group.id().0,

@@ -9,7 +9,7 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use tokio_util::sync::CancellationToken;
 
-use super::life::Life;
+use super::incarnation::Life;
 use super::node::{Node, Replica};
 use crate::beat;
 use crate::duties::{Done, Duties, Order, View};

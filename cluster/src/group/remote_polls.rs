@@ -14,7 +14,7 @@ const CLIENTS_MAX: usize = 10_000;
 
 /// The nodes that poll this replica.
 #[derive(Debug, Default)]
-pub struct Abroad {
+pub struct RemotePolls {
     /// At most one entry per cluster member.
     nodes: Mutex<BTreeMap<NodeId, Asking>>,
     /// Whether any node has polled. Usually false, because most groups have a replica on every node.
@@ -61,7 +61,7 @@ impl News {
     }
 }
 
-impl Abroad {
+impl RemotePolls {
     /// Tells whether any node has ever polled.
     pub fn is_asked(&self) -> bool {
         self.is_asked.load(Ordering::Acquire)
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_node_hears_of_its_clients_once_and_of_all_where_it_may_have_missed_some() {
-        let abroad = Abroad::default();
+        let abroad = RemotePolls::default();
         assert!(!abroad.is_asked());
         let first = abroad.news(NODE, false).now_or_never();
         assert_eq!(first, Some(News::all()), "it was not known");
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_question_that_was_repeated_takes_no_news() {
-        let abroad = Abroad::default();
+        let abroad = RemotePolls::default();
         let _ = abroad.news(NODE, false).now_or_never();
         let mut former = Box::pin(abroad.news(NODE, false));
         assert_eq!(former.as_mut().now_or_never(), None);
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn news_are_bounded() {
-        let abroad = Abroad::default();
+        let abroad = RemotePolls::default();
         let _ = abroad.news(NODE, false).now_or_never();
         let clients = (0..=CLIENTS_MAX).map(|n| (NODE, client(&n.to_string())));
         abroad.note(clients);

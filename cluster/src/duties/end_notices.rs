@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use flotte_proto::session_command::Command;
 use flotte_proto::{HomeGone, Told};
 
-use crate::group::{Ended, GroupState, Untold};
+use crate::group::{Ended, GroupState, PendingKicks};
 use crate::id::NodeRef;
 
 /// The maximum number of notices in flight to one home.
@@ -28,14 +28,14 @@ impl Telling {
     }
 
     /// Returns the notices to send now.
-    pub fn poll(&mut self, untold: &Untold, now_ms: u64) -> Vec<Ended> {
+    pub fn poll(&mut self, untold: &PendingKicks, now_ms: u64) -> Vec<Ended> {
         let due = untold.due(now_ms, &self.under_way, AT_ONCE);
         self.under_way.extend(due.iter().cloned());
         due
     }
 
     /// Returns Told commands for answered notices whose homes committed nothing themselves.
-    pub fn take_told(&mut self, untold: &Untold) -> Vec<Command> {
+    pub fn take_told(&mut self, untold: &PendingKicks) -> Vec<Command> {
         let told = std::mem::take(&mut self.told).into_iter();
         let silent = told.filter(|ended| untold.contains(ended));
         let commands = silent.map(|ended| {

@@ -12,19 +12,19 @@ pub fn passes_sync(before: u64, after: u64) -> bool {
 }
 
 /// A writer that syncs the file at intervals, not only at the end.
-pub struct Steady<'a> {
+pub struct SyncingWriter<'a> {
     file: &'a File,
     written: u64,
 }
 
-impl<'a> Steady<'a> {
+impl<'a> SyncingWriter<'a> {
     /// Starts at the beginning of `file`.
     pub fn new(file: &'a File) -> Self {
         Self { file, written: 0 }
     }
 }
 
-impl Write for Steady<'_> {
+impl Write for SyncingWriter<'_> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         let written = self.file.write(data)?;
         let after = self.written + written as u64;
@@ -41,12 +41,12 @@ impl Write for Steady<'_> {
 }
 
 /// A writer that computes the CRC-32 of its data.
-pub struct Summed<W> {
+pub struct CrcWriter<W> {
     pub inner: W,
     pub crc: crc32fast::Hasher,
 }
 
-impl<W: Write> Write for Summed<W> {
+impl<W: Write> Write for CrcWriter<W> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(data)?;
         self.crc.update(&data[..written]);
