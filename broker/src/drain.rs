@@ -134,13 +134,13 @@ struct Round {
     told: usize,
     untold: Vec<Arc<Session>>,
     /// Clients whose turn has come and that are still connected.
-    going: Vec<Going>,
+    going: Vec<DrainingClient>,
     /// Set when no time is left to deliver queued messages.
     hurries: bool,
 }
 
 /// A client that will be disconnected once it has received its queued messages.
-struct Going {
+struct DrainingClient {
     session: Arc<Session>,
     /// The epoch of the connection to close. A later connection of the same session is not affected.
     epoch: u64,
@@ -151,7 +151,7 @@ struct Going {
     ready: Option<Instant>,
 }
 
-impl Going {
+impl DrainingClient {
     fn is_here(&self) -> bool {
         self.session.is_connected() && self.session.epoch() == self.epoch
     }
@@ -250,7 +250,7 @@ impl Round {
         self.told += now;
         for session in self.untold.split_off(self.untold.len() - now) {
             let line_end = session.output().lock().line_end();
-            self.going.push(Going {
+            self.going.push(DrainingClient {
                 epoch: session.epoch(),
                 session,
                 since: Instant::now(),

@@ -4,8 +4,8 @@
 
 mod counts;
 mod descriptions;
-mod kept;
 mod process;
+mod session_groups;
 mod shares;
 
 pub use counts::Count;
@@ -131,7 +131,7 @@ pub async fn keep_up(recorder: PrometheusHandle) {
 pub fn render(recorder: &PrometheusHandle, led: &[LedSessions]) -> String {
     record_counts();
     let mut text = recorder.render();
-    kept::insert(&mut text, led);
+    session_groups::insert(&mut text, led);
     process::render(&mut text);
     text
 }

@@ -23,8 +23,8 @@ use crate::auth::acl::Acl;
 use crate::config::{Config, Loaded, Sources};
 use crate::connection::Workers;
 use crate::files::{Files, NOBODY};
-use crate::former_sessions;
 use crate::interface::Exit;
+use crate::legacy_sessions;
 use crate::listener::Listener;
 use crate::local::LocalClients;
 use crate::notices::Notices;
@@ -216,7 +216,7 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     tokio::spawn(async move { told.notices.keep_up().await });
     let ends = Arc::clone(shared);
     tokio::spawn(async move { ends.listeners.tell_ends().await });
-    tokio::spawn(former_sessions::end_them(Arc::clone(shared)));
+    tokio::spawn(legacy_sessions::end_them(Arc::clone(shared)));
     if let Some(sys) = Sys::new(&shared.config.sys, shared) {
         let values = Arc::clone(&sys);
         shared

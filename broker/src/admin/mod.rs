@@ -2,16 +2,16 @@
 //! other hosts can reach. The socket in the data directory always serves it, and only the node's user can open that socket.
 
 mod api;
-mod browsers;
 pub(crate) mod clients;
+mod escape;
 mod gauges;
 mod groups;
 mod membership;
 mod operations;
+mod origin_guard;
 mod problem;
 mod serving;
 mod sessions;
-mod texts;
 mod topics;
 mod why;
 
@@ -127,13 +127,13 @@ impl Admin {
         };
         let port = serving::serve(
             self.listener,
-            browsers::guarded(self.exposure, &context),
+            origin_guard::guarded(self.exposure, &context),
             Places::new(share(2, CONNECTIONS_MAX)),
             shutdown.clone(),
         );
         let socket = async {
             if let Some((listener, _file)) = self.socket {
-                let routes = browsers::guarded_socket(context);
+                let routes = origin_guard::guarded_socket(context);
                 let places = Places::new(share(1, CONNECTIONS_MAX));
                 serving::serve(listener, routes, places, shutdown).await;
             }
@@ -161,7 +161,7 @@ fn routes(exposure: Exposure) -> Router<Context> {
             .merge(groups::routes())
             .merge(why::routes())
             .merge(topics::routes());
-        routes = routes.nest("/api/v1", all.layer(map_response(texts::shown)));
+        routes = routes.nest("/api/v1", all.layer(map_response(escape::shown)));
     }
     routes.fallback(problem::not_found)
 }

@@ -25,11 +25,11 @@ pub struct Limits {
 #[derive(Debug, Default)]
 pub struct Flapping {
     hasher: RandomState,
-    clients: HashMap<u64, Lately, RandomState>,
+    clients: HashMap<u64, RecentConnects, RandomState>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Lately {
+struct RecentConnects {
     connects: u32,
     since_us: u64,
     banned_until_us: u64,
@@ -47,7 +47,7 @@ impl Flapping {
                 return false;
             }
         }
-        let lately = self.clients.entry(key).or_insert(Lately {
+        let lately = self.clients.entry(key).or_insert(RecentConnects {
             connects: 0,
             since_us: now_us,
             banned_until_us: 0,
@@ -68,7 +68,7 @@ impl Flapping {
     }
 }
 
-impl Lately {
+impl RecentConnects {
     fn is_over(&self, limits: Limits, now_us: u64) -> bool {
         self.banned_until_us <= now_us && now_us - self.since_us >= limits.window_us
     }

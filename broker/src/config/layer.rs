@@ -11,7 +11,7 @@ use super::error::{ConfigError, Origin};
 use super::section::Given;
 use super::value::Raw;
 use super::{known_keys, listener, nearest};
-use crate::{slip, text_file};
+use crate::{text_file, toml_hints};
 
 /// The size limit of the file. All keys with their comments need less than a fiftieth of it.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -124,7 +124,7 @@ impl Layers {
         if !errors.is_empty() {
             // The parsed document is unreliable after a syntax error, so report only the syntax errors.
             self.errors
-                .extend(slip::explained(text, &errors).map(|(line, message)| {
+                .extend(toml_hints::explained(text, &errors).map(|(line, message)| {
                     ConfigError::Syntax {
                         path: path.to_owned(),
                         line,

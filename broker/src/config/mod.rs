@@ -23,12 +23,12 @@ pub mod node;
 mod print;
 mod reference;
 pub mod retained;
-mod rules;
 mod section;
 pub mod session;
 pub mod shared;
 pub mod sys;
 mod types;
+mod validate;
 mod value;
 
 use std::net::SocketAddr;
@@ -125,7 +125,7 @@ impl Config {
         let mut warnings = layers.warnings;
         // Skip the cross-key rules if a key is invalid: they would report the same mistake again.
         if errors.is_empty() {
-            let mut checked = rules::Checked {
+            let mut checked = validate::Checked {
                 config: &config,
                 effective: &effective,
                 errors,

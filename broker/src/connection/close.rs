@@ -14,7 +14,7 @@ use metrics::counter;
 use tokio::task::JoinHandle;
 use tracing::debug;
 
-use super::counted::Counted;
+use super::counted::ConnectionGuard;
 use super::{Connection, End};
 use crate::drain;
 use crate::metrics::Count;
@@ -113,7 +113,7 @@ impl Connection {
 
     /// Encodes a DISCONNECT of at most `bytes_max` bytes. Returns an empty buffer if none fits.
     fn goodbye(&self, reason: ReasonCode, bytes_max: usize) -> BytesMut {
-        let listener = self.counted.as_ref().map(Counted::listener);
+        let listener = self.counted.as_ref().map(ConnectionGuard::listener);
         let referred =
             listener.and_then(|listener| drain::reference(&self.worker.shared, listener, reason));
         let mut words = BytesMut::new();

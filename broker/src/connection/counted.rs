@@ -10,21 +10,21 @@ use crate::metrics::Count;
 use crate::state::{ListenerInfo, Shared};
 
 /// A guard that keeps the connection counts correct, however the connection ends.
-pub struct Counted {
+pub struct ConnectionGuard {
     shared: Arc<Shared>,
     listener: Arc<ListenerInfo>,
 }
 
-impl Counted {
+impl ConnectionGuard {
     /// Counts one connection until the guard is dropped.
-    pub fn new(shared: &Arc<Shared>, listener: &Arc<ListenerInfo>) -> Counted {
+    pub fn new(shared: &Arc<Shared>, listener: &Arc<ListenerInfo>) -> ConnectionGuard {
         let all = shared.connections.fetch_add(1, Ordering::Relaxed) + 1;
         shared.connections_most.fetch_max(all, Ordering::Relaxed);
         Count::SOCKETS.add(1);
         let now = listener.connections.fetch_add(1, Ordering::Relaxed) + 1;
         gauge!("flotte_connections", "listener" => listener.config.name.to_string())
             .set(now as f64);
-        Counted {
+        ConnectionGuard {
             shared: Arc::clone(shared),
             listener: Arc::clone(listener),
         }
@@ -36,7 +36,7 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.shared.connections.fetch_sub(1, Ordering::Relaxed);
         let now = self.listener.connections.fetch_sub(1, Ordering::Relaxed) - 1;

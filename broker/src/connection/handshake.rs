@@ -20,7 +20,7 @@ use metrics::counter;
 use tracing::{Span, debug};
 
 use super::admit::{Admitted, Denied};
-use super::counted::Counted;
+use super::counted::ConnectionGuard;
 use super::timers::Since;
 use super::waiting::WaitingLine;
 use super::worker::Accepted;
@@ -32,7 +32,7 @@ use crate::metrics::Count;
 use crate::notices::Cause;
 use crate::session::{Claim, ClientInfo, Kept, OutputLink, Session, Signal, Wake, now_ms, wall_ms};
 use crate::state::{ListenerInfo, PendingConnect};
-use crate::transport::{Broken, Socket, Speech};
+use crate::transport::{Broken, Socket, WireProtocol};
 
 /// How long to wait for the CONNECT of a client that is already rejected. CONNACK can give the reason only after CONNECT.
 const TURNED_AWAY_MS: u64 = 2_000;
@@ -91,7 +91,7 @@ pub(super) struct Arrival {
     pub(super) socket: Arc<Socket>,
     pub(super) signal: Arc<Signal>,
     /// `None` if the listener rejected the client: it does not count as a connection.
-    pub(super) counted: Option<Counted>,
+    pub(super) counted: Option<ConnectionGuard>,
     /// Set if the client will be rejected, whatever its CONNECT contains.
     pub(super) refusal: Option<Refusal>,
     pub(super) deadline: Deadline,
@@ -168,7 +168,7 @@ impl Arrival {
                 Ok(Some(_)) => return None,
                 Ok(None) => {}
                 Err(e) => {
-                    match Speech::Mqtt.mistaken(buffer) {
+                    match WireProtocol::Mqtt.mistaken(buffer) {
                         Some(why) => self.tell(Cause::WrongPort(why), || ""),
                         None => self.tell(Cause::unreadable(&e), || e.to_string()),
                     }

@@ -6,22 +6,22 @@
 
 mod access;
 mod admit;
-mod attendance;
+mod auth_wait;
 mod close;
 mod connack;
 mod counted;
+mod durable_qos2;
 mod end;
 mod goodbye;
 mod handshake;
-mod leaving;
+mod latency;
 mod opening;
+mod orphaned_publishes;
 mod packets;
-mod posting;
 mod publish;
 mod replays;
 mod requests;
 mod resuming;
-mod samples;
 mod subscribe;
 mod throttle;
 mod timers;
@@ -29,7 +29,7 @@ mod waiting;
 mod worker;
 
 pub(crate) use access::may_publish_will;
-pub use counted::Counted;
+pub use counted::ConnectionGuard;
 pub use end::End;
 pub(crate) use publish::{RetainRefusal, retain_command};
 pub use timers::{Deadline, Wheel};
@@ -87,7 +87,7 @@ pub struct Connection {
     socket: Arc<Socket>,
     session: Arc<Session>,
     signal: Arc<Signal>,
-    counted: Option<Counted>,
+    counted: Option<ConnectionGuard>,
     deadline: Deadline,
     decoder: Decoder,
     /// The epoch of this connection's Open. The session's epoch is higher after a takeover.

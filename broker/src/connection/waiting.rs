@@ -11,7 +11,7 @@ use flotte_mqtt::session::Ticket;
 use futures::future::{BoxFuture, FutureExt};
 use tokio::sync::oneshot;
 
-use super::posting::{Posted, Posting};
+use super::durable_qos2::{Posted, Posting};
 use super::publish::{RetainRefusal, refusal_of_retain};
 use crate::router::Outgoing;
 

@@ -17,11 +17,11 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug_span};
 
-use super::counted::Counted;
+use super::counted::ConnectionGuard;
 use super::goodbye::Rest;
 use super::handshake;
-use super::leaving::Leaving;
-use super::samples::Samples;
+use super::latency::Samples;
+use super::orphaned_publishes::Leaving;
 use super::timers::{TICK_MS, Wheel};
 use crate::admission::TurnedAway;
 use crate::state::{ListenerInfo, Shared};
@@ -46,7 +46,7 @@ pub struct Accepted {
     /// The listener that accepted the socket.
     pub listener: Arc<ListenerInfo>,
     /// Counts the connection. `None` for a rejected client.
-    pub counted: Option<Counted>,
+    pub counted: Option<ConnectionGuard>,
     /// Set if the client is rejected. The handshake then only sends the reason.
     pub turned_away: Option<TurnedAway>,
 }

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use tracing::{debug, info, warn};
 
 use crate::admission::Refusal;
-use crate::connection::{Accepted, Counted};
+use crate::connection::{Accepted, ConnectionGuard};
 use crate::state::{ListenerInfo, Shared};
 use crate::transport;
 
@@ -56,7 +56,7 @@ impl Intake {
         };
         let counted = turned_away
             .is_none()
-            .then(|| Counted::new(&self.shared, &self.info));
+            .then(|| ConnectionGuard::new(&self.shared, &self.info));
         Some(Accepted {
             stream,
             peer,

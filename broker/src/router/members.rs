@@ -8,7 +8,7 @@ use flotte_cluster::meta::ShareMembers;
 use flotte_mqtt::session::{Keeper, Readiness, SharedCopy};
 use flotte_mqtt::topic::SubscriptionFilter;
 
-use super::choosing::{Ask, Round, key_of, mixed};
+use super::node_choice::{Ask, Round, key_of, mixed};
 use super::subscriptions::Subscriber;
 use crate::config::shared::Strategy;
 use crate::session::Session;

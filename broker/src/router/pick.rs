@@ -11,8 +11,8 @@ use flotte_mqtt::QoS;
 use flotte_mqtt::session::{DropReason, Keeper, Tally};
 use parking_lot::Mutex;
 
-use super::choosing::{Round, Tried};
 use super::matched::MatchedShare;
+use super::node_choice::{Round, Tried};
 use super::placing::Placing;
 use super::share::Share;
 use super::{Outgoing, Router};

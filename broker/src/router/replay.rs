@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 
 use super::Router;
 use super::access::allowed_qos;
-use super::steps::Noted;
+use super::durable_replay::Noted;
 use crate::session::{Replayed, Session, now_ms};
 
 /// Messages read under one lock.

@@ -30,9 +30,9 @@ use flotte_mqtt::topic::SubscriptionFilter;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use super::choosing::{Ask, Chooser, Round, Tried, key_of};
-use super::handing::Handing;
 use super::matched::MatchedShare;
+use super::member_delivery::Handing;
+use super::node_choice::{Ask, Chooser, Round, Tried, key_of};
 use super::pick::Pick;
 use super::placing::Placing;
 use super::publish::Frames;

@@ -2,19 +2,19 @@
 //! subscriber's session. The same thread writes it to the socket at the end of its wake-up.
 
 mod access;
+mod durable;
 mod flush;
-mod kept;
-mod meeting;
 mod output;
 mod registry;
+mod retained_dedup;
 mod signal;
 mod subscriptions;
 
+pub use durable::Kept;
 pub use flush::{flush_dirty, mark_dirty};
-pub use kept::Kept;
-pub use meeting::{Form, Replayed};
 pub use output::{Output, OutputLink};
 pub use registry::{Claim, Registry};
+pub use retained_dedup::{Form, Replayed};
 pub use signal::{Signal, Wake};
 pub use subscriptions::SubscriptionSet;
 

@@ -13,7 +13,7 @@ use flotte_mqtt::session::{Delivery, Outbound, Peer, Readiness, Settled, Stage, 
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_mqtt::{PacketType, Version};
 
-use super::meeting::Meeting;
+use super::retained_dedup::RetainedDedup;
 use super::signal::{Signal, Wake};
 use crate::metrics::{self, Count};
 use crate::transport::Socket;
@@ -50,7 +50,7 @@ pub struct Output {
     /// Writing is paused because the node has no lease. None of the buffered bytes were written.
     withheld: bool,
     /// Deduplicates replayed and live retained messages, during a replay and shortly after.
-    meeting: Option<Box<Meeting>>,
+    meeting: Option<Box<RetainedDedup>>,
 }
 
 impl Output {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::UnixTime;
 use tracing::debug;
 
-use super::speech::Speech;
+use super::detect::WireProtocol;
 use super::stream::Stream;
 use super::tls::{Session, SessionError};
 use super::ws::{Closed, Ended, WebSocket};
@@ -257,7 +257,9 @@ impl Layers {
             None => data.extend_from_slice(bytes),
             Some(ws) => {
                 if let Err(ended) = ws.decode(bytes, data, &mut answers, unwritten) {
-                    let mistaken = is_first.then(|| Speech::Http.mistaken(bytes)).flatten();
+                    let mistaken = is_first
+                        .then(|| WireProtocol::Http.mistaken(bytes))
+                        .flatten();
                     over = Some((ended, mistaken));
                 }
             }
@@ -267,7 +269,7 @@ impl Layers {
             Some(tls) => {
                 if let Err(error) = tls.open(received, &mut self.sealed, &mut pass_on) {
                     let mistaken = match error {
-                        SessionError::NotTls => Speech::Tls.mistaken(received),
+                        SessionError::NotTls => WireProtocol::Tls.mistaken(received),
                         _ => None,
                     };
                     match mistaken {

@@ -2,9 +2,9 @@
 //! task reads, and any task that routes a message to the client writes. This module does not parse MQTT packets.
 
 mod client;
+mod detect;
 mod layered;
 mod linger;
-mod speech;
 mod stream;
 mod tls;
 mod ws;
@@ -20,9 +20,9 @@ use rustls::pki_types::UnixTime;
 
 use crate::config;
 use crate::config::listener::Protocol;
+pub use detect::WireProtocol;
 pub use layered::Broken;
 use layered::{Layered, Layers};
-pub use speech::Speech;
 pub use stream::{Accepted, Stream};
 pub use tls::{Loaded, Session, Tls, TlsError, private_key};
 pub use ws::{Origins, Rules, WebSocket};

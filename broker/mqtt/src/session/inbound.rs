@@ -8,7 +8,7 @@ use hashbrown::HashMap;
 
 use super::SessionError;
 use super::config::InboundConfig;
-use super::rare::Rare;
+use super::lazy_box::LazyBox;
 use crate::packet::{PacketId, QoS, Version};
 use crate::reason::ReasonCode;
 use crate::topic::TopicName;
@@ -69,18 +69,18 @@ pub struct Inbound {
     config: InboundConfig,
     version: Version,
     /// The unacknowledged publishes of this connection. Acknowledgements are sent in the order of the publishes.
-    acks: Rare<VecDeque<Ack>>,
+    acks: LazyBox<VecDeque<Ack>>,
     /// The sequence of the first entry in `acks`.
     first: u64,
     /// The sequence with which this connection began.
     connection_first: u64,
     /// QoS 2 ids between PUBLISH and PUBREL; they survive reconnects. Bounded by twice the receive maximum in 5.0, and by the
     /// number of packet ids in 3.x.
-    begun: Rare<HashMap<PacketId, Begun, RandomState>>,
+    begun: LazyBox<HashMap<PacketId, Begun, RandomState>>,
     /// The number of publishes that count against the receive maximum on this connection.
     outstanding: u32,
     /// Topics by alias, from 1; grown as the client sets them.
-    aliases: Rare<Vec<Option<TopicName>>>,
+    aliases: LazyBox<Vec<Option<TopicName>>>,
 }
 
 #[derive(Debug)]
@@ -114,12 +114,12 @@ impl Inbound {
         Self {
             config,
             version: Version::V5,
-            acks: Rare::new(),
+            acks: LazyBox::new(),
             first: 0,
             connection_first: 0,
-            begun: Rare::new(),
+            begun: LazyBox::new(),
             outstanding: 0,
-            aliases: Rare::new(),
+            aliases: LazyBox::new(),
         }
     }
 

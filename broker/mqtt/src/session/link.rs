@@ -5,8 +5,8 @@ use bytes::BytesMut;
 
 use super::alias::{Alias, AliasTable};
 use super::config::OutboundConfig;
+use super::large_payload::{TAIL_BYTES, Tail};
 use super::message::Delivery;
-use super::tail::{TAIL_BYTES, Tail};
 use super::tally::DropReason;
 use super::window::WINDOW_MAX;
 use crate::codec;

@@ -37,8 +37,12 @@
 mod acknowledged;
 mod alias;
 mod config;
+mod drain;
 mod flight;
 mod inbound;
+mod large_payload;
+mod lazy_box;
+mod limits;
 mod link;
 mod message;
 #[cfg(test)]
@@ -46,25 +50,21 @@ mod message;
 mod model;
 mod outbound;
 mod outcome;
-mod parting;
 mod queue;
-mod rare;
-mod room;
 mod shared;
 mod stored;
-mod tail;
 mod tally;
 mod window;
 mod withdraw;
 
 pub use config::{InboundConfig, OutboundConfig, Overflow};
 pub use inbound::{AckKind, AckOut, Begin, Inbound, Ticket};
+pub use large_payload::{TAIL_BYTES, Tail};
 pub use link::Peer;
 pub use message::{Delivery, Keeper, Message, Readiness, SharedCopy};
 pub use outbound::Outbound;
 pub use outcome::{AckOutcome, Acked, Enqueued, Outcome};
 pub use stored::{Settled, Stage};
-pub use tail::{TAIL_BYTES, Tail};
 pub use tally::{DropReason, Tally};
 
 use crate::packet::PacketId;

@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 
+use super::lazy_box::LazyBox;
 use super::message::Delivery;
-use super::rare::Rare;
 use super::stored::{Settled, Stage};
 use super::tally::DropReason;
 use super::window::IdRange;
@@ -17,7 +17,7 @@ const IDLE_CAPACITY: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    lines: Rare<Lines>,
+    lines: LazyBox<Lines>,
     /// The sequence for the next ordinary QoS 1 or 2 copy.
     next_sequence: u64,
 }

@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 
+use super::lazy_box::LazyBox;
 use super::message::Delivery;
-use super::rare::Rare;
 use crate::packet::PacketId;
 
 /// The number of packet ids per range: `Ordinary` uses 1..=32,767, `Aside` uses 32,768..=65,534.
@@ -45,7 +45,7 @@ pub(super) struct Window {
     first: u64,
     /// The next sequence to resend on this connection. Equals `end()` when no resends are left.
     cursor: u64,
-    slots: Rare<VecDeque<Slot>>,
+    slots: LazyBox<VecDeque<Slot>>,
 }
 
 impl Window {
@@ -55,7 +55,7 @@ impl Window {
             undone: 0,
             first: 0,
             cursor: 0,
-            slots: Rare::new(),
+            slots: LazyBox::new(),
         }
     }
 

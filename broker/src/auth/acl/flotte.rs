@@ -14,7 +14,7 @@ use super::rules::{Action, QosSet, Refusal, Rule};
 use super::subject::{Glob, Network, User, Who};
 use crate::auth::problem::Problem;
 use crate::config::acl::Effect;
-use crate::{slip, text_file};
+use crate::{text_file, toml_hints};
 
 const KEYS: [&str; 10] = [
     "effect", "user", "client", "group", "ip", "action", "clients", "topics", "qos", "retain",
@@ -34,7 +34,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Rule>, Vec<Problem>> {
     let (document, errors) = DeTable::parse_recoverable(text);
     if !errors.is_empty() {
         // The parsed document is unreliable after a syntax error, so report only the syntax errors.
-        for (line, why) in slip::explained(text, &errors) {
+        for (line, why) in toml_hints::explained(text, &errors) {
             reader.problems.add(line, why);
         }
         return reader.problems.into_result(Vec::new());

@@ -19,7 +19,7 @@ pub struct Subject {
     user_traits: Traits,
     client_traits: Traits,
     /// Caches which rules apply to this client, because a client can choose a long name and cause many checks.
-    meant: Mutex<Meant>,
+    meant: Mutex<RuleCache>,
 }
 
 /// The properties of a name that matter when it replaces `%u` or `%c`. Computed once.
@@ -33,7 +33,7 @@ pub(super) struct Traits {
 
 /// The cached indices of the rules that apply to a client.
 #[derive(Debug, Default)]
-struct Meant {
+struct RuleCache {
     /// The generation of the cached rules, or 0 if nothing is cached.
     generation: u32,
     places: Option<Arc<[u32]>>,
@@ -130,7 +130,7 @@ impl Subject {
         drop(meant);
         let places = find();
         if generation != 0 && places.len() <= MEANT_MAX {
-            *self.meant.lock() = Meant {
+            *self.meant.lock() = RuleCache {
                 generation,
                 places: Some(places.as_slice().into()),
             };

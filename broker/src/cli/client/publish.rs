@@ -91,7 +91,7 @@ fn topic_name(text: &str) -> Result<ByteStr, ClientError> {
 
 /// The next acknowledgement expected for a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Owed {
+enum ExpectedAck {
     /// PUBACK.
     Acceptance,
     /// PUBREC.
@@ -106,7 +106,7 @@ struct Publisher {
     qos: QoS,
     retain: bool,
     /// Holds at most `window` messages.
-    in_flight: HashMap<PacketId, Owed>,
+    in_flight: HashMap<PacketId, ExpectedAck>,
     window: usize,
     /// The packet id that was used last.
     last_id: u16,
@@ -173,8 +173,8 @@ impl Publisher {
     fn publish(&mut self, payload: Bytes) -> Result<(), ClientError> {
         let owed = match self.qos {
             QoS::AtMostOnce => None,
-            QoS::AtLeastOnce => Some(Owed::Acceptance),
-            QoS::ExactlyOnce => Some(Owed::Receipt),
+            QoS::AtLeastOnce => Some(ExpectedAck::Acceptance),
+            QoS::ExactlyOnce => Some(ExpectedAck::Receipt),
         };
         let packet_id = owed.map(|_| self.free_id());
         let publish = Publish {
@@ -207,26 +207,33 @@ impl Publisher {
 
     fn handle(&mut self, packet: Packet) -> Result<(), ClientError> {
         match packet {
-            Packet::PubAck(ack) => self.done(ack.packet_id, Owed::Acceptance, ack.reason),
+            Packet::PubAck(ack) => self.done(ack.packet_id, ExpectedAck::Acceptance, ack.reason),
             Packet::PubRec(ack) if ack.reason.is_error() => {
-                self.done(ack.packet_id, Owed::Receipt, ack.reason)
+                self.done(ack.packet_id, ExpectedAck::Receipt, ack.reason)
             }
             Packet::PubRec(ack) => match self.in_flight.get_mut(&ack.packet_id) {
-                Some(owed @ (Owed::Receipt | Owed::Completion)) => {
-                    *owed = Owed::Completion;
+                Some(owed @ (ExpectedAck::Receipt | ExpectedAck::Completion)) => {
+                    *owed = ExpectedAck::Completion;
                     let release = PubRel::new(ack.packet_id, ReasonCode::Success);
                     self.connection.queue(&Packet::PubRel(release))
                 }
                 _ => Err(ClientError::Protocol("a PUBREC for nothing")),
             },
-            Packet::PubComp(ack) => self.done(ack.packet_id, Owed::Completion, ReasonCode::Success),
+            Packet::PubComp(ack) => {
+                self.done(ack.packet_id, ExpectedAck::Completion, ReasonCode::Success)
+            }
             // A durable session may have subscriptions. Leave their messages unacknowledged for a later connection.
             Packet::Publish(_) | Packet::PubRel(_) => Ok(()),
             _ => Err(ClientError::Protocol("a packet that nobody asked for")),
         }
     }
 
-    fn done(&mut self, id: PacketId, what: Owed, reason: ReasonCode) -> Result<(), ClientError> {
+    fn done(
+        &mut self,
+        id: PacketId,
+        what: ExpectedAck,
+        reason: ReasonCode,
+    ) -> Result<(), ClientError> {
         if self.in_flight.get(&id) != Some(&what) {
             return Err(ClientError::Protocol("an acknowledgement for nothing"));
         }

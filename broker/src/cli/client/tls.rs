@@ -24,7 +24,7 @@ pub fn session(options: &ConnectOptions) -> Result<Option<Session>, ClientError>
     }
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier: Arc<dyn ServerCertVerifier> = match (&access.cafile, access.insecure) {
-        (_, true) => Arc::new(Anybody(Arc::clone(&provider))),
+        (_, true) => Arc::new(AcceptAnyCertificate(Arc::clone(&provider))),
         (Some(cafile), false) => trusted(cafile, &provider)?,
         (None, false) => {
             return Err(ClientError::Usage(
@@ -101,9 +101,9 @@ fn setup(error: Error) -> ClientError {
 
 /// Accepts every server certificate. Used for `--insecure`.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

@@ -3,7 +3,7 @@
 use flotte_mqtt::session::Delivery;
 
 use super::Output;
-use crate::session::meeting::{Form, Replayed};
+use crate::session::retained_dedup::{Form, Replayed};
 
 impl Output {
     /// Call before adding a subscription that needs a replay. Returns the `since` mark for that replay.

@@ -17,9 +17,9 @@ use sha2::{Digest as _, Sha256};
 use tracing::warn;
 
 use super::certificate::{self, Identity};
-use super::clients::{Clients, Trust};
 use super::session::Session;
-use super::terms::{InForce, Terms};
+use super::settings::{CurrentSettings, TlsSettings};
+use super::verifier::{Clients, Trust};
 use crate::config::listener::{self, ClientCert, CrlExpired, Protocol};
 use crate::text_file::{self, TextError};
 
@@ -53,7 +53,7 @@ pub enum TlsError {
 pub struct Tls {
     files: Files,
     identity: Identity,
-    in_force: Arc<InForce>,
+    in_force: Arc<CurrentSettings>,
     /// The lock guards only the pointer.
     current: RwLock<Arc<Current>>,
 }
@@ -65,7 +65,7 @@ pub struct Loaded(Arc<Current>);
 /// The settings built from the files, with their validity dates.
 #[derive(Debug)]
 struct Current {
-    terms: Arc<Terms>,
+    terms: Arc<TlsSettings>,
     /// The digest of all files, to detect changes.
     digest: [u8; 32],
     /// The validity period of the certificate.
@@ -120,7 +120,7 @@ impl Tls {
         Ok(Tls {
             files,
             identity,
-            in_force: Arc::new(InForce::new(Arc::clone(&current.terms))),
+            in_force: Arc::new(CurrentSettings::new(Arc::clone(&current.terms))),
             current: RwLock::new(current),
         })
     }
@@ -231,7 +231,7 @@ impl Files {
         // One ticket is enough, because a device has one connection at a time.
         config.send_tls13_tickets = 1;
         Ok(Arc::new(Current {
-            terms: Arc::new(Terms::new(config, clients)),
+            terms: Arc::new(TlsSettings::new(config, clients)),
             digest: seen.finalize().into(),
             certificate_begin,
             certificate_end,

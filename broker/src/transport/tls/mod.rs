@@ -1,11 +1,11 @@
 //! TLS: certificates from files, and sessions that the caller drives. This module does no socket IO.
 
 mod certificate;
-mod clients;
 mod config;
-mod opening;
+mod resumption;
 mod session;
-mod terms;
+mod settings;
+mod verifier;
 
 pub use config::{Loaded, Tls, TlsError, private_key};
 pub use session::{Session, SessionError};

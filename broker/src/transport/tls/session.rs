@@ -13,9 +13,9 @@ use rustls::unbuffered::{
 };
 
 use super::certificate::Identity;
-use super::clients::{Clients, advice};
-use super::opening::Opening;
-use super::terms::InForce;
+use super::resumption::Opening;
+use super::settings::CurrentSettings;
+use super::verifier::{Clients, advice};
 
 /// Maximum bytes buffered for an incomplete record or handshake message. A record is at most slightly over 16 KiB, and no
 /// legitimate ClientHello or certificate chain reaches this limit.
@@ -56,7 +56,7 @@ pub struct Session {
     /// Present until resumption is decided, if the listener requests client certificates.
     opening: Option<Box<Opening>>,
     /// The listener's current settings, if it requests client certificates.
-    in_force: Option<Arc<InForce>>,
+    in_force: Option<Arc<CurrentSettings>>,
     /// The generation of the settings that the client was last verified against.
     judged_by: u32,
 }
@@ -89,7 +89,10 @@ enum State {
 
 impl Session {
     /// Creates a server session.
-    pub fn server(in_force: &Arc<InForce>, identity: Identity) -> Result<Session, rustls::Error> {
+    pub fn server(
+        in_force: &Arc<CurrentSettings>,
+        identity: Identity,
+    ) -> Result<Session, rustls::Error> {
         let (number, terms) = in_force.terms();
         let connection = UnbufferedServerConnection::new(Arc::clone(&terms.config))?;
         let session = Session::new(Side::Server(connection), State::New, identity);

@@ -16,8 +16,8 @@ use rustls::{
 
 use super::*;
 use crate::config::listener::{CertIdentity, ClientCert, CrlExpired};
-use crate::transport::tls::clients::Trust;
-use crate::transport::tls::terms::Terms;
+use crate::transport::tls::settings::TlsSettings;
+use crate::transport::tls::verifier::Trust;
 
 struct Pair {
     server: Session,
@@ -59,8 +59,10 @@ fn pair(version: &'static rustls::SupportedProtocolVersion) -> Pair {
     Pair::new(&in_force(server, None), &client.into())
 }
 
-fn in_force(config: ServerConfig, clients: Option<Arc<Clients>>) -> Arc<InForce> {
-    Arc::new(InForce::new(Arc::new(Terms::new(config, clients))))
+fn in_force(config: ServerConfig, clients: Option<Arc<Clients>>) -> Arc<CurrentSettings> {
+    Arc::new(CurrentSettings::new(Arc::new(TlsSettings::new(
+        config, clients,
+    ))))
 }
 
 fn roots(cert: &CertificateDer<'static>) -> RootCertStore {
@@ -70,7 +72,7 @@ fn roots(cert: &CertificateDer<'static>) -> RootCertStore {
 }
 
 impl Pair {
-    fn new(server: &Arc<InForce>, client: &Arc<ClientConfig>) -> Pair {
+    fn new(server: &Arc<CurrentSettings>, client: &Arc<ClientConfig>) -> Pair {
         let identity = Identity(CertIdentity::CommonName);
         let name = "localhost".try_into().unwrap();
         let mut pair = Pair {
@@ -155,7 +157,7 @@ impl Judging {
         &self,
         device: &CertificateDer<'static>,
         group: Option<NamedGroup>,
-    ) -> Arc<InForce> {
+    ) -> Arc<CurrentSettings> {
         let clients = trusting(device);
         let mut provider = aws_lc_rs::default_provider();
         let groups = &mut provider.kx_groups;
@@ -211,7 +213,7 @@ fn who_resumes_a_session_that_does_not_count_any_more_shows_the_certificate_of_n
                 .with_root_certificates(roots(&server.cert))
                 .with_client_cert_resolver(Arc::new(Certificates(Mutex::new(shown))));
             let client = Arc::new(client);
-            let arrive = |in_force: &Arc<InForce>| {
+            let arrive = |in_force: &Arc<CurrentSettings>| {
                 let mut pair = Pair::new(in_force, &client);
                 pair.first = b"CONNECT";
                 let arrived = pair.try_run(piece);

@@ -12,7 +12,7 @@ use flotte_mqtt::session::{Delivery, DropReason, Settled, Stage, Ticket};
 use parking_lot::Mutex;
 
 use super::{Session, now_ms};
-use crate::router::{Drawing, Router};
+use crate::router::{Router, ShareConsumer};
 
 /// A connection's handle to its durable session.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub struct Kept {
     /// Each copy below this sequence number needs an ACL check: its subscription or rules may no longer exist.
     judged_before: AtomicU64,
     /// The session's memberships in the durable queues of shared subscriptions.
-    drawings: Mutex<Vec<Weak<Drawing>>>,
+    drawings: Mutex<Vec<Weak<ShareConsumer>>>,
 }
 
 /// Moves messages from the durable queue to the client's output.
@@ -79,7 +79,7 @@ impl Kept {
     }
 
     /// Registers a membership in a shared subscription, whose QoS 2 messages arrive through this session's queue.
-    pub fn add_drawing(&self, drawing: &Arc<Drawing>) {
+    pub fn add_drawing(&self, drawing: &Arc<ShareConsumer>) {
         let mut drawings = self.drawings.lock();
         drawings.retain(|one| one.strong_count() > 0);
         drawings.push(Arc::downgrade(drawing));

@@ -8,12 +8,12 @@ use rustls::HandshakeKind;
 use rustls::pki_types::UnixTime;
 use rustls::server::UnbufferedServerConnection;
 
-use super::terms::Terms;
+use super::settings::TlsSettings;
 
 /// Records the client's handshake bytes, so that they can be replayed.
 #[derive(Debug)]
 pub struct Opening {
-    terms: Arc<Terms>,
+    terms: Arc<TlsSettings>,
     heard: Vec<u8>,
     /// The number of bytes already sent to the client.
     said: usize,
@@ -23,7 +23,7 @@ pub struct Opening {
 
 impl Opening {
     /// Starts an empty recording.
-    pub fn new(terms: Arc<Terms>) -> Opening {
+    pub fn new(terms: Arc<TlsSettings>) -> Opening {
         Opening {
             terms,
             heard: Vec::new(),

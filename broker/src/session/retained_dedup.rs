@@ -16,7 +16,7 @@ const RECENT_INDEXES: u64 = 10_000;
 
 /// The retained messages that one session has received since it began to subscribe, by topic hash.
 #[derive(Debug, Default)]
-pub(super) struct Meeting {
+pub(super) struct RetainedDedup {
     /// `None` while no replay is pending. A later replay also sends the messages that arrived live before it.
     live: Option<HashMap<u64, Live, RandomState>>,
     replayed: HashMap<u64, Shown, RandomState>,
@@ -123,7 +123,7 @@ impl Shown {
     }
 }
 
-impl Meeting {
+impl RetainedDedup {
     /// Starts tracking live messages. Returns the `since` mark for the replay.
     pub fn begin(&mut self) -> u64 {
         self.live.get_or_insert_default();
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn message_that_came_live_is_known_by_index_and_topic_until_the_replays_are_over() {
-        let mut meeting = Meeting::default();
+        let mut meeting = RetainedDedup::default();
         let since = meeting.begin();
         assert!(meeting.comes_live(7, "a", Some(FORM)));
         assert!(meeting.came_live(7, "a", since));
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn older_message_is_not_replayed_behind_a_live_one_of_its_topic() {
-        let mut meeting = Meeting::default();
+        let mut meeting = RetainedDedup::default();
         let since = meeting.begin();
         meeting.comes_live(20, "a", Some(FORM));
         meeting.comes_live(15, "a", Some(FORM));
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn what_came_live_before_a_subscription_is_replayed_to_it() {
-        let mut meeting = Meeting::default();
+        let mut meeting = RetainedDedup::default();
         let first = meeting.begin();
         meeting.comes_live(7, "a", Some(FORM));
         let second = meeting.begin();
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn message_that_was_replayed_does_not_come_live_in_the_same_form() {
-        let mut meeting = Meeting::default();
+        let mut meeting = RetainedDedup::default();
         meeting.is_replayed(&replayed(7), "a", Some(FORM));
         assert!(meeting.has_replayed());
         assert!(!meeting.comes_live(7, "a", Some(FORM)));
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn message_that_two_subscriptions_had_replayed_comes_live_in_neither_form() {
-        let mut meeting = Meeting::default();
+        let mut meeting = RetainedDedup::default();
         let other = Form {
             qos: QoS::ExactlyOnce,
             ..FORM
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn older_message_does_not_come_live_behind_a_replayed_one() {
-        let mut meeting = Meeting::default();
+        let mut meeting = RetainedDedup::default();
         meeting.is_replayed(&replayed(7), "a", Some(FORM));
         assert!(!meeting.comes_live(6, "a", Some(FORM)));
         assert!(!meeting.comes_live(7, "a", Some(FORM)));
@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn older_message_that_another_subscription_wants_comes_and_the_later_one_again_behind_it() {
-        let mut meeting = Meeting::default();
+        let mut meeting = RetainedDedup::default();
         let shared = Replayed {
             is_alone: false,
             ..replayed(7)
@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn what_was_retained_long_ago_is_not_kept_in_mind() {
-        let mut meeting = Meeting::default();
+        let mut meeting = RetainedDedup::default();
         let old = Replayed {
             upto: RECENT_INDEXES + 1,
             ..replayed(1)
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn both_ways_are_bounded() {
-        let mut meeting = Meeting::default();
+        let mut meeting = RetainedDedup::default();
         meeting.begin();
         for index in 1..=2 * KEPT_MAX as u64 {
             let topic = index.to_string();

@@ -6,11 +6,11 @@ use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::server::{NoServerSessionStorage, ProducesTickets};
 
-use super::clients::Clients;
+use super::verifier::Clients;
 
 /// The settings for new TLS sessions.
 #[derive(Debug)]
-pub struct Terms {
+pub struct TlsSettings {
     pub config: Arc<ServerConfig>,
     /// Like `config`, but without resumption. Used if the certificate of a resumed session is no longer valid.
     pub anew: Arc<ServerConfig>,
@@ -18,13 +18,13 @@ pub struct Terms {
     pub clients: Option<Arc<Clients>>,
 }
 
-impl Terms {
+impl TlsSettings {
     /// `clients` must be the verifier that `config` uses.
-    pub fn new(config: ServerConfig, clients: Option<Arc<Clients>>) -> Terms {
+    pub fn new(config: ServerConfig, clients: Option<Arc<Clients>>) -> TlsSettings {
         let mut anew = config.clone();
         anew.ticketer = Arc::new(OnlyNew(Arc::clone(&config.ticketer)));
         anew.session_storage = Arc::new(NoServerSessionStorage {});
-        Terms {
+        TlsSettings {
             config: Arc::new(config),
             anew: Arc::new(anew),
             clients,
@@ -34,20 +34,20 @@ impl Terms {
 
 /// The current settings of a listener. Sessions keep a reference to detect changes.
 #[derive(Debug)]
-pub struct InForce(RwLock<(u32, Arc<Terms>)>);
+pub struct CurrentSettings(RwLock<(u32, Arc<TlsSettings>)>);
 
-impl InForce {
-    pub fn new(terms: Arc<Terms>) -> InForce {
-        InForce(RwLock::new((0, terms)))
+impl CurrentSettings {
+    pub fn new(terms: Arc<TlsSettings>) -> CurrentSettings {
+        CurrentSettings(RwLock::new((0, terms)))
     }
 
     /// Returns the generation number and the settings.
-    pub fn terms(&self) -> (u32, Arc<Terms>) {
+    pub fn terms(&self) -> (u32, Arc<TlsSettings>) {
         self.0.read().clone()
     }
 
     /// Replaces the settings and increments the generation number.
-    pub fn replace(&self, terms: Arc<Terms>) {
+    pub fn replace(&self, terms: Arc<TlsSettings>) {
         let mut in_force = self.0.write();
         *in_force = (in_force.0.wrapping_add(1), terms);
     }

@@ -2,9 +2,9 @@
 
 /// A value that takes only one pointer until the first write.
 #[derive(Debug)]
-pub(super) struct Rare<T>(Option<Box<T>>);
+pub(super) struct LazyBox<T>(Option<Box<T>>);
 
-impl<T> Rare<T> {
+impl<T> LazyBox<T> {
     pub(super) const fn new() -> Self {
         Self(None)
     }
@@ -23,14 +23,14 @@ impl<T> Rare<T> {
     }
 }
 
-impl<T: Default> Rare<T> {
+impl<T: Default> LazyBox<T> {
     /// Returns the value, creating it if needed.
     pub(super) fn made(&mut self) -> &mut T {
         self.0.get_or_insert_default()
     }
 }
 
-impl<T> Default for Rare<T> {
+impl<T> Default for LazyBox<T> {
     fn default() -> Self {
         Self::new()
     }

@@ -27,11 +27,11 @@ const WINDOW_MAX: u32 = 256;
 
 /// All such members on this node, by subscription and client.
 pub(super) type Drawings =
-    HashMap<SubscriptionFilter, HashMap<ClientId, Arc<Drawing>, RandomState>, RandomState>;
+    HashMap<SubscriptionFilter, HashMap<ClientId, Arc<ShareConsumer>, RandomState>, RandomState>;
 
 /// One member of one shared subscription.
-pub struct Drawing {
-    me: Weak<Drawing>,
+pub struct ShareConsumer {
+    me: Weak<ShareConsumer>,
     router: Arc<Router>,
     session: Weak<Session>,
     part: ShareMembership,
@@ -42,18 +42,18 @@ pub struct Drawing {
 /// A copy in flight to a member. Dropping it reports its outcome to the session group.
 #[derive(Debug)]
 struct Drawn {
-    drawing: Arc<Drawing>,
+    drawing: Arc<ShareConsumer>,
     number: u64,
     fate: AtomicI32,
 }
 
-impl std::fmt::Debug for Drawing {
+impl std::fmt::Debug for ShareConsumer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Drawing").field(&self.part).finish()
     }
 }
 
-impl Drawing {
+impl ShareConsumer {
     /// Reads the messages assigned to the member, and writes as many as the client accepts.
     fn draw(&self) {
         let (Some(session), Some(me)) = (self.session.upgrade(), self.me.upgrade()) else {
@@ -133,7 +133,7 @@ impl Drawing {
     }
 }
 
-impl Follower for Drawing {
+impl Follower for ShareConsumer {
     fn news(&self) {
         self.draw();
     }
@@ -222,12 +222,12 @@ impl Router {
         }
     }
 
-    /// Returns the member's `Drawing`, and creates it if needed.
+    /// Returns the member's `ShareConsumer`, and creates it if needed.
     fn drawing(
         self: &Arc<Self>,
         session: &Arc<Session>,
         filter: &SubscriptionFilter,
-    ) -> Option<Arc<Drawing>> {
+    ) -> Option<Arc<ShareConsumer>> {
         let mut drawings = self.drawings.lock();
         let known = drawings
             .get(filter)
@@ -238,7 +238,7 @@ impl Router {
         let part = self
             .cluster()
             .share_part(filter, session.client.as_bytes(), session.epoch())?;
-        let drawing = Arc::new_cyclic(|me| Drawing {
+        let drawing = Arc::new_cyclic(|me| ShareConsumer {
             me: Weak::clone(me),
             router: Arc::clone(self),
             session: Arc::downgrade(session),
@@ -298,7 +298,7 @@ impl Router {
     }
 }
 
-impl Drawing {
+impl ShareConsumer {
     fn is_of(&self, session: &Arc<Session>) -> bool {
         std::ptr::eq(self.session.as_ptr(), Arc::as_ptr(session))
     }
