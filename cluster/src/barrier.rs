@@ -117,6 +117,7 @@ impl<T> Barrier<T> {
     }
 
     /// The nodes that block the first waiter, with their applied indexes. For diagnostics.
+    #[cfg(test)]
     pub fn laggards(&self) -> Vec<(NodeRef, u64)> {
         let Some(((index, _), _)) = self.waiters.first_key_value() else {
             return Vec::new();
@@ -129,6 +130,7 @@ impl<T> Barrier<T> {
     }
 
     /// Number of waiters.
+    #[cfg(test)]
     pub fn waiting(&self) -> usize {
         self.waiters.len()
     }

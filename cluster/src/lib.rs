@@ -1,40 +1,41 @@
 //! Consensus groups, storage, replicated state, membership and links between nodes.
-//! This crate does not depend on the broker. The broker uses it through [`handle`].
+//! This crate does not depend on the broker. The broker acts through [`handle`]; the other public modules hold types and
+//! small tools that the broker names.
 
 mod assemblies;
-pub mod barrier;
+mod barrier;
 mod beat;
 pub mod config;
 pub mod descriptors;
 mod dirs;
-pub mod disk_space;
-pub mod duties;
-pub mod entries;
+mod disk_space;
+mod duties;
+mod entries;
 pub mod eviction;
 pub mod fences;
 pub mod group;
 pub mod handle;
 pub mod id;
 pub mod journal;
-pub mod leader;
+mod leader;
 pub mod lease;
-pub mod ledger;
+mod ledger;
 pub mod level;
 pub mod link;
 pub mod log_limit;
-pub mod membership;
+mod membership;
 pub mod meta;
-pub mod net;
+mod net;
 mod port;
-pub mod proposer;
+mod proposer;
 pub mod raft;
-pub mod runtime;
+mod runtime;
 #[cfg(test)]
 mod sim;
-pub mod snapshot;
-pub mod state_time;
+mod snapshot;
+mod state_time;
 pub mod store;
-pub mod will_keys;
+mod will_keys;
 
 /// The messages between nodes that the broker fills in or reads.
 pub mod wire {

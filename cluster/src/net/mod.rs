@@ -34,10 +34,12 @@ use futures::future::BoxFuture;
 pub use crate::id::NodeId;
 pub use calls::Answer;
 pub use diagnosis::Stranger;
-pub use identity::{Claims, Identity, PROTOCOL, PeerIdentity, check};
+#[cfg(test)]
+pub use identity::PROTOCOL;
+pub use identity::{Claims, Identity, PeerIdentity, check};
 pub use link::{InboundLink, OutboundLink};
-pub use names::{NameError, Names, Records};
-pub use network::{Bound, Network};
+pub use names::{NameError, Names};
+pub use network::Network;
 use outbox::OutboxLimits;
 
 /// Limits and timeouts of the transport.

@@ -6,6 +6,8 @@ mod queue;
 mod service;
 
 pub use self::budget::Budget;
-pub use self::core::{Core, Outcome, Refusal, Waiting};
+pub use self::core::Refusal;
+#[cfg(test)]
+pub use self::core::{Core, Outcome, Waiting};
 pub use self::queue::Pending;
 pub use self::service::{Proposer, Reply, Route};
