@@ -134,16 +134,19 @@ fn a_seed_is_replayed_exactly() {
     }
 }
 
-/// The seed and the promise by which a safety that is left out is found.
-fn found(broken: Broken) -> Option<(u64, String)> {
-    (0..SEEDS_BROKEN).find_map(|seed| Some((seed, judge(seed, Some(broken)).err()?)))
+/// The seed that finds an omitted safety, and the violated promise. The search starts at `first`, to skip seeds that are known to find
+/// nothing, and wraps around.
+fn found(broken: Broken, first: u64) -> Option<(u64, String)> {
+    (first..SEEDS_BROKEN)
+        .chain(0..first)
+        .find_map(|seed| Some((seed, judge(seed, Some(broken)).err()?)))
 }
 
 macro_rules! finds {
-    ($($name:ident: $broken:ident by $($promise:literal)|+;)*) => {$(
+    ($($name:ident: $broken:ident by $($promise:literal)|+ $(, from $first:literal)?;)*) => {$(
         #[test]
         fn $name() {
-            let found = found(Broken::$broken);
+            let found = found(Broken::$broken, 0 $(+ $first)?);
             let (seed, violation) = found.expect("no seed finds it");
             eprintln!("seed {seed}: {violation}");
             assert!([$($promise),+].iter().any(|promise| violation.starts_with(promise)), "{violation}");
@@ -153,16 +156,16 @@ macro_rules! finds {
 
 finds! {
     finds_a_suback_without_a_barrier: Barrier by "P3";
-    finds_nodes_that_serve_without_a_lease: Lease by "P7" | "P3";
+    finds_nodes_that_serve_without_a_lease: Lease by "P7" | "P3", from 104;
     finds_ends_of_connections_under_the_epoch_of_another: Epochs by "P4" | "P5";
     finds_retained_messages_that_are_matched_early: RetainedEarly by "P6" | "P3";
     finds_wills_that_are_published_twice: WillKeys by "P5";
     finds_publishes_that_overtake_wills: WillsFirst by "P5";
     finds_links_that_deliver_again: LinkRepeats by "P9";
-    finds_leases_that_no_quorum_confirmed: ReadIndex by "P7" | "P3";
+    finds_leases_that_no_quorum_confirmed: ReadIndex by "P7" | "P3", from 62;
     finds_leaders_that_go_by_their_own_clock: Survey by "state time";
     finds_opens_that_come_too_late: Displaces by "P4";
-    finds_leaders_that_go_by_their_own_t: OwnT by "P7" | "P3";
+    finds_leaders_that_go_by_their_own_t: OwnT by "P7" | "P3", from 35;
     finds_former_homes_that_nobody_tells: PendingKicks by "P4" | "liveness";
     finds_former_connections_that_go_on: Kicks by "P4" | "liveness";
     finds_groups_that_stay_joint: Joint by "voters";
