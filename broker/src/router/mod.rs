@@ -23,8 +23,6 @@ mod wills;
 
 use announce::Announcements;
 pub use durable_replay::Noted;
-use flotte_mqtt::session::Message;
-use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 pub use matched::{MatchCache, Matched, MatchedShare};
 pub use members::Members;
 pub use node_choice::Round;
@@ -49,6 +47,8 @@ use flotte_cluster::handle::{Cluster, Refused};
 use flotte_cluster::meta::BranchEpochs;
 use flotte_cluster::wire::{QueueLimits, WillKeys};
 use flotte_mqtt::packet::SubscribeOptions;
+use flotte_mqtt::session::Message;
+use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 use foldhash::quality::RandomState;
 use hashbrown::HashMap;
 use parking_lot::{Mutex, RwLock};

@@ -27,7 +27,7 @@ enum Answer {
     /// A member of a cluster that this node is in, or can join.
     Member,
     /// An incompatible node, with the reason.
-    InvalidCommand(String),
+    Incompatible(String),
     /// No node answers at the address.
     No(Stranger),
 }
@@ -41,7 +41,7 @@ impl Answer {
             return Answer::Itself;
         }
         match check(ours, theirs) {
-            Err(why) => Answer::InvalidCommand(why),
+            Err(why) => Answer::Incompatible(why),
             Ok(()) if theirs.cluster_id == 0 => Answer::Waits(response.bootstrap_expect),
             Ok(()) => Answer::Member,
         }
@@ -55,7 +55,7 @@ impl std::fmt::Display for Answer {
             Answer::Waits(0) => f.write_str("a node that waits for a cluster to join"),
             Answer::Waits(expect) => write!(f, "a node that waits, and expects {expect}"),
             Answer::Member => f.write_str("a member of a cluster"),
-            Answer::InvalidCommand(why) => f.write_str(why),
+            Answer::Incompatible(why) => f.write_str(why),
             Answer::No(stranger) => stranger.fmt(f),
         }
     }
