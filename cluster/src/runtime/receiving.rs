@@ -246,7 +246,7 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::handle::FiredWill;
+    use crate::group::FiredWill;
     use crate::id::NodeId;
     use crate::link::Kept;
     use crate::port::{Kick, Load, Shed, Wanted, WillPlaced};
