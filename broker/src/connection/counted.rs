@@ -21,9 +21,8 @@ impl ConnectionGuard {
         let all = shared.connections.fetch_add(1, Ordering::Relaxed) + 1;
         shared.connections_most.fetch_max(all, Ordering::Relaxed);
         Count::SOCKETS.add(1);
-        let now = listener.connections.fetch_add(1, Ordering::Relaxed) + 1;
-        gauge!("flotte_connections", "listener" => listener.config.name.to_string())
-            .set(now as f64);
+        listener.connections.fetch_add(1, Ordering::Relaxed);
+        gauge!("flotte_connections", "listener" => listener.config.name.to_string()).increment(1);
         ConnectionGuard {
             shared: Arc::clone(shared),
             listener: Arc::clone(listener),
@@ -39,8 +38,8 @@ impl ConnectionGuard {
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.shared.connections.fetch_sub(1, Ordering::Relaxed);
-        let now = self.listener.connections.fetch_sub(1, Ordering::Relaxed) - 1;
+        self.listener.connections.fetch_sub(1, Ordering::Relaxed);
         gauge!("flotte_connections", "listener" => self.listener.config.name.to_string())
-            .set(now as f64);
+            .decrement(1);
     }
 }
