@@ -178,9 +178,11 @@ fn one_of_two_nodes_that_are_cut_off_from_each_other_goes_and_returns() {
         publisher.publish(&topic, 1).await;
         let place = usize::from(stays == other);
         crate::common::take(&mut subscribers[place], 1).await;
-        let waits = netns.inside(gone, || admin::get(netns::ADMIN_INSIDE, "/readyz"));
-        let (code, why) = waits.expect("it answers");
-        assert!(code == 503 && why.contains("did not reach"), "{code} {why}");
+        until_blocking(Duration::from_secs(30), "it says why it waits", || {
+            let (code, why) = netns.inside(gone, || admin::get(netns::ADMIN_INSIDE, "/readyz"))?;
+            assert_eq!(code, 503, "{why}");
+            why.contains("did not reach").then_some(())
+        });
         netns.heal(one);
         assert!(wait_is_up(netns, leader, gone));
     });

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use flotte_tests::cluster::steady;
 use flotte_tests::{
     Broker, Client, Cluster, Launch, Received, Version, admin, block_on, connect, fresh, puback,
-    pubcomp, publish, pubrec, pubrel,
+    pubcomp, publish, pubrec, pubrel, until,
 };
 
 use crate::common::{durable, on_shared, reconnect};
@@ -152,6 +152,12 @@ fn qos_2_goes_on_where_it_was() {
         assert!(second.dup() && second.packet_id() == seen[1].packet_id());
         client.acknowledge(&second).await;
         client.leave().await;
+        // A CONNECT that overtakes the commit of the PUBCOMP gets the PUBREL again.
+        until(Duration::from_secs(20), "an empty queue", async || {
+            let session = admin::json(cluster.nodes[2].admin(), &format!("/api/v1/sessions/{id}"))?;
+            (session["queue"]["messages"] == 0).then_some(())
+        })
+        .await;
         let mut client = come(cluster.mqtt(2), Version::V311, &id).await;
         client.fence().await;
         client.leave().await;

@@ -66,7 +66,7 @@ fn a_node_with_the_name_of_a_live_one_waits_outside_and_says_why() {
         let (_, said) = admin::get(second.admin(), "/readyz")?;
         (said.contains(words) && said.contains("node.name")).then_some(())
     });
-    assert!(second.logged(words), "{}", second.log());
+    until_blocking(START_LIMIT, words, || second.logged(words).then_some(()));
     // Well past the time after which the leader would have declared it Down.
     let until = std::time::Instant::now() + Duration::from_secs(3);
     while std::time::Instant::now() < until {

@@ -126,9 +126,14 @@ fn an_operator_is_told_why_a_client_gets_a_topic() {
         let mut publisher = cluster.client(1, Version::V5).await;
         let message = publish(&wanted).qos_bits(1, 1).payload("waits");
         publisher.publish(message).await;
-        for (answer, _) in ask(&wanted) {
-            assert!(answer.contains("\n- messages kept for it: 1, "), "{answer}");
-        }
+        let kept = "\n- messages kept for it: 1, ";
+        until(Duration::from_secs(20), kept, async || {
+            ask(&wanted)
+                .iter()
+                .all(|(answer, _)| answer.contains(kept))
+                .then_some(())
+        })
+        .await;
         for (answer, code) in ask(&other) {
             let reason = "none of its 1 subscriptions matches";
             assert!(

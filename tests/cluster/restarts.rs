@@ -322,6 +322,7 @@ fn no_start_follows_the_down_of_a_node_that_stops() {
     let mut cluster = Cluster::start();
     let (victim, other, _) = pick(&cluster, Role::Follower);
     let name = cluster.nodes[victim].name().to_owned();
+    cluster.wait_state(other, victim, "up");
     for stop in 0..4 {
         let before = start_of(&cluster, other, &name);
         let code = cluster.nodes[victim].sigterm();
@@ -335,6 +336,7 @@ fn no_start_follows_the_down_of_a_node_that_stops() {
         assert_eq!(start_of(&cluster, other, &name), before, "stop {stop}");
         cluster.nodes[victim].restart();
         wait_node_ready(&cluster.nodes[victim]);
+        cluster.wait_state(other, victim, "up");
         let back = start_of(&cluster, other, &name);
         assert_eq!(back, before + 1, "stop {stop}: one start for each process");
     }

@@ -195,7 +195,7 @@ fn hash_client_gives_a_publisher_one_member() {
         let topic = fresh("share");
         let mut members = members(&cluster, &[0, 1, 1, 2], &format!("$share/g/{topic}")).await;
         let mut used = BTreeSet::new();
-        for _ in 0..24 {
+        for _ in 0..64 {
             let id = fresh("p");
             for node in 0..NODES {
                 let address = cluster.mqtt(node);
@@ -224,7 +224,7 @@ fn hash_topic_gives_a_topic_one_member() {
             publishers.push(cluster.client(node, Version::V311).await);
         }
         let mut used = BTreeSet::new();
-        for topic in 0..24 {
+        for topic in 0..64 {
             let topic = format!("{root}/{topic}");
             for (publisher, number) in publishers.iter_mut().zip(0u64..) {
                 publish_numbers(publisher, &topic, number..number + 1).await;

@@ -176,7 +176,8 @@ fn a_goodbye_counts_though_the_client_is_back_at_another_node_at_once() {
             let newer = Client::dial(cluster.mqtt((round + 1) % 3), Version::V5).await;
             older.send_raw(&[0xe0, 0x00]).await;
             newer.accepted(connect(&id)).await.fence().await;
-            older.expect_closed().await;
+            // The takeover may reach the node before it has read the DISCONNECT.
+            older.expect_refused(&[0x8e]).await;
         }
         watcher.expect_silence(NO_WILL_COMES).await;
     });

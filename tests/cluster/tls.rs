@@ -205,7 +205,10 @@ fn who_has_no_good_certificate_stays_outside_where_one_is_required() {
         })
         .await;
         let failed = "flotte_tls_handshakes_failed_total";
-        assert_eq!(admin::metric(node.admin(), failed), Some(5.0));
+        let counted = until(STOP_LIMIT, "five failed handshakes", async || {
+            admin::metric(node.admin(), failed).filter(|count| *count >= 5.0)
+        });
+        assert_eq!(counted.await, 5.0);
         assert!(is_let_in(&node, &authority, Some(&good)).await);
     });
 }

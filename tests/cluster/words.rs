@@ -59,8 +59,10 @@ fn readiness(node: &Broker) -> (u16, Value) {
 #[test]
 fn what_is_the_matter_is_said_in_words() {
     let mut cluster = Cluster::start();
-    let whole = ctl(&cluster.nodes[0], "status");
-    assert!(!whole.contains("problem"), "nothing is the matter: {whole}");
+    let whole = until_blocking(START_LIMIT, "a status without problems", || {
+        let said = ctl(&cluster.nodes[0], "status");
+        (!said.contains("problem")).then_some(said)
+    });
     let meta = whole.lines().find(|line| line.starts_with("meta "));
     let voters = meta.unwrap_or_default();
     assert!(

@@ -61,6 +61,9 @@ fn a_large_retained_message_is_kept_by_all_while_others_go_on_and_memory_is_boun
     eprintln!("{} bytes retained in {:?}", bytes(), begin.elapsed());
     pair.stop_undisturbed(at_rest, "beside a large retained message");
     for (node, before) in cluster.nodes.iter().zip(&before) {
+        until_blocking(LIMIT, "the whole message at this node", || {
+            (gauge(node, "flotte_retained_bytes")? >= bytes() as f64).then_some(())
+        });
         let grown = memory(node, "VmHWM:").saturating_sub(*before);
         let stays = memory(node, "VmRSS:").saturating_sub(*before);
         let times = |grown: usize| grown as f64 / bytes() as f64;
