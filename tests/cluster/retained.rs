@@ -71,8 +71,8 @@ fn a_retained_message_expires_at_every_node() {
     on_shared(|cluster| async move {
         let topic = fresh("brief");
         let mut publisher = cluster.client(0, Version::V5).await;
-        let began = Instant::now();
         publisher.publish(lasting(&topic, 3).qos1(1)).await;
+        let began = Instant::now();
         let mut reader = cluster.client(2, Version::V5).await;
         reader.subscribe(&topic, 1).await;
         let message = reader.take("kept").await;

@@ -176,8 +176,7 @@ fn a_goodbye_counts_though_the_client_is_back_at_another_node_at_once() {
             let newer = Client::dial(cluster.mqtt((round + 1) % 3), Version::V5).await;
             older.send_raw(&[0xe0, 0x00]).await;
             newer.accepted(connect(&id)).await.fence().await;
-            // The takeover may reach the node before it has read the DISCONNECT.
-            older.expect_refused(&[0x8e]).await;
+            older.expect_closed().await;
         }
         watcher.expect_silence(NO_WILL_COMES).await;
     });
@@ -206,6 +205,9 @@ fn a_disconnect_that_is_still_unread_at_a_takeover_discards_the_will() {
                 .await;
             for payload in expected {
                 watcher.take(payload).await;
+            }
+            if reason == 0x00 {
+                older.expect_closed().await;
             }
         }
     });

@@ -24,7 +24,7 @@ use crate::transport::Broken;
 
 impl Connection {
     /// Closes the connection and releases everything that depends on it.
-    pub(super) fn close(&mut self, end: End) {
+    pub(super) fn close(&mut self, mut end: End) {
         debug!(client = %self.session.client, ?end, "closed");
         counter!("flotte_disconnects_total", "reason" => end.label()).increment(1);
         if let Some(cause) = end.notice() {
@@ -53,6 +53,10 @@ impl Connection {
             requests.close(&shared.router);
         }
         shared.router.feed(&self.session);
+        if end == End::TakenOver && self.has_unread_goodbye() {
+            // The client left first. The expiry of its session now belongs to the new connection.
+            end = End::Disconnected { expiry_s: None };
+        }
         // Propose the close before the client sees it. The client may reconnect at once, and its Open must come second.
         let commit = self.commit_end(&end, placed, is_settled);
         self.last_words(&end, commit);
@@ -68,12 +72,12 @@ impl Connection {
     }
 
     fn commit_end(
-        &mut self,
+        &self,
         end: &End,
         placed: Option<JoinHandle<()>>,
         is_settled: bool,
     ) -> Option<JoinHandle<()>> {
-        let shared = Arc::clone(&self.worker.shared);
+        let shared = &self.worker.shared;
         // Until all nodes support deferred wills, a moved client's will is dropped and other wills are published at once.
         let is_put_off = shared.cluster().feature_level() >= FeatureLevel::RETURNED_WILLS;
         let will_after_s =
@@ -85,7 +89,7 @@ impl Connection {
             End::DisconnectedWithWill { expiry_s } => (false, expiry_s),
             End::Lost | End::Refused(_) | End::Unreadable(_) | End::SentAway(_) => (false, None),
             // The cluster has already ended the connection, but the will waits for this report.
-            End::TakenOver => (self.has_unread_goodbye(), None),
+            End::TakenOver => (false, None),
             // The cluster already knows.
             End::Reset => return None,
         };

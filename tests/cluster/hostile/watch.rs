@@ -58,11 +58,9 @@ impl Waits {
         }
     }
 
-    /// Demands that 99 of 100 messages arrive within `most`. On a busy machine the CPU time of the node stands in for the elapsed time.
-    /// That is only an upper bound: it also counts what the node does on other cores.
+    /// So long at most does the node work during 99 of 100 messages: on a machine without other work they take no longer.
     pub fn check_p99(&self, most: Duration) {
-        let p99 = self.p99.min(self.worked_p99);
-        assert!(p99 <= most, "others waited: {self}");
+        assert!(self.worked_p99 <= most, "others waited: {self}");
     }
 }
 
