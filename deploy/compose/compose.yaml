@@ -3,7 +3,7 @@
 #   docker compose -f deploy/compose/compose.yaml up --build --wait
 #   flotte sub -p 1883 -t 'try/#' &  flotte pub -p 21883 -t try/it -m hello     (or mosquitto_sub, mosquitto_pub)
 #   docker compose -f deploy/compose/compose.yaml exec node1 /flotte ctl status
-#   docker compose -f deploy/compose/compose.yaml kill node2                    (the others serve on)
+#   docker compose -f deploy/compose/compose.yaml kill node2                    (the others keep serving)
 #
 # All ports are published on 127.0.0.1 only: anonymous clients are allowed, see flotte.toml.
 # Three nodes on one machine survive the loss of a node, not that of the machine.
@@ -21,7 +21,7 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
   # Longer than cluster.drain_timeout_s.
   stop_grace_period: 30s
-  # There is no shell in the image: the binary asks its own node, by the socket in /data, whatever users and listeners there are.
+  # The image has no shell. `ctl` queries the node through the socket in /data, so the check works with any users and listeners.
   # A node without a quorum is not ready.
   healthcheck:
     test: ["CMD", "/flotte", "ctl", "ready"]

@@ -67,14 +67,14 @@ tests:
           - exp_labels: {severity: warning, job: flotte, instance: b}
             exp_annotations:
               summary: "Flotte node b cannot be scraped"
-              description: "No metrics from b of flotte for a minute. The cluster bears the loss of a minority of its nodes: bring it back before a second one goes."
+              description: "No metrics from b of flotte for a minute. The cluster tolerates the loss of a minority of its nodes. Restore this node before a second one fails."
       - eval_time: 2m
         alertname: FlotteNodeDown
         exp_alerts:
           - exp_labels: {severity: warning, job: flotte}
             exp_annotations:
               summary: "1 node(s) of the Flotte cluster flotte are down"
-              description: "Their clients have gone to the other nodes, durable sessions at home there are offline. `flotte ctl nodes` names them."
+              description: "Their clients have to reconnect to other nodes; until then, their durable sessions are offline. `flotte ctl nodes` shows which nodes are down."
 
   - name: a dead node is named under any job name, for as long as it is dead, and nobody else's targets are
     interval: 10s
@@ -99,7 +99,7 @@ tests:
           - exp_labels: {severity: warning, job: kubernetes-pods, instance: a}
             exp_annotations:
               summary: "Flotte node a cannot be scraped"
-              description: "No metrics from a of kubernetes-pods for a minute. The cluster bears the loss of a minority of its nodes: bring it back before a second one goes."
+              description: "No metrics from a of kubernetes-pods for a minute. The cluster tolerates the loss of a minority of its nodes. Restore this node before a second one fails."
       - {eval_time: 4h, alertname: FlotteNodeUnreachable, exp_alerts: *dead}
 
   - name: a node that never answered is named where all others of its job are nodes
@@ -118,7 +118,7 @@ tests:
           - exp_labels: {severity: warning, job: mqtt, instance: b}
             exp_annotations:
               summary: "Flotte node b cannot be scraped"
-              description: "No metrics from b of mqtt for a minute. The cluster bears the loss of a minority of its nodes: bring it back before a second one goes."
+              description: "No metrics from b of mqtt for a minute. The cluster tolerates the loss of a minority of its nodes. Restore this node before a second one fails."
 
   - name: no lease anywhere is no quorum, and not a lost lease of each
     interval: 10s
@@ -134,7 +134,7 @@ tests:
           - exp_labels: {severity: critical, job: flotte}
             exp_annotations:
               summary: "The Flotte cluster flotte has no quorum"
-              description: "No node holds a serve lease, so none takes anything from clients. A majority of the voters has to run and to reach each other; /readyz of each node says what it misses."
+              description: "No node holds a serve lease, so none serves clients. A majority of the voters must be running and reach each other; /readyz of each node gives the reason."
       - eval_time: 2m
         alertname: FlotteLeaseLost
         exp_alerts: []
@@ -156,7 +156,7 @@ tests:
           - exp_labels: {severity: warning, job: flotte, instance: a}
             exp_annotations:
               summary: "Flotte node a has lost its serve lease"
-              description: "It takes nothing from its clients and sends them away after cluster.minority_grace_ms. Look at its links to the other nodes, at its disk and at stalls of its machine; /readyz says what it misses."
+              description: "The node does not serve its clients and disconnects them after cluster.minority_grace_ms. Check its links to the other nodes, its disk, and whether its machine stalls; /readyz gives the reason."
 
   - name: a slow disk is named
     interval: 10s
@@ -174,7 +174,7 @@ tests:
           - exp_labels: {severity: warning, job: flotte, instance: a}
             exp_annotations:
               summary: "The disk of Flotte node a is slow to sync"
-              description: "1 in 100 syncs of the journal takes longer than 496ms. Clients that connect, subscribe or set retained messages wait for it; past cluster.node_down_after_ms the node may be taken for down."
+              description: "1 in 100 syncs of the journal takes longer than 496ms. Clients that connect, subscribe or set retained messages wait for it; past cluster.node_down_after_ms the node may be declared down."
 
   - name: dropped copies are summed over nodes and told by reason
     interval: 10s
@@ -190,7 +190,7 @@ tests:
           - exp_labels: {severity: warning, job: flotte, reason: queue_full}
             exp_annotations:
               summary: "The Flotte cluster flotte drops messages: queue_full"
-              description: "2 copies a second for five minutes. A subscriber is slower than what is published to it, or a limit ([session], [limits]) is too low for this load."
+              description: "2 copies a second for five minutes. A subscriber is slower than its publishers, or a limit ([session], [limits]) is too low for this load."
 
   - name: a disk is named while it fills up, and once it is full
     interval: 10s
@@ -208,7 +208,7 @@ tests:
           - exp_labels: {severity: warning, job: flotte, instance: a}
             exp_annotations:
               summary: "The disk of Flotte node a is filling up"
-              description: "512MiB are free on the volume of its data directory. Below 64 MiB and the size of its largest snapshot it refuses retained messages and new clients."
+              description: "512MiB are free on the volume of its data directory. Below 64 MiB plus the size of its largest snapshot, the node refuses retained messages and new clients."
       - eval_time: 9m
         alertname: FlotteDiskFull
         exp_alerts: []
@@ -221,7 +221,7 @@ tests:
           - exp_labels: {severity: critical, job: flotte, instance: a}
             exp_annotations:
               summary: "The disk of Flotte node a is full"
-              description: "It refuses retained messages and new clients, and goes on by itself once there is room. Make the volume larger, or remove what others have written to it."
+              description: "The node refuses retained messages and new clients. It recovers automatically when space is free. Enlarge the volume, or remove the files of other programs."
 
   - name: a process without open files for more clients is named
     interval: 10s
@@ -237,7 +237,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: flotte, instance: a}
             exp_annotations:
-              summary: "Flotte node a has few or no open files for more clients"
+              summary: "Flotte node a is running out of file descriptors"
               description: "It refuses new clients, or soon will. Raise the limit of open files of its process (LimitNOFILE, ulimit -n), or spread its clients over more nodes."
 
   - name: a journal that does not get shorter is named
@@ -254,7 +254,7 @@ tests:
           - exp_labels: {severity: warning, job: flotte, instance: a}
             exp_annotations:
               summary: "The journal of Flotte node a does not get shorter"
-              description: "It has 1GiB. A group without a quorum, or a disk without room for a snapshot, keeps it long; `flotte ctl status` names either."
+              description: "It has 1GiB. A group without a quorum, or a disk without space for a snapshot, prevents truncation; `flotte ctl status` reports both."
 
   - name: a certificate is named in time and a revocation list once it has expired
     interval: 10s
@@ -274,7 +274,7 @@ tests:
           - exp_labels: {severity: warning, job: flotte, instance: a, listener: mqtts}
             exp_annotations:
               summary: "The certificate of listener mqtts of Flotte node a expires"
-              description: "Once it has expired, clients do not connect any more. Put a new certificate in the place of the file tls.cert of the listener, with its key, and reload (SIGHUP or flotte ctl reload)."
+              description: "Once it has expired, clients do not connect any more. Replace the listener's tls.cert file and its key, then reload (SIGHUP or flotte ctl reload)."
       - eval_time: 9m
         alertname: FlotteRevocationListExpired
         exp_alerts: []
@@ -284,7 +284,7 @@ tests:
           - exp_labels: {severity: warning, job: flotte, instance: a, listener: mqtts}
             exp_annotations:
               summary: "A revocation list of listener mqtts of Flotte node a has expired"
-              description: "Certificates that were taken back since then are accepted, or with tls.crl_expired = refuse all clients of that authority are refused. Put a new list in the place of the file tls.crl of the listener, and reload (SIGHUP or flotte ctl reload)."
+              description: "Certificates revoked since then are accepted. With tls.crl_expired = refuse, all clients of that authority are refused. Replace the listener's tls.crl file, then reload (SIGHUP or flotte ctl reload)."
 
   - name: queues that stay nearly full are named, whoever leads their group
     interval: 1m
@@ -303,4 +303,4 @@ tests:
           - exp_labels: {severity: warning, job: flotte}
             exp_annotations:
               summary: "Queues of the Flotte cluster flotte are nearly full"
-              description: "Queues above 80 % of their limits ([session]): 2. A full queue drops or refuses messages. `flotte ctl sessions` and `flotte ctl clients` show whose they are."
+              description: "Queues above 80 % of their limits ([session]): 2. A full queue drops or refuses messages. `flotte ctl sessions` and `flotte ctl clients` show their owners."

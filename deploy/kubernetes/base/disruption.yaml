@@ -1,4 +1,4 @@
-# One node at a time: three tolerate the loss of one, so an eviction has to wait until the last one is ready again.
+# Three nodes tolerate the loss of one, so an eviction must wait until the previously evicted node is ready again.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,4 +1,4 @@
-# Names no namespace: it is that of the command, or of the overlay that takes this folder as its base.
+# The namespace comes from the kubectl command or from an overlay.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

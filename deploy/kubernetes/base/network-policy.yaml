@@ -1,5 +1,5 @@
-# The cluster port is open to the nodes themselves and to nobody else: while `cluster.insecure = true` whoever reaches it
-# is a member of the cluster. Egress is left as it is.
+# Only the nodes may reach the cluster port: with `cluster.insecure = true`, anyone who can reach it can act as a member.
+# Egress is not restricted.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -14,12 +14,12 @@ spec:
   policyTypes:
     - Ingress
   ingress:
-    # Clients, from anywhere: they have to show a password.
+    # Clients may connect from anywhere. They need a password.
     - ports:
         - port: mqtt
           protocol: TCP
-    # Health and metrics, from any pod: Prometheus mostly lives in another namespace. Probes come from the machine that
-    # runs the pod, which no policy holds back.
+    # Any pod may read health and metrics, because Prometheus usually runs in another namespace. Probes come from the pod's
+    # host, which no policy blocks.
     - from:
         - namespaceSelector: {}
       ports:

@@ -1,4 +1,4 @@
-# Where clients connect: any node will do, and only those that are ready get connections.
+# The Service for clients. Any node can serve any client. Only ready nodes get connections.
 apiVersion: v1
 kind: Service
 metadata:
@@ -26,7 +26,7 @@ metadata:
     app.kubernetes.io/part-of: flotte
 spec:
   clusterIP: None
-  # A node is not ready until it has found the others: without their names in DNS none would ever be.
+  # A node becomes ready only after it finds the others, so their names must resolve before they are ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: flotte

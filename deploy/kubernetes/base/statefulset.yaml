@@ -8,11 +8,11 @@ metadata:
 spec:
   serviceName: flotte-headless
   replicas: 3
-  # The first node is ready only when it has a quorum: started one by one, the second would never come.
+  # The first node needs a quorum to become ready. With an ordered start, the second node would never start.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
-  # The data of a node outlives the set: deleting it is a decision of its own.
+  # Volumes outlive the StatefulSet and must be deleted explicitly.
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
     whenScaled: Retain
@@ -29,11 +29,11 @@ spec:
         prometheus.io/port: "8080"
         prometheus.io/path: /metrics
     spec:
-      # SIGTERM drains the node, which takes at most cluster.drain_timeout_s (10); then state is written and the process
-      # ends. Being killed before that has the wills of its clients published, and the others count it as Down.
+      # On SIGTERM the node drains for at most cluster.drain_timeout_s (10), saves its state and exits.
+      # If it is killed earlier, its clients' wills are published and the other nodes declare it Down.
       terminationGracePeriodSeconds: 45
       automountServiceAccountToken: false
-      # Without it the Service flotte puts FLOTTE_PORT and the like into the environment, next to the broker's own keys.
+      # Service links would add variables such as FLOTTE_PORT, which share the prefix of the broker's settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -43,7 +43,7 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
-      # Two nodes on one machine would make that machine's failure the loss of the quorum.
+      # If two nodes shared a machine, its failure would cost the quorum.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -51,7 +51,7 @@ spec:
               labelSelector:
                 matchLabels:
                   app.kubernetes.io/name: flotte
-      # Zones, where there are some; a cluster in a single zone still runs.
+      # Spread over zones if possible. A cluster in a single zone still runs.
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -88,7 +88,7 @@ spec:
             - name: cluster
               containerPort: 7883
               protocol: TCP
-          # Five minutes for reading a long journal back, in which no liveness probe runs.
+          # Allows five minutes to replay a long journal. No liveness probe runs during that time.
           startupProbe:
             httpGet:
               path: /healthz
@@ -96,7 +96,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 150
-          # Slow to act on purpose: a restart is a node lost, and a node that is cut off or without a quorum is alive.
+          # Deliberately slow, because a restart takes a node away. A node that is cut off or has no quorum counts as alive.
           livenessProbe:
             httpGet:
               path: /healthz
@@ -111,7 +111,7 @@ spec:
             periodSeconds: 3
             timeoutSeconds: 2
             failureThreshold: 2
-          # No limit of processor time: throttling stalls the heartbeats of the consensus groups, and the node is Down.
+          # No CPU limit: throttling delays the heartbeats of the consensus groups, and the node would be declared Down.
           resources:
             requests:
               cpu: 500m
@@ -138,7 +138,7 @@ spec:
         - name: config
           configMap:
             name: flotte-config
-        # Made by hand, see README.md. The pods wait until it is there.
+        # Create this Secret yourself, see README.md. The pods wait until it exists.
         - name: passwords
           secret:
             secretName: flotte-passwords

@@ -1,4 +1,4 @@
-# For a try on one machine (kind, minikube, k3d): lets the three nodes share it. No protection against its failure.
+# For trials (kind, minikube, k3d): lets the three nodes share one machine. The cluster does not survive its failure.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
