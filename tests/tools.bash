@@ -1,20 +1,20 @@
-# What the stages of tests/run need from outside of this tree: commands of the machine's packages, packages of Python, and the
-# node itself. Each stage asks for what it calls, so that it runs alone and on a fresh machine, too. Where something cannot be
-# installed, it stays missing: the tests that call it are counted skips. Sourced, never run.
+# Provides the dependencies of the stages of tests/run: system commands, Python packages, and the node binary.
+# Each stage requests its own dependencies, so it can run alone on a fresh machine. If a tool cannot be installed,
+# the tests that need it count as skips. Sourced, never run.
 # shellcheck shell=bash
 
 root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
 target="$(cd "$root" && realpath -m "${CARGO_TARGET_DIR:-target}")"
 
-# build_node: sets FLOTTE_BIN to the node under test: the one that the caller names, or the debug build of this tree.
+# build_node: unless FLOTTE_BIN is already set, builds the debug binary and sets FLOTTE_BIN to it.
 build_node() {
     [[ -z "${FLOTTE_BIN:-}" ]] || return 0
     cargo build --locked --package flotte --bin flotte
     export FLOTTE_BIN="$target/debug/flotte"
 }
 
-# apt_install PACKAGE...: installs packages of Debian and its relatives. The lists of packages are fetched only when the first
-# try fails: a fresh machine has none, or old ones.
+# apt_install PACKAGE...: installs Debian packages. If the first attempt fails, updates the package lists and retries:
+# on a fresh machine they are missing or stale.
 apt_install() {
     command -v apt-get >/dev/null && ((EUID == 0)) || return 1
     # Another stage, or the machine itself, may be installing something.
@@ -27,7 +27,7 @@ apt_lists() {
     timeout 120 apt-get --quiet --quiet update
 }
 
-# need COMMAND...: installs the packages of those that are missing, and fails where one of them still is.
+# need COMMAND...: installs the missing commands. Fails if one is still missing afterwards.
 need() {
     local command absent=() packages=()
     for command; do
@@ -52,7 +52,7 @@ has() {
 # The Debian package of a command, where their names differ.
 package_of() {
     case "$1" in
-        # It brings the headers of C, too.
+        # g++ also installs the C headers.
         cc | c++) echo g++ ;;
         certutil | pk12util) echo libnss3-tools ;;
         ip | tc) echo iproute2 ;;
@@ -72,7 +72,7 @@ python_packages() {
     local venv="$1" wanted="${*:2}"
     [[ "$(cat "$venv/wanted" 2>/dev/null)" != "$wanted" ]] || return 0
     rm -rf "$venv"
-    # Debian has the module that makes them in a package of its own.
+    # Debian ships venv support in a separate package.
     python3 -c 'import ensurepip, venv' 2>/dev/null || apt_install python3 python3-venv || return 1
     python3 -m venv "$venv" || return 1
     timeout 240 "$venv/bin/pip" install --quiet "${@:2}" || return 1

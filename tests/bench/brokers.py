@@ -17,7 +17,7 @@ STOP_S = 10
 
 
 class CannotMeasure(Exception):
-    """The set-up is wrong, or a broker did not start or broke off: there is no figure to judge."""
+    """There is no result: the setup is wrong, or a broker failed to start or exited."""
 
 
 class Broker:
@@ -74,7 +74,7 @@ class Broker:
         self.addr = ready.group(1)
 
     def start_member(self, name, joins, binds):
-        """One of three nodes: `binds` are its addresses for clients, operators and nodes, `joins` those of all nodes."""
+        """Starts a cluster member. `binds` are its MQTT, admin and cluster addresses; `joins` are all cluster addresses."""
         flags = [f"--{kind}-bind={address}" for kind, address in zip(("mqtt", "admin", "cluster"), binds)]
         flags += [f"--join={address}" for address in joins] + [f"--bootstrap-expect={len(joins)}", f"--node-name={name}"]
         self.spawn([self.program, "serve", "--data-dir", self.directory / "data", *flags])
@@ -84,7 +84,7 @@ class Broker:
         return self.ask("/readyz") is not None
 
     def ask(self, path):
-        """What the admin port answers with 200."""
+        """The body of a successful response from the admin port, or None."""
         with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{self.admin}{path}", timeout=2) as answer:
             return answer.read().decode()
         return None
@@ -94,7 +94,7 @@ class Broker:
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def written_bytes(self):
-        """What the process has given to the disk, as the kernel counts it."""
+        """Bytes that the process has written to disk, as counted by the kernel."""
         return int(re.search(r"^write_bytes: (\d+)", Path(f"/proc/{self.pid}/io").read_text(), re.MULTILINE).group(1))
 
     def metric(self, name, labels=""):
@@ -167,7 +167,7 @@ def three(program):
 
 
 def free_address():
-    """Below the ports that the kernel takes for outgoing connections: a node listens seconds after its address was chosen."""
+    """Picks a port below the ephemeral range, so that no outgoing connection takes it before the node listens."""
     while True:
         address = ("127.0.0.1", random.randrange(12_000, 32_000))
         with contextlib.suppress(OSError), socket.create_server(address):
@@ -194,7 +194,7 @@ def fresh(program):
 
 @contextlib.contextmanager
 def fresh_with(listener, program, load):
-    """A node with this listener only; one for TLS has certificates that `load` makes."""
+    """Starts a node with only this listener. For TLS, `load` generates the certificates."""
     with tempfile.TemporaryDirectory(prefix="flotte-bench-") as directory:
         if listener == "mqtts":
             subprocess.run([load, "certificates", directory], check=True)

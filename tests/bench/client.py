@@ -19,7 +19,7 @@ def packet(first, body):
 
 
 class Client:
-    """Connected once it is made. Each method raises OSError if the broker closes the connection."""
+    """The constructor connects. Each method raises OSError if the broker closes the connection."""
 
     def __init__(self, address, name, *, durable):
         host, _, port = address.rpartition(":")

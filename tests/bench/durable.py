@@ -134,7 +134,7 @@ def restart(bench):
         returns = [pool.submit(come_back, number) for number in range(1000)]
         failed = sum(one.exception() is not None for one in returns)
         seconds = time.monotonic() - began
-        # The routes for QoS 0 follow CONNACK. They must close nobody either.
+        # The routes for QoS 0 are added after CONNACK. That must not disconnect any client either.
         for member in members:
             member.wait_until(lambda: not member.metric("flotte_proposer_commands"))
         closed = max(failed, 1000 - sum(member.metric("flotte_connections") for member in members))

@@ -64,14 +64,14 @@ def check_kubernetes(file, uid):
 
 
 def check_kubernetes_cluster(file, by_kind, spec, pod, container, config):
-    """Names, ports, and how nodes find each other and end."""
+    """Checks names, ports, discovery and shutdown."""
     cluster = config["cluster"]
     headless = by_kind["Service", spec["serviceName"]]["spec"]
     names = [f"flotte-{ordinal}.{spec['serviceName']}:{PORTS['cluster']}" for ordinal in range(spec["replicas"])]
     expect(cluster["join"] == names, f"{file}: join is {cluster['join']}, the pods are {names}")
     expect(cluster["bootstrap_expect"] == spec["replicas"], f"{file}: bootstrap_expect is not replicas")
     expect(cluster["insecure"] is True, f"{file}: cluster.insecure has to be true until there is TLS between nodes")
-    expect(config["auth"]["allow_anonymous"] is False, f"{file}: anonymous clients are let in")
+    expect(config["auth"]["allow_anonymous"] is False, f"{file}: anonymous clients are allowed")
     expect(spec["podManagementPolicy"] == "Parallel", f"{file}: pods are started one by one")
     expect(headless["clusterIP"] == "None", f"{file}: the service of the set is not headless")
     expect(headless["publishNotReadyAddresses"] is True, f"{file}: nodes that are not ready have no name")
@@ -103,7 +103,7 @@ def check_kubernetes_cluster(file, by_kind, spec, pod, container, config):
         len(cluster_rules) == 1
         and len(cluster_rules[0]["ports"]) == 1
         and [list(source) for source in cluster_rules[0]["from"]] == [["podSelector"]],
-        f"{file}: the cluster port is open to others than the pods",
+        f"{file}: the cluster port is not restricted to the pods",
     )
     probes = {name: container[f"{name}Probe"]["httpGet"]["path"] for name in ("startup", "liveness", "readiness")}
     expect(
@@ -132,9 +132,9 @@ def check_kubernetes_mounts(file, spec, pod, container, config, config_name):
     mounts = {mount["mountPath"]: mount["name"] for mount in container["volumeMounts"]}
     volumes = {volume["name"]: volume for volume in pod["volumes"]}
     claims = {claim["metadata"]["name"] for claim in spec["volumeClaimTemplates"]}
-    expect(mounts[config["node"]["data_dir"]] in claims, f"{file}: the data directory is no persistent volume")
+    expect(mounts[config["node"]["data_dir"]] in claims, f"{file}: the data directory is not a persistent volume")
     directory, name = config["auth"]["password-file"]["file"].rsplit("/", 1)
-    expect("secret" in volumes[mounts[directory]] and name == "passwords", f"{file}: the password file is no secret")
+    expect("secret" in volumes[mounts[directory]] and name == "passwords", f"{file}: the password file is not a Secret")
     directory = container["args"][-1].rsplit("/", 1)[0]
     expect(volumes[mounts[directory]]["configMap"]["name"] == config_name, f"{file}: the configuration is not mounted")
 
@@ -161,7 +161,7 @@ def check_compose():
     expect(scraped == served, f"{COMPOSE}: Prometheus scrapes {scraped}")
     for name, service in compose["services"].items():
         for port in service["ports"]:
-            expect(port.startswith("127.0.0.1:"), f"{COMPOSE}: {name} publishes {port}, and anonymous clients are let in")
+            expect(port.startswith("127.0.0.1:"), f"{COMPOSE}: {name} publishes {port}, and anonymous clients are allowed")
             expect(not port.endswith(f":{PORTS['cluster']}"), f"{COMPOSE}: {name} publishes its cluster port")
 
 

@@ -1,8 +1,8 @@
-# What files under deploy/ have people and machines ask of a running node, asked of one: the health check of compose.yaml, and
-# `systemctl reload`. Sourced by check, after lib.bash; `room` is a directory.
+# Runs two commands from deploy/ against a live node: the health check of compose.yaml, and the unit's ExecReload.
+# Sourced by check, after lib.bash. `room` is a scratch directory.
 # shellcheck shell=bash disable=SC2154
 
-# One node as deploy/systemd has it, with users, but on free ports of loopback.
+# Starts a node with the configuration of deploy/systemd and a password file, but on free loopback ports.
 asked_node_starts() {
     mkdir -p "$room/asked"
     printf 'secret\n' | "$flotte" passwd "$room/asked/passwords" alice || return 1
@@ -19,7 +19,7 @@ asked_node_starts() {
     return 1
 }
 
-# As the image runs it: the data directory stands in the environment.
+# As in the image, the data directory comes from the environment.
 asked_health_check_passes() {
     local words
     words="$(sed -n 's/^ *test: \["CMD", \(.*\)\]$/\1/p' deploy/compose/compose.yaml | tr -d '",')"
@@ -37,7 +37,7 @@ asked_unit_reloads() {
     words="${words#/usr/local/bin/flotte }"
     # shellcheck disable=SC2086 # words are separated by spaces
     "$flotte" ${words//\/var\/lib\/flotte/$room/asked/data} || return 1
-    # What cannot be read is no success.
+    # The reload must fail if the password file cannot be read.
     mv "$room/asked/passwords" "$room/asked/gone"
     # shellcheck disable=SC2086
     ! "$flotte" ${words//\/var\/lib\/flotte/$room/asked/data}
@@ -52,7 +52,7 @@ asked() {
     flotte="$1"
     if step "a node with users starts" asked_node_starts; then
         step "the health check of compose.yaml passes" asked_health_check_passes || true
-        step "systemctl reload does what the unit says" asked_unit_reloads || true
+        step "the unit's reload command works" asked_unit_reloads || true
     fi
-    step "it ends" asked_node_ends || true
+    step "the node stops" asked_node_ends || true
 }

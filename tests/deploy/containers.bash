@@ -1,5 +1,5 @@
-# What `image` and `compose` share: the static binary, its image, and a place to run containers in that vanishes with the
-# script. Sourced after lib.bash, never run.
+# Shared by `image` and `compose`: the static binary, its image, and a temporary environment for containers.
+# Sourced after lib.bash, never run.
 # shellcheck shell=bash
 
 room="${FLOTTE_ROOM:-}"
@@ -13,8 +13,8 @@ link_static() {
         cp "$target/debug/flotte" "$static" && cargo build "${node[@]}"
 }
 
-# enter SCRIPT NAME: everything that needs the network or takes long, then SCRIPT again in namespaces of its own: network,
-# so that no port, address or firewall rule meets those of the machine; processes and mounts, so that nothing is left.
+# enter SCRIPT NAME: does the slow setup and the downloads, then runs SCRIPT again in new namespaces. The network namespace
+# avoids conflicts with the host's ports, addresses and firewall rules. The PID and mount namespaces ensure cleanup.
 enter() {
     local script="$1" name="$2"
     if ((EUID != 0)); then
@@ -30,9 +30,9 @@ enter() {
     if [[ -z "${FLOTTE_STATIC_BIN:-}" ]]; then
         step "static binary" link_static || { finish "$name"; exit 1; }
     fi
-    # Short: sockets are made in it, whose paths have 108 bytes.
+    # Keep the path short: it holds Unix sockets, whose paths are limited to 108 bytes.
     room="$(mktemp -d -t flotte.XXXXXX)"
-    # shellcheck disable=SC2064 # this room, not a later one
+    # shellcheck disable=SC2064 # expand $room now
     trap "umount -l '$room'/storage/* 2>/dev/null || true; rm -rf '$room'" EXIT
     container_settings
     step "image from the static binary" env STORAGE_DRIVER=vfs "$root/deploy/image/build" \
@@ -65,7 +65,7 @@ container_tools() {
     hash -r
 }
 
-# No overlays, no cgroups of systemd, and limits that a container's own cannot exceed.
+# Avoids overlayfs and systemd cgroups, and sets low ulimits, so that this also works inside a container.
 container_settings() {
     mkdir -p "$room/networks" "$room/volumes" "$room/tmp"
     cat >"$room/storage.conf" <<TOML
@@ -101,7 +101,7 @@ eventually() {
     shift
     until "$@" >/dev/null 2>&1; do
         if ((SECONDS >= deadline)); then
-            echo "not within the time: $*"
+            echo "timed out: $*"
             "$@" || true
             return 1
         fi

@@ -1,5 +1,5 @@
-"""The documentation agrees with itself and with the code: links and anchors lead somewhere, files that it names are there, the
-README fits on a screen, and the table of metrics is that of the code.
+"""Checks the documentation: links and anchors resolve, named files exist, the README fits on a screen, and the table of
+metrics matches the code.
 
 Usage: docs.py, run from the root of the repository.
 """
@@ -29,13 +29,13 @@ def tracked(*patterns):
 
 
 def without_blocks(text):
-    """Fenced and indented code holds commands and examples, which are no Markdown."""
+    """Removes fenced and indented code blocks, which must not be parsed as Markdown."""
     text = re.sub(r"^```.*?^```$", "", text, flags=re.DOTALL | re.MULTILINE)
     return re.sub(r"^ {4,}.*$", "", text, flags=re.MULTILINE)
 
 
 def anchors(text):
-    """What GitHub makes of the headings."""
+    """The anchors that GitHub generates for the headings."""
     found = set()
     for heading in re.findall(r"^#{1,6} +(.*?) *$", without_blocks(text), flags=re.MULTILINE):
         heading = re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", heading)
@@ -63,14 +63,14 @@ def broken_links(page, text):
 
 
 def named_files(page, text):
-    """Files of the repository that a page names in `code`; a `:` or a blank begins something else."""
+    """Checks that files named in `code` exist. Text with a `:` or a space is not a file name."""
     for name in re.findall(r"`([^`\s:*{}<>]+)`", without_blocks(text)):
         if name.startswith(ROOMS):
             expect(Path(name).exists(), f"{page}: there is no {name}")
 
 
 def metrics_of_the_code():
-    """All names in quotes that begin as metrics do, tests left out."""
+    """All string literals outside tests that have the metric prefix."""
     found = set()
     for file in tracked("broker/src/*.rs", "cluster/src/*.rs"):
         if file.name != "tests.rs" and not {"tests", "sim"} & set(file.parts):
@@ -90,10 +90,10 @@ def check_metrics():
 
 
 def check_that_it_finds_something():
-    """Were links not read any more, all of them would pass."""
+    """Self-test: if the parser found no links, every page would pass."""
     page = Path("README.md")
     found = broken_links(page, "# One\n[a](#one) [b](#two) [c](gone.md) [d](tests/README.md#stages) [e](tests/README.md#gone)\n")
-    expect(len(found) == 3, f"of five links three are broken, and these were found: {found}")
+    expect(len(found) == 3, f"expected three broken links of five, found: {found}")
 
 
 def main():

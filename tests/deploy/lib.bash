@@ -1,5 +1,4 @@
-# What `check`, `image` and `compose` share: steps that are counted, skips that are counted, tools that come from the
-# outside. Sourced, never run.
+# Shared by `check`, `image` and `compose`: counts steps and skips, and fetches external tools. Sourced, never run.
 # shellcheck shell=bash
 
 # shellcheck source=tests/tools.bash
@@ -34,7 +33,7 @@ step() {
     return "$status"
 }
 
-# skip REASON: counted here, and by tests/run through the file that it names.
+# skip REASON: counts a skip, and reports it to tests/run through the file $FLOTTE_SKIPS.
 skip() {
     skipped=$((skipped + 1))
     printf 'skip        %s\n' "$1"
@@ -49,8 +48,8 @@ finish() {
     ((failed == 0))
 }
 
-# debian_tool COMMAND PACKAGE: prints the path of a command that is installed, or takes it out of Debian's package
-# without installing that (promtool comes with a daemon that would be started). Fails when neither works.
+# debian_tool COMMAND PACKAGE: prints the path of a command, or fails. A missing command is extracted from its Debian package.
+# The package is not installed, because that could start a daemon (promtool comes with one).
 debian_tool() {
     local command="$1" package="$2" room="$tools/debian-$2"
     if command -v "$command"; then
@@ -71,7 +70,7 @@ download() {
     timeout 60 apt-get download "$1" || { apt_lists && timeout 60 apt-get download "$1"; }
 }
 
-# python_tools: makes the venv with what requirements.txt names, once for each set of versions.
+# python_tools: creates the venv from requirements.txt, once for each set of versions.
 python_tools() {
     local wanted
     mapfile -t wanted <"$root/tests/deploy/requirements.txt"

@@ -1,4 +1,4 @@
-"""The broker mosquitto, bridged to a node: what clients of either side publish reaches the other, once, and stays retained."""
+"""Bridges mosquitto to a node. Messages must cross once in each direction and stay retained."""
 
 import contextlib
 import os
@@ -10,12 +10,12 @@ from clients.paho_client import PahoClient
 from cluster import Address, free_ports
 from harness import eventually, expect, name_of, topic_of
 
-# By the name that mosquitto gives them. In 3.x it says by the level of its CONNECT that it is a bridge.
+# mosquitto's version names. In 3.x, a bridge identifies itself by the protocol level of its CONNECT.
 VERSIONS = ("mqttv31", "mqttv311", "mqttv50")
 
 
 def run_steps(table, cluster):
-    # Debian has it where only root looks.
+    # Debian installs mosquitto in /usr/sbin, which only root has in its PATH.
     program = shutil.which("mosquitto", path=f"{os.environ['PATH']}:/usr/sbin")
     if not program:
         table.skip("no mosquitto (Debian package mosquitto)")
@@ -31,7 +31,7 @@ def passes_on(program, cluster, version):
     with opened(two.address("tcp"), state) as watcher, contextlib.ExitStack() as stack:
         here = stack.enter_context(opened(three.address("tcp"), f"{root}/#"))
         bridge = stack.enter_context(mosquitto(program, cluster, one.address("tcp").port, version, root, name))
-        expect(watcher.texts(1, "the bridge is connected")[-1] == "1", "it says that it is not")
+        expect(watcher.texts(1, "the bridge is connected")[-1] == "1", "the bridge reports that it is disconnected")
         log = cluster.room / f"{name}.log"
         eventually("the bridge has subscribed", lambda: "Received SUBACK" in log.read_text(encoding="utf-8"))
         there = stack.enter_context(opened(bridge, f"{root}/#"))
@@ -42,9 +42,9 @@ def passes_on(program, cluster, version):
             expect(got == ["down", "up"], f"{got}")
         for address in (two.address("tcp"), bridge):
             late = stack.enter_context(opened(address, f"{root}/#"))
-            kept = sorted((message.text, message.retain) for message in late.messages.wait(2, "what is retained"))
+            kept = sorted((message.text, message.retain) for message in late.messages.wait(2, "the retained messages"))
             expect(kept == [("down", True), ("up", True)], f"{kept}")
-        # A copy that came back would be there before what is published after it.
+        # A looped copy would arrive before this last message.
         here.publish(f"{root}/up", "last", 1)
         there.texts(3, "the last message")
         here.texts(3, "its own last message")
@@ -52,7 +52,7 @@ def passes_on(program, cluster, version):
             got = sorted(message.text for message in peer.messages.items())
             expect(got == ["down", "last", "up"], f"{got}")
         stack.close()
-        expect(watcher.texts(2, "the bridge is gone")[-1] == "0", "its will says otherwise")
+        expect(watcher.texts(2, "the bridge is gone")[-1] == "0", "the bridge's will does not report a disconnect")
 
 
 def opened(address, topic):
@@ -61,7 +61,7 @@ def opened(address, topic):
 
 @contextlib.contextmanager
 def mosquitto(program, cluster, port, version, root, name):
-    """Its address, while it runs; killed, so that its will is published."""
+    """Runs mosquitto and yields its address. Kills it at the end, so that its will is published."""
     address = Address("tcp", port=free_ports(1)[0])
     config = cluster.room / f"{name}.conf"
     lines = [

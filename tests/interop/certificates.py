@@ -1,4 +1,4 @@
-"""Certificates for the listeners and the clients of one run: an authority, what it has signed, and a stranger."""
+"""Certificates for one run: a CA, its server and client certificates, and a client certificate from an unknown CA."""
 
 import datetime
 import ipaddress
@@ -22,7 +22,7 @@ class Identity:
         self.cert, self.key = folder / f"{name}.pem", folder / f"{name}.key"
 
     def pkcs12(self, password):
-        """Both in the form in which browsers take them."""
+        """The certificate and key as PKCS #12, for browsers."""
         certificate = x509.load_pem_x509_certificate(self.cert.read_bytes())
         key = serialization.load_pem_private_key(self.key.read_bytes(), None)
         protection = serialization.BestAvailableEncryption(password)
@@ -30,7 +30,7 @@ class Identity:
 
 
 class Authority(Identity):
-    """Signs with its own key; a certificate of its own that says so."""
+    """A self-signed certificate authority."""
 
     def __init__(self, folder, name):
         super().__init__(folder, name)
@@ -47,7 +47,7 @@ class Authority(Identity):
         write(self, builder.sign(self._key, hashes.SHA256()), self._key)
 
     def issue(self, name, purpose):
-        """For `localhost` and 127.0.0.1 where it is a server's."""
+        """Issues a certificate. A server certificate is valid for `localhost` and 127.0.0.1."""
         identity, key = Identity(self._folder, name), ec.generate_private_key(ec.SECP256R1())
         builder = draft(subject(name), self._subject, key)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -62,7 +62,7 @@ class Authority(Identity):
 
 
 class Certificates:
-    """All of a run."""
+    """All certificates of a run."""
 
     def __init__(self, folder):
         folder.mkdir()
@@ -83,7 +83,7 @@ def draft(owner, issuer, key):
     now = datetime.datetime.now(datetime.timezone.utc)
     builder = x509.CertificateBuilder().subject_name(owner).issuer_name(issuer).public_key(key.public_key())
     builder = builder.serial_number(x509.random_serial_number())
-    # Clocks of clients and broker are the same here; an hour is for summer time gone wrong.
+    # Clients and broker share a clock. The hour of margin covers daylight saving errors.
     return builder.not_valid_before(now - datetime.timedelta(hours=1)).not_valid_after(now + LIFETIME)
 
 

@@ -23,8 +23,7 @@ START_SECONDS = 60
 STOP_SECONDS = 30
 # Above the default: the clients' own load must not make a node lose its lease.
 DOWN_AFTER_MS = 4_000
-# Below the range from which the kernel takes ports for connections: a port of a node that is down for a moment cannot be
-# taken by a client meanwhile.
+# Below the ephemeral range, so that no client takes the port of a node that is restarting.
 PORTS = range(12_000, 32_000)
 # The listener's protocol for each transport of a client.
 PROTOCOLS = {"tcp": "mqtt", "tls": "mqtts", "ws": "ws", "wss": "wss", "unix": "unix"}
@@ -50,7 +49,7 @@ class Address:
 
 
 class Node:
-    """One node: its files, its addresses, and the process of its newest start."""
+    """One node: its files, its addresses, and its latest process."""
 
     def __init__(self, name, room, ports):
         self.name, self.room = name, room
@@ -68,18 +67,18 @@ class Node:
         return self.room / f"{self.name}.log"
 
     def get(self, path):
-        """The answer of the administration, or None where it says that there is none."""
+        """The response of the admin API, or None if the resource is not found."""
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{self.admin}{path}", timeout=5) as answer:
                 return json.load(answer)
         except urllib.error.HTTPError as error:
-            # 504: nobody who answers knows.
+            # 504: none of the responding nodes knows the resource.
             if error.code in (404, 504):
                 return None
             raise
 
     def client(self, client_id):
-        """The client, if its session is at this node: each answers for all."""
+        """The client, if its session is at this node. The API also returns the clients of other nodes."""
         found = self.get(f"/api/v1/clients/{urllib.parse.quote(client_id, safe='')}")
         return found if found and found["node"] == self.name else None
 
@@ -129,7 +128,7 @@ class Cluster:
         self._room.cleanup()
 
     def kill(self, node, killed):
-        """As a power cut would; calls `killed` at once, and returns when the others have noticed."""
+        """Sends SIGKILL, calls `killed` at once, and returns when the other nodes have noticed."""
         node.process.send_signal(signal.SIGKILL)
         node.process.wait()
         killed()
@@ -144,7 +143,7 @@ class Cluster:
             eventually(f"{other.name} sees that {node.name} is up", lambda: other.state_of(node) == "up")
 
     def stop(self):
-        """SIGTERM for all; all have to end with 0."""
+        """Sends SIGTERM to all nodes and expects exit code 0."""
         for node in self.nodes:
             node.process.terminate()
         codes = [node.process.wait(STOP_SECONDS) for node in self.nodes]
@@ -155,7 +154,7 @@ class Cluster:
         for node in self.nodes:
             if node.log.exists():
                 text = node.log.read_text(encoding="utf-8", errors="replace").splitlines()
-                # The library's complaints about an absent peer would bury the rest.
+                # openraft's messages about an unreachable peer would hide the rest.
                 yield from (f"{node.name} | {line}" for line in [line for line in text if " openraft" not in line][-lines:])
 
     def _config(self, node):
@@ -178,11 +177,11 @@ class Cluster:
 
         eventually(f"{node.name} is ready", ready, START_SECONDS)
         for transport in self.transports:
-            # Ready means that clients are taken: at once, on every listener.
+            # A ready node must accept clients immediately, on every listener.
             try:
                 node.address(transport).connect().close()
             except OSError as error:
-                raise Failure(f"{node.name} says that it is ready, and its {transport} listener: {error}") from error
+                raise Failure(f"{node.name} reports ready, but its {transport} listener fails: {error}") from error
 
     def _configuration(self, node):
         peers = [f"127.0.0.1:{other.cluster}" for other in self.nodes]
@@ -228,7 +227,7 @@ def free_ports(count):
 
 
 class Relay:
-    """Stands between one client and its node, and can cut the line: what happens when a device loses its power."""
+    """A proxy between one client and its node. It can cut the connection, to simulate a device that loses power."""
 
     def __init__(self, node, transport):
         self.name, self._node, self._transport = node.name, node, transport
@@ -261,7 +260,7 @@ class Relay:
         self._folder.cleanup()
 
     def cut(self):
-        """Ends what goes through here, without a word, and takes nobody any more."""
+        """Closes all connections without a DISCONNECT, and stops accepting new ones."""
         with self._lock:
             self._is_cut = True
             for end in (self._listener, *self._ends):
@@ -295,7 +294,7 @@ class Relay:
 
 
 def pump(source, sink):
-    """Copies until one of both ends; the end is passed on."""
+    """Copies until either side closes, and forwards the EOF."""
     try:
         while chunk := source.recv(65_536):
             sink.sendall(chunk)

@@ -1,4 +1,4 @@
-"""`flotte dev` on free ports, as people try it out; nodes that were killed are started again the way it says."""
+"""Runs `flotte dev` on free ports. Killed nodes are restarted with the command that it prints."""
 
 import json
 import os
@@ -14,7 +14,7 @@ from cluster import DOWN_AFTER_MS, Address
 from harness import eventually, expect
 
 NODES = 3
-# `flotte dev` gives each further node ports that are so much higher.
+# The port offset between consecutive nodes of `flotte dev`.
 PORT_STEP = 10_000
 START_SECONDS = 60
 
@@ -24,7 +24,7 @@ class Node:
 
     def __init__(self, name, mqtt, admin):
         self.name, self.mqtt, self.admin = name, mqtt, admin
-        # Of the newest start of the node.
+        # The node's latest process.
         self.pid = None
 
     def address(self, transport):
@@ -54,7 +54,7 @@ class Node:
 
 
 class DevCluster:
-    """Its nodes and what it writes to its console."""
+    """The nodes and the console output of `flotte dev`."""
 
     def __init__(self, flotte, room):
         self.flotte = flotte
@@ -71,7 +71,7 @@ class DevCluster:
         ports = ["--mqtt-port", mqtt, "--cluster-port", cluster, "--admin-port", admin]
         self._dev = self._start([flotte, "dev", "--nodes", NODES, "--data-dir", self.room / "data", *ports])
         self._restarted = []
-        # Nodes whose /readyz said 200 before they took clients, once for each time.
+        # One entry for each time a node's /readyz returned 200 before the node accepted clients.
         self.early = []
 
     def _start(self, command):
@@ -87,7 +87,7 @@ class DevCluster:
         return (self.room / "console").read_text(encoding="utf-8", errors="replace")
 
     def wait_ready(self):
-        """Until `dev` says so: it names the process of each node."""
+        """Waits until `dev` prints the PID of each node and all nodes are ready."""
         eventually("`flotte dev` says that its nodes are ready", self._announced, START_SECONDS)
         for node in self.nodes:
             eventually(f"{node.name} is ready", node.is_ready)
@@ -104,7 +104,7 @@ class DevCluster:
         return len(pids) == NODES
 
     def kill(self, node):
-        """As a power cut would; returns once the others have noticed."""
+        """Sends SIGKILL and returns when the other nodes have noticed."""
         os.kill(node.pid, signal.SIGKILL)
         for process in [process for process in self._restarted if process.pid == node.pid]:
             process.wait()
@@ -122,7 +122,7 @@ class DevCluster:
         return next((entry["state"] for entry in nodes if entry["name"] == node.name), None)
 
     def restart(self, node):
-        """With the command line that `dev` names when a node has ended."""
+        """Uses the command line that `dev` prints when a node exits."""
         marker = "to start it again: "
         lines = [line for line in self.console().splitlines() if marker in line and f"--node-name {node.name} " in line]
         expect(lines, f"`flotte dev` does not say how to start {node.name} again")
@@ -132,7 +132,7 @@ class DevCluster:
         eventually(f"{node.name} is ready again", node.is_ready, START_SECONDS)
         if not node.takes_clients():
             self.early.append(node.name)
-            eventually(f"{node.name} takes clients", node.takes_clients)
+            eventually(f"{node.name} accepts clients", node.takes_clients)
 
     def __enter__(self):
         return self
@@ -141,7 +141,7 @@ class DevCluster:
         self.close()
 
     def stop(self):
-        """Ctrl-C for `dev` and SIGTERM for what was started again; all have to end with 0."""
+        """Sends SIGINT to `dev` and SIGTERM to the restarted nodes, and expects exit code 0."""
         for process in self._restarted:
             if process.poll() is None:
                 process.terminate()
@@ -160,7 +160,7 @@ class DevCluster:
 
 
 def free_bases(count):
-    """Ports that are free for every node, below the range from which the kernel takes ports for connections."""
+    """Base ports that are free for every node and stay below the ephemeral range."""
     bases = []
     while len(bases) < count:
         base = random.randrange(2_000, 12_000)

@@ -1,4 +1,4 @@
-"""Which clients there are: one row of the table for each version and transport of each."""
+"""The clients under test: one table row for each client, version and transport."""
 
 import contextlib
 import os
@@ -19,7 +19,7 @@ TRANSPORTS = tuple(PROTOCOLS)
 
 
 class Families(contextlib.ExitStack):
-    """Starts what clients need to run in, and ends it."""
+    """Starts and stops the processes that host the clients."""
 
     def __init__(self, table, cluster):
         super().__init__()
@@ -27,7 +27,7 @@ class Families(contextlib.ExitStack):
         self._transports = cluster.transports
 
     def rows(self):
-        """Every client, those of one family apart from each other, so that they do not all want the same at once."""
+        """All clients. Families are interleaved, so that concurrent rows do not compete for the same resources."""
         families = [self._paho(), self._aws(), self._mosquitto(), self._rumqttc(), self._node(), self._chromium()]
         rows = []
         while any(families):
@@ -35,7 +35,7 @@ class Families(contextlib.ExitStack):
         return rows
 
     def _each(self, make, versions, transports):
-        """A row for each version over each transport; 3.1, which differs in its CONNECT only, over TCP."""
+        """A row for each version and transport. 3.1 differs only in its CONNECT, so it runs only over TCP."""
         wanted = [(version, transport) for version in versions for transport in transports]
         wanted = [row for row in wanted if row[1] in self._transports and (row[0] != "3.1" or row[1] == "tcp")]
         return [make(*row) for row in wanted]

@@ -1,4 +1,4 @@
-"""What the interop tests stand on: expectations, waiting for a condition, inboxes, names that no other step uses."""
+"""Basics for the interop tests: assertions, polling, inboxes and unique names."""
 
 import concurrent.futures
 import threading
@@ -41,14 +41,14 @@ def name_of(what):
 
 
 class Pool(concurrent.futures.ThreadPoolExecutor):
-    """Threads that are waited for, unless the run is cut short: what they stand on goes away then."""
+    """Waits for its threads on exit, except after an exception: their cluster is about to stop then."""
 
     def __exit__(self, kind, *_):
         self.shutdown(wait=kind is None, cancel_futures=True)
 
 
 class Inbox:
-    """What came, in order; filled by a client's own thread."""
+    """Received items in order, added by a client's own thread."""
 
     def __init__(self):
         self._changed = threading.Condition()
@@ -64,20 +64,20 @@ class Inbox:
             return list(self._items)
 
     def wait(self, count, what, seconds=WAIT_SECONDS):
-        """The items, as soon as there are so many."""
+        """Waits for at least `count` items and returns all items."""
         with self._changed:
             if not self._changed.wait_for(lambda: len(self._items) >= count, seconds):
                 raise Failure(f"{len(self._items)} of {count} within {seconds} s: {what}")
             return list(self._items)
 
     def wait_for(self, wanted, what, seconds=WAIT_SECONDS):
-        """The first item that `wanted` takes, as soon as it is there."""
+        """Waits for the first item that satisfies `wanted`."""
         with self._changed:
             if not self._changed.wait_for(lambda: any(wanted(item) for item in self._items), seconds):
                 raise Failure(f"not within {seconds} s: {what}; there were {self._items[-5:]}")
             return next(item for item in self._items if wanted(item))
 
     def stays_empty(self, seconds):
-        """Whether nothing comes for so long."""
+        """Whether the inbox stays empty for `seconds`."""
         with self._changed:
             return not self._changed.wait_for(lambda: self._items, seconds)

@@ -1,7 +1,7 @@
-"""Clients that others wrote, through three nodes: each client takes each step, and a table tells the results.
+"""Tests third-party clients against three nodes. Each client runs each step, and a table shows the results.
 
 Usage: interop.py FLOTTE-BINARY [--only TEXT]   (only rows whose title contains the text)
-Programs and packages are found by environment variables that `run` sets; what is not there is a counted skip."""
+Programs and packages are found by environment variables that `run` sets; a missing one counts as a skip."""
 
 import os
 import signal
@@ -17,7 +17,7 @@ from harness import Failure, Pool, expect
 from steps import STEPS, KeepAlive, Scene
 from table import Table
 
-# Rows under way at once: they wait as much as they work.
+# Rows that run in parallel. They wait for about half of their time.
 ROWS = 6
 KEEP_ALIVE = "keepalive"
 
@@ -25,7 +25,7 @@ KEEP_ALIVE = "keepalive"
 def main():
     flotte, *more = sys.argv[1:]
     only = more[1] if more else ""
-    # The time limit ends this with SIGTERM: everything is given back then, too.
+    # The timeout sends SIGTERM. Clean up in that case, too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     table = Table([*(name for name, _, _ in STEPS), KEEP_ALIVE, rounds.STEP])
     try:

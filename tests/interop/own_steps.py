@@ -1,4 +1,4 @@
-"""The clients of `flotte` itself, among themselves and with those of mosquitto, and `flotte ctl`: through `flotte dev`."""
+"""Tests `flotte pub`, `sub` and `ctl` against `flotte dev`, also together with mosquitto's clients."""
 
 import contextlib
 import json
@@ -13,7 +13,7 @@ from dev import DevCluster
 from harness import WAIT_SECONDS, Failure, Inbox, eventually, expect, name_of, topic_of
 
 COUNT = 10
-# By the name that each program gives it.
+# The version names of mosquitto and of flotte.
 VERSIONS = {"3.1": ("mqttv31", "31"), "3.1.1": ("mqttv311", "311"), "5.0": ("mqttv5", "5")}
 
 
@@ -30,7 +30,7 @@ class Program:
         run(*self._publish, *self._options(node, version, topic, qos), *options, stdin=text)
 
     def subscriber(self, node, version, topic, qos, *options, count=None, client_id=None):
-        """Runs and has its SUBACK; `count` ends it after so many messages."""
+        """Starts a subscriber and waits for its SUBACK. With `count`, it exits after that many messages."""
         marker = topic_of("marker")
         self.publish(node, "3.1.1", marker, 1, "-r", "-m", marker)
         command = [*self._subscribe, *self._options(node, version, topic, qos), *options, "-t", marker]
@@ -51,7 +51,7 @@ def run(*command, stdin=None, code=0):
 
 
 class Subscriber:
-    """A subscribing program. It has one filter more, whose retained message tells that the SUBACK was sent."""
+    """A subscriber process. The retained message of an extra filter signals that the SUBACK was sent."""
 
     def __init__(self, command, marker):
         self.lines, self._ready = Inbox(), Inbox()
@@ -107,7 +107,7 @@ FLOTTE = []
 
 
 def programs(flotte):
-    """The families that are here, by name."""
+    """The installed client programs, by name."""
     FLOTTE[:] = [flotte]
     found = {"flotte": Program("flotte", [flotte, "pub"], [flotte, "sub"], 1)}
     if shutil.which("mosquitto_pub") and shutil.which("mosquitto_sub"):
@@ -116,14 +116,14 @@ def programs(flotte):
 
 
 def run_steps(table, around):
-    """All of them, one after the other."""
+    """Runs all steps in sequence."""
     found = programs(around.flotte)
     with DevCluster(around.flotte, around.room / "dev") as cluster:
         if table.check("flotte dev: three nodes become ready", cluster.wait_ready):
             run_with(table, cluster, found)
             table.check("flotte dev: all nodes end with 0 at Ctrl-C", cluster.stop)
         if table.failed:
-            # The library's complaints about an absent peer would bury the rest.
+            # openraft's messages about an unreachable peer would hide the rest.
             lines = [line for line in cluster.console().splitlines() if " openraft::" not in line]
             print("\n".join(f"dev | {line}" for line in lines[-40:]))
 
@@ -137,7 +137,7 @@ def run_with(table, cluster, found):
         names = f"{source.name} pub to {sink.name} sub"
         for version in VERSIONS:
             table.check(f"{names} {version}: QoS 0, 1, 2, wildcard", crosses, nodes, source, sink, version)
-        table.check(f"{names}: what is retained and cleared", retained, nodes, source, sink)
+        table.check(f"{names}: a retained message is set and cleared", retained, nodes, source, sink)
     table.check("flotte sub: a session is resumed", session_resume, nodes, flotte)
     table.check("flotte sub -W ends with 27", times_out, nodes)
     table.check("flotte pub and sub without a broker end with 69", unreachable)
@@ -147,7 +147,7 @@ def run_with(table, cluster, found):
     table.check("flotte ctl clients kick", ctl_kick, cluster)
     table.check("flotte ctl: exit codes", ctl_exit_codes, cluster)
     table.check("flotte pub and sub: one node is killed, and started again", survives, cluster, flotte)
-    table.check("a node that says it is ready takes clients", ready_is_ready, cluster)
+    table.check("a ready node accepts clients", ready_is_ready, cluster)
 
 
 def crosses(nodes, source, sink, version):
@@ -271,13 +271,13 @@ def survives(cluster, program):
     cluster.kill(three)
     with program.subscriber(two, "3.1.1", topic, 1, count=1) as subscriber:
         program.publish(one, "3.1.1", topic, 1, "-m", "without it")
-        expect(subscriber.wait_end() == ["without it"], "another message")
+        expect(subscriber.wait_end() == ["without it"], "unexpected message")
     states = {member["name"]: member["state"] for member in ctl_json(one, "nodes")["items"]}
     expect(states == {one.name: "up", two.name: "up", three.name: "down"}, f"`ctl nodes` shows {states}")
     cluster.restart(three)
     with program.subscriber(three, "5.0", topic, 2, count=1) as subscriber:
         program.publish(one, "5.0", topic, 2, "-m", "it is back")
-        expect(subscriber.wait_end() == ["it is back"], "another message")
+        expect(subscriber.wait_end() == ["it is back"], "unexpected message")
     eventually("all nodes are up for node 1", lambda: all(m["state"] == "up" for m in one.status()["nodes"]))
 
 

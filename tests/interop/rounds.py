@@ -1,4 +1,4 @@
-"""The step that needs a node to die: clients that know all nodes lose theirs to kill -9, and go on at another.
+"""The failover step: a node is killed with SIGKILL, and its clients continue at another node.
 
 There is a round for each node. All clients of a round lose their node at the same moment; it is started again before
 the next round."""
@@ -14,13 +14,13 @@ ROUND_SECONDS = 60
 
 
 class Gate:
-    """Opens when so many have come to it."""
+    """Opens when `count` distinct callers have arrived."""
 
     def __init__(self, count):
         self._changed, self._count, self._there = threading.Condition(), count, set()
 
     def arrive(self, who):
-        """Once or more often."""
+        """Idempotent."""
         with self._changed:
             self._there.add(who)
             self._changed.notify_all()
@@ -31,7 +31,7 @@ class Gate:
 
 
 class Round:
-    """What happens to one node, and to the clients that are on it."""
+    """The failure and restart of one node, synchronized with its clients."""
 
     def __init__(self, cluster, place, count):
         nodes = cluster.nodes
@@ -40,7 +40,7 @@ class Round:
         self._killed, self._restarted = threading.Event(), threading.Event()
 
     def play(self, cluster):
-        """The part of the node; the clients play theirs meanwhile."""
+        """Kills and restarts the node while the clients run their steps."""
         try:
             self.prepared.wait()
             cluster.kill(self.nodes[0], self._killed.set)
@@ -87,7 +87,7 @@ def take_row(table, turn, client, other):
 
 
 def goes_on(turn, client, other):
-    """It has a list of nodes, and goes to another when its own is dead."""
+    """A client with a list of nodes moves to another node when its own fails."""
     topic = topic_of("reconnect")
     home, _, third = turn.nodes
     addresses = tuple(node.address(client.transport) for node in turn.nodes)
@@ -110,7 +110,7 @@ def goes_on(turn, client, other):
 
 
 def comes_back(turn, client, other):
-    """It knows one node only, and comes back to that; what is published meanwhile goes through another."""
+    """A client that knows only one node reconnects to it. Meanwhile, messages flow through another node."""
     topic = topic_of("reconnect")
     home, second, third = turn.nodes
     address = home.address(client.transport)
@@ -136,16 +136,16 @@ def witness_at(node, topic, other):
 
 
 def talk(peer, witness, topic, count):
-    """Both ways; it is the `count`th message that the peer gets."""
+    """Sends a message in each direction. The peer must receive it as message number `count`."""
     text = f"number {count}"
     witness.publish(f"{topic}/to", text, 1)
-    expect(peer.texts(count, text)[count - 1] == text, "another message")
+    expect(peer.texts(count, text)[count - 1] == text, "unexpected message")
     peer.publish(f"{topic}/from", text, 1)
     witness.messages.wait_for(lambda message: message.text == text, "the answer")
 
 
 def fresh_at(node, client, opened, topic):
-    """A new client at this node, which is the killed one or serves without it."""
+    """Checks that a new client works at this node: either the restarted node or a surviving one."""
     session = Session(name_of("fresh"), (node.address(client.transport),), (Filter(f"{topic}/to", 1),))
     with opened as witness, client.open(session) as fresh:
         try:

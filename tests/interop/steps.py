@@ -1,4 +1,4 @@
-"""The steps that every client takes, each written once. A step gets a `Scene` and raises a `Failure` where it fails."""
+"""The steps that every client runs. A step gets a `Scene` and raises `Failure` if it fails."""
 
 import dataclasses
 import time
@@ -13,7 +13,7 @@ MESSAGES = 10
 
 @dataclasses.dataclass(frozen=True)
 class Scene:
-    """The client of this row, another one to talk to, and the nodes, turned for each row."""
+    """The client under test, a second client to talk to, and the nodes, rotated for each row."""
 
     client: Client
     other: Client
@@ -28,7 +28,7 @@ class Scene:
 
 
 def open_at(client, *places, name=None, **options):
-    """Connects to the first of the nodes among `places`; the rest of them are its filters."""
+    """`places` mixes nodes and filters. Connects to the first node and subscribes to the filters."""
     filters = tuple(place for place in places if isinstance(place, Filter))
     nodes = [place for place in places if not isinstance(place, Filter)]
     addresses = tuple(node.address(client.transport) for node in nodes)
@@ -36,7 +36,7 @@ def open_at(client, *places, name=None, **options):
 
 
 def connect(scene):
-    """Each node takes it as what it is, and lets it go."""
+    """Each node accepts the client, reports its protocol version, and forgets it after DISCONNECT."""
     for node, place in enumerate(scene.nodes):
         name = name_of(scene.client.family)
         with scene.open(node, Filter(topic_of("connect"), 1), name=name) as peer:
@@ -48,7 +48,7 @@ def connect(scene):
 
 
 def crosses(scene, qos):
-    """Two of it and another client, each at a node of its own: all get everything once, each publisher's in order."""
+    """Two clients under test and one other, on three nodes: each gets every message once, in order per publisher."""
     topic = topic_of(f"qos{qos}")
     wanted = Filter(f"{topic}/+", qos)
     with scene.open(0, wanted) as one, scene.open(1, wanted) as two, scene.open_other(2, wanted) as other:
@@ -68,23 +68,23 @@ def crosses(scene, qos):
 
 
 def lower_qos(scene):
-    """What is delivered has the lower of the published and the granted QoS."""
+    """A delivery has the lower of the published and the granted QoS."""
     for granted in levels(scene, 0, 1, 2):
         topic = topic_of("lower")
         with scene.open(1, Filter(topic, granted)) as peer, scene.open_other(0) as other:
             for sent in (0, 1, 2):
                 other.publish(topic, str(min(granted, sent)), sent)
-            messages = peer.messages.wait(3, "all of them")
+            messages = peer.messages.wait(3, "all messages")
             expect(all(message.text == str(message.qos) for message in messages), f"{messages}")
 
 
 def levels(scene, *wanted):
-    """Those that the client can do."""
+    """The wanted QoS levels that the client supports."""
     return [qos for qos in wanted if qos < 2 or "qos2" not in scene.client.lacks]
 
 
 def retained(scene):
-    """Kept at one node, read at all, cleared by an empty message."""
+    """A retained message is set at one node, read at all nodes, and cleared by an empty message."""
     for qos in levels(scene, 1, 2):
         topic = topic_of("kept")
         with scene.open(0) as publisher, scene.open_other(1, Filter(topic, qos)) as live:
@@ -104,7 +104,7 @@ def retained(scene):
 
 
 def will(scene):
-    """Published when the line is cut, and not after a DISCONNECT, unless that asks for it."""
+    """The will is published when the connection is cut. After a DISCONNECT it is published only on request."""
     topic = topic_of("will")
     with scene.open_other(2, Filter(topic, 1)) as watcher:
         scene.open(0, Filter(topic_of("x")), will=Will(topic, b"closed", 1)).close()
@@ -122,7 +122,7 @@ def will(scene):
 
 
 def resume(scene):
-    """A session goes on where it was left; a clean start ends it."""
+    """A durable session resumes with its queued messages. A clean start discards it."""
     for qos in levels(scene, 1, 2):
         topic, name = topic_of("resume"), name_of("resume")
         with scene.open(1, Filter(topic, qos), name=name, keep=True) as first:
@@ -133,14 +133,14 @@ def resume(scene):
             with scene.open(1, name=name, keep=True) as again:
                 expect(again.session_present is not False, "the session is not present")
                 other.publish(topic, "live", qos)
-                messages = again.messages.wait(MESSAGES + 1, "what came meanwhile")
+                messages = again.messages.wait(MESSAGES + 1, "the queued messages")
                 texts = [message.text for message in messages]
                 expect(texts == [*map(str, range(MESSAGES)), "live"], f"QoS {qos}: {texts}")
                 expect({message.qos for message in messages} == {qos}, "delivered with another QoS")
                 again.close()
             with scene.open(1, Filter(topic_of("x")), name=name) as clean:
                 expect(clean.session_present is not True, "the session outlives a clean start")
-                # Nor is its subscription there any more: what would come is seen before the end of the second one.
+                # The subscription must be gone, too. A delivery would arrive before this connection closes.
                 other.publish(topic, "to nobody", 1)
                 clean.close()
                 expect(clean.messages.items() == [], "the subscription outlives a clean start")
@@ -176,7 +176,7 @@ def shared(scene):
 
 
 def unsubscribe(scene):
-    """After the UNSUBACK nothing comes; the other subscription goes on."""
+    """No message arrives after UNSUBACK. The other subscription continues."""
     topic = topic_of("unsubscribe")
     filters = [Filter(f"{topic}/left", 1), Filter(f"{topic}/kept", 1)]
     with scene.open(1, *filters) as peer, scene.open_other(0) as other:
@@ -207,11 +207,11 @@ def takeover(scene):
             old.losses.wait(1, "the end of the old connection")
             old.abandon()
             other.publish(topic, "yours", 1)
-            expect(new.texts(1, "a message for the new one") == ["yours"], "another message")
+            expect(new.texts(1, "a message for the new one") == ["yours"], "unexpected message")
             expect(old.messages.items() == [], "a message for the old one")
 
 
-# What a publisher of 5.0 may say about a message; the correlation data is the client's own choice.
+# MQTT 5.0 PUBLISH properties. Each client chooses its own correlation data.
 SAID = {
     "format": 1,
     "content_type": "text/plain",
@@ -244,13 +244,13 @@ def check_properties(message, sent, identifiers):
 
 
 def window(scene):
-    """A client that takes two at a time gets all of it, in order, at QoS 1 and at QoS 2."""
+    """A client with Receive Maximum 2 gets all messages in order, at QoS 1 and 2."""
     for qos in levels(scene, 1, 2):
         topic = topic_of("window")
         with scene.open(2, Filter(topic, qos), receive_maximum=2) as peer, scene.open_other(0) as other:
             wanted = [str(number) for number in range(3 * MESSAGES)]
             other.publish_all([(topic, text) for text in wanted], qos)
-            expect(peer.texts(len(wanted), f"QoS {qos}") == wanted, "another order")
+            expect(peer.texts(len(wanted), f"QoS {qos}") == wanted, "wrong order")
 
 
 def alias(scene):
@@ -260,12 +260,12 @@ def alias(scene):
     filters = Filter(f"{topic}/+", 1), Filter(f"{topic}/back/+", 1)
     with scene.open(2, filters[0], topic_aliases=count) as peer, scene.open_other(0, filters[1]) as other:
         other.publish_all(wanted, 1)
-        got = [(message.topic, message.text) for message in peer.messages.wait(len(wanted), "all of them")]
+        got = [(message.topic, message.text) for message in peer.messages.wait(len(wanted), "all messages")]
         expect(got == wanted, f"{got}")
         back = [(name.replace(topic, f"{topic}/back"), text) for name, text in wanted]
         for name, text in back:
             peer.publish(name, text, 1)
-        got = [(message.topic, message.text) for message in other.messages.wait(len(back), "all of them back")]
+        got = [(message.topic, message.text) for message in other.messages.wait(len(back), "all messages back")]
         expect(got == back, f"back: {got}")
 
 
@@ -297,13 +297,13 @@ def request(scene):
 
 
 class KeepAlive:
-    """Without a word of the application a connection outlives its keep alive: opened first, looked at last."""
+    """An idle connection outlives its keep alive. It is opened before the other steps and checked after them."""
 
     def __init__(self, scene):
         self._scene, self._topic, self._peer = scene, topic_of("alive"), None
 
     def begin(self):
-        """What goes wrong here is told by the step."""
+        """Opens the connection. `step` reports any failure."""
         try:
             seconds = self._scene.client.keep_alive_s
             self._peer = self._scene.open(0, Filter(self._topic, 1), keep_alive_s=seconds)
@@ -318,7 +318,7 @@ class KeepAlive:
         expect(self._peer.losses.stays_empty(max(left, 0)), f"lost: {self._peer.losses.items()}")
         with scene.open_other(1) as other:
             other.publish(self._topic, "still there", 1)
-            expect(self._peer.texts(1, "a message") == ["still there"], "another message")
+            expect(self._peer.texts(1, "a message") == ["still there"], "unexpected message")
         expect(len(self._peer.connects.items()) == 1, "it has reconnected")
 
     def end(self):
@@ -327,19 +327,19 @@ class KeepAlive:
 
 
 def certificate(scene):
-    """The common name is the user; who shows no certificate, or a foreign one, stays outside where one is required."""
+    """The common name becomes the user name. A listener that requires a certificate refuses a missing or untrusted one."""
     name, node = name_of("certificate"), scene.nodes[0]
     with scene.open(0, Filter(topic_of("x"), 1), name=name):
         shown = eventually(f"{name} at {node.name}", lambda: node.client(name))
         expect(shown["username"] == CLIENT_NAME, f"the user is {shown['username']}")
-    # Where a certificate is optional, who shows none is nobody; a foreign one is refused there too.
+    # If certificates are optional, a client without one is anonymous. An untrusted certificate is still refused.
     refused = {"tls": ("foreign", None), "wss": ("foreign",)}[scene.client.transport]
     for shown in (one for one in refused if one in scene.client.shows):
         name = name_of("refused")
         try:
             scene.open(0, Filter(topic_of("x")), name=name, certificate=shown).abandon()
         except Refused:
-            expect(node.client(name) is None, "refused, and yet there")
+            expect(node.client(name) is None, "the node lists a refused client")
             continue
         raise Failure(f"connected with {shown or 'no'} certificate")
 
@@ -348,7 +348,7 @@ def qos(level):
     return lambda scene: crosses(scene, level)
 
 
-# Name, what the client needs for it, the step.
+# (name, required client features, function)
 STEPS = [
     ("connect", (), connect),
     ("qos0", (), qos(0)),

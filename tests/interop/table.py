@@ -20,7 +20,7 @@ class Table:
         self._lock = threading.Lock()
         self._seconds = collections.Counter()
         self.passed = self.failed = self.skipped = 0
-        # How often each reason stands for a step that a client cannot take.
+        # The number of unsupported steps for each reason.
         self.reasons = collections.Counter()
 
     def take(self, row, step, test, *arguments):
@@ -32,19 +32,19 @@ class Table:
         self._count(f"{row}: {step}", seconds, complaint)
 
     def check(self, name, test, *arguments):
-        """The same for what belongs to no client; returns whether it passed."""
+        """Runs a check that belongs to no client. Returns whether it passed."""
         seconds, complaint = attempt(test, *arguments)
         self._count(name, seconds, complaint)
         return not complaint
 
     def cannot(self, row, step, family, reason):
-        """The client has no means for this step."""
+        """Records that the client does not support this step."""
         with self._lock:
             self._rows.setdefault(row, {})[step] = NOT
             self.reasons[f"{family}, {step}: {reason}"] += 1
 
     def skip(self, reason):
-        """What could not be run at all: counted by `tests/run`, which allows only so many."""
+        """Records a test that could not run. `tests/run` limits the number of skips."""
         with self._lock:
             self.skipped += 1
             print(f"skip         {reason}", flush=True)
@@ -60,7 +60,7 @@ class Table:
             print(text, flush=True)
 
     def missing(self):
-        """Cells that nothing was told about: there must be none."""
+        """Cells without a result. There must be none."""
         return [f"{row}: {step}" for row, cells in self._rows.items() for step in self._steps if step not in cells]
 
     def lines(self):
@@ -76,12 +76,12 @@ class Table:
 
 
 def attempt(test, *arguments):
-    """How long it took, and what was wrong, if anything was."""
+    """Runs a test. Returns its duration, and an error message or None."""
     began = time.monotonic()
     complaint = None
     try:
         test(*arguments)
     except (Failure, OSError, subprocess.SubprocessError, ValueError, LookupError, RuntimeError) as error:
-        # What is no expectation of ours says where it comes from.
+        # Unexpected exceptions get a traceback.
         complaint = str(error) if isinstance(error, Failure) else traceback.format_exc().rstrip()
     return time.monotonic() - began, complaint

@@ -1,4 +1,4 @@
-//! Sessions whose clients are away: messages are published for them, and delivered once they are back.
+//! Load for offline sessions: messages are queued for them, and delivered when the clients reconnect.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use crate::wire::{self, Packet, QoS, Session, Stamp};
 
 /// Filters in one SUBSCRIBE.
 const FILTERS_MAX: u32 = 100;
-/// Silence before memory is read.
+/// Idle time before memory is measured.
 const SETTLE: Duration = Duration::from_secs(3);
 
 pub struct Course {
@@ -28,9 +28,9 @@ pub struct Course {
     pub publish_addrs: Vec<SocketAddr>,
     pub pids: Vec<u32>,
     pub sessions: u32,
-    /// Of each session.
+    /// Filters per session.
     pub filters: u32,
-    /// For each session.
+    /// Messages per session.
     pub messages: u64,
     pub payload_bytes: usize,
     /// Clients at once.
@@ -40,19 +40,19 @@ pub struct Course {
 
 #[derive(Clone, Copy)]
 pub enum Pace {
-    /// Of all publishers; each waits for its PUBACK.
+    /// The total rate of all publishers. Each waits for its PUBACK.
     Open(Rhythm),
-    /// So many messages under way for each publisher.
+    /// The number of messages in flight per publisher.
     Window(usize),
 }
 
-/// What one step took.
+/// The measurements of one step.
 #[derive(Serialize, Debug)]
 pub struct Step {
     pub count: u64,
     pub seconds: f64,
     pub per_s: f64,
-    /// Of the broker.
+    /// The broker's CPU time per operation.
     pub cpu_us_each: Option<f64>,
     /// From when a message was due, or sent, until it was acknowledged.
     pub p50_us: Option<f64>,
@@ -64,7 +64,7 @@ pub struct Report {
     pub resident_kib_before: Option<u64>,
     /// Subscriptions.
     pub subscribed: Option<Step>,
-    /// All clients are away, and nothing has come for them.
+    /// Measured while all clients are offline and their queues are empty.
     pub resident_kib_subscribed: Option<u64>,
     pub queued: Option<Step>,
     pub resident_kib_queued: Option<u64>,
@@ -74,7 +74,7 @@ pub struct Report {
     pub damaged: u64,
 }
 
-/// What the clients of one lane got.
+/// The faulty deliveries of one lane.
 #[derive(Default)]
 struct Got {
     duplicates: u64,
@@ -82,7 +82,7 @@ struct Got {
 }
 
 impl Course {
-    /// Subscribes, leaves, and publishes what waits then.
+    /// Subscribes, disconnects, and then fills the queues.
     pub fn fill(&self, report: &mut Report) -> anyhow::Result<()> {
         report.resident_kib_before = process::resident_kib_of(&self.pids)?;
         let (subscribed, _) = self.step(|lane| Ok((self.subscribe(lane)?, ())))?;
@@ -104,7 +104,7 @@ impl Course {
         Ok(())
     }
 
-    /// All clients return, and take what waits.
+    /// Reconnects all clients and receives their queued messages.
     pub fn drain(&self, report: &mut Report) -> anyhow::Result<()> {
         let (step, all) = self.step(|lane| self.take(lane))?;
         report.lost = u64::from(self.sessions) * self.messages - step.count;
@@ -114,7 +114,7 @@ impl Course {
         Ok(())
     }
 
-    /// Runs all lanes at once; each says how much it has done.
+    /// Runs all lanes in parallel. Each returns its number of operations.
     fn step<T: Send>(
         &self,
         work: impl Fn(u32) -> anyhow::Result<(u64, T)> + Sync,
@@ -157,7 +157,7 @@ impl Course {
         Lane::connect(addr, (session, &name), Session::Durable, transport)
     }
 
-    /// How many subscriptions there are.
+    /// Returns the number of subscriptions made.
     fn subscribe(&self, lane: u32) -> anyhow::Result<u64> {
         let transport = plain()?;
         let mut subscriptions = 0;
@@ -224,14 +224,14 @@ impl Course {
         Ok((turn, waits))
     }
 
-    /// How many messages came, each counted once.
+    /// Returns the number of distinct messages received, and the faults.
     fn take(&self, lane: u32) -> anyhow::Result<(u64, Got)> {
         let (transport, mut delivered, mut got) = (plain()?, 0, Got::default());
         for session in self.sessions_of(lane) {
             let (mut client, mut seen) = (self.come(session, &transport)?, Bits::default());
             while seen.count() < self.messages {
                 let Ok(Packet::Publish { id, payload, .. }) = client.next() else {
-                    // Nothing comes any more: the rest is lost.
+                    // Deliveries have stopped. The remaining messages count as lost.
                     break;
                 };
                 let stamp = Stamp::read(client.bytes(payload));

@@ -1,4 +1,4 @@
-//! A growing set of message numbers: how losses and duplicates are told apart. It never forgets.
+//! A set of message numbers, used to detect losses and duplicates. It only grows.
 
 /// Which numbers were seen, one bit each.
 #[derive(Default)]

@@ -1,5 +1,4 @@
-//! One connection to the broker: a socket that never blocks, the layers above it, what was read of a packet, and what is
-//! still to be written. It does not know what packets mean.
+//! One connection to the broker: a non-blocking socket, its transport layers and its buffers. It does not parse packets.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -21,13 +20,13 @@ pub struct Client {
     pub partial: Vec<u8>,
     /// Packets to write.
     pub output: Vec<u8>,
-    /// What the layers made of them, and what they say themselves.
+    /// Bytes for the socket: framed or encrypted packets, and the layers' handshake data.
     sealed: Vec<u8>,
-    /// Whether epoll watches for room to write; the engine changes it.
+    /// Whether epoll waits for the socket to become writable. `Crowd` changes it.
     pub watches_write: bool,
 }
 
-/// What became of an attempt to write everything.
+/// The outcome of a flush.
 #[derive(PartialEq, Eq)]
 pub enum Flushed {
     All,
@@ -75,7 +74,7 @@ impl Client {
         Ok(data.len())
     }
 
-    /// What the layers are not ready for stays in `output`, and is no reason to wait for the socket.
+    /// Data that the layers cannot accept yet stays in `output`. That does not count as `Blocked`.
     pub fn flush(&mut self) -> anyhow::Result<Flushed> {
         if self.link.is_plain() {
             return write_all(&self.stream, &mut self.output);

@@ -1,4 +1,4 @@
-//! Connections one after the other, each up to its CONNACK: how many a second, and what one costs the broker.
+//! Connects repeatedly, each time until CONNACK. Measures the rate and the broker's cost per connection.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -13,9 +13,9 @@ use crate::process;
 use crate::report::Latencies;
 use crate::wire::{self, Packet};
 
-/// More answers nothing that a client of this load asks.
+/// Larger than any response in this load.
 const READ_BYTES: usize = 256 << 10;
-/// A broker that is silent for so long is gone.
+/// Timeout for a response from the broker.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 pub struct Course {

@@ -17,7 +17,7 @@ use crate::plan::Plan;
 use crate::tally::{Receipt, Tally};
 use crate::wire::{self, Packet, QoS, Session, Stamp};
 
-/// Handshakes under way at once: below the accept queue of any broker.
+/// Concurrent handshakes. Small enough for the accept queue of any broker.
 const HANDSHAKES_MAX: usize = 64;
 /// Filters in one SUBSCRIBE.
 const FILTERS_MAX: u32 = 100;
@@ -63,14 +63,14 @@ pub struct Crowd {
     pub plan: Plan,
     pub tally: Tally,
     qos: QoS,
-    /// Of subscribers.
+    /// The session type of the subscribers.
     session: Session,
     payload_bytes: usize,
     epoll: OwnedFd,
     events: Vec<epoll::Event>,
     /// In the order of connecting.
     peers: Vec<Peer>,
-    /// Where in `peers` each publisher stands.
+    /// The index of each publisher in `peers`.
     publishers: Vec<usize>,
     /// Peers with output written in this turn, flushed at its end.
     dirty: Vec<usize>,
@@ -83,8 +83,8 @@ pub struct Crowd {
 }
 
 impl Crowd {
-    /// Connects and subscribes everyone, in an order that is shuffled (always the same way), as the order must not
-    /// decide which thread of the broker serves whom.
+    /// Connects and subscribes all clients. The order is shuffled with a fixed seed, so that it does not bias which broker
+    /// thread serves which client.
     pub fn connect(
         plan: Plan,
         (listeners, transport): (&Listeners, &Transport),
@@ -145,7 +145,7 @@ impl Crowd {
         };
         ensure!(
             self.qos == QoS::Zero || *sent - *acknowledged < UNACKNOWLEDGED_MAX,
-            "the broker acknowledges nothing any more"
+            "the broker has stopped acknowledging"
         );
         let id = (*sent % u64::from(u16::MAX)) as u16 + 1;
         *sent += 1;
@@ -160,7 +160,7 @@ impl Crowd {
     pub fn turn(&mut self, deadline: Duration) -> anyhow::Result<()> {
         self.flush_dirty()?;
         let wait = deadline.saturating_sub(self.now());
-        let timeout = Timespec::try_from(wait).context("a wait beyond all time")?;
+        let timeout = Timespec::try_from(wait).context("timeout out of range")?;
         self.events.clear();
         let room = spare_capacity(&mut self.events);
         match epoll::wait(&self.epoll, room, Some(&timeout)) {
@@ -269,7 +269,7 @@ impl Crowd {
         Ok(())
     }
 
-    /// Reads once, as epoll tells again what was left; takes every whole packet.
+    /// Handles every complete packet. One read is enough, because epoll reports remaining data again.
     fn read(&mut self, index: usize) -> anyhow::Result<()> {
         let mut buffer = std::mem::take(&mut self.buffer);
         let client = &mut self.peers[index].client;
@@ -287,7 +287,7 @@ impl Crowd {
         self.buffer = buffer;
         let client = &mut self.peers[index].client;
         client.partial = partial;
-        // Layers may have something to say by themselves.
+        // TLS and WebSocket may have their own data to send.
         if !had_output && !client.output.is_empty() || !client.link.is_plain() {
             self.dirty.push(index);
         }
@@ -314,7 +314,7 @@ impl Crowd {
         let Peer { client, role } = &mut self.peers[index];
         let output = &mut client.output;
         match (packet, role) {
-            (Packet::ConnAck { code }, _) if code != 0 => bail!("CONNACK says no: code {code}"),
+            (Packet::ConnAck { code }, _) if code != 0 => bail!("CONNECT refused: code {code}"),
             (Packet::ConnAck { .. }, Role::Publisher { .. }) => self.ready += 1,
             (Packet::ConnAck { .. }, Role::Subscriber { .. }) => self.subscribe(index),
             (Packet::SubAck { codes }, Role::Subscriber { asked, .. }) => {

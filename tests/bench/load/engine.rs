@@ -1,4 +1,4 @@
-//! When to send, when to measure, when to stop: the course of a run. Sockets are the crowd's.
+//! Schedules a run: when to send, to measure and to stop. `Crowd` owns the sockets.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::process;
 use crate::report::{Report, Snapshot};
 use crate::wire::{QoS, Session};
 
-/// Silence before memory is read: brokers free what the handshakes needed.
+/// Idle time before memory is measured, so that brokers can free their handshake buffers.
 const SETTLE: Duration = Duration::from_secs(3);
 
 pub struct Settings {
@@ -21,10 +21,10 @@ pub struct Settings {
     /// The broker's processes, where they are known: several where it is a cluster.
     pub pids: Vec<u32>,
     pub qos: QoS,
-    /// Of subscribers.
+    /// The session type of the subscribers.
     pub session: Session,
     pub payload_bytes: usize,
-    /// So long without any progress means that what is missing is lost.
+    /// After this time without progress, missing messages count as lost.
     pub drain: Duration,
 }
 
@@ -32,7 +32,7 @@ pub struct Settings {
 #[derive(Clone, Copy)]
 pub enum Pace {
     Open(Rhythm),
-    /// Closed loop: so many messages under way in each stream.
+    /// Closed loop: the number of messages in flight per stream.
     Window(u64),
 }
 
@@ -67,9 +67,9 @@ enum Phase {
 pub struct Engine {
     crowd: Crowd,
     settings: Settings,
-    /// Messages sent under a rhythm: the next one's stream follows from it.
+    /// Messages sent in open loop. Determines the stream of the next message.
     turns: u64,
-    /// Copies and acknowledgements that were waited for in vain.
+    /// Copies and acknowledgements that timed out.
     given_up: (u64, u64),
     report: Report,
 }
@@ -96,7 +96,7 @@ impl Engine {
         })
     }
 
-    /// Reads memory while all are silent; then every connection must still get a message.
+    /// Measures memory while all clients are idle. Then checks that every connection still gets a message.
     pub fn run_idle(mut self, rhythm: Rhythm) -> anyhow::Result<Report> {
         let settled = self.crowd.now() + SETTLE;
         while self.crowd.now() < settled {
@@ -108,8 +108,7 @@ impl Engine {
         self.finish()
     }
 
-    /// Sends for a while, then waits until everything came, so that the broker's CPU time of this slice is all of
-    /// what its messages cost and nothing else.
+    /// Sends for `length`, then waits for all deliveries, so that the slice's CPU time covers exactly its own messages.
     fn slice(&mut self, pace: Pace, length: Duration, phase: Phase) -> anyhow::Result<()> {
         let begin = self.crowd.now();
         let before = self.snapshot()?;
@@ -125,7 +124,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Sends all that is due before `end`, also when this program comes late.
+    /// Sends all messages due before `end`, even if this program is behind schedule.
     fn send_until(&mut self, pace: Pace, begin: Duration, end: Duration) -> anyhow::Result<()> {
         let mut number = 0;
         loop {
@@ -159,7 +158,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Waits until all arrived and was acknowledged, or nothing moved for the drain time.
+    /// Waits until all messages are delivered and acknowledged, or there is no progress for the drain time.
     fn settle(&mut self) -> anyhow::Result<()> {
         let mut last = self.open();
         let mut moved_at = self.crowd.now();
@@ -180,7 +179,7 @@ impl Engine {
         }
     }
 
-    /// Copies and acknowledgements under way.
+    /// Copies and acknowledgements in flight.
     fn open(&self) -> (u64, u64) {
         let tally = &self.crowd.tally;
         let copies = tally.expected() - tally.delivered();
@@ -216,8 +215,8 @@ impl Settings {
 pub struct Course {
     pub warmup: Duration,
     pub measured: Duration,
-    /// Brokers take turns in slices of this length: a shared machine changes its mood within seconds, and what both
-    /// meet in the same second falls out of their ratio.
+    /// Brokers alternate in slices of this length. The speed of a shared machine varies within seconds, and noise that
+    /// affects both brokers cancels out in their ratio.
     pub slice: Duration,
 }
 
@@ -261,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_that_is_no_rate_is_refused() {
+    fn an_invalid_rate_is_refused() {
         for rate in [0.0, -1.0, f64::NAN, f64::INFINITY] {
             assert!(Rhythm::per_second(rate).is_err());
         }

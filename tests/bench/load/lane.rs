@@ -1,4 +1,4 @@
-//! A client that waits for what it asked for: for loads that do one thing after the other in each of many threads.
+//! A blocking client, for loads that run sequential steps in each of many threads.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -11,19 +11,19 @@ use crate::link::Transport;
 use crate::wire::{self, Packet, Session};
 
 const READ_BYTES: usize = 256 << 10;
-/// A broker that is silent for so long is gone.
+/// Timeout for a response from the broker.
 pub const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 pub struct Lane {
     client: Client,
     buffer: Vec<u8>,
     received: Vec<u8>,
-    /// So much of that was taken.
+    /// Bytes of `received` that are already decoded.
     used: usize,
 }
 
 impl Lane {
-    /// Up to CONNACK. `number` spreads connections over source addresses.
+    /// Connects and waits for CONNACK. `number` spreads connections over source addresses.
     pub fn connect(
         addr: SocketAddr,
         (number, name): (u32, &str),
@@ -45,12 +45,12 @@ impl Lane {
         Ok(lane)
     }
 
-    /// What is to be written with the next [`Lane::next`] that has to wait.
+    /// The output buffer. [`Lane::next`] flushes it before blocking.
     pub fn output(&mut self) -> &mut Vec<u8> {
         &mut self.client.output
     }
 
-    /// The next packet. Sends what there is before it waits.
+    /// Returns the next packet. Flushes the output before blocking.
     pub fn next(&mut self) -> anyhow::Result<Packet> {
         let begin = Instant::now();
         loop {
@@ -69,18 +69,18 @@ impl Lane {
         }
     }
 
-    /// What the last packet named.
+    /// The bytes that a range in the last packet refers to.
     pub fn bytes(&self, range: Range<usize>) -> &[u8] {
         &self.received[range]
     }
 
-    /// Says DISCONNECT, and waits until the broker has closed the connection.
+    /// Sends DISCONNECT, and waits until the broker has closed the connection.
     pub fn leave(mut self) -> anyhow::Result<()> {
         wire::write_disconnect(&mut self.client.output);
         self.client.flush()?;
         let begin = Instant::now();
         while self.client.read(&mut self.buffer).is_ok() {
-            ensure!(begin.elapsed() < SILENCE_MAX, "DISCONNECT is not heeded");
+            ensure!(begin.elapsed() < SILENCE_MAX, "DISCONNECT was ignored");
         }
         Ok(())
     }

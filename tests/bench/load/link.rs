@@ -1,4 +1,4 @@
-//! What lies between a socket and MQTT at the client's end: nothing, TLS, WebSocket or both. It does no IO.
+//! The client's optional layers between the socket and MQTT: TLS and WebSocket. It does no IO.
 
 use std::io::{Read, Write};
 use std::path::Path;
@@ -18,7 +18,7 @@ const REQUEST: &[u8] = b"GET /mqtt HTTP/1.1\r\nHost: localhost\r\nUpgrade: webso
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// A mask that changes bytes, so that the broker has to undo it.
 const MASK: [u8; 4] = [0x37, 0xFA, 0x21, 0x3D];
-/// What TLS holds of a record that is not all there: so much more than was received may become readable.
+/// TLS buffers an incomplete record, so a read can yield up to this many bytes more than it received.
 pub const HELD_BYTES_MAX: usize = 32 << 10;
 
 /// Which versions of TLS are offered.
@@ -36,8 +36,7 @@ pub struct Transport {
 }
 
 impl Transport {
-    /// `tls` names the authority that is trusted. Tickets are kept in memory, for as long as the transport lives, where
-    /// handshakes are to be resumed.
+    /// `tls` is the file of the trusted CA. With `resume`, session tickets stay in memory for the transport's lifetime.
     pub fn new(
         tls: Option<&Path>,
         ws: bool,
@@ -51,7 +50,7 @@ impl Transport {
         })
     }
 
-    /// The layers of one connection, and what they have to send first.
+    /// Creates the layers of one connection.
     pub fn link(&self) -> anyhow::Result<Link> {
         let tls = match &self.tls {
             None => None,
@@ -105,7 +104,7 @@ impl Link {
         kind == Some(HandshakeKind::Resumed)
     }
 
-    /// Turns what was received into data.
+    /// Decrypts and unframes the received bytes, and appends the result to `data`.
     pub fn open(&mut self, mut received: &[u8], data: &mut Vec<u8>) -> anyhow::Result<()> {
         let Some(tls) = &mut self.tls else {
             return self.unframe(received, data);
@@ -121,7 +120,7 @@ impl Link {
         self.unframe(&plain, data)
     }
 
-    /// Takes `data` as far as the layers are ready for it, and appends what the socket gets.
+    /// Consumes `data` if the layers are ready, and appends the bytes for the socket to `sealed`.
     pub fn seal(&mut self, data: &mut Vec<u8>, sealed: &mut Vec<u8>) -> anyhow::Result<()> {
         if let Some(ws) = &mut self.ws
             && !ws.has_asked
@@ -143,7 +142,7 @@ impl Link {
         Ok(())
     }
 
-    /// Before the end of the handshake rustls keeps it until then.
+    /// rustls buffers the bytes until the handshake is complete.
     fn encrypt(&mut self, bytes: &[u8], sealed: &mut Vec<u8>) -> anyhow::Result<()> {
         match &mut self.tls {
             None => sealed.extend_from_slice(bytes),
@@ -161,14 +160,14 @@ impl Link {
     }
 }
 
-/// What is read of a WebSocket.
+/// The read state of a WebSocket.
 #[derive(Default)]
 struct WebSocket {
     has_asked: bool,
     is_open: bool,
-    /// The response, or the head of a frame, that is not all there.
+    /// An incomplete HTTP response or frame header.
     head: Vec<u8>,
-    /// Payload of this frame that has not come.
+    /// Payload bytes of the current frame that have not arrived yet.
     left: usize,
 }
 
@@ -197,7 +196,7 @@ impl WebSocket {
     fn take_response(&mut self) -> anyhow::Result<()> {
         ensure!(
             self.head.len() <= RESPONSE_BYTES_MAX,
-            "an endless answer to the request for a WebSocket"
+            "the WebSocket upgrade response is too long"
         );
         if self.head.ends_with(b"\r\n\r\n") {
             ensure!(
@@ -212,7 +211,7 @@ impl WebSocket {
     }
 }
 
-/// Payload of the frame with this head, once that is complete.
+/// The payload length of a frame, or `None` if its header is incomplete.
 fn frame_length(head: &[u8]) -> anyhow::Result<Option<usize>> {
     ensure!(
         head[0] == 0x82,
@@ -258,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn data_waits_for_the_answer_and_goes_out_in_a_frame() {
+    fn data_is_framed_after_the_upgrade_response() {
         let mut link = websocket();
         let (mut data, mut sealed) = (b"ab".to_vec(), Vec::new());
         link.seal(&mut data, &mut sealed).unwrap();

@@ -1,8 +1,8 @@
-//! `flotte-load`: puts one load on one broker, or on two in turns, and says what came of it as one line of JSON.
+//! `flotte-load`: puts load on one broker, or on two alternately, and prints the result as one line of JSON.
 //!
 //! Every message carries the moment at which it was *due*; latency counts from there, so a stall of the broker or of
-//! this program is not hidden (no coordinated omission). Every message is looked for at every subscriber. This program
-//! never starts a broker and never judges one: `tests/bench/run` does.
+//! this program is not hidden (no coordinated omission). Every delivery to every subscriber is checked.
+//! `tests/bench/run` starts the brokers and compares the results with the limits.
 
 mod away;
 mod bits;
@@ -85,16 +85,16 @@ enum Shape {
     },
 }
 
-/// What may be asked for.
+/// The subcommands.
 #[derive(Subcommand)]
 enum Task {
     #[command(flatten)]
     Load(Shape),
-    /// Connections one after the other, each up to its CONNACK, in parallel lanes: how many a second, at what cost.
+    /// Connects repeatedly in parallel lanes, each time until CONNACK; measures rate and cost.
     Connect(Connecting),
-    /// Filters that nobody else has, subscribed to at a rate: how long until SUBACK.
+    /// Subscribes to unique filters at a fixed rate; measures the time until SUBACK.
     Subscribe(Subscribing),
-    /// Durable sessions whose clients leave, get messages meanwhile, and return for them.
+    /// Queues messages for offline durable sessions, then reconnects their clients to receive them.
     Away(Away),
     /// Writes an authority and a certificate for localhost: ca.pem, server.pem, server.key.
     Certificates { dir: PathBuf },
@@ -105,7 +105,7 @@ struct Connecting {
     /// Address of the broker.
     #[arg(long)]
     addr: SocketAddr,
-    /// Process whose CPU time is read; without it that is null.
+    /// Process whose CPU time is measured; without it the CPU time is null.
     #[arg(long)]
     pid: Option<u32>,
     #[command(flatten)]
@@ -174,10 +174,10 @@ struct Away {
     /// Clients at once.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     lanes: u32,
-    /// Messages under way for each publisher.
+    /// Messages in flight for each publisher.
     #[arg(long, default_value_t = 64)]
     window: usize,
-    /// Messages a second of all publishers instead, each of which waits for its PUBACK.
+    /// Total messages per second, instead of --window; each publisher waits for its PUBACK.
     #[arg(long)]
     rate: Option<f64>,
     /// One half only, so that the broker can be restarted between the two.
@@ -187,9 +187,9 @@ struct Away {
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Half {
-    /// Subscribe, leave and publish.
+    /// Subscribe, disconnect and publish.
     Fill,
-    /// Return and take what waits.
+    /// Reconnect and receive the queued messages.
     Drain,
 }
 
@@ -205,7 +205,7 @@ struct Over {
 
 #[derive(Args)]
 struct Target {
-    /// Address of the broker; several, parted by commas, of the nodes of a cluster: clients are spread over them.
+    /// Address of the broker, or comma-separated addresses of cluster nodes to spread the clients over.
     #[arg(long, value_delimiter = ',', required = true)]
     addr: Vec<SocketAddr>,
     /// The same for publishers (default: --addr).
@@ -224,7 +224,7 @@ struct Target {
     /// Bytes of payload, at least 24.
     #[arg(long, default_value_t = 64)]
     payload: usize,
-    /// Seconds without any progress after which what is missing counts as lost.
+    /// Seconds without progress after which missing messages count as lost.
     #[arg(long, default_value_t = 5.0)]
     drain_s: f64,
 }
@@ -236,7 +236,7 @@ struct Common {
     /// A second broker under the same load, in turns with the first.
     #[arg(long)]
     versus: Option<SocketAddr>,
-    /// Its process.
+    /// Process of the second broker.
     #[arg(long, requires = "versus")]
     versus_pid: Option<u32>,
     /// Seconds of one turn where there are two brokers.
@@ -245,7 +245,7 @@ struct Common {
     /// Messages per second (deliveries for fanout).
     #[arg(long, default_value_t = 5_000.0)]
     rate: f64,
-    /// Closed loop instead of a rate: messages under way for each publisher.
+    /// Closed loop instead of a rate: messages in flight for each publisher.
     #[arg(long)]
     window: Option<u64>,
     /// Seconds of load before anything is counted for CPU time and latency.
@@ -456,5 +456,5 @@ fn session(durable: bool) -> wire::Session {
 }
 
 fn seconds(name: &str, value: f64) -> anyhow::Result<Duration> {
-    Duration::try_from_secs_f64(value).with_context(|| format!("{name}: {value} is no time"))
+    Duration::try_from_secs_f64(value).with_context(|| format!("{name}: {value} is invalid"))
 }

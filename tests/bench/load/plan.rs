@@ -4,7 +4,7 @@ use std::io::Write;
 
 use anyhow::ensure;
 
-/// A load. A *stream* is a numbered row of messages: it has one publisher, a row of topics used in turn, and
+/// A load. A *stream* is a numbered sequence of messages: it has one publisher, a list of topics used in turn, and
 /// `copies` subscribers, each of which gets every message of the stream. A subscriber gets one stream only.
 pub struct Plan {
     streams: u32,
@@ -90,7 +90,7 @@ impl Plan {
     /// Writes the topic of message `number` of a stream; `number` below `filters_per_subscriber` gives each once.
     pub fn write_topic(&self, stream: u32, number: u64, into: &mut Vec<u8>) {
         into.clear();
-        // A stride prime to every row length in use visits all topics, neighbours in time far apart in the alphabet.
+        // The stride is coprime to every topic count in use, so it visits all topics. Consecutive topics sort far apart.
         const STRIDE: u64 = 7_919;
         let row = u64::from(self.topics_per_stream);
         let topic = number % row * STRIDE % row;
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_without_anyone_is_refused() {
+    fn an_empty_or_uneven_plan_is_refused() {
         assert!(Plan::pairs(0).is_err());
         assert!(Plan::fanout(0).is_err());
         assert!(Plan::filters(7, 2).is_err());

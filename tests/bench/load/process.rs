@@ -1,10 +1,10 @@
-//! What Linux says about the broker's process. It never changes anything there.
+//! Reads the broker's CPU time and memory from /proc.
 
 use std::time::Duration;
 
 use anyhow::Context;
 
-/// The sum over processes; none where none is known.
+/// Total CPU time of the processes, or `None` if `pids` is empty.
 pub fn cpu_time_of(pids: &[u32]) -> anyhow::Result<Option<Duration>> {
     let times: Vec<Duration> = pids
         .iter()
@@ -14,7 +14,7 @@ pub fn cpu_time_of(pids: &[u32]) -> anyhow::Result<Option<Duration>> {
     Ok((!times.is_empty()).then(|| times.iter().sum()))
 }
 
-/// The same of resident memory, in KiB.
+/// Total resident memory of the processes in KiB, or `None` if `pids` is empty.
 pub fn resident_kib_of(pids: &[u32]) -> anyhow::Result<Option<u64>> {
     let sizes: Vec<u64> = pids
         .iter()

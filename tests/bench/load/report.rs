@@ -1,4 +1,4 @@
-//! What is told at the end of a run. It only computes.
+//! The report of a run. It does no IO.
 
 use std::time::Duration;
 
@@ -16,7 +16,6 @@ impl Latencies {
             .push(u32::try_from(latency_ns / 100).unwrap_or(u32::MAX));
     }
 
-    /// Takes in those of another one.
     pub fn append(&mut self, other: Self) {
         self.0.extend(other.0);
     }
@@ -51,7 +50,7 @@ pub struct Report {
     #[serde(skip)]
     counted: Counted,
     pub qos: u8,
-    /// Of the whole run, warm-up included: every message is looked for.
+    /// The message counts cover the whole run, including the warm-up.
     pub sent: u64,
     pub expected: u64,
     pub delivered: u64,
@@ -61,7 +60,7 @@ pub struct Report {
     pub damaged: u64,
     /// QoS 1 and 2: publishes whose handshake did not end.
     pub unacknowledged: u64,
-    /// Of the counted seconds only.
+    /// Rate, CPU time and latency exclude the warm-up.
     pub deliveries_per_s: f64,
     pub cpu_us_per_delivery: Option<f64>,
     pub cpu_percent: Option<f64>,
@@ -86,7 +85,7 @@ impl Report {
         }
     }
 
-    /// Adds what lies between two snapshots.
+    /// Adds the difference between two snapshots.
     pub fn add(&mut self, from: Snapshot, to: Snapshot) {
         self.counted.seconds += (to.at - from.at).as_secs_f64();
         self.counted.delivered += to.delivered - from.delivered;

@@ -1,4 +1,4 @@
-//! Filters that nobody else has, subscribed to at a rate: in a cluster each of them is committed, and each SUBACK waits until
+//! Subscribes to unique filters at a fixed rate. In a cluster each filter is committed, and its SUBACK waits until
 //! every node knows of it. The wait counts from the moment at which the SUBSCRIBE was due.
 
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use crate::wire::{self, Packet, QoS, Session};
 pub struct Lanes {
     pub addrs: Vec<SocketAddr>,
     pub count: u8,
-    /// Of all of them together.
+    /// The total rate of all lanes.
     pub rhythm: Rhythm,
     /// Subscriptions that are not counted.
     pub warmup: Duration,
@@ -68,7 +68,7 @@ impl Lanes {
         Ok((number, Lane::connect(addr, who, Session::Clean, transport)?))
     }
 
-    /// How long each counted SUBACK was waited for, in ns.
+    /// Returns the latency of each SUBACK after the warm-up, in ns.
     fn subscribe(&self, (place, mut lane): (u8, Lane), begin: Instant) -> anyhow::Result<Vec<u64>> {
         let mut waits = Vec::new();
         for turn in 0u64.. {

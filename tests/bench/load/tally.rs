@@ -1,12 +1,11 @@
-//! What was sent and what arrived, message by message. It knows nothing of sockets or of time but the stamps it is
-//! given.
+//! Tracks every message sent and received. It uses no sockets and reads no clock.
 
 use crate::bits::Bits;
 use crate::plan::Plan;
 use crate::report::{Latencies, Report};
 use crate::wire::{QoS, Stamp};
 
-/// What one subscriber got of its stream.
+/// The messages that one subscriber has received from its stream.
 pub struct Receipt {
     pub stream: u32,
     seen: Bits,
@@ -27,7 +26,7 @@ impl Receipt {
 pub struct Tally {
     qos: QoS,
     copies: u64,
-    /// Order is promised for each topic: it is judged where a stream has only one.
+    /// Order is guaranteed per topic, so it is checked only if a stream has a single topic.
     judges_order: bool,
     /// Messages sent and copies delivered for each stream.
     sent: Vec<u64>,
@@ -159,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn all_in_order_is_whole() {
+    fn complete_ordered_delivery_has_no_faults() {
         let (report, missing) = after(&[0, 1, 2]);
         assert!(report.is_whole());
         assert_eq!((report.delivered, report.expected, missing), (3, 3, 0));

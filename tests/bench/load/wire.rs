@@ -1,5 +1,4 @@
-//! The bytes of MQTT 3.1.1, as far as a load needs them, written by hand: a broker must not be measured with its own
-//! codec. It keeps no state.
+//! A minimal, stateless MQTT 3.1.1 codec. It is separate because a broker must not be measured with its own codec.
 
 use std::ops::Range;
 use std::str::FromStr;
@@ -34,7 +33,7 @@ impl FromStr for QoS {
     }
 }
 
-/// What a broker may send to a client of this program.
+/// The packets that this program expects from a broker.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Packet {
     ConnAck {
@@ -63,7 +62,7 @@ pub enum Packet {
 }
 
 impl Packet {
-    /// The same in a buffer where it begins so much later.
+    /// Shifts the packet's ranges forward by `by` bytes.
     pub fn moved(mut self, by: usize) -> Self {
         let (Self::Publish { payload: range, .. } | Self::SubAck { codes: range }) = &mut self
         else {
@@ -74,7 +73,7 @@ impl Packet {
     }
 }
 
-/// Takes the first packet of `input`; None if it is not all there. Ranges point into `input`.
+/// Decodes the first packet of `input`; None if it is incomplete. Ranges point into `input`.
 pub fn decode(input: &[u8]) -> anyhow::Result<Option<(Packet, usize)>> {
     let Some((body, end)) = frame(input)? else {
         return Ok(None);
@@ -214,7 +213,7 @@ fn write_text(into: &mut Vec<u8>, text: &[u8]) {
     into.extend_from_slice(text);
 }
 
-/// What a payload says about its message.
+/// The identity and due time of a message, carried in its payload.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Stamp {
     pub stream: u32,
@@ -267,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_publish_is_the_bytes_of_the_standard() {
+    fn publish_encoding_matches_the_standard() {
         let mut bytes = Vec::new();
         write_publish(&mut bytes, b"a/b", QoS::One, 10, b"xy");
         assert_eq!(bytes, b"\x32\x09\x00\x03a/b\x00\x0Axy");
@@ -284,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn connect_and_subscribe_are_the_bytes_of_the_standard() {
+    fn connect_and_subscribe_encodings_match_the_standard() {
         let mut bytes = Vec::new();
         write_connect(&mut bytes, "c", Session::Clean);
         assert_eq!(bytes, b"\x10\x0D\x00\x04MQTT\x04\x02\x02\x58\x00\x01c");

@@ -1,1 +1,1 @@
-"""The clients of the table, each behind the same face: `base` says what the steps need, the others how it is had."""
+"""Adapters for the clients under test. `base` defines the interface, and the other modules implement it."""

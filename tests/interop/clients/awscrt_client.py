@@ -21,19 +21,19 @@ PLACES = {
     "user": "user_properties",
     "identifiers": "subscription_identifiers",
 }
-# The library would go back to the node that is lost: the application is faster.
+# The library would reconnect to the failed node. This long delay lets the application move on first.
 OWN_RETRY_SECONDS = 120
 
 
 class AwsPeer(Peer):
-    """What both have in common: the round of nodes."""
+    """Failover to the next node, shared by both clients."""
 
     def __init__(self, client, session):
         super().__init__(client)
         self._client, self._session = client, session
         self._addresses = itertools.cycle(session.addresses)
         self._closed, self._lost_now = threading.Event(), False
-        # Of the client in use: one that was lost, and is left for another, has nothing more to say, not even that it ends.
+        # Identifies the current client. Events from a replaced client are ignored, including its shutdown.
         self._turn = 0
         self._telling, self._moves = threading.Lock(), threading.Lock()
 
@@ -42,7 +42,7 @@ class AwsPeer(Peer):
         return self.wait_open()
 
     def _go(self):
-        """A client for the next address."""
+        """Creates a client for the next address."""
         raise NotImplementedError
 
     def _lost(self, turn, why):
@@ -54,7 +54,7 @@ class AwsPeer(Peer):
             self._turn += moves
         self.tell_lost(why)
         if moves:
-            # Not in the thread of the library, which the old client needs to end.
+            # Use a new thread: the old client needs the library's thread to shut down.
             threading.Thread(target=self._move, daemon=True).start()
 
     def _move(self):
@@ -65,7 +65,7 @@ class AwsPeer(Peer):
                 self._go()
 
     def _leave(self):
-        """The client that has lost its connection ends."""
+        """Stops the client that has lost its connection."""
         raise NotImplementedError
 
     def close(self):
@@ -74,7 +74,7 @@ class AwsPeer(Peer):
             self._end()
 
     def _end(self):
-        """With a DISCONNECT."""
+        """Closes with a DISCONNECT."""
         raise NotImplementedError
 
     def _tls(self):
@@ -122,7 +122,7 @@ class Aws5Peer(AwsPeer):
                 min_reconnect_delay_ms=OWN_RETRY_SECONDS * 1000,
                 max_reconnect_delay_ms=OWN_RETRY_SECONDS * 1000,
                 ping_timeout_ms=ping_timeout_ms(session),
-                # Half of what this library says of its users in the user name is not for us.
+                # Otherwise the library appends usage metrics to the user name.
                 disable_metrics=True,
                 on_publish_callback_fn=lambda data: self.messages.put(message_of_5(data.publish_packet)),
                 on_lifecycle_event_stopped_fn=lambda _data: stopped.set(),
@@ -257,7 +257,7 @@ class Aws311Peer(AwsPeer):
                 self._aws.disconnect().result(WAIT_SECONDS)
 
     def _leave(self):
-        """Not waited for: the old client answers only when it would connect again, and gives up then."""
+        """Does not wait: the old client responds and stops only at its next reconnect attempt."""
         try:
             self._aws.disconnect()
         except (awscrt.exceptions.AwsCrtError, RuntimeError):
@@ -265,12 +265,12 @@ class Aws311Peer(AwsPeer):
 
 
 def ping_timeout_ms(session):
-    """It has to be shorter than the keep alive."""
+    """The ping timeout must be shorter than the keep alive."""
     return session.keep_alive_s * 1000 - 500
 
 
 def aliasing(count):
-    """Both ways."""
+    """Enables topic aliases in both directions."""
     outbound, inbound = mqtt5.OutboundTopicAliasBehaviorType.LRU, mqtt5.InboundTopicAliasBehaviorType.ENABLED
     return mqtt5.TopicAliasingOptions(outbound, count, inbound, count)
 

@@ -1,18 +1,18 @@
-"""What the steps need of a client, whoever wrote it."""
+"""The client interface that the steps use."""
 
 import base64
 import dataclasses
 
 from harness import WAIT_SECONDS, Failure, Inbox, name_of
 
-# How long a session is kept that is to be resumed.
+# Expiry interval of durable sessions.
 SESSION_SECONDS = 300
 RETRY_SECONDS = 0.2
 
 
 @dataclasses.dataclass(frozen=True)
 class Filter:
-    """One subscription; what follows the QoS is of 5.0."""
+    """One subscription. The fields after `qos` need MQTT 5.0."""
 
     topic: str
     qos: int = 0
@@ -32,7 +32,7 @@ class Will:
 
 @dataclasses.dataclass(frozen=True)
 class Message:
-    """As it came. Properties: format, expiry, content_type, response_topic, correlation, user, identifiers."""
+    """A received message. Properties: format, expiry, content_type, response_topic, correlation, user, identifiers."""
 
     topic: str
     payload: bytes
@@ -51,16 +51,16 @@ class Session:
     """How a client is to connect: with a fresh session unless `keep`, subscribed to `filters`."""
 
     client_id: str
-    # The first is where it connects; lost, it goes on to the next, round and round. One: it never reconnects.
+    # The client starts at the first address and cycles to the next after each loss. With one address it never reconnects.
     addresses: tuple
     filters: tuple = ()
     keep: bool = False
     will: Will | None = None
     keep_alive_s: int = 30
-    # Of 5.0: how many QoS 1 and 2 messages may be under way to it, and how many topic aliases it takes; 0: not said.
+    # MQTT 5.0: Receive Maximum and Topic Alias Maximum. 0 omits the property.
     receive_maximum: int = 0
     topic_aliases: int = 0
-    # "client", "foreign" (signed by nobody the broker knows) or none.
+    # "client", "foreign" (signed by an unknown CA) or None.
     certificate: str | None = "client"
 
 
@@ -74,10 +74,9 @@ class Peer:
     def __init__(self, client):
         self._version = client.version
         self.messages = Inbox()
-        # Whether a session was present, None where the client does not tell: once for each CONNACK whose filters are
-        # acknowledged too.
+        # The Session Present flag of each CONNACK, added once the filters are acknowledged. None if the client hides it.
         self.connects = Inbox()
-        # Why a connection ended, as far as the client tells; once for each.
+        # The reason for each lost connection, as far as the client reports it.
         self.losses = Inbox()
         self._opened = Inbox()
 
@@ -91,7 +90,7 @@ class Peer:
         self._opened.put(False)
 
     def wait_open(self):
-        """Until the first attempt has an outcome; gives everything back where it is a bad one."""
+        """Waits for the first connection attempt. Releases all resources if it fails."""
         try:
             if not self._opened.wait(1, "an answer to CONNECT, and to SUBSCRIBE where there is one")[0]:
                 raise Refused(f"not connected: {self.losses.items()}")
@@ -109,7 +108,7 @@ class Peer:
         self.publish_all([(topic, payload)], qos, retain, **properties)
 
     def publish_all(self, pairs, qos=0, retain=False, **properties):
-        """The same for many, which are under way at once."""
+        """Like `publish`, with all messages in flight at once."""
         raise NotImplementedError
 
     def unsubscribe(self, topic):
@@ -121,7 +120,7 @@ class Peer:
         raise NotImplementedError
 
     def abandon(self):
-        """Ends in whatever way; the line may be cut already."""
+        """Stops the client, with or without a DISCONNECT. The connection may already be lost."""
         self.close()
 
     def texts(self, count, what, seconds=WAIT_SECONDS):
@@ -138,16 +137,16 @@ class Client:
     """One row of the table."""
 
     family = ""
-    # Features that the steps ask for, and why this client has not got them.
+    # Maps each unsupported feature to the reason.
     lacks = {}
     # A short keep alive that it can ask for.
     keep_alive_s = 3
     # Every octet is allowed.
     correlation = b"\x00\x01\xff"
 
-    # The certificates that it can be told to show.
+    # The certificates that this client can present.
     shows = ("client", "foreign", None)
-    # Its DISCONNECT asks for the will: 0x04 in 5.0.
+    # Whether its DISCONNECT requests the will (reason code 0x04 in 5.0).
     closes_with_will = False
 
     def __init__(self, version, transport, files):
@@ -166,7 +165,7 @@ class Client:
         return Request(self, address, topic, answers, text)
 
     def why_not(self, features):
-        """The first reason against these features."""
+        """Why the first unsupported feature is unavailable, if there is one."""
         for feature in features:
             if feature == "5.0" and self.version != "5.0":
                 return "not in this version of MQTT"
@@ -182,7 +181,7 @@ class Client:
 
 
 class Request:
-    """Under way; `answer` waits for the text and the correlation data of the answer."""
+    """A pending request. `answer` waits for the text and the correlation data of the response."""
 
     def __init__(self, client, address, topic, answers, text):
         self._peer = client.open(Session(name_of(client.family), (address,), (Filter(answers, 1),)))
@@ -200,7 +199,7 @@ class Request:
 
 
 def complaint(filters, codes):
-    """What is wrong with the reason codes of a SUBACK, if anything is."""
+    """An error message if the SUBACK codes differ from the requested QoS, otherwise None."""
     wanted, got = [one.qos for one in filters], list(codes)
     return None if got == wanted else f"SUBACK says {got}, not {wanted}"
 

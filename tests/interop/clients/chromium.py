@@ -1,7 +1,7 @@
-"""What Chromium needs before it starts: a home with a certificate store, and a policy that shows the certificate.
+"""Prepares Chromium: a home directory with a certificate store, and a policy that selects the client certificate.
 
-Without the policy the browser would ask its user; it is read from /etc/chromium only, so the browser gets a mount
-namespace in which its policy stands there. That takes root."""
+Without the policy the browser would prompt the user. Policies are read only from /etc/chromium, so the browser runs in a
+mount namespace with the policy mounted there. This needs root."""
 
 import json
 import subprocess
@@ -29,7 +29,7 @@ def prepare(home, files):
 
 
 def may_show_certificates():
-    """Whether the namespace can be had."""
+    """Whether a mount namespace can be created."""
     return subprocess.run(["unshare", "--mount", "true"], capture_output=True, timeout=10, check=False).returncode == 0
 
 

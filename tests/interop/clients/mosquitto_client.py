@@ -10,7 +10,7 @@ from harness import WAIT_SECONDS, Failure, expect, name_of, topic_of
 from .base import RETRY_SECONDS, SESSION_SECONDS, Client, Message, Peer, complaint
 
 VERSIONS = {"3.1": "mqttv31", "3.1.1": "mqttv311", "5.0": "mqttv5"}
-# The names of the steps, those of the command line, and those of the output.
+# Maps the steps' property names to those of mosquitto's command line and output.
 PROPERTIES = {
     "format": "payload-format-indicator",
     "expiry": "message-expiry-interval",
@@ -21,13 +21,13 @@ PROPERTIES = {
 
 
 class MosquittoPeer(Peer):
-    """mosquitto_sub, which tells with -d of each CONNACK and SUBACK; messages come as JSON, and in hex behind that."""
+    """Runs mosquitto_sub. With -d it reports each CONNACK and SUBACK. It prints messages as JSON, then the payload in hex."""
 
     def __init__(self, client, session):
         super().__init__(client)
         self._client, self._session = client, session
         self._address = session.addresses[0]
-        # It has no mode without a subscription.
+        # mosquitto_sub needs at least one subscription.
         filters = session.filters or [None]
         command = ["stdbuf", "-oL", "mosquitto_sub", "-d", "-F", "%j %x", *client.options(self._address, session)]
         command += ["-i", session.client_id, "-k", session.keep_alive_s, "-q", filters[0].qos if filters[0] else 0]
@@ -61,7 +61,7 @@ class MosquittoPeer(Peer):
         )
 
     def _run(self):
-        """Starts it again when it ends by itself, as a supervisor does: it gives up when TLS is cut."""
+        """Restarts mosquitto_sub like a supervisor, because it exits when a TLS connection is cut."""
         self._read()
         while len(self._session.addresses) > 1 and not self._closed.wait(RETRY_SECONDS):
             self._process.wait()
@@ -78,7 +78,7 @@ class MosquittoPeer(Peer):
             elif line.startswith("Subscribed (mid: "):
                 self._subscribed([int(code) for code in line.split(": ", 2)[2].split(", ")])
             elif line.endswith(" sending CONNECT"):
-                # It says nothing of the end of a connection, but tries again.
+                # mosquitto_sub does not report a lost connection. It only reconnects.
                 attempts += 1
                 if attempts > 1:
                     self.tell_lost("it connects again")
@@ -96,7 +96,7 @@ class MosquittoPeer(Peer):
         self._client.publish(self._address, pairs, qos, retain, values)
 
     def close(self):
-        """Its handler sends a DISCONNECT."""
+        """mosquitto_sub sends a DISCONNECT on SIGINT."""
         self._closed.set()
         self._process.send_signal(signal.SIGINT)
         try:
@@ -106,7 +106,7 @@ class MosquittoPeer(Peer):
 
     def abandon(self):
         self._closed.set()
-        # The reader may be about to start it again; it ends with the process that it reads.
+        # The reader thread may be about to restart the process, so repeat until the thread exits.
         while self._reader.is_alive():
             if self._process.poll() is None:
                 self._process.kill()
@@ -125,7 +125,7 @@ class MosquittoClient(Client):
         "options": "mosquitto_sub has no option for No Local",
     }
     keep_alive_s = 5
-    # What a command line can hold.
+    # A command line cannot hold arbitrary bytes.
     correlation = b"correlation 1"
 
     @property
@@ -146,7 +146,7 @@ class MosquittoClient(Client):
         return options
 
     def publish(self, address, pairs, qos, retain, values):
-        """Lines of one topic in one process; anything else in a process for each."""
+        """Text lines for a single topic share one process. Otherwise each message gets its own."""
         command = ["mosquitto_pub", *self.options(address), "-i", name_of("pub"), "-q", qos, *(["-r"] if retain else [])]
         for name, value in values.items():
             for words in publish_options(name, value):

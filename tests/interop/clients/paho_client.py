@@ -40,7 +40,7 @@ class PahoPeer(Peer):
         self._client, self._session = client, session
         self._addresses = itertools.cycle(session.addresses)
         self._answers, self._answered = set(), threading.Condition()
-        # Of the newest CONNACK: whether a session was present, and the SUBSCRIBE that follows.
+        # The Session Present flag of the latest CONNACK, and the ID of the SUBSCRIBE that follows it.
         self._present = self._subscribe_id = None
         self.paho = self._make()
 

@@ -1,6 +1,6 @@
-"""Clients that live in another process and are told what to do by lines of JSON: MQTT.js in Node and in Chromium, rumqttc.
+"""Clients that run in another process, controlled by JSON lines: MQTT.js in Node and in Chromium, and rumqttc.
 
-A request is {"id", "op", "peer", ...} and has one answer, {"id"} or {"id", "error"}. What happens to a peer is told as
+A request is {"id", "op", "peer", ...} and has one answer, {"id"} or {"id", "error"}. A peer's events are reported as
 {"peer", "event": "connected" | "lost" | "message", ...}. Payloads and correlation data are base64."""
 
 import itertools
@@ -18,7 +18,7 @@ START_SECONDS = 60
 
 
 class Driver:
-    """The process. One for all rows of a family; its peers are told apart by number."""
+    """The client process, shared by all rows of a family. Its peers are identified by number."""
 
     def __init__(self, command, environment=None):
         self._process = subprocess.Popen(
@@ -60,7 +60,7 @@ class Driver:
             raise Failure(f"{operation}: {error}")
 
     def close(self):
-        """The end of its input ends it, and all its peers."""
+        """Closing stdin stops the process and all its peers."""
         try:
             self._process.stdin.close()
             self._process.wait(END_SECONDS)
@@ -158,12 +158,12 @@ class NodeClient(RemoteClient):
 
 class ChromiumClient(RemoteClient):
     family = "chromium"
-    # Its policy knows one.
+    # The browser's policy can select only one certificate.
     shows = ("client",)
 
 
 class RumqttcClient(RemoteClient):
     family = "rumqttc"
-    # It resolves an alias after the application has the packet.
-    lacks = {"alias": "rumqttc tells an empty topic"}
+    # rumqttc resolves an alias only after the application has the packet.
+    lacks = {"alias": "rumqttc reports an empty topic"}
     keep_alive_s = 5

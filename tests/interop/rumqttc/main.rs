@@ -1,5 +1,5 @@
-//! rumqttc behind lines of JSON: what `clients/remote_client.py` asks on stdin is done, and what happens is told on stdout.
-//! It judges nothing; the steps are in `steps.py`.
+//! Drives rumqttc for `clients/remote_client.py`: reads requests from stdin and writes events to stdout, as JSON lines.
+//! The checks are in `steps.py`.
 
 mod peer;
 mod request;
@@ -32,7 +32,7 @@ async fn main() -> anyhow::Result<()> {
     let (tell, mut told) = mpsc::channel::<Value>(LINES_MAX);
     std::thread::spawn(move || {
         while let Some(value) = told.blocking_recv() {
-            // Nobody reads any more: the end of stdin follows.
+            // The parent has stopped reading, so stdin will close soon.
             if writeln!(std::io::stdout(), "{value}").is_err() {
                 return;
             }
@@ -46,7 +46,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts what is asked for; its answer goes out when it is done.
+/// Starts a request. The response is sent when it completes.
 fn dispatch(peers: &mut HashMap<u64, Arc<Peer>>, request: Request, tell: &mpsc::Sender<Value>) {
     let peer = request.peer.and_then(|number| peers.get(&number)).cloned();
     if let (Operation::Open(session), Some(number)) = (&request.operation, request.peer) {
@@ -71,7 +71,7 @@ fn dispatch(peers: &mut HashMap<u64, Arc<Peer>>, request: Request, tell: &mpsc::
 
 async fn perform(peer: Option<Arc<Peer>>, operation: Operation) -> anyhow::Result<()> {
     let peer = match operation {
-        // A peer that was closed is forgotten: to abandon it is no fault.
+        // A closed peer is already removed. Abandoning it is not an error.
         Operation::Hello | Operation::Open(_) | Operation::Abandon => return Ok(()),
         Operation::Close if peer.is_none() => return Ok(()),
         _ => peer.ok_or_else(|| anyhow::anyhow!("no such peer"))?,

@@ -1,4 +1,4 @@
-//! One client of rumqttc: its event loop runs in a task of its own, which tells what it sees and reconnects elsewhere.
+//! One rumqttc client. A separate task runs its event loop, reports events and reconnects to other nodes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,14 +12,14 @@ use tokio::time::sleep;
 use crate::request::{Address, Message, Publish, Session};
 use crate::{v5, v311};
 
-/// What an event loop has seen, in either version.
+/// An event of either protocol version.
 pub enum Happened {
     Connected {
         session_present: bool,
     },
     /// The return codes of a SUBACK.
     Granted(Vec<u8>),
-    /// A publish of this client is complete, or sent where nothing answers it.
+    /// A publish of this client was acknowledged or, at QoS 0, sent.
     Published,
     Unsubscribed,
     Message(Message),
@@ -33,13 +33,13 @@ pub trait Loop: Send + 'static {
     fn go_to(&mut self, session: &Session, address: &Address) -> anyhow::Result<()>;
 }
 
-/// The end of the client that takes requests.
+/// The request handle of the client.
 pub enum Handle {
     V311(rumqttc::AsyncClient),
     V5(rumqttc::v5::AsyncClient),
 }
 
-/// What was answered so far.
+/// Counts of completed operations.
 #[derive(Clone, Copy, Default)]
 struct Progress {
     published: u64,
@@ -51,7 +51,7 @@ pub struct Peer {
     handle: anyhow::Result<std::sync::Arc<Handle>>,
     task: JoinHandle<()>,
     progress: watch::Receiver<Progress>,
-    /// How many publishes were asked for; one caller at a time, as answers are counted and not told apart.
+    /// The number of publishes requested. One caller at a time, because acknowledgements are only counted, not matched.
     publishes: Mutex<u64>,
     unsubscribes: AtomicU64,
 }
@@ -80,7 +80,7 @@ impl Peer {
         }
     }
 
-    /// Returns once all of it is complete.
+    /// Returns when all publishes are complete.
     pub async fn publish(&self, publish: Publish) -> anyhow::Result<()> {
         let mut asked = self.publishes.lock().await;
         *asked += publish.messages.len() as u64;
@@ -147,13 +147,13 @@ fn start(follower: Follower) -> anyhow::Result<Started> {
     Ok((handle, task))
 }
 
-/// Polls the event loop and tells what it sees.
+/// Polls the event loop and reports its events.
 struct Follower {
     number: u64,
     session: Session,
     tell: mpsc::Sender<Value>,
     progress: watch::Sender<Progress>,
-    /// Of the newest CONNACK.
+    /// From the latest CONNACK.
     session_present: bool,
 }
 
@@ -170,7 +170,7 @@ impl Follower {
             self.tell("lost", json!({ "why": format!("{why:#}") }))
                 .await;
             self.progress.send_modify(|progress| progress.ended += 1);
-            // One address: it stays where it is, and ends there.
+            // With a single address, the client does not reconnect.
             let (1.., Some(address)) = (addresses.len() - 1, next.next()) else {
                 return;
             };

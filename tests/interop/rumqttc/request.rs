@@ -1,4 +1,4 @@
-//! What is asked, as `clients/remote_client.py` writes it, and what the two clients of rumqttc have in common.
+//! The requests of `clients/remote_client.py`, and code shared by both rumqttc clients.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use rumqttc::{TlsConfiguration, Transport};
 use serde::{Deserialize, Serialize};
 
-/// rumqttc takes no packet over 10 KiB unless it is told so.
+/// By default rumqttc rejects packets over 10 KiB.
 pub const PACKET_BYTES_MAX: usize = 1024 * 1024;
 /// Requests that may wait for the event loop.
 pub const REQUESTS_MAX: usize = 200;
@@ -37,15 +37,15 @@ pub struct Session {
     pub version: String,
     transport: String,
     pub client_id: String,
-    /// Where it connects, and where it goes when it has lost its node; one: it never reconnects.
+    /// The addresses to try in turn. With one address the client never reconnects.
     pub addresses: Vec<Address>,
     pub filters: Vec<Filter>,
-    /// How long the session is kept; 0: not.
+    /// Session expiry; 0 means a clean session.
     pub session_s: u32,
     pub will: Option<Will>,
     pub keep_alive_s: u64,
     pub retry_ms: u64,
-    /// Of 5.0; 0: not said.
+    /// MQTT 5.0 only; 0 omits the property.
     pub receive_maximum: u16,
     pub topic_aliases: u16,
     ca: PathBuf,
@@ -93,7 +93,7 @@ pub struct Outgoing {
     pub payload: Octets,
 }
 
-/// As it came.
+/// A received message.
 #[derive(Debug, Serialize)]
 pub struct Message {
     pub topic: String,
@@ -117,7 +117,7 @@ pub struct Properties {
     pub identifiers: Option<Vec<usize>>,
 }
 
-/// Base64 on the way.
+/// Bytes, serialized as base64.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Octets(pub Vec<u8>);

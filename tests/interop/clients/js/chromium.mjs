@@ -17,7 +17,7 @@ const browser = await chromium.launch({
     // Containers give no namespaces to its sandbox, and little shared memory.
     args: ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"],
 });
-// A page from elsewhere would not be let to this machine's ports without a dialogue.
+// Serve the page locally: a remote page would need the user's permission to reach local ports.
 const server = createServer((_, answer) => {
     answer.writeHead(200, { "content-type": "text/html" }).end("<!doctype html><title>interop</title>");
 });
@@ -31,13 +31,13 @@ await page.addScriptTag({ content: readFileSync(peers, "utf-8") });
 await page.exposeFunction("interopEmit", tell);
 await page.evaluate(() => {
     const { connect } = globalThis.mqtt;
-    // The bundle keeps its Buffer to itself, and takes any array of octets.
+    // The bundle does not export its Buffer, but accepts any byte array.
     const interopBuffer = (octets) => octets;
     globalThis.interopRequest = globalThis.interopPeers({ connect, interopBuffer }, null, globalThis.interopEmit);
 });
 
-// A certificate is chosen when a document is fetched, never for a WebSocket: so each address is visited first, as by a user
-// who opens the page of his broker. What it answers does not matter.
+// Chromium selects a client certificate when it fetches a document, never for a WebSocket.
+// So visit each address first. The response does not matter.
 const visited = new Set();
 async function visit({ op, transport, addresses }) {
     if (op !== "open" || transport !== "wss") {

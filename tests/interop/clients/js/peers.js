@@ -1,6 +1,6 @@
-// Peers on MQTT.js, told what to do by requests; see remote_client.py. The same code runs in Node and in a page.
+// MQTT.js peers, controlled by requests from remote_client.py. The same code runs in Node and in a page.
 
-// What `request` answers goes back to the one who asked; `emit` tells what happens to a peer.
+// The result of `request` goes back to the caller. `emit` reports a peer's events.
 globalThis.interopPeers = function interopPeers(mqtt, readFile, emit) {
     const peers = new Map();
     const bytes = (base64) => Uint8Array.from(atob(base64), (letter) => letter.charCodeAt(0));
@@ -12,7 +12,7 @@ globalThis.interopPeers = function interopPeers(mqtt, readFile, emit) {
         return btoa(text);
     };
 
-    // The names of the steps on the left, those of MQTT.js on the right.
+    // Translates property names from those of the steps to those of MQTT.js.
     function toProperties(given) {
         const made = {};
         if ("format" in given) made.payloadFormatIndicator = given.format === 1;
@@ -62,7 +62,7 @@ globalThis.interopPeers = function interopPeers(mqtt, readFile, emit) {
             clientId: request.client_id,
             clean: request.session_s === 0,
             keepalive: request.keep_alive_s,
-            // The filters are asked for again at every CONNACK, below.
+            // The code below resubscribes after every CONNACK.
             resubscribe: false,
             reconnectPeriod: 0,
         };
@@ -79,7 +79,7 @@ globalThis.interopPeers = function interopPeers(mqtt, readFile, emit) {
         if (request.will) {
             options.will = { ...request.will, payload: mqtt.interopBuffer(bytes(request.will.payload)) };
         }
-        // A page has no say in this: its browser has.
+        // In a page, the browser controls the TLS settings.
         if (readFile && (protocol === "mqtts" || protocol === "wss")) {
             options.ca = readFile(request.ca);
             options.cert = request.cert ? readFile(request.cert) : undefined;
