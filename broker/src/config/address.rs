@@ -58,7 +58,7 @@ impl fmt::Display for Address {
 
 /// The text is not a valid address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no address or name with a port")]
+#[error("not an address or host name with a port")]
 pub struct NoAddress;
 
 impl FromStr for Address {
@@ -87,7 +87,7 @@ fn ends_with_a_number(host: &str) -> bool {
 }
 
 impl TextSetting for Address {
-    const ALLOWED: &str = "an IP address or a name of this machine, and a port, as 127.0.0.1:1883, [::1]:1883 or localhost:1883";
+    const ALLOWED: &str = "an IP address or a name of this machine, and a port, like 127.0.0.1:1883, [::1]:1883 or localhost:1883";
 }
 
 #[cfg(test)]
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn localhost_is_loopback_and_any_other_name_may_be_the_network() {
+    fn localhost_is_the_only_loopback_name() {
         for (text, shown, is_loopback) in [
             ("127.0.0.1:1883", "127.0.0.1:1883", true),
             ("localhost:1883", "127.0.0.1:1883", true),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_port_is_no_address() {
+    fn an_address_needs_a_port() {
         for text in [
             "",
             "here",

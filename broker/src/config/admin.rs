@@ -44,7 +44,7 @@ section! {
 
 impl Setting for Host {
     fn allowed() -> Cow<'static, str> {
-        "the name of a host, without `http://` and without a port, as flotte.example".into()
+        "the name of a host, without `http://` and without a port, such as flotte.example".into()
     }
     fn parse(raw: &Raw) -> Result<Self, Refusal> {
         raw.text()
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_a_name_without_anything_around_it() {
+    fn a_host_must_be_a_bare_name() {
         let read = |text: &str| {
             let host = <Host as Setting>::parse(&Raw::Word(text.to_owned()))?;
             Ok(host.to_toml())

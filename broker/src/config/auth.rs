@@ -54,8 +54,8 @@ impl Config {
     /// Whether `listener` accepts anonymous clients only by default: `allow_anonymous` is unset, the listener is local, and no
     /// authentication method is configured.
     pub fn is_open_out_of_the_box(&self, listener: &listener::Config) -> bool {
-        let said = listener.allow_anonymous.or(self.allow_anonymous);
-        said.is_none() && self.methods().is_empty() && listener.bind.is_local()
+        let explicit = listener.allow_anonymous.or(self.allow_anonymous);
+        explicit.is_none() && self.methods().is_empty() && listener.bind.is_local()
     }
 
     /// The authentication methods to try, in order.

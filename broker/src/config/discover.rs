@@ -39,7 +39,7 @@ impl fmt::Display for DiscoverDns {
 }
 
 impl TextSetting for DiscoverDns {
-    const ALLOWED: &str = "a name and a port, as nodes.example:7883, or the name of SRV records, as _flotte._tcp.example";
+    const ALLOWED: &str = "a name and a port, like nodes.example:7883, or the name of SRV records, like _flotte._tcp.example";
 }
 
 #[cfg(test)]
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_a_port_has_addresses_and_one_with_an_underscore_has_services() {
+    fn a_port_selects_address_records_and_an_underscore_selects_srv() {
         let parsed = |text: &str| text.parse::<DiscoverDns>();
         assert!(matches!(
             parsed("nodes.example:7883"),

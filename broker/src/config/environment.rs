@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_no_key_is_wrong_where_it_is_written_as_ours_and_else_idle() {
+    fn an_unknown_variable_is_an_error_only_in_section_key_form() {
         assert_eq!(named("FLOTTE_CLUSTER__JOYN"), wrong("FLOTTE_CLUSTER__JOIN"));
         assert_eq!(named("FLOTTE_ZZZZZ__QQQ"), Variable::Wrong(None));
         assert_eq!(named("FLOTTE_HOME"), Variable::Idle(None));
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_of_others_are_none_of_ours() {
+    fn unrelated_variables_are_ignored() {
         for name in [
             "PATH",
             "FLOTTENADMIRAL",
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_no_key_is_not_taken_for_one_of_a_service() {
+    fn an_unknown_port_key_is_not_mistaken_for_a_kubernetes_variable() {
         for name in ["FLOTTE_ADMIN__PORT", "FLOTTE_LISTENER__MQTT__PORT"] {
             let found = Variable::new(name, "9090");
             assert!(matches!(found, Variable::Wrong(_)), "{name}: {found:?}");

@@ -170,7 +170,7 @@ impl Layers {
         origin: Origin,
     ) {
         let DeValue::Table(table) = item else {
-            let allowed = "allowed are tables, written [[listener]]".to_owned();
+            let allowed = "expected tables, written [[listener]]".to_owned();
             self.errors.push(ConfigError::BadValue {
                 origin,
                 key: "listener".into(),
@@ -229,8 +229,7 @@ impl Layers {
                     nearest,
                 }),
                 Variable::Idle(nearest) => {
-                    let near =
-                        nearest.map(|near| format!("; the nearest one that has is `{near}`"));
+                    let near = nearest.map(|near| format!("; the nearest known one is `{near}`"));
                     self.warnings.push(format!(
                         "the environment variable `{name}` has no effect{}",
                         near.unwrap_or_default()

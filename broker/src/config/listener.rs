@@ -137,7 +137,7 @@ impl fmt::Display for Bind {
 
 /// The text is neither an address nor a socket path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no address with a port, and no path of a socket")]
+#[error("neither an address with a port nor a socket path")]
 pub struct NoBind;
 
 impl FromStr for Bind {
@@ -158,12 +158,12 @@ impl FromStr for Bind {
 }
 
 impl TextSetting for Bind {
-    const ALLOWED: &str = "an IP address or a name of this machine, and a port, as 127.0.0.1:1883, [::1]:1883 or localhost:1883, or the path of a unix socket, as unix:/run/flotte.sock";
+    const ALLOWED: &str = "an IP address or a name of this machine, and a port, like 127.0.0.1:1883, [::1]:1883 or localhost:1883, or the path of a unix socket, like unix:/run/flotte.sock";
 }
 
 impl Setting for Mountpoint {
     fn allowed() -> Cow<'static, str> {
-        "the name of a topic, without wildcards and other than one of `$`".into()
+        "a topic name that has no wildcards and does not begin with `$`".into()
     }
     fn parse(raw: &Raw) -> Result<Self, Refusal> {
         raw.text()
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_belong_together_is_refused_by_key() {
+    fn conflicting_settings_are_refused_by_key() {
         let tls = "tls = { cert = \"c\", key = \"k\", client_ca = \"a\" }\n";
         for (toml, key) in [
             ("protocol = \"mqtts\"\n".to_owned(), "tls.cert"),
@@ -335,12 +335,12 @@ mod tests {
         assert!(
             load(&two)
                 .unwrap_err()
-                .contains("takes this address already")
+                .contains("already uses this address")
         );
     }
 
     #[test]
-    fn a_path_is_told_from_an_address() {
+    fn a_path_is_distinguished_from_an_address() {
         let unix = |path: &str| Ok(Bind::Unix(path.into()));
         assert_eq!("unix:/run/a.sock".parse(), unix("/run/a.sock"));
         assert_eq!("./a.sock".parse(), unix("./a.sock"));

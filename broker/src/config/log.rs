@@ -57,7 +57,7 @@ impl std::str::FromStr for Level {
 
 impl Setting for Level {
     fn allowed() -> std::borrow::Cow<'static, str> {
-        "\"error\", \"warn\", \"info\", \"debug\", \"trace\", or directives as \"warn,flotte=debug\"".into()
+        "\"error\", \"warn\", \"info\", \"debug\", \"trace\", or directives like \"warn,flotte=debug\"".into()
     }
     fn parse(raw: &Raw) -> Result<Self, Refusal> {
         raw.text()

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dollar_topics_are_refused_but_for_those_that_may_be_allowed() {
+    fn dollar_topics_are_refused_unless_allowed() {
         let refused = |dollar_topics, topic: &str| {
             let config = Config {
                 dollar_topics,

@@ -9,8 +9,8 @@ use super::{Availability, Effective, all_sections, listener};
 pub fn default_file() -> String {
     let mut out = String::from(
         "# The configuration of a Flotte node, with every key and its default.\n\
-         # Flags are stronger than environment variables, those are stronger than this file.\n\
-         # The variable of a key is FLOTTE_SECTION__KEY, as FLOTTE_CLUSTER__BIND; lists are separated by commas.\n\
+         # Flags override environment variables, and both override this file.\n\
+         # The variable of a key is FLOTTE_SECTION__KEY, such as FLOTTE_CLUSTER__BIND; lists are separated by commas.\n\
          # Relative paths start from the working directory of the process.\n",
     );
     for section in &all_sections() {

@@ -172,9 +172,9 @@ fn not_available(key: String, given: &Given) -> ConfigError {
 /// Describes the allowed values for a key of type `T`.
 pub fn allowed<T: Setting>(range: Option<&RangeInclusive<u64>>) -> String {
     match range {
-        None => format!("allowed is {}", T::allowed()),
+        None => format!("expected {}", T::allowed()),
         Some(range) => format!(
-            "allowed is {}, from {} to {}",
+            "expected {}, from {} to {}",
             T::allowed(),
             T::show_magnitude(*range.start()),
             T::show_magnitude(*range.end())

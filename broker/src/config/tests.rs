@@ -63,7 +63,7 @@ fn origin_of<'a>(loaded: &'a Loaded, key: &str) -> &'a Origin {
 }
 
 #[test]
-fn nothing_given_is_the_defaults() {
+fn empty_sources_give_the_defaults() {
     let loaded = Config::load(&Sources::default()).unwrap();
     assert_eq!(loaded.config, Config::default());
     assert_eq!(loaded.warnings, Vec::<String>::new());
@@ -181,7 +181,7 @@ fn a_table_with_the_wrong_brackets_says_how_it_is_written() {
 }
 
 #[test]
-fn fixed_words_are_read_in_any_letter_case() {
+fn keywords_are_case_insensitive() {
     let config = config(
         "[[listener]]\nprotocol = \"WS\"\n[mqtt]\ndollar_topics = \"Allow\"\nmax_packet_size = \"64 kib\"\n\
          [log]\nformat = \"JSON\"\nlevel = \"INFO\"\n",
@@ -194,9 +194,9 @@ fn fixed_words_are_read_in_any_letter_case() {
 }
 
 #[test]
-fn what_is_typed_wrong_in_toml_is_said_with_what_to_write() {
+fn toml_syntax_errors_suggest_a_fix() {
     for (line, advice) in [
-        ("allow_anonymous = True", "write `true`, in small letters"),
+        ("allow_anonymous = True", "write `true`, in lowercase"),
         ("allow_anonymous = yes", "write `true`"),
         (
             "bind = 127.0.0.1:1883",
@@ -215,7 +215,7 @@ fn what_is_typed_wrong_in_toml_is_said_with_what_to_write() {
 }
 
 #[test]
-fn a_variable_loses_the_blanks_around_it_and_an_empty_one_is_named() {
+fn variables_are_trimmed_and_empty_ones_cause_a_warning() {
     let sources = Sources {
         environment: vec![
             ("FLOTTE_NODE__DATA_DIR".into(), "/data\r".into()),
@@ -230,7 +230,7 @@ fn a_variable_loses_the_blanks_around_it_and_an_empty_one_is_named() {
 }
 
 #[test]
-fn a_table_for_passwords_without_a_file_is_named() {
+fn a_password_table_without_a_file_causes_a_warning() {
     let warnings = load("[auth.password-file]\n# file = \"x\"\n")
         .unwrap()
         .warnings;
@@ -263,7 +263,7 @@ fn a_file_is_read_however_it_was_saved_or_says_what_is_wrong() {
 }
 
 #[test]
-fn topics_have_promises_of_their_own() {
+fn durability_can_be_set_per_topic() {
     let config = load("[[durability.topic]]\nfilter = \"a/#\"\nack = \"local\"\n")
         .unwrap()
         .config;
@@ -283,7 +283,7 @@ fn topics_have_promises_of_their_own() {
 }
 
 #[test]
-fn a_key_or_value_of_a_later_version_says_so() {
+fn unimplemented_keys_and_values_are_reported() {
     for (toml, shown) in [
         (
             "[[listener]]\nproxy_protocol = true\n",
@@ -312,7 +312,7 @@ fn a_key_or_value_of_a_later_version_says_so() {
 }
 
 #[test]
-fn a_later_key_may_say_its_default() {
+fn an_unimplemented_key_accepts_its_default() {
     config(
         "[[listener]]
 proxy_protocol = false
@@ -326,18 +326,18 @@ dashboard = true
 fn a_bad_value_is_named_with_what_is_allowed() {
     assert_eq!(
         error("[mqtt]\nmax_packet_size = \"1 MB\"\n"),
-        "flotte.toml:2: `mqtt.max_packet_size = \"1 MB\"` is not allowed: allowed is bytes, or a size as \"64 KiB\", \"1 MiB\" or \"2 GiB\", from 128 B to 268435460 B"
+        "flotte.toml:2: `mqtt.max_packet_size = \"1 MB\"` is not allowed: expected bytes, or a size like \"64 KiB\", \"1 MiB\" or \"2 GiB\", from 128 B to 268435460 B"
     );
     assert_eq!(
         error("[session]\noverflow = \"drop\"\n"),
-        "flotte.toml:2: `session.overflow = \"drop\"` is not allowed: allowed is \"drop-old\" or \"drop-new\" or \"refuse\""
+        "flotte.toml:2: `session.overflow = \"drop\"` is not allowed: expected \"drop-old\" or \"drop-new\" or \"refuse\""
     );
     assert_eq!(
         error("[mqtt]\nreceive_maximum = 0\n"),
-        "flotte.toml:2: `mqtt.receive_maximum = 0` is not allowed: allowed is a whole number, from 1 to 65535"
+        "flotte.toml:2: `mqtt.receive_maximum = 0` is not allowed: expected a whole number, from 1 to 65535"
     );
-    assert!(error("[cluster]\nvoters = 4\n").ends_with("is refused: allowed are 3 and 5"));
-    assert!(error("[cluster]\njoin = \"a:1\"\n").contains("allowed is a list"));
+    assert!(error("[cluster]\nvoters = 4\n").ends_with("is refused: expected 3 or 5"));
+    assert!(error("[cluster]\njoin = \"a:1\"\n").contains("expected a list"));
 }
 
 #[test]
@@ -361,13 +361,13 @@ fn every_error_is_reported_in_the_order_of_the_file() {
 }
 
 #[test]
-fn what_is_not_toml_is_an_error_with_its_line() {
+fn invalid_toml_is_reported_with_its_line() {
     let errors = errors("[node]\nname = \n");
     assert!(errors[0].starts_with("flotte.toml:2: "), "{errors:?}");
 }
 
 #[test]
-fn a_file_that_is_not_there_is_an_error() {
+fn a_missing_file_is_an_error() {
     let sources = Sources {
         file: Some("does/not/exist.toml".into()),
         ..Sources::default()
@@ -466,7 +466,7 @@ fn a_variable_with_other_underscores_or_letter_case_is_an_error() {
 }
 
 #[test]
-fn a_variable_without_effect_is_a_warning_but_for_those_of_services() {
+fn an_unused_variable_causes_a_warning_unless_kubernetes_set_it() {
     let loaded = Config::load(&environment(&[
         ("FLOTTE_HOME", "/x"),
         ("FLOTTE_SERVICE_HOST", "10.0.0.1"),
@@ -482,7 +482,7 @@ fn a_variable_without_effect_is_a_warning_but_for_those_of_services() {
 }
 
 #[test]
-fn every_limit_is_put_in_force_by_a_reload() {
+fn every_limit_is_reloadable() {
     let limits = all_sections().into_iter().find(|one| one.name == "limits");
     for key in limits.unwrap().keys {
         assert_eq!(key.reload, Reload::Value, "{}", key.name);
@@ -630,7 +630,7 @@ fn an_election_has_to_fit_into_a_lease() {
 }
 
 #[test]
-fn a_first_cluster_is_made_alone_by_expectation_or_not_at_all() {
+fn a_node_bootstraps_alone_or_with_the_expected_nodes_or_only_joins() {
     assert_eq!(config("").cluster.first_cluster_nodes(), Some(1));
     assert_eq!(
         config("[cluster]\njoin = [\"a:1\"]\n")
@@ -668,11 +668,11 @@ fn listeners_have_different_names_and_addresses() {
     assert!(error(two).contains("another listener has this name"));
     assert!(
         error("[admin]\nbind = \"127.0.0.1:1883\"\n")
-            .contains("`admin.bind` takes this address already")
+            .contains("`admin.bind` already uses this address")
     );
     assert!(
         error("[[listener]]\nbind = \"0.0.0.0:8080\"\n[auth]\nallow_anonymous = true\n")
-            .contains("`admin.bind` takes")
+            .contains("`admin.bind` already uses")
     );
     config(
         "[[listener]]\nbind = \"127.0.0.1:0\"\n[[listener]]\nname = \"b\"\nbind = \"127.0.0.1:0\"\n",

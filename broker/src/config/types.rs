@@ -84,7 +84,7 @@ impl Setting for Size {
         "string or integer".into()
     }
     fn allowed() -> Cow<'static, str> {
-        "bytes, or a size as \"64 KiB\", \"1 MiB\" or \"2 GiB\"".into()
+        "bytes, or a size like \"64 KiB\", \"1 MiB\" or \"2 GiB\"".into()
     }
     fn parse(raw: &Raw) -> Result<Self, Refusal> {
         match raw {
@@ -187,7 +187,7 @@ impl FromStr for HostPort {
 }
 
 impl TextSetting for HostPort {
-    const ALLOWED: &str = "a host name or IP address and a port, as node1.example:7883";
+    const ALLOWED: &str = "a host name or IP address and a port, such as node1.example:7883";
 }
 
 /// The name of a node. It appears in metrics and `$SYS` topics, so it is limited to 1 to 64 letters, digits, `.`, `_` and `-`.
@@ -272,7 +272,7 @@ impl fmt::Display for ListenerName {
 
 impl Setting for ListenerName {
     fn allowed() -> Cow<'static, str> {
-        "1 to 32 small letters, digits, `_` and `-`".into()
+        "1 to 32 lowercase letters, digits, `_` and `-`".into()
     }
     fn parse(raw: &Raw) -> Result<Self, Refusal> {
         match raw.text() {
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_size_is_refused() {
+    fn invalid_sizes_are_refused() {
         for text in [
             "",
             "MiB",
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn names_hold_what_metrics_and_topics_can_hold() {
+    fn names_must_be_valid_in_metrics_and_topics() {
         let word = |text: &str| Raw::Word(text.to_owned());
         assert!(NodeName::parse(&word("flotte-0.eu_1")).is_ok());
         for bad in ["", "a/b", "a+b", "a b", &"x".repeat(65)] {

@@ -47,7 +47,7 @@ impl Checked<'_> {
             |listener: &listener::Config| listener.tls_client_cert != listener::ClientCert::None;
         if methods.contains(&auth::Method::Certificate) && !self.config.listeners.iter().any(asks) {
             self.warnings.push(
-                "auth.chain has \"certificate\", and no listener asks for one (`tls.client_cert`)"
+                "auth.chain has \"certificate\", but no listener asks for one (`tls.client_cert`)"
                     .into(),
             );
         }
@@ -57,7 +57,7 @@ impl Checked<'_> {
                 counted
             });
         if counted.values().any(|count| *count > 1) {
-            self.refuse("auth.chain", "a method stands there twice");
+            self.refuse("auth.chain", "a method is listed twice");
         }
     }
 
@@ -82,20 +82,20 @@ impl Checked<'_> {
         if !listener.bind.is_local() && auth.methods().is_empty() && explicit != Some(true) {
             self.refuse(
                 &key("bind"),
-                "on any other address than loopback a listener needs authentication (`auth.password-file.file`), \
-                 or `auth.allow_anonymous = true` in so many words",
+                "a listener on a non-loopback address needs authentication (`auth.password-file.file`), \
+                 or an explicit `auth.allow_anonymous = true`",
             );
         } else if explicit == Some(false) && auth.methods().is_empty() {
-            self.warnings.push(format!("nobody can connect to listener {}: anonymous clients are refused and there is no other way", listener.name));
+            self.warnings.push(format!("nobody can connect to listener {}: anonymous clients are refused and no authentication is configured", listener.name));
         }
         if listener.versions.is_empty() {
-            self.refuse(&key("versions"), "a listener speaks at least one version");
+            self.refuse(&key("versions"), "a listener needs at least one version");
         }
         let mut versions = listener.versions.clone();
         versions.sort();
         versions.dedup();
         if versions.len() != listener.versions.len() {
-            self.refuse(&key("versions"), "a version stands there twice");
+            self.refuse(&key("versions"), "a version is listed twice");
         }
         self.transport(listener);
     }
@@ -108,11 +108,11 @@ impl Checked<'_> {
         match (protocol == listener::Protocol::Unix, is_path) {
             (true, false) => self.refuse(
                 &key("bind"),
-                "with protocol \"unix\" it is the path of the socket, as unix:/run/flotte.sock",
+                "protocol \"unix\" needs the path of the socket, such as unix:/run/flotte.sock",
             ),
             (false, true) => self.refuse(
                 &key("bind"),
-                "the path of a socket needs protocol \"unix\"; for others it is an address and a port",
+                "the path of a socket needs protocol \"unix\"; other protocols need an address and a port",
             ),
             _ => {}
         }
@@ -122,7 +122,7 @@ impl Checked<'_> {
         if !listener.ws_paths.is_empty() && !protocol.is_ws() {
             self.refuse(&key("ws_paths"), "only \"ws\" and \"wss\" have paths");
         } else if listener.ws_paths.iter().any(|path| !path.starts_with('/')) {
-            self.refuse(&key("ws_paths"), "a path begins with `/`");
+            self.refuse(&key("ws_paths"), "a path must begin with `/`");
         }
         let files = [
             ("tls.cert", &listener.tls_cert),
@@ -142,7 +142,7 @@ impl Checked<'_> {
             } else if file.is_none() && protocol.is_tls() && needed {
                 let why = match name {
                     "tls.client_ca" => {
-                        "with `tls.client_cert` it has to be said who signs the certificates of clients"
+                        "`tls.client_cert` needs the CA that signs the client certificates"
                     }
                     _ => "\"mqtts\" and \"wss\" need a certificate and its key",
                 };
@@ -157,7 +157,7 @@ impl Checked<'_> {
         } else if listener.tls_crl.is_some() && !asks {
             self.refuse(
                 &key("tls.crl"),
-                "without `tls.client_cert` no certificate of a client is looked at",
+                "without `tls.client_cert` no client certificate is checked",
             );
         }
     }
@@ -175,8 +175,8 @@ impl Checked<'_> {
                 let key = format!("listener.{name}.name");
                 let given = self.effective.iter().rfind(|value| value.key == key);
                 let origin = given.map_or(Origin::Default, |value| value.origin.clone());
-                let why =
-                    "another listener has this name; every listener has its own `name`".to_owned();
+                let why = "another listener has this name; every listener needs its own `name`"
+                    .to_owned();
                 self.errors.push(ConfigError::Refused {
                     origin,
                     key,
@@ -208,7 +208,7 @@ impl Checked<'_> {
                 .iter()
                 .find(|(other, taken)| overlap(taken, bind) && other != key);
             if let Some((other, _)) = clash {
-                self.refuse(key, &format!("`{other}` takes this address already"));
+                self.refuse(key, &format!("`{other}` already uses this address"));
             }
         }
     }
@@ -218,8 +218,8 @@ impl Checked<'_> {
         if !cluster.bind.is_loopback() && !cluster.insecure {
             self.refuse(
                 "cluster.bind",
-                "whoever reaches the cluster port is a member, and there is no TLS between nodes in this version: \
-                 on any other address than loopback it needs `cluster.insecure = true`",
+                "this version has no TLS between nodes, so anyone who reaches the cluster port can act as a member: \
+                 a non-loopback address needs `cluster.insecure = true`",
             );
         }
         if cluster.bind.is_unspecified() && cluster.advertise.is_none() {
@@ -229,12 +229,12 @@ impl Checked<'_> {
             );
         }
         if cluster.voters.is_multiple_of(2) {
-            self.refuse("cluster.voters", "allowed are 3 and 5");
+            self.refuse("cluster.voters", "expected 3 or 5");
         }
         let finds_none = cluster.join.is_empty() && cluster.discover_dns.is_none();
         if cluster.bootstrap_expect.is_some_and(|nodes| nodes > 1) && finds_none {
             self.warnings.push(
-                "cluster.bootstrap_expect is more than 1, cluster.join is empty and cluster.discover_dns unset: this node can only wait to be asked by the others".into(),
+                "cluster.bootstrap_expect is more than 1, cluster.join is empty and cluster.discover_dns unset: this node can only wait for other nodes to contact it".into(),
             );
         }
     }

@@ -102,7 +102,7 @@ pub trait Setting: Sized + PartialEq {
         "string".into()
     }
 
-    /// Describes the allowed values. Completes the sentence "allowed is ...".
+    /// Describes the allowed values. Completes the sentence "expected ...".
     fn allowed() -> Cow<'static, str>;
 
     /// Reads the value.
@@ -237,7 +237,7 @@ number_setting!(u8, u16, u32, u64);
 
 impl Setting for String {
     fn allowed() -> Cow<'static, str> {
-        "a text".into()
+        "a string".into()
     }
     fn parse(raw: &Raw) -> Result<Self, Refusal> {
         raw.text().map(str::to_owned).ok_or(Refusal::Bad)
@@ -264,7 +264,7 @@ impl Setting for PathBuf {
 
 impl Setting for SocketAddr {
     fn allowed() -> Cow<'static, str> {
-        "an IP address and a port, as 127.0.0.1:1883 or [::1]:1883".into()
+        "an IP address and a port, such as 127.0.0.1:1883 or [::1]:1883".into()
     }
     fn parse(raw: &Raw) -> Result<Self, Refusal> {
         raw.text()
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_stands_for_any_type() {
+    fn untyped_text_parses_as_any_type() {
         assert_eq!(word::<u16>("10_000"), Ok(10_000));
         assert_eq!(word::<bool>("true"), Ok(true));
         assert_eq!(word::<Vec<u16>>("1, 2,3"), Ok(vec![1, 2, 3]));
