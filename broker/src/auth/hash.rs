@@ -47,7 +47,7 @@ pub struct Salted {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HashError {
     #[error(
-        "not a hash of a known kind: known are $argon2id$, $2a$, $2b$ and $2y$ (bcrypt), $6$ and $7$ (mosquitto_passwd)"
+        "not a hash of a known kind: expected $argon2id$, $2a$, $2b$ or $2y$ (bcrypt), $6$ or $7$ (mosquitto_passwd)"
     )]
     UnknownKind,
     #[error("a {kind} hash that is not well-formed")]
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_hash_says_why() {
+    fn an_invalid_hash_reports_the_cause() {
         for unknown in [
             "",
             "secret",
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_that_would_take_the_machine_down_is_refused() {
+    fn a_hash_above_the_cost_limit_is_refused() {
         let argon2 = "$argon2id$v=19$m=4000000,t=2,p=1$c2FsdHNhbHQ$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
         let passes = argon2.replacen("m=4000000,t=2", "m=65536,t=1000", 1);
         let pbkdf2 = MOSQUITTO[0].replacen("101", "4000000000", 1);

@@ -37,10 +37,10 @@ pub struct Authenticator {
     passwords: Option<Passwords>,
     turns: Arc<Turns>,
     /// Rate-limits the warning about long waits.
-    told: Mutex<LogLimit<()>>,
+    limit: Mutex<LogLimit<()>>,
     /// The timeout for getting a turn. After a flood of wrong passwords, the node must not keep verifying for clients that gave
     /// up long ago.
-    patience: Duration,
+    timeout: Duration,
 }
 
 struct Passwords {
@@ -83,7 +83,7 @@ pub enum AuthError {
     #[error("bad user name or password")]
     BadCredentials,
     /// The client sent a user name, but no configured method can verify it. The client gets the code for a wrong password.
-    #[error("no method could prove the user name")]
+    #[error("no method could verify the user name")]
     NoMethod,
     /// The client sent no credentials, and the listener rejects anonymous clients. 0x87, 3.x: 5.
     #[error("not authorized")]
@@ -97,7 +97,7 @@ impl AuthError {
     /// The deciding method and the result, for the log.
     pub fn told(self) -> (&'static str, &'static str) {
         match self {
-            AuthError::NoMethod => ("none", "no method could prove the user name"),
+            AuthError::NoMethod => ("none", "no method could verify the user name"),
             error => error.labels(),
         }
     }
@@ -113,10 +113,10 @@ impl AuthError {
 }
 
 impl Authenticator {
-    /// Reads the password file, if one is configured; blocks. `patience` is how long a client waits for its turn.
+    /// Reads the password file, if one is configured; blocks. `timeout` is how long a client waits for its turn.
     pub fn new(
         config: &config::auth::Config,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self, PasswordFileError> {
         let asked = config
             .methods()
@@ -136,8 +136,8 @@ impl Authenticator {
             config: config.clone(),
             passwords,
             turns: Turns::new((cores / 2).max(1)),
-            told: Mutex::default(),
-            patience,
+            limit: Mutex::default(),
+            timeout,
         })
     }
 
@@ -166,8 +166,8 @@ impl Authenticator {
     /// Replaces the user table. A cached password stays valid if the user's hash is unchanged.
     pub fn replace(&self, mut table: PasswordTable) {
         if let Some(passwords) = &self.passwords {
-            let former = Arc::clone(&passwords.table.read());
-            table.remember_as(&former);
+            let previous = Arc::clone(&passwords.table.read());
+            table.remember_as(&previous);
             *passwords.table.write() = Arc::new(table);
         }
     }
@@ -273,8 +273,8 @@ impl Authenticator {
         }
         let began = Instant::now();
         let turn = self.turn(username, from, &remembered);
-        let turn = tokio::time::timeout(self.patience, turn).await;
-        self.tell_wait(began);
+        let turn = tokio::time::timeout(self.timeout, turn).await;
+        self.record_wait(began);
         let turn = match turn {
             Ok(Ok(turn)) => turn,
             Ok(Err(decided)) => return decided,
@@ -317,19 +317,19 @@ impl Authenticator {
             }
             match called {
                 Called::Turn(turn) => return Ok(turn),
-                Called::Look => {}
+                Called::Recheck => {}
                 Called::Full => return Err(Err(AuthError::Unavailable)),
             }
         }
     }
 
-    fn tell_wait(&self, began: Instant) {
+    fn record_wait(&self, began: Instant) {
         let waited = began.elapsed();
         metrics::histogram!("flotte_auth_wait_seconds").record(waited.as_secs_f64());
         if waited < LONG_WAIT {
             return;
         }
-        let Some(times) = self.told.lock().handle((), Instant::now()) else {
+        let Some(times) = self.limit.lock().handle((), Instant::now()) else {
             return;
         };
         let (waiting, busiest) = self.turns.crowd();
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_right_password_gives_the_proven_name_and_is_remembered() {
+    async fn the_correct_password_authenticates_and_is_cached() {
         let fixture = fixture();
         let authenticator = Authenticator::new(&fixture.config, PATIENCE).unwrap();
         for _ in 0..2 {
@@ -469,12 +469,12 @@ mod tests {
             .await;
         let error = refused.unwrap_err();
         assert_eq!(error.labels(), AuthError::BadCredentials.labels());
-        let told = ("none", "no method could prove the user name");
+        let told = ("none", "no method could verify the user name");
         assert_eq!(error.told(), told);
     }
 
     #[tokio::test]
-    async fn a_certificate_counts_in_its_turn() {
+    async fn a_certificate_is_tried_in_chain_order() {
         let mut fixture = fixture();
         let mut with = |chain: &[Method]| {
             fixture.config.chain = Some(chain.to_vec());
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reload_forgets_no_password_that_is_still_right() {
+    async fn a_reload_keeps_unchanged_passwords_cached() {
         let fixture = fixture();
         let authenticator = Authenticator::new(&fixture.config, PATIENCE).unwrap();
         let attempt = || fixture.attempt(Some("ann"), Some(b"a"));
@@ -566,7 +566,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_was_removed_is_not_taken_any_longer() {
+    async fn a_removed_user_is_no_longer_accepted() {
         let fixture = fixture();
         let authenticator = Authenticator::new(&fixture.config, PATIENCE).unwrap();
         let takes = |proof| authenticator.still_takes(Some("ann"), proof);
@@ -583,7 +583,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_ever_for_a_turn() {
+    async fn waiting_for_a_turn_times_out() {
         let fixture = fixture();
         let authenticator = Authenticator::new(&fixture.config, PATIENCE).unwrap();
         let _all = all_turns(&authenticator).await;
@@ -637,7 +637,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clients_of_one_user_that_wait_are_let_in_with_the_first() {
+    async fn one_verification_admits_all_waiting_clients_of_a_user() {
         let fixture = fixture();
         let authenticator = Authenticator::new(&fixture.config, PATIENCE).unwrap();
         let mut all = all_turns(&authenticator).await;

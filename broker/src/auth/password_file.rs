@@ -57,7 +57,7 @@ pub enum PasswordFileError {
         path: PathBuf,
         problems: Vec<Problem<ProblemKind>>,
     },
-    #[error("no random numbers: {0}")]
+    #[error("cannot generate random numbers: {0}")]
     Random(String),
 }
 
@@ -77,9 +77,9 @@ pub enum ProblemKind {
     NoColon,
     #[error("no user name, or one that is too long")]
     UserName,
-    #[error("user {user:?} stands in line {first} already, which counts")]
+    #[error("user {user:?} is already defined in line {first}, which takes precedence")]
     Twice { user: Box<str>, first: usize },
-    #[error("a user name with a letter that is not saved as UTF-8: save the file as UTF-8")]
+    #[error("the user name is not valid UTF-8: save the file as UTF-8")]
     Letter,
     #[error("user {user:?} cannot log in: {error}")]
     Hash { user: Box<str>, error: HashError },
@@ -102,7 +102,7 @@ impl PasswordTable {
             });
         }
         for problem in &entries.problems {
-            tracing::warn!(file = %path.display(), line = problem.line, why = %problem.why, "a line of the password file does not count");
+            tracing::warn!(file = %path.display(), line = problem.line, why = %problem.why, "a line of the password file is ignored");
         }
         Self::new(entries)
     }
@@ -139,11 +139,11 @@ impl PasswordTable {
     }
 
     /// Copies the cached passwords from the previous table, for users whose hash is unchanged.
-    pub fn remember_as(&mut self, former: &PasswordTable) {
+    pub fn remember_as(&mut self, previous: &PasswordTable) {
         // The copied digests are valid only with the previous key.
-        self.secret = former.secret;
-        for (name, at) in &former.by_name {
-            let theirs = &former.users[*at as usize];
+        self.secret = previous.secret;
+        for (name, at) in &previous.by_name {
+            let theirs = &previous.users[*at as usize];
             let Some(verified) = theirs.verified.get() else {
                 continue;
             };
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_letter_in_another_encoding_refuses_its_line_alone() {
+    fn invalid_utf8_affects_only_its_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("passwords");
         let hash = sha512("a");
@@ -368,13 +368,13 @@ mod tests {
         std::fs::write(&path, text.concat()).unwrap();
         let table = PasswordTable::read(&path).unwrap();
         assert!(table.verify(table.candidate("ann"), b"a").is_some());
-        assert!(shown(table.problems()).starts_with("line 3: a user name with a letter"));
+        assert!(shown(table.problems()).starts_with("line 3: the user name is not valid"));
         std::fs::write(&path, text[2..].concat()).unwrap();
         assert!(PasswordTable::read(&path).unwrap().is_empty());
     }
 
     #[test]
-    fn a_verified_password_is_remembered_and_no_other_is() {
+    fn only_verified_passwords_are_cached() {
         let table = table(&format!("ann:{}\n", sha512("a")));
         let ann = table.candidate("ann");
         assert_eq!(table.remembered(ann, b"a"), None);
@@ -413,14 +413,14 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_file_knows_nobody() {
+    fn an_empty_file_has_no_users() {
         let table = table("");
         assert!(table.is_empty());
         assert_eq!(table.verify(table.candidate(""), b""), None);
     }
 
     #[test]
-    fn a_line_that_cannot_be_read_refuses_its_user_alone_and_is_named() {
+    fn an_invalid_line_is_reported_and_locks_out_only_its_user() {
         let good = sha512("a");
         let text = format!(
             "ann:{good}\nnothing\n:{good}\nann:{}\nbob:plain\ncarl:$6$x\ndora:{good}\ncarl:{good}\n",
@@ -431,7 +431,7 @@ mod tests {
             shown(table.problems()),
             "line 2: not a `user:hash` line; line 3: no user name, or one that is too long; \
              line 4: user \"ann\" stands in line 1 already, which counts; \
-             line 5: user \"bob\" cannot log in: not a hash of a known kind: known are $argon2id$, $2a$, $2b$ and $2y$ (bcrypt), $6$ and $7$ (mosquitto_passwd); \
+             line 5: user \"bob\" cannot log in: not a hash of a known kind: expected $argon2id$, $2a$, $2b$ or $2y$ (bcrypt), $6$ or $7$ (mosquitto_passwd); \
              line 6: user \"carl\" cannot log in: a $6$ hash that is not well-formed"
         );
         for (name, takes) in [
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_garbage_is_refused_and_not_told_in_full() {
+    fn a_garbage_file_is_refused_with_a_bounded_report() {
         let entries = parse(&"garbage\n".repeat(1000));
         assert!(entries.names_nobody());
         assert_eq!(entries.problems.len(), PROBLEMS_MAX);

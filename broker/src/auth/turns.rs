@@ -35,7 +35,7 @@ struct State {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Call {
     Turn,
-    Look,
+    Recheck,
     Full,
 }
 
@@ -45,7 +45,7 @@ pub enum Called {
     /// A password may be verified until this is dropped.
     Turn(Turn),
     /// Another client with the same user name was verified. Check the password cache, and wait again on a miss.
-    Look,
+    Recheck,
     /// The queue is full. This client was evicted because it was unlikely to get a turn.
     Full,
 }
@@ -85,7 +85,7 @@ impl Turns {
         let mut place = self.join(from, username);
         match (&mut place.call).await {
             Ok(Call::Turn) => Called::Turn(Turn(Arc::clone(self))),
-            Ok(Call::Look) => Called::Look,
+            Ok(Call::Recheck) => Called::Recheck,
             Ok(Call::Full) | Err(_) => Called::Full,
         }
     }
@@ -96,7 +96,7 @@ impl Turns {
         let address = Key::Address(network(from));
         let number = state.queue.join(address, self.user(username), sender);
         if state.queue.len() > WAITING_MAX
-            && let Some(one) = state.queue.give_way()
+            && let Some(one) = state.queue.evict()
         {
             // Sending fails only if the client has already gone.
             let _ = one.send(Call::Full);
@@ -113,7 +113,7 @@ impl Turns {
     pub fn recall(&self, username: &str) {
         let waiting = self.state.lock().queue.take_user(self.user(username));
         for one in waiting {
-            let _ = one.send(Call::Look);
+            let _ = one.send(Call::Recheck);
         }
     }
 
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_turn_goes_on_to_the_next_also_when_its_client_has_gone() {
+    async fn a_turn_passes_on_even_if_its_client_has_gone() {
         let turns = Turns::new(1);
         let first = turns.wait(HERE, "a").await;
         let (mut second, mut third) =
@@ -190,20 +190,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_with_a_name_that_was_verified_looks_again() {
+    async fn a_verification_wakes_waiting_clients_of_the_same_user() {
         let turns = Turns::new(1);
         let first = turns.wait(HERE, "a").await;
         let (mut same, mut other) = (turns.wait(HERE, "a").boxed(), turns.wait(HERE, "b").boxed());
         assert!(poll!(&mut same).is_pending() && poll!(&mut other).is_pending());
         turns.recall("a");
-        assert!(matches!(same.await, Called::Look));
+        assert!(matches!(same.await, Called::Recheck));
         assert!(poll!(&mut other).is_pending());
         drop((first, other));
         assert!(turns.is_unused(1));
     }
 
     #[tokio::test]
-    async fn there_is_room_for_others_however_many_wait_from_one_address() {
+    async fn one_address_cannot_lock_others_out_of_the_queue() {
         let turns = Turns::new(1);
         let first = turns.wait(HERE, "a").await;
         let mut crowd: Vec<_> = (0..WAITING_MAX)

@@ -24,7 +24,7 @@ pub enum AclFileError {
         problems: Vec<Problem>,
     },
     #[error(
-        "ACL file {}: it is written as that of `acl.format = \"{}\"`: set that",
+        "ACL file {}: the file has a different format: set `acl.format = \"{}\"`",
         path.display(),
         format.as_str()
     )]
@@ -87,7 +87,7 @@ pub fn read(path: &Path, format: Format, default: Effect) -> Result<Rules, AclFi
                 Format::Mosquitto => mosquitto::doubts(text),
             };
             for Problem { line, why } in &doubts {
-                tracing::warn!(file = %path.display(), line, why, "a line of the ACL file may not mean what it says");
+                tracing::warn!(file = %path.display(), line, why, "a line of the ACL file may not work as intended");
             }
             Ok(Rules::new(rules, default, wide).doubted(doubts))
         }
@@ -126,7 +126,7 @@ mod tests {
         };
         assert_eq!(
             error("[[rule]]\neffect = \"permit\"\n", Format::Flotte),
-            "ACL file FILE: line 2: `effect = \"permit\"`: allowed is \"allow\" or \"deny\""
+            "ACL file FILE: line 2: `effect = \"permit\"`: expected \"allow\" or \"deny\""
         );
         assert_eq!(
             error("topic write\nuser\n", Format::Mosquitto),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_says_why() {
+    fn an_unreadable_file_reports_the_cause() {
         let dir = tempfile::tempdir().unwrap();
         for path in [dir.path().join("missing"), dir.path().to_owned()] {
             let error = read(&path, Format::Flotte, Effect::Deny).unwrap_err();

@@ -69,14 +69,11 @@ impl Reader<'_> {
         let span = value.span();
         let given = self.text.get(span.clone()).unwrap_or_default();
         let given = given.lines().next().unwrap_or_default();
-        self.problem(
-            span.start,
-            format!("`{key} = {given}`: allowed is {allowed}"),
-        );
+        self.problem(span.start, format!("`{key} = {given}`: expected {allowed}"));
     }
 
     fn read_groups(&mut self, groups: &Value<'_>) {
-        const ALLOWED: &str = "a table of lists of user names, in which `*` and `?` match";
+        const ALLOWED: &str = "a table of lists of user names, with wildcards `*` and `?`";
         let DeValue::Table(table) = groups.get_ref() else {
             return self.bad("groups", groups, ALLOWED);
         };
@@ -121,7 +118,7 @@ impl Reader<'_> {
         let Some(effect) = table.get("effect") else {
             self.problem(
                 at,
-                "the rule has no `effect`: allowed is \"allow\" or \"deny\"",
+                "the rule has no `effect`: expected \"allow\" or \"deny\"",
             );
             return None;
         };
@@ -146,7 +143,7 @@ impl Reader<'_> {
         if let (Action::Subscribe, Some(_), Some(value)) =
             (rule.action, rule.retain, table.get("retain"))
         {
-            let why = "`retain` is about publishes, and this rule about subscriptions";
+            let why = "`retain` applies to publishes, but this is a subscribe rule";
             self.problem(value.span().start, why);
         }
         self.check_keys(table, rule.action);
@@ -158,7 +155,7 @@ impl Reader<'_> {
         let (foreign, why): (&[&str], _) = match action {
             Action::Connect => (
                 &["topics", "qos", "retain"],
-                "is about messages, and this rule about `connect`",
+                "applies only to messages, but this is a `connect` rule",
             ),
             _ => (&["clients"], "needs `action = \"connect\"`"),
         };
@@ -170,7 +167,7 @@ impl Reader<'_> {
     }
 
     fn clients(&mut self, value: &Value<'_>) -> Option<Box<[Identifier]>> {
-        const ALLOWED: &str = "a list of client identifiers, at least one, in which `*` and `?` match and `%u` is the user name";
+        const ALLOWED: &str = "a non-empty list of client identifiers, with wildcards `*` and `?`, and `%u` for the user name";
         let texts = self.texts("clients", value, ALLOWED)?;
         Some(texts.iter().map(|text| Identifier::new(text)).collect())
     }
@@ -194,7 +191,7 @@ impl Reader<'_> {
     fn text(&mut self, key: &str, value: &Value<'_>) -> Option<String> {
         let text = value.get_ref().as_str().map(str::to_owned);
         if text.is_none() {
-            self.bad(key, value, "a text, in which `*` and `?` match");
+            self.bad(key, value, "a string, with wildcards `*` and `?`");
         }
         text
     }
@@ -214,7 +211,11 @@ impl Reader<'_> {
     fn ip(&mut self, value: &Value<'_>) -> Option<Network> {
         let network = value.get_ref().as_str().and_then(|text| text.parse().ok());
         if network.is_none() {
-            self.bad("ip", value, "an IP address, or a network as \"10.0.0.0/8\"");
+            self.bad(
+                "ip",
+                value,
+                "an IP address, or a network like \"10.0.0.0/8\"",
+            );
         }
         network
     }
@@ -304,7 +305,7 @@ fn unknown(key: &str, known: &[&str]) -> String {
     let nearest = known.iter().max_by(|a, b| near(a).total_cmp(&near(b)));
     match nearest.filter(|nearest| near(nearest) > 0.8) {
         Some(nearest) => format!("unknown key `{key}`, the nearest known one is `{nearest}`"),
-        None => format!("unknown key `{key}`: allowed are `{}`", known.join("`, `")),
+        None => format!("unknown key `{key}`: the keys are `{}`", known.join("`, `")),
     }
 }
 
@@ -389,7 +390,7 @@ mod tests {
             ),
             [
                 "line 3: `clients` needs `action = \"connect\"`",
-                "line 7: `topics` is about messages, and this rule about `connect`",
+                "line 7: `topics` applies only to messages, but this is a `connect` rule",
             ]
         );
     }
@@ -402,13 +403,13 @@ mod tests {
                  retain = 1\nip = \"10.0.0.0/40\"\ngroup = \"ops\"\n[[rule]]\neffect = \"deny\"\ntopic = [\"a\"]\n"
             ),
             [
-                "line 1: the rule has no `effect`: allowed is \"allow\" or \"deny\"",
-                "line 5: `action = \"write\"`: allowed is \"publish\", \"subscribe\", \"all\" or \"connect\"",
-                "line 6: `topics = []`: allowed is a list of topic filters, at least one",
-                "line 7: `qos = [3]`: allowed is a list of 0, 1 and 2, at least one",
-                "line 8: `retain = 1`: allowed is true or false",
-                "line 9: `ip = \"10.0.0.0/40\"`: allowed is an IP address, or a network as \"10.0.0.0/8\"",
-                "line 10: `group = \"ops\"`: allowed is the name of a list in [groups]",
+                "line 1: the rule has no `effect`: expected \"allow\" or \"deny\"",
+                "line 5: `action = \"write\"`: expected \"publish\", \"subscribe\", \"all\" or \"connect\"",
+                "line 6: `topics = []`: expected a list of topic filters, at least one",
+                "line 7: `qos = [3]`: expected a list of 0, 1 and 2, at least one",
+                "line 8: `retain = 1`: expected true or false",
+                "line 9: `ip = \"10.0.0.0/40\"`: expected an IP address, or a network like \"10.0.0.0/8\"",
+                "line 10: `group = \"ops\"`: expected the name of a list in [groups]",
                 "line 13: unknown key `topic`, the nearest known one is `topics`",
             ]
         );
@@ -416,7 +417,7 @@ mod tests {
             problems("[[rule]]\neffect = \"deny\"\ntopics = [\"a/#/b\", \"$share/g/a\"]\n"),
             [
                 "line 3: topic filter `a/#/b`: `#` stands alone in the last level",
-                "line 3: topic filter `$share/g/a`: a shared subscription is judged by its filter alone: leave `$share/NAME/` out",
+                "line 3: topic filter `$share/g/a`: a shared subscription is checked by its filter alone: remove `$share/NAME/`",
             ]
         );
         assert_eq!(
@@ -430,7 +431,7 @@ mod tests {
         );
         assert_eq!(
             problems("[[rule]]\neffect = \"deny\"\naction = \"subscribe\"\nretain = true\n"),
-            ["line 4: `retain` is about publishes, and this rule about subscriptions"]
+            ["line 4: `retain` applies to publishes, but this is a subscribe rule"]
         );
         assert!(problems("[[rule]\n")[0].starts_with("line 1: "));
     }

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_user_name_stands_for_itself() {
+    fn the_user_name_is_matched_literally() {
         let matches = |identifier: &str, user: Option<&str>, client: &str| {
             let who = Subject::new(user.map(Into::into), client.try_into().unwrap(), None);
             Identifier::new(identifier).matches(&who)

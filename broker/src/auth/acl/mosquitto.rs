@@ -58,7 +58,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Rule>, Vec<Problem>> {
                 } else {
                     "its first word"
                 };
-                let allowed = "allowed are `user`, `topic` and `pattern`";
+                let allowed = "expected `user`, `topic` or `pattern`";
                 problems.add(number, format!("{word} is not known: {allowed}"));
             }
         }
@@ -82,7 +82,7 @@ pub(super) fn doubts(text: &str) -> Vec<Problem> {
             has("%u") || has("%c")
         };
         if word.eq_ignore_ascii_case("pattern") && rest.split(['/', ' ', '\t']).any(is_partial) {
-            let why = "`%u` and `%c` count only where they are a whole level, as with Mosquitto: here they stand for themselves";
+            let why = "`%u` and `%c` are replaced only as a whole level, as in Mosquitto: here they are literal text";
             doubts.add(number, why);
         }
     }
@@ -142,7 +142,7 @@ fn rule(text: &str, section: &Section<'_>, line: usize) -> Result<Rule, String> 
         "deny" => (Effect::Deny, Action::All),
         _ => {
             return Err(format!(
-                "`{access}` is no access: allowed are `read`, `write`, `readwrite` and `deny`"
+                "`{access}` is not an access type: expected `read`, `write`, `readwrite` or `deny`"
             ));
         }
     };
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_are_for_everyone_wherever_they_stand() {
+    fn patterns_apply_to_all_clients_in_any_section() {
         let rules = rules(FILE);
         let (ann, bob) = (who(Some("ann lee"), "c1"), who(Some("bob"), "c2"));
         assert!(writes(&rules, &ann, "up/ann lee/c1") && !writes(&rules, &bob, "up/ann lee/c1"));
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_no_pattern_and_a_topic_no_template() {
+    fn user_and_topic_lines_are_literal() {
         let rules = rules("user *\ntopic x\nuser ann\ntopic %u/%c\n");
         assert!(!reads(&rules, &who(Some("ann"), "c"), "x"));
         assert!(reads(&rules, &who(Some("*"), "c"), "x"));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn every_subscription_is_granted_and_gives_what_may_be_read() {
+    fn every_subscription_is_granted_but_delivers_only_readable_topics() {
         let (rules, ann) = (rules(FILE), who(Some("ann lee"), "c"));
         let granted =
             |filter: &str| rules.granted(&ann, &filter.try_into().unwrap(), QoS::AtMostOnce);
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn values_count_as_whole_levels_only() {
+    fn placeholders_must_be_whole_levels() {
         let rules = rules("pattern read dev-%c/x\npattern read %u/%c/#\npattern read a/%c%u\n");
         let ann = who(Some("ann"), "c");
         assert!(reads(&rules, &ann, "ann/c/x"));
@@ -305,19 +305,19 @@ mod tests {
         assert_eq!(refusal("c", "a/x"), "line 6");
         assert_eq!(refusal("c", "all/x"), "line 5");
         assert_eq!(refusal("c", "b"), "no rule allows it");
-        let wildcard = "patterns give nothing to a name with `+` or `#`";
+        let wildcard = "patterns grant nothing to a name with `+` or `#`";
         assert_eq!(refusal("c+", "all/y"), wildcard);
     }
 
     #[test]
-    fn a_value_within_a_level_is_doubted() {
+    fn a_placeholder_inside_a_level_causes_a_warning() {
         let text = "pattern read up/%c/x\npattern deny %u/dev-%c/#\ntopic a-%c\n# pattern a-%u\nPATTERN a%ub\n";
         let lines: Vec<usize> = doubts(text).iter().map(|doubt| doubt.line).collect();
         assert_eq!(lines, [2, 5]);
     }
 
     #[test]
-    fn every_wrong_line_is_named_with_why() {
+    fn every_invalid_line_is_reported_with_its_reason() {
         let problems =
             parse("user ann\ntopic\ntopic rw a\npattern a/#/b\nread a\nuser\n").unwrap_err();
         let shown: Vec<String> = problems.iter().map(Problem::to_string).collect();
@@ -325,9 +325,9 @@ mod tests {
             shown,
             [
                 "line 2: `topic`: a topic name or filter has at least one character",
-                "line 3: `topic rw a`: `rw` is no access: allowed are `read`, `write`, `readwrite` and `deny`",
+                "line 3: `topic rw a`: `rw` is not an access type: expected `read`, `write`, `readwrite` or `deny`",
                 "line 4: `pattern a/#/b`: `#` stands alone in the last level",
-                "line 5: `read` is not known: allowed are `user`, `topic` and `pattern`",
+                "line 5: `read` is not known: expected `user`, `topic` or `pattern`",
                 "line 6: `user` names no user",
             ]
         );

@@ -60,7 +60,7 @@ enum Piece {
 pub enum PatternError {
     #[error("{0}")]
     Filter(#[from] TopicError),
-    #[error("a shared subscription is judged by its filter alone: leave `$share/NAME/` out")]
+    #[error("a shared subscription is checked by its filter alone: remove `$share/NAME/`")]
     Share,
 }
 

@@ -73,7 +73,7 @@ mod tests {
     use crate::config;
 
     #[test]
-    fn decisions_are_remembered_until_the_rules_change() {
+    fn decisions_are_cached_until_the_rules_change() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("acl.toml");
         let write = |qos: &str| {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn the_decision_cache_is_bounded() {
         let config = config::acl::Config {
             default: Some(config::acl::Effect::Deny),
             ..Default::default()

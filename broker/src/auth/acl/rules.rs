@@ -204,12 +204,12 @@ impl Rules {
 
     /// The rule that decides about a CONNECT.
     fn of_connects<'a>(&'a self, who: &'a Subject) -> Option<&'a Rule> {
-        let means = |rule: &&Rule| {
+        let applies = |rule: &&Rule| {
             let clients = rule.clients.as_ref();
             clients.is_none_or(|clients| clients.iter().any(|client| client.matches(who)))
         };
         let mut rules = self.of(who).filter(|rule| rule.action == Action::Connect);
-        rules.find(means)
+        rules.find(applies)
     }
 
     /// The rule that decides about a publish.
@@ -241,7 +241,7 @@ impl Rules {
 
     /// The rules for a client, in their order.
     fn of<'a>(&'a self, who: &'a Subject) -> impl Iterator<Item = &'a Rule> {
-        let places = who.meant_by(self.generation, || self.places_of(who));
+        let places = who.cached_rules(self.generation, || self.places_of(who));
         places
             .into_iter()
             .filter_map(|at| self.rules.get(at as usize))
@@ -253,11 +253,11 @@ impl Rules {
         let of_client = self.by_client.get(who.client.as_str());
         let places = [Some(&self.others), of_user, of_client];
         let places = places.into_iter().flatten().flatten().copied();
-        let means = |at: &u32| {
+        let applies = |at: &u32| {
             let rule = self.rules.get(*at as usize);
             rule.is_some_and(|rule| rule.who.includes(who))
         };
-        let mut places: SmallVec<[u32; 16]> = places.filter(means).collect();
+        let mut places: SmallVec<[u32; 16]> = places.filter(applies).collect();
         places.sort_unstable();
         places
     }

@@ -19,7 +19,7 @@ pub struct Subject {
     user_traits: Traits,
     client_traits: Traits,
     /// Caches which rules apply to this client, because a client can choose a long name and cause many checks.
-    meant: Mutex<RuleCache>,
+    cache: Mutex<RuleCache>,
 }
 
 /// The properties of a name that matter when it replaces `%u` or `%c`. Computed once.
@@ -40,7 +40,7 @@ struct RuleCache {
 }
 
 /// The maximum number of cached rules per client. If more rules apply, every check searches for them again.
-const MEANT_MAX: usize = 64;
+const CACHED_MAX: usize = 64;
 
 /// Selects the clients of a rule. All given conditions must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub struct Network {
 
 /// Neither an address nor a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("allowed is an IP address, or a network as 10.0.0.0/8 or fd00::/8")]
+#[error("expected an IP address, or a network like 10.0.0.0/8 or fd00::/8")]
 pub struct NoNetwork;
 
 impl Subject {
@@ -101,7 +101,7 @@ impl Subject {
             username,
             client,
             ip,
-            meant: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 
@@ -116,21 +116,21 @@ impl Subject {
     }
 
     /// The indices of the rules that apply to this client. Calls `find` unless they are cached for `generation`.
-    pub(super) fn meant_by(
+    pub(super) fn cached_rules(
         &self,
         generation: u32,
         find: impl FnOnce() -> SmallVec<[u32; 16]>,
     ) -> SmallVec<[u32; 16]> {
-        let meant = self.meant.lock();
-        if let Some(places) = &meant.places
-            && meant.generation == generation
+        let cache = self.cache.lock();
+        if let Some(places) = &cache.places
+            && cache.generation == generation
         {
             return SmallVec::from_slice(places);
         }
-        drop(meant);
+        drop(cache);
         let places = find();
-        if generation != 0 && places.len() <= MEANT_MAX {
-            *self.meant.lock() = RuleCache {
+        if generation != 0 && places.len() <= CACHED_MAX {
+            *self.cache.lock() = RuleCache {
                 generation,
                 places: Some(places.as_slice().into()),
             };
@@ -322,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn globs_fit_whole_texts() {
+    fn globs_match_the_whole_text() {
         for (glob, fits, fails) in [
             (
                 "sensor-*",
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_hold_what_begins_like_them() {
+    fn networks_match_addresses_by_prefix() {
         let holds = |network: &str, ip: &str| {
             network
                 .parse::<Network>()
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_is_given_has_to_fit() {
+    fn all_given_conditions_must_match() {
         let subject = |username: Option<&str>, client: &str, ip: Option<&str>| {
             let ip = ip.map(|ip| ip.parse().unwrap());
             Subject::new(username.map(Into::into), client.try_into().unwrap(), ip)

@@ -46,7 +46,7 @@ pub struct Queue<T> {
     /// By arrival number. Each turn scans up to a few thousand entries, which is much faster than one verification.
     waiting: BTreeMap<u64, Waiting<T>>,
     /// The number of waiting clients per address. Entries are removed at zero.
-    crowds: HashMap<Key, u64, foldhash::quality::RandomState>,
+    counts: HashMap<Key, u64, foldhash::quality::RandomState>,
     /// The number of the last turn of each recently served address and name.
     last_turns: HashMap<Key, u64, foldhash::quality::RandomState>,
     arrivals: u64,
@@ -57,7 +57,7 @@ impl<T> Default for Queue<T> {
     fn default() -> Self {
         Self {
             waiting: BTreeMap::new(),
-            crowds: HashMap::default(),
+            counts: HashMap::default(),
             last_turns: HashMap::default(),
             arrivals: 0,
             turns: 0,
@@ -74,7 +74,7 @@ impl<T> Queue<T> {
     /// Adds a client and returns its arrival number.
     pub fn join(&mut self, address: Key, user: Key, client: T) -> u64 {
         self.arrivals += 1;
-        *self.crowds.entry(address).or_default() += 1;
+        *self.counts.entry(address).or_default() += 1;
         let keys = [address, user];
         self.waiting.insert(self.arrivals, Waiting { keys, client });
         self.arrivals
@@ -83,10 +83,10 @@ impl<T> Queue<T> {
     /// Removes the client with this arrival number.
     pub fn leave(&mut self, number: u64) -> Option<T> {
         let one = self.waiting.remove(&number)?;
-        if let Some(crowd) = self.crowds.get_mut(&one.keys[0]) {
+        if let Some(crowd) = self.counts.get_mut(&one.keys[0]) {
             *crowd -= 1;
             if *crowd == 0 {
-                self.crowds.remove(&one.keys[0]);
+                self.counts.remove(&one.keys[0]);
             }
         }
         Some(one.client)
@@ -109,7 +109,7 @@ impl<T> Queue<T> {
     }
 
     /// Evicts the oldest client of the busiest address.
-    pub fn give_way(&mut self) -> Option<T> {
+    pub fn evict(&mut self) -> Option<T> {
         let busiest = Key::Address(self.busiest_address()?.0);
         let mut waiting = self.waiting.iter();
         let (&number, _) = waiting.find(|(_, one)| one.keys[0] == busiest)?;
@@ -127,7 +127,7 @@ impl<T> Queue<T> {
 
     /// The address with the most waiting clients, and their count.
     pub fn busiest_address(&self) -> Option<(IpAddr, u64)> {
-        match self.crowds.iter().max_by_key(|(_, crowd)| **crowd)? {
+        match self.counts.iter().max_by_key(|(_, crowd)| **crowd)? {
             (Key::Address(address), crowd) => Some((*address, *crowd)),
             (Key::User(_), _) => None,
         }
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_holds_up_nobody_with_another_address_or_name() {
+    fn a_flood_does_not_delay_other_addresses_or_names() {
         let one_of_each = |_| (address(1), Key::User(1));
         let many_names = |number| (address(1), Key::User(number));
         let many_addresses = |number: u64| (address(number as u8), Key::User(1));
@@ -214,7 +214,7 @@ mod tests {
                 honest += 1.0;
             }
             while queue.len() > 4_096 {
-                queue.give_way();
+                queue.evict();
             }
             while let Some(first) = came.first_entry()
                 && first.get() + PATIENCE_MS < now_ms
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_flood_delays_only_those_whom_nothing_tells_apart_from_it() {
+    fn a_steady_flood_delays_only_clients_that_resemble_it() {
         for (flood, own_names, same_address, least) in [
             (100, true, false, 0.98),
             (100, false, false, 0.98),
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn ever_new_addresses_and_names_keep_nobody_out() {
+    fn a_stream_of_new_addresses_and_names_starves_no_client() {
         let mut queue = Queue::default();
         queue.join(address(1), Key::User(1), "known");
         queue.next();
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_comes_back_at_once_takes_no_more_than_its_share() {
+    fn a_client_that_retries_at_once_gets_only_its_share() {
         let mut queue = Queue::default();
         for _ in 0..100 {
             queue.join(address(1), Key::User(1), "fleet");
@@ -285,17 +285,17 @@ mod tests {
     }
 
     #[test]
-    fn where_there_is_no_room_the_crowd_gives_way() {
+    fn a_full_queue_evicts_from_the_busiest_address() {
         let mut queue = crowded(|_| (address(1), Key::User(1)));
         queue.join(address(1), Key::User(2), "fleet");
         queue.join(address(2), Key::User(1), "other");
         for _ in 0..240 {
-            assert_eq!(queue.give_way(), Some("wrong"));
+            assert_eq!(queue.evict(), Some("wrong"));
         }
     }
 
     #[test]
-    fn a_network_of_ipv6_is_one_address() {
+    fn an_ipv6_prefix_counts_as_one_address() {
         let of = |text: &str| network(text.parse().unwrap());
         assert_eq!(of("2001:db8:1:2:3::4"), of("2001:db8:1:2:ffff::1"));
         assert_ne!(of("2001:db8:1:2::"), of("2001:db8:1:3::"));
@@ -305,7 +305,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nobody_is_lost_or_had_twice_and_nothing_is_left(steps in prop::collection::vec((0..6_u8, 0..4_u8, 0..4_u64), 1..200)) {
+        fn every_client_leaves_the_queue_exactly_once(steps in prop::collection::vec((0..6_u8, 0..4_u8, 0..4_u64), 1..200)) {
             let (mut queue, mut inside) = (Queue::default(), BTreeSet::new());
             for (kind, from, user) in steps {
                 let gone: Vec<u64> = match kind {
@@ -316,7 +316,7 @@ mod tests {
                         Vec::new()
                     }
                     3 => queue.next().into_iter().collect(),
-                    4 => queue.give_way().into_iter().collect(),
+                    4 => queue.evict().into_iter().collect(),
                     _ => queue.take_user(Key::User(user)),
                 };
                 for number in gone {
@@ -327,7 +327,7 @@ mod tests {
             while let Some(number) = queue.next() {
                 prop_assert!(inside.remove(&number));
             }
-            prop_assert!(inside.is_empty() && queue.crowds.is_empty());
+            prop_assert!(inside.is_empty() && queue.counts.is_empty());
         }
     }
 }

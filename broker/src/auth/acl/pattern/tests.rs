@@ -23,7 +23,7 @@ fn relation(pattern: &str, filter: &str) -> Relation {
 }
 
 #[test]
-fn values_are_filled_in_wherever_they_stand() {
+fn placeholders_are_replaced_at_any_position() {
     let ann = named(Some("ann"), "c-1");
     for (pattern, name) in [
         ("dev/%c/+", "dev/c-1/x"),
@@ -37,14 +37,14 @@ fn values_are_filled_in_wherever_they_stand() {
 }
 
 #[test]
-fn a_client_without_a_user_name_has_no_part_in_a_filter_with_one() {
+fn a_user_placeholder_never_matches_an_anonymous_client() {
     for effect in [Effect::Allow, Effect::Deny] {
         assert!(!matches("a/%u", &named(None, "c"), effect, "a/"));
     }
 }
 
 #[test]
-fn nobody_widens_a_grant_by_what_he_calls_himself() {
+fn a_chosen_name_cannot_widen_a_grant() {
     for client in ["#", "+", "a/b", "/", "+/#", "a#", "$SYS"] {
         let subject = named(Some(client), client);
         for (pattern, name) in [
@@ -65,7 +65,7 @@ fn nobody_widens_a_grant_by_what_he_calls_himself() {
 }
 
 #[test]
-fn nobody_escapes_a_denial_by_what_he_calls_himself() {
+fn a_chosen_name_cannot_escape_a_denial() {
     assert!(matches(
         "own/%c",
         &named(None, "a/b"),
@@ -85,7 +85,7 @@ fn nobody_escapes_a_denial_by_what_he_calls_himself() {
 }
 
 #[test]
-fn what_is_no_filter_of_a_rule_is_refused() {
+fn invalid_rule_filters_are_refused() {
     assert_eq!(Pattern::parse("$share/g/a"), Err(PatternError::Share));
     for text in ["", "a/#/b", "a+", "%c#"] {
         assert!(
@@ -96,7 +96,7 @@ fn what_is_no_filter_of_a_rule_is_refused() {
 }
 
 #[test]
-fn the_brokers_own_topics_are_named_or_not_meant() {
+fn dollar_topics_match_only_if_named_explicitly() {
     assert_eq!(relation("#", "$SYS/#"), Relation::Apart);
     assert_eq!(relation("+/x", "$SYS/x"), Relation::Apart);
     assert_eq!(relation("$SYS/#", "#"), Relation::Apart);
@@ -104,7 +104,7 @@ fn the_brokers_own_topics_are_named_or_not_meant() {
 }
 
 #[test]
-fn a_parent_belongs_to_what_is_below_it() {
+fn a_multi_level_wildcard_includes_the_parent() {
     assert_eq!(relation("a/#", "a"), Relation::Covers);
     assert_eq!(relation("a/+", "a/#"), Relation::Overlaps);
     assert_eq!(relation("a/+/#", "a/#"), Relation::Overlaps);
@@ -181,7 +181,7 @@ proptest! {
 }
 
 #[test]
-fn relations_are_those_of_the_sets_of_names() {
+fn relations_agree_with_the_sets_of_matching_topics() {
     // "other" is a level that appears in no filter.
     let names = texts(&["a", "$s", "", "other"], 5);
     let names: Vec<_> = names

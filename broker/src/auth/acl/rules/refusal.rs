@@ -25,7 +25,7 @@ impl fmt::Display for Refusal {
         match self {
             Refusal::Rule(place) => write!(f, "rule {place}"),
             Refusal::Line(line) => write!(f, "line {line}"),
-            Refusal::Wildcard => f.write_str("patterns give nothing to a name with `+` or `#`"),
+            Refusal::Wildcard => f.write_str("patterns grant nothing to a name with `+` or `#`"),
             Refusal::Default => f.write_str("no rule allows it"),
         }
     }
@@ -43,9 +43,9 @@ impl Rules {
         &self,
         who: &Subject,
         topic: &TopicName,
-        as_what: (QoS, bool),
+        flags: (QoS, bool),
     ) -> Refusal {
-        let decides = self.of_publishes(who, topic, as_what);
+        let decides = self.of_publishes(who, topic, flags);
         decides.map_or(Refusal::Default, |rule| rule.refusal)
     }
 

@@ -53,7 +53,7 @@ use Action::{All, Publish, Subscribe};
 use Effect::{Allow, Deny};
 
 #[test]
-fn the_first_rule_that_fits_decides_and_the_default_where_none_does() {
+fn the_first_matching_rule_or_the_default_decides() {
     let rules = vec![
         rule(Deny, Publish, &["a/secret"]),
         of_user("ann", rule(Allow, All, &["a/#"])),
@@ -79,7 +79,7 @@ fn the_first_rule_that_fits_decides_and_the_default_where_none_does() {
 }
 
 #[test]
-fn a_subscription_is_judged_by_the_first_rule_that_covers_it_wholly() {
+fn the_first_rule_that_covers_a_subscription_decides() {
     let rules = vec![
         rule(Deny, Subscribe, &["a/secret/#"]),
         rule(Allow, Subscribe, &["a/#"]),
@@ -99,7 +99,7 @@ fn a_subscription_is_judged_by_the_first_rule_that_covers_it_wholly() {
 }
 
 #[test]
-fn every_subscription_is_granted_where_deliveries_are_judged() {
+fn every_subscription_is_granted_if_deliveries_are_checked() {
     let rules = vec![
         rule(Deny, Subscribe, &["a/secret"]),
         rule(Allow, Subscribe, &["a/+"]),
@@ -117,7 +117,7 @@ fn every_subscription_is_granted_where_deliveries_are_judged() {
 }
 
 #[test]
-fn what_a_client_remembers_of_rules_is_of_those_rules_only() {
+fn the_rule_cache_is_valid_for_one_generation() {
     let every = |user: &str| of_user(user, rule(Allow, All, &["#"]));
     let many = (0..200).map(|_| every("ann")).collect();
     let who = subject(Some("ann"), "c");
