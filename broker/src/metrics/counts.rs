@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_counters_are_one() {
+    fn counters_have_distinct_indices() {
         let mut all: Vec<usize> = (0..=Count::SESSIONS_EXPIRED.0).collect();
         for qos in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce] {
             all.extend([Count::received(qos).0, Count::sent(qos).0]);

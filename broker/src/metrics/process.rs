@@ -66,11 +66,11 @@ fn parse(stat: &str, system: &str, ticks: u64, page_bytes: u64) -> Process {
 pub(super) fn describe() {
     describe_histogram!(
         "flotte_event_loop_lag_seconds",
-        "How late the workers come to a timer of 100 ms"
+        "Delay of the workers in handling a 100 ms timer"
     );
     describe_gauge!(
         "flotte_memory_above_high_water",
-        "1 while the node takes no new clients and holds publishers back for want of memory"
+        "1 while the node refuses new clients and throttles publishers because memory is short"
     );
     describe_gauge!("flotte_build_info", "Version and commit of this binary");
     let commit = option_env!("FLOTTE_COMMIT").unwrap_or("unknown");
@@ -78,19 +78,19 @@ pub(super) fn describe() {
         .set(1.0);
     describe_gauge!(
         "flotte_open_files_short",
-        "1 while the process may have few or no open files for more clients"
+        "1 while the process has few or no file descriptors left for new clients"
     );
     describe_counter!(
         "flotte_open_files_waits_total",
-        "Times that the node could not open a file of its own for too many open files, and waited"
+        "Times that the node waited to open one of its own files because too many files were open"
     );
     describe_counter!(
         "flotte_admin_connections_ended_total",
-        "Connections of the admin port that were closed, by reason: silent for too long, or room for another one"
+        "Closed admin connections, by reason: silent (idle too long) or room (evicted for a new one)"
     );
     describe_counter!(
         "flotte_strangers_closed_total",
-        "Connections of the cluster port on which no node had shaken hands when others needed their place"
+        "Cluster connections without a completed handshake that were evicted for new ones"
     );
     for name in [
         "flotte_open_files_waits_total",
@@ -117,7 +117,7 @@ pub(super) fn render(text: &mut String) {
             process.cpu_s,
         ),
         ("open_fds", "Open file descriptors", open.ok()),
-        ("max_fds", "Most open file descriptors", number(limit)),
+        ("max_fds", "Limit on open file descriptors", number(limit)),
         (
             "virtual_memory_bytes",
             "Address space in bytes",
@@ -130,7 +130,7 @@ pub(super) fn render(text: &mut String) {
         ),
         (
             "start_time_seconds",
-            "Start in seconds since 1970",
+            "Start time in seconds since 1970",
             process.start_s,
         ),
         ("threads", "Threads", number(process.threads)),
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_found_behind_any_name() {
+    fn fields_are_found_after_any_process_name() {
         let stat = "4242 (a ) (b) S 1 2 3 4 5 6 7 8 9 10 150 50 0 0 20 0 7 0 1000 8192 3 18446744073709551615";
         let process = parse(stat, "cpu 1 2\nbtime 1700000000\n", 100, 4096);
         assert_eq!(process.cpu_s, Some(2.0));
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_none() {
+    fn unreadable_values_are_none() {
         assert_eq!(parse("", "", 100, 4096), Process::default());
         assert_eq!(parse("1 (x) S 1", "", 100, 4096), Process::default());
         assert_eq!(resident_of("", 4096), None);

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn series_of_groups_stand_with_the_others_of_their_metric() {
+    fn group_series_are_inserted_into_their_metric_family() {
         let mut text = "# TYPE flotte_copies_accepted_total counter\n\
             flotte_copies_accepted_total 7\n\n\
             # TYPE other counter\nother 1\n"

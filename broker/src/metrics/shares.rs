@@ -39,9 +39,9 @@ impl ShareLags {
             }
         };
         if !longest.is_empty() {
-            let help = "Messages that no member has acknowledged, by the name of the share";
+            let help = "Messages that no member has acknowledged, by share name";
             family("flotte_share_lag_messages", help, |lag| lag.0 as f64);
-            let help = "How long the oldest of these has waited";
+            let help = "Age of the oldest unacknowledged message, by share name";
             family("flotte_share_lag_seconds", help, |lag| lag.1 as f64 / 1e3);
         }
     }
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_queues_are_told_by_names_that_break_no_line() {
+    fn the_longest_queues_are_reported_with_sanitized_names() {
         let (mut lags, mut text) = (ShareLags::default(), String::new());
         (0..NAMES_MAX).for_each(|name| lags.add(&format!("$share/{name}/t"), 1, 0));
         lags.add("$share/z\"\n/a", 2, 1_500);
