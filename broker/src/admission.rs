@@ -34,7 +34,7 @@ use shortage::Shortage;
 /// limit is needed because some of these clients use file descriptors reserved for the node.
 const TURNED_AWAY_MAX: usize = 256;
 /// Interval between checks of memory use.
-const MEMORY_LOOK: Duration = Duration::from_secs(1);
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a client is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -240,7 +240,7 @@ impl Admission {
 
     /// Checks memory use periodically. Never returns.
     pub async fn watch_memory(self: Arc<Self>) {
-        let mut tick = tokio::time::interval(MEMORY_LOOK);
+        let mut tick = tokio::time::interval(MEMORY_CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
@@ -266,10 +266,10 @@ impl Admission {
             warn!(
                 used,
                 mark,
-                "memory is short: no new clients and subscriptions, and publishers are held back"
+                "memory is short: refusing new clients and subscriptions, and throttling publishers"
             );
         } else {
-            info!(used, "memory is not short any more");
+            info!(used, "memory is no longer short");
         }
     }
 
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn few_hear_at_once_why_they_are_refused() {
+    fn concurrent_refusals_are_bounded() {
         let admission = admission(Config::default());
         let mut all: Vec<_> = (0..share(1, TURNED_AWAY_MAX))
             .map(|_| admission.turn_away(Refusal::Rate).unwrap())
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn want_of_memory_holds_back_until_it_is_over() {
+    fn a_memory_shortage_throttles_until_it_ends() {
         let admission = admission(Config::default());
         assert!(!admission.paces());
         admission.note_memory(Some(99), Some(100));
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_pace_publishes_until_they_are_taken_back() {
+    fn rate_limits_throttle_publishes_until_they_are_removed() {
         let limits = Config {
             publish_rate: Some(7),
             ..Config::default()

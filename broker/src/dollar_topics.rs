@@ -41,10 +41,10 @@ impl DollarWarnings {
     /// Reports a refused publish or will. Call it only for authenticated clients, or anyone could fill the log and `clients`.
     /// Returns `false` if a limit suppressed the warning for this client.
     pub fn refused(&self, client: &str, topic: &TopicName, allowed: DollarTopics) -> bool {
-        match self.0.lock().judge(client, Instant::now()) {
+        match self.0.lock().check(client, Instant::now()) {
             Warning::Due => {}
-            Warning::Told => return true,
-            Warning::Crowded => return false,
+            Warning::Logged => return true,
+            Warning::Suppressed => return false,
         }
         let client = cut(client, NAME_CHARS_MAX);
         let topic = cut(topic.as_str(), TOPIC_CHARS_MAX);
@@ -52,13 +52,13 @@ impl DollarWarnings {
             DollarTopics::Refuse => warn!(
                 client,
                 topic,
-                "what this client publishes to a topic that begins with `$` goes nowhere; `mqtt.dollar_topics = \"allow\"` \
-                 lets it through"
+                "this client's publishes to topics that begin with `$` are dropped; `mqtt.dollar_topics = \"allow\"` \
+                 permits them"
             ),
             DollarTopics::Allow => warn!(
                 client,
                 topic,
-                "what this client publishes to `$SYS` or `$share` goes nowhere, whatever `mqtt.dollar_topics` says"
+                "this client's publishes to `$SYS` or `$share` are dropped, regardless of `mqtt.dollar_topics`"
             ),
         }
         true
@@ -69,19 +69,19 @@ impl DollarWarnings {
 enum Warning {
     Due,
     /// The client has already been logged.
-    Told,
+    Logged,
     /// The limit on warnings or on clients is reached.
-    Crowded,
+    Suppressed,
 }
 
 impl Warned {
-    fn judge(&mut self, client: &str, now: Instant) -> Warning {
+    fn check(&mut self, client: &str, now: Instant) -> Warning {
         let key = self.hasher.hash_one(client);
         if let Some(last) = self.clients.get_mut(&key) {
             let before = std::mem::replace(last, now);
             return match now.saturating_duration_since(before) >= FORGOTTEN_AFTER {
                 true => Warning::Due,
-                false => Warning::Told,
+                false => Warning::Logged,
             };
         }
         let lines = match &mut self.minute {
@@ -96,7 +96,7 @@ impl Warned {
             }
         };
         if *lines >= LINES_MAX || self.clients.len() >= CLIENTS_MAX {
-            return Warning::Crowded;
+            return Warning::Suppressed;
         }
         *lines += 1;
         self.clients.insert(key, now);
@@ -114,12 +114,12 @@ mod tests {
 
     impl Warned {
         fn is_due(&mut self, client: &str, now: Instant) -> bool {
-            self.judge(client, now) == Warning::Due
+            self.check(client, now) == Warning::Due
         }
     }
 
     #[test]
-    fn a_warning_is_short_whatever_a_client_says() {
+    fn a_warning_truncates_client_text() {
         let mut log = tempfile::tempfile().unwrap();
         let lines = tracing_subscriber::fmt().with_writer(Arc::new(log.try_clone().unwrap()));
         let long = "$x\n".repeat(20_000);
@@ -129,12 +129,12 @@ mod tests {
         });
         log.rewind().unwrap();
         let log = std::io::read_to_string(log).unwrap();
-        assert!(log.contains("goes nowhere") && log.len() < 1_000, "{log}");
+        assert!(log.contains("are dropped") && log.len() < 1_000, "{log}");
         assert_eq!(log.lines().count(), 1);
     }
 
     #[test]
-    fn each_client_is_warned_of_once_however_often_it_does_it() {
+    fn each_client_causes_only_one_warning() {
         let (mut warned, begin) = (Warned::default(), Instant::now());
         let mut lines = Vec::new();
         for second in 0..600 {
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn room_for_further_clients_is_looked_for_once_a_minute() {
+    fn expired_clients_are_pruned_once_a_minute() {
         let (mut warned, begin) = (Warned::default(), Instant::now());
         let clients = (0..CLIENTS_MAX as u64).map(|client| (client, begin));
         warned.clients.extend(clients);

@@ -24,16 +24,16 @@ use crate::session::{Session, Wake};
 use crate::state::Shared;
 
 /// Interval between checks of which clients are next and which have received their queued messages.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Minimum drain rate, in clients per second.
 const RATE_MIN: f64 = 100.0;
 /// The last client gets its turn after this fraction of the drain time. The rest is for its queued messages.
-const TELLING: f64 = 0.7;
+const START_FRACTION: f64 = 0.7;
 /// How long to wait for a moment when a client has no pending messages. After that, the drain waits only for the messages that
 /// were queued when the client's turn came.
 const QUIET: Duration = Duration::from_secs(1);
 /// How long a client that has received its queued messages may take to finish a newer exchange.
-const LAST_WORDS: Duration = Duration::from_millis(200);
+const EXCHANGE_GRACE: Duration = Duration::from_millis(200);
 /// How long after the drain timeout to wait for disconnects to be committed. Then the clients are notified anyway.
 const COMMIT_MAX: Duration = Duration::from_secs(2);
 /// Time allowed at the end of a drain to commit the disconnects and to let clients read the final packets.
@@ -68,9 +68,9 @@ pub async fn send_away(shared: &Arc<Shared>, until: Instant, hurry: &Cancellatio
     let time = until.saturating_duration_since(Instant::now());
     let mut round = Round::new(time, connected(shared));
     shared.departures.too_early.store(0, Ordering::Relaxed);
-    let clients = round.untold.len();
+    let clients = round.waiting.len();
     if clients > 0 {
-        info!(clients, ?time, "clients are sent away, within this time");
+        info!(clients, ?time, "disconnecting clients within this time");
     }
     let in_time = tokio::select! {
         () = round.run(shared) => true,
@@ -79,19 +79,19 @@ pub async fn send_away(shared: &Arc<Shared>, until: Instant, hurry: &Cancellatio
     };
     let end = async {
         if !in_time {
-            round.say_what_is_left(shared);
+            round.log_remaining(shared);
             round.hurries = true;
-            let mut told = std::pin::pin!(round.run(shared));
-            if tokio::time::timeout(COMMIT_MAX, &mut told).await.is_err() {
+            let mut finish = std::pin::pin!(round.run(shared));
+            if tokio::time::timeout(COMMIT_MAX, &mut finish).await.is_err() {
                 shared.departures.over.lock().cancel();
-                told.await;
+                finish.await;
             }
         }
         // Wait for the final packets and for the clients' earlier publishes, which are still in flight.
         let left =
             || shared.closing.load(Ordering::Acquire) + shared.lingering.load(Ordering::Acquire);
         while left() > 0 {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     if tokio::time::timeout(CLOSE_GRACE, end).await.is_err() {
@@ -101,7 +101,7 @@ pub async fn send_away(shared: &Arc<Shared>, until: Instant, hurry: &Cancellatio
     if clients > 0 {
         warn!(
             clients,
-            "told to go before the cluster knew that they went: their groups have no quorum, and their wills may be published"
+            "clients closed before their disconnects were committed: their groups have no quorum, so their wills may be published"
         );
     }
     gauge!("flotte_drain_clients_left").set(0.0);
@@ -111,10 +111,10 @@ pub async fn send_away(shared: &Arc<Shared>, until: Instant, hurry: &Cancellatio
 pub async fn send_some_away(sessions: Vec<Arc<Session>>, time: Duration) {
     let until = Instant::now() + time;
     let mut round = Round::new(time, sessions);
-    let mut looks = tokio::time::interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while round.left() > 0 {
-        looks.tick().await;
+        ticks.tick().await;
         round.hurries |= Instant::now() >= until;
         round.advance();
     }
@@ -131,8 +131,8 @@ struct Round {
     began: Instant,
     /// Clients per second.
     rate: f64,
-    told: usize,
-    untold: Vec<Arc<Session>>,
+    started: usize,
+    waiting: Vec<Arc<Session>>,
     /// Clients whose turn has come and that are still connected.
     going: Vec<DrainingClient>,
     /// Set when no time is left to deliver queued messages.
@@ -173,66 +173,66 @@ impl DrainingClient {
             return;
         }
         let ready = self.ready.get_or_insert_with(Instant::now);
-        let is_patient = ready.elapsed() < LAST_WORDS && !hurries;
+        let is_patient = ready.elapsed() < EXCHANGE_GRACE && !hurries;
         self.session
             .wake(if is_patient { Wake::DRAIN } else { Wake::GO });
     }
 }
 
 impl Round {
-    fn new(time: Duration, untold: Vec<Arc<Session>>) -> Round {
+    fn new(time: Duration, waiting: Vec<Arc<Session>>) -> Round {
         Round {
             began: Instant::now(),
-            rate: rate(untold.len(), time),
-            told: 0,
-            untold,
+            rate: rate(waiting.len(), time),
+            started: 0,
+            waiting,
             going: Vec::new(),
             hurries: false,
         }
     }
 
     fn left(&self) -> usize {
-        self.untold.len() + self.going.len()
+        self.waiting.len() + self.going.len()
     }
 
     /// Logs how many clients remain when the time is up.
-    fn say_what_is_left(&self, shared: &Shared) {
+    fn log_remaining(&self, shared: &Shared) {
         let (served, silent) = (self.left(), shared.departures.silent());
         if served > 0 {
             warn!(
                 clients = served,
-                "closed before they had all that waited for them"
+                "clients closed before they received all queued messages"
             );
         }
         if silent > 0 {
             warn!(
                 clients = silent,
-                "the ends of their connections are not committed yet"
+                "the disconnects of some clients are not committed yet"
             );
         }
     }
 
     /// Resolves when all clients are notified, including clients whose CONNECT was still being processed.
     async fn run(&mut self, shared: &Arc<Shared>) {
-        let mut looks = tokio::time::interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            looks.tick().await;
+            ticks.tick().await;
             self.advance();
             let left = self.left() + shared.departures.silent();
             gauge!("flotte_drain_clients_left").set(left as f64);
             if left > 0 || shared.registry.is_opening() {
                 continue;
             }
-            self.untold = connected(shared);
-            if self.untold.is_empty() {
+            self.waiting = connected(shared);
+            if self.waiting.is_empty() {
                 return;
             }
         }
     }
 
     fn advance(&mut self) {
-        self.tell();
+        self.start_due();
         self.going.retain(|going| going.is_here());
         for going in &mut self.going {
             going.advance(self.hurries);
@@ -240,15 +240,15 @@ impl Round {
     }
 
     /// Moves the clients whose turn has come to `going`.
-    fn tell(&mut self) {
+    fn start_due(&mut self) {
         // Add one, so that the first client leaves at once.
         let due = (self.began.elapsed().as_secs_f64() * self.rate) as usize + 1;
         let now = match self.hurries {
-            true => self.untold.len(),
-            false => due.saturating_sub(self.told).min(self.untold.len()),
+            true => self.waiting.len(),
+            false => due.saturating_sub(self.started).min(self.waiting.len()),
         };
-        self.told += now;
-        for session in self.untold.split_off(self.untold.len() - now) {
+        self.started += now;
+        for session in self.waiting.split_off(self.waiting.len() - now) {
             let line_end = session.output().lock().line_end();
             self.going.push(DrainingClient {
                 epoch: session.epoch(),
@@ -263,7 +263,7 @@ impl Round {
 
 /// Clients per second.
 fn rate(clients: usize, time: Duration) -> f64 {
-    let even = clients as f64 / (time.as_secs_f64() * TELLING).max(f64::EPSILON);
+    let even = clients as f64 / (time.as_secs_f64() * START_FRACTION).max(f64::EPSILON);
     even.max(RATE_MIN)
 }
 
@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_are_told_at_an_even_rate_with_a_floor() {
+    fn the_drain_rate_is_even_and_has_a_minimum() {
         let time = Duration::from_secs(10);
         assert_eq!(rate(7_000, time).round(), 1_000.0);
         assert_eq!(rate(0, time), RATE_MIN);

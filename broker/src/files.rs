@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::transport::{Layering, TlsError};
 
 /// The warning for rules that name users although no client can authenticate as a user.
-pub const NOBODY: &str = "rules of `acl.file` are for users, and no client is one: without `auth.password-file` or `auth.certificate` nobody proves a user name";
+pub const NOBODY: &str = "`acl.file` has rules for users, but no client can log in as a user without `auth.password-file` or `auth.certificate`";
 
 /// The loaded files, ready for use.
 pub struct Files {
@@ -44,16 +44,16 @@ impl Files {
     pub fn read(config: &Config) -> Result<Files, Vec<FileError>> {
         let mut errors = Vec::new();
         // Leave half of the timeout for the rest of the handshake. A password check is wasted if CONNACK comes too late.
-        let patience = Duration::from_secs(u64::from(config.mqtt.connect_timeout_s)) / 2;
-        let auth = kept(Authenticator::new(&config.auth, patience), &mut errors);
-        let acl = kept(Acl::new(&config.acl), &mut errors);
+        let timeout = Duration::from_secs(u64::from(config.mqtt.connect_timeout_s)) / 2;
+        let auth = or_record(Authenticator::new(&config.auth, timeout), &mut errors);
+        let acl = or_record(Acl::new(&config.acl), &mut errors);
         let packet_bytes_max = config.mqtt.max_packet_size.value();
         let layerings = config.listeners.iter().filter_map(|listener| {
             let layering = Layering::new(listener, &config.auth, packet_bytes_max);
-            kept(layering, &mut errors)
+            or_record(layering, &mut errors)
         });
         let layerings = layerings.collect();
-        kept(data_directory(&config.node.data_dir), &mut errors);
+        or_record(data_directory(&config.node.data_dir), &mut errors);
         match (auth, acl) {
             (Some(auth), Some(acl)) if errors.is_empty() => Ok(Files {
                 auth,
@@ -65,7 +65,7 @@ impl Files {
     }
 }
 
-fn kept<T, E: Into<FileError>>(read: Result<T, E>, errors: &mut Vec<FileError>) -> Option<T> {
+fn or_record<T, E: Into<FileError>>(read: Result<T, E>, errors: &mut Vec<FileError>) -> Option<T> {
     read.map_err(|error| errors.push(error.into())).ok()
 }
 

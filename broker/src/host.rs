@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_is_told_from_names_that_look_like_it() {
+    fn loopback_is_distinguished_from_similar_names() {
         for (text, is_loopback, is_address) in [
             ("localhost", true, false),
             ("a.LOCALHOST", true, false),
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_of_the_host_and_port_that_it_came_from() {
+    fn same_origin_compares_host_and_port() {
         for (origin, asked, is_of) in [
             ("http://localhost:8080", "localhost:8080", true),
             ("http://localhost:3000", "localhost:8080", false),

@@ -13,7 +13,7 @@ use crate::session::Session;
 use crate::state::Shared;
 
 /// Interval between checks of the feature level and of the remaining legacy sessions.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to keep checking after the upgrade: CONNECTs in flight may still create legacy sessions.
 const LAST_CONNECT: Duration = Duration::from_secs(30);
 /// The disconnects are spread over this time, so that the clients do not all reconnect at once.
@@ -23,21 +23,21 @@ const SENDING_TIME: Duration = Duration::from_secs(10);
 pub async fn end_them(shared: Arc<Shared>) {
     let cluster = shared.cluster();
     while cluster.feature_level() < FeatureLevel::KEPT_SESSIONS {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let until = Instant::now() + LAST_CONNECT;
     loop {
-        let sessions = former(&shared);
+        let sessions = legacy(&shared);
         if !sessions.is_empty() {
             end(&shared, sessions).await;
         } else if Instant::now() >= until {
             return;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn former(shared: &Shared) -> Vec<Arc<Session>> {
+fn legacy(shared: &Shared) -> Vec<Arc<Session>> {
     let mut sessions = shared.registry.all();
     sessions.retain(|session| session.goes_on() && session.kept().is_none());
     sessions
@@ -45,21 +45,21 @@ fn former(shared: &Shared) -> Vec<Arc<Session>> {
 
 async fn end(shared: &Shared, sessions: Vec<Arc<Session>>) {
     let count = sessions.len();
-    let (connected, away): (Vec<_>, Vec<_>) =
+    let (connected, offline): (Vec<_>, Vec<_>) =
         sessions.into_iter().partition(|one| one.is_connected());
     info!(
         sessions = count,
         connected = connected.len(),
-        "durable sessions from before feature level {} end, as this node alone had them: their clients begin new ones",
+        "ending unreplicated durable sessions from before feature level {}: their clients start new sessions",
         FeatureLevel::KEPT_SESSIONS
     );
     // These sessions end with their connections. The clients get replicated sessions when they reconnect.
     connected.iter().for_each(|session| session.doom());
     drain::send_some_away(connected, SENDING_TIME).await;
-    for session in away {
+    for session in offline {
         let client = session.client.as_bytes().clone();
         if let Err(error) = shared.cluster().purge_left(client, session.epoch()).await {
-            warn!(%error, "a session does not end yet");
+            warn!(%error, "cannot end a legacy session yet");
             return;
         }
     }

@@ -42,7 +42,7 @@ impl Local for LocalClients {
         let all = publish.all;
         let shares = publish.shares.clone();
         let Some(message) = outgoing_from(publish) else {
-            warn!("a publish of another node cannot be read");
+            warn!("cannot decode a publish from another node");
             return true;
         };
         if all {
@@ -136,13 +136,13 @@ async fn reset(shared: &Arc<Shared>) {
     for session in &sessions {
         let (done, closed) = oneshot::channel();
         session.doom();
-        let told = session.close(
+        let unused_callback = session.close(
             Wake::RESET,
             Box::new(move || {
                 let _ = done.send(());
             }),
         );
-        if told.is_none() {
+        if unused_callback.is_none() {
             closing.push(closed);
         }
     }

@@ -28,9 +28,9 @@ pub struct Handle {
 pub enum Error {
     #[error("the log level `{level}` is not understood: {reason}")]
     Level { level: String, reason: String },
-    #[error("this process logs already: {0}")]
+    #[error("logging is already initialized: {0}")]
     AlreadyThere(String),
-    #[error("the log is gone: {0}")]
+    #[error("cannot change the log level: {0}")]
     Gone(String),
 }
 
@@ -42,12 +42,12 @@ pub fn init(config: &Config) -> Result<Handle, Error> {
     subscriber
         .try_init()
         .map_err(|error| Error::AlreadyThere(error.to_string()))?;
-    std::panic::set_hook(Box::new(tell_panic));
+    std::panic::set_hook(Box::new(log_panic));
     Ok(Handle { filter: handle })
 }
 
 /// Writes a panic directly to stderr, because the panicking thread may hold the logger's locks.
-fn tell_panic(panic: &PanicHookInfo<'_>) {
+fn log_panic(panic: &PanicHookInfo<'_>) {
     let thread = std::thread::current();
     let place = panic.location().map(ToString::to_string);
     let line = format!(
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn no_client_writes_a_line_of_the_log_or_colours_it() {
+    fn clients_cannot_inject_log_lines_or_colours() {
         let evil = "a\n2031 ERROR \u{1b}[31m\u{9b}2J\u{85}\u{2028}\u{202e}";
         let shown = r"a\n2031 ERROR \u{1b}[31m\u{9b}2J\u{85}\u{2028}\u{202e}";
         let text = logged(Format::Text, false, evil);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_level_is_of_our_crates_and_libraries_only_warn() {
+    fn a_plain_level_applies_to_our_crates_and_libraries_only_warn() {
         assert!(enabled(
             "debug",
             || tracing::enabled!(target: "flotte::connection", tracing::Level::DEBUG)
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_consensus_library_says_is_for_debugging() {
+    fn the_consensus_library_logs_only_when_debugging() {
         let levels = [
             ("error", false),
             ("warn", false),
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn directives_stand_as_they_are() {
+    fn directives_are_passed_unchanged() {
         assert!(enabled(
             "error,openraft=trace",
             || tracing::enabled!(target: "openraft", tracing::Level::TRACE)

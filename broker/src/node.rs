@@ -48,7 +48,7 @@ pub fn run(loaded: Loaded, sources: Sources, log: log::Handle) -> Exit {
     let recorder = match metrics::install() {
         Ok(recorder) => recorder,
         Err(e) => {
-            error!(error = %e, "metrics");
+            error!(error = %e, "cannot install the metrics recorder");
             return Exit::BadConfiguration;
         }
     };
@@ -60,7 +60,7 @@ pub fn run(loaded: Loaded, sources: Sources, log: log::Handle) -> Exit {
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(e) => {
-            error!(error = %e, "no threads");
+            error!(error = %e, "cannot start the runtime threads");
             return Exit::Unreachable;
         }
     };
@@ -70,25 +70,25 @@ pub fn run(loaded: Loaded, sources: Sources, log: log::Handle) -> Exit {
         .unwrap_or_else(|early| early);
     runtime.shutdown_timeout(Duration::from_secs(1));
     match exit == Exit::Done && orders.again.is_cancelled() {
-        true => start_again(),
+        true => restart(),
         false => exit,
     }
 }
 
 /// Restarts with `exec`, so that the process keeps the id that its supervisor knows.
-fn start_again() -> Exit {
+fn restart() -> Exit {
     use std::os::unix::process::CommandExt as _;
     let mut words = std::env::args_os();
     let name = words.next().unwrap_or_default();
     // The executable may have been replaced or deleted.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let program = program.unwrap_or_else(|| "/proc/self/exe".into());
-    info!("starts again");
+    info!("restarting");
     let failed = std::process::Command::new(program)
         .arg0(name)
         .args(words)
         .exec();
-    error!(error = %failed, "cannot start again: start it by hand");
+    error!(error = %failed, "cannot restart: start the node manually");
     Exit::Unreachable
 }
 
@@ -104,7 +104,7 @@ fn raise_file_limit() {
     if limit.current < limit.maximum {
         limit.current = limit.maximum;
         if let Err(e) = setrlimit(Resource::Nofile, limit) {
-            warn!(error = %e, "the limit of open files stays as it is");
+            warn!(error = %e, "cannot raise the limit of open files");
         }
     }
 }
@@ -130,7 +130,7 @@ impl Starting {
     fn new(stop: CancellationToken) -> Self {
         Self(tokio::spawn(async move {
             stop.cancelled().await;
-            info!("stopped before it had started");
+            info!("stopped during startup");
             std::process::exit(Exit::Done as i32);
         }))
     }
@@ -151,7 +151,7 @@ async fn serve(
 ) -> Result<Exit, Exit> {
     // Install the handlers first: process 1 of a container ignores signals that have no handler.
     let hangup = watch_signals(orders.clone()).map_err(|e| {
-        error!(error = %e, "no signals");
+        error!(error = %e, "cannot install the signal handlers");
         Exit::Unreachable
     })?;
     let starting = Starting::new(orders.stop.clone());
@@ -185,14 +185,14 @@ async fn serve(
         Exit::CannotBind
     })?;
     let admin_address = admin.address();
-    let (open, silent) = (CancellationToken::new(), CancellationToken::new());
+    let (open, stop_admin) = (CancellationToken::new(), CancellationToken::new());
     tokio::spawn(admin.run(
         Arc::clone(&shared),
         reloader,
         recorder,
         open.clone(),
         orders.clone(),
-        silent.clone(),
+        stop_admin.clone(),
     ));
     let node = Running {
         shared,
@@ -201,8 +201,8 @@ async fn serve(
         admin_address,
         shutdown,
         open,
-        silent,
-        deaf: CancellationToken::new(),
+        stop_admin,
+        stop_listeners: CancellationToken::new(),
         orders,
     };
     Ok(node.run().await)
@@ -212,8 +212,8 @@ async fn serve(
 fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     tokio::spawn(Arc::clone(&shared.admission).watch_memory());
     tokio::spawn(Arc::clone(&shared.router).follow_shares());
-    let told = Arc::clone(shared);
-    tokio::spawn(async move { told.notices.keep_up().await });
+    let state = Arc::clone(shared);
+    tokio::spawn(async move { state.notices.keep_up().await });
     let ends = Arc::clone(shared);
     tokio::spawn(async move { ends.listeners.tell_ends().await });
     tokio::spawn(legacy_sessions::end_them(Arc::clone(shared)));
@@ -272,9 +272,9 @@ struct Running {
     /// Cancelled once all listeners accept clients. The node is not ready before that.
     open: CancellationToken,
     /// Stops the admin port. `shutdown` would be too early: the cluster cancels it before the API can report the leave.
-    silent: CancellationToken,
+    stop_admin: CancellationToken,
     /// Stops the listeners. After that, new clients are no longer referred to other nodes.
-    deaf: CancellationToken,
+    stop_listeners: CancellationToken,
     orders: Orders,
 }
 
@@ -295,15 +295,15 @@ impl Running {
             departure = self.ordered() => (Exit::Done, Some(departure)),
             why = self.cluster.fatal() => (died(&why), None),
         };
-        self.deaf.cancel();
+        self.stop_listeners.cancel();
         // The clients are gone, so a remaining shortage of file descriptors may never end.
         flotte_cluster::descriptors::stop_waiting();
         if let Some(departure) = departure {
             info!("leaving");
-            self.say_goodbye(departure).await;
+            self.shut_down_cluster(departure).await;
         }
         self.shutdown.cancel();
-        self.silent.cancel();
+        self.stop_admin.cancel();
         self.shared.notices.end();
         if let Some(workers) = workers
             && let Some(workers) = Arc::into_inner(workers)
@@ -333,7 +333,7 @@ impl Running {
         }
         let count = cores();
         let workers = Workers::start(&self.shared, count, &self.shutdown).map_err(|e| {
-            error!(error = %e, "no worker threads");
+            error!(error = %e, "cannot start the worker threads");
             Exit::Unreachable
         })?;
         let workers = Arc::new(workers);
@@ -349,7 +349,7 @@ impl Running {
             tokio::spawn(listener.run(
                 Arc::clone(&self.shared),
                 Arc::clone(&workers),
-                self.deaf.clone(),
+                self.stop_listeners.clone(),
             ));
         }
         ready.push_str(&format!(
@@ -368,11 +368,11 @@ fn watch_signals(orders: Orders) -> std::io::Result<Signal> {
     let mut term = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     tokio::spawn(async move {
-        let mut told = false;
+        let mut signalled = false;
         loop {
             tokio::select! {
-                _ = term.recv() => tell_to_stop(&orders, &mut told),
-                _ = interrupt.recv() => tell_to_stop(&orders, &mut told),
+                _ = term.recv() => request_stop(&orders, &mut signalled),
+                _ = interrupt.recv() => request_stop(&orders, &mut signalled),
             }
         }
     });
@@ -389,15 +389,15 @@ async fn reload_at(mut hangup: Signal, reloader: Arc<Reloader>) {
 }
 
 /// The first signal starts a graceful stop. The second signal cuts the waiting short.
-fn tell_to_stop(orders: &Orders, told: &mut bool) {
-    match std::mem::replace(told, true) {
+fn request_stop(orders: &Orders, signalled: &mut bool) {
+    match std::mem::replace(signalled, true) {
         false => orders.stop.cancel(),
         true => orders.hurry.cancel(),
     }
 }
 
 fn died(death: &Death) -> Exit {
-    error!(why = %death, "this node ends");
+    error!(why = %death, "this node cannot continue");
     match death {
         Death::Disk(_) => Exit::DiskFailed,
         Death::State(_) => Exit::DataDirectory,

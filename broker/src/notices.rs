@@ -22,9 +22,9 @@ const NAMED_MAX: usize = 8;
 pub const NAME_CHARS_MAX: usize = 64;
 const DETAIL_CHARS_MAX: usize = 400;
 /// Maximum number of details formatted for one line.
-const ASKED_MAX: u8 = 32;
+const FORMATTED_MAX: u8 = 32;
 /// Interval between checks for pending lines.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The cause of a log line. All texts are constants, so clients cannot increase the number of causes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,7 +92,7 @@ struct Clients {
     /// At most [`NAMED_MAX`] pairs of client and detail. A client appears once for each distinct detail.
     named: BTreeSet<(String, String)>,
     others: bool,
-    asked: u8,
+    formatted: u8,
 }
 
 impl Notices {
@@ -113,10 +113,10 @@ impl Notices {
 
     /// Periodically logs the repeated events that were held back. Never returns.
     pub async fn keep_up(&self) {
-        let mut looks = tokio::time::interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            looks.tick().await;
+            ticks.tick().await;
             self.log_due(Instant::now());
         }
     }
@@ -171,20 +171,20 @@ impl Core {
 
 impl Clients {
     fn add<D: Display>(&mut self, client: &str, detail: impl FnOnce() -> D) {
-        if self.asked >= ASKED_MAX {
+        if self.formatted >= FORMATTED_MAX {
             self.others |= !self.named.iter().any(|(name, _)| name == client);
         }
-        if self.others || self.asked >= ASKED_MAX {
+        if self.others || self.formatted >= FORMATTED_MAX {
             return;
         }
-        self.asked += 1;
+        self.formatted += 1;
         let name = cut(client, NAME_CHARS_MAX);
         let detail = cut(&detail().to_string(), DETAIL_CHARS_MAX);
-        let told = (name, detail);
+        let entry = (name, detail);
         if self.named.len() < NAMED_MAX {
-            self.named.insert(told);
+            self.named.insert(entry);
         } else {
-            self.others = !self.named.contains(&told);
+            self.others = !self.named.contains(&entry);
         }
     }
 }
@@ -216,18 +216,18 @@ impl Line {
             Cause::Tls => info!(times, clients, "TLS handshakes failed"),
             Cause::Layer => info!(
                 times,
-                clients, "clients closed, as TLS or WebSocket could not go on"
+                clients, "clients closed after a TLS or WebSocket error"
             ),
             Cause::TooLarge => info!(
                 times,
                 clients, "clients closed for packets above `mqtt.max_packet_size`"
             ),
-            Cause::Malformed => info!(times, clients, "clients closed for what is no MQTT"),
+            Cause::Malformed => info!(times, clients, "clients closed for invalid MQTT"),
             Cause::WrongPort(why) => info!(times, clients, "clients at the wrong port: {why}"),
             Cause::DollarTopics => warn!(
                 times,
                 clients,
-                "further clients publish to topics that begin with `$`, which goes nowhere: see `mqtt.dollar_topics`"
+                "further clients publish to topics that begin with `$`; their messages are dropped: see `mqtt.dollar_topics`"
             ),
             Cause::Rules(action) => info!(times, action, clients, "refused by rules"),
             Cause::Closed(why) => info!(times, clients, "clients closed: {why}"),
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_is_refused_several_things_has_them_all_named() {
+    fn all_distinct_refusals_of_a_client_are_listed() {
         let (mut core, now) = (Core::default(), Instant::now());
         for topic in ["a", "b", "c", "b"] {
             core.handle(CAUSE, "x", || topic, now);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_fills_neither_the_log_nor_the_memory() {
+    fn many_clients_fill_neither_the_log_nor_the_memory() {
         let (mut core, now) = (Core::default(), Instant::now());
         let lines = (0..100_000).filter_map(|n| handle(&mut core, &format!("client-{n:06}"), now));
         assert_eq!(lines.count(), 1);
@@ -289,10 +289,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_says_stays_on_its_line_and_is_cut() {
+    fn client_text_is_escaped_and_truncated() {
         let long = "x".repeat(2 * NAME_CHARS_MAX);
-        let told = handle(&mut Core::default(), &format!("a\n{long}"), Instant::now());
-        let (_, clients) = told.unwrap_or_default();
+        let entry = handle(&mut Core::default(), &format!("a\n{long}"), Instant::now());
+        let (_, clients) = entry.unwrap_or_default();
         assert!(clients.starts_with(r"a\nx") && clients.ends_with("x... (to a/b)"));
     }
 }

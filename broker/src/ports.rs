@@ -20,7 +20,7 @@ pub struct Ports {
 /// Binds the listeners and the admin port. The cluster port is bound when the node joins the cluster.
 pub async fn take(config: &Config, layerings: Vec<Layering>) -> Result<Ports, Exit> {
     let addresses = Addresses::find(config).await.map_err(|e| {
-        error!(error = %e, "an address is missing");
+        error!(error = %e, "cannot resolve a bind address");
         Exit::CannotBind
     })?;
     let mut listeners = Vec::new();

@@ -21,7 +21,7 @@ const PASSES_MAX: u32 = 10;
 /// Timeout of one pass.
 const PASS_MAX: Duration = Duration::from_secs(60);
 /// Interval between checks of whether a pass is finished.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long all counts must be stable for a pass to finish.
 const QUIET: Duration = Duration::from_secs(1);
 /// How long to wait for disconnected clients to return. Some clients have a reconnect delay.
@@ -66,7 +66,7 @@ pub fn handle_load(shared: &Arc<Shared>, shed: Option<Shed>) -> Load {
         && shared.departures.reason().is_none()
     {
         let surplus = clients.saturating_sub(shed.keep);
-        let going = who_goes(sessions, usize::try_from(surplus).unwrap_or(usize::MAX));
+        let going = pick_clients(sessions, usize::try_from(surplus).unwrap_or(usize::MAX));
         send(shared, going, shed.to);
     }
     Load {
@@ -83,10 +83,7 @@ fn send(shared: &Arc<Shared>, going: Vec<Arc<Session>>, to: Vec<NodeId>) {
     }
     *sheds = Some(to);
     drop(sheds);
-    info!(
-        clients = going.len(),
-        "sent to other nodes, which have fewer"
-    );
+    info!(clients = going.len(), "moving clients to less loaded nodes");
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
         drain::send_some_away(going, SHED_TIME).await;
@@ -95,7 +92,7 @@ fn send(shared: &Arc<Shared>, going: Vec<Arc<Session>>, to: Vec<NodeId>) {
 }
 
 /// Picks the clients to move. Prefers MQTT 5.0 clients, because they can be referred to another node.
-fn who_goes(mut sessions: Vec<Arc<Session>>, count: usize) -> Vec<Arc<Session>> {
+fn pick_clients(mut sessions: Vec<Arc<Session>>, count: usize) -> Vec<Arc<Session>> {
     // Skip durable sessions that are not replicated: no other node has them.
     sessions.retain(|session| session.kept().is_some() || !session.is_durable());
     sessions.sort_by_key(|session| session.output().lock().version() != Some(Version::V5));
@@ -118,7 +115,7 @@ async fn run(cluster: &Cluster) {
                 to: to.clone(),
             };
             if cluster.load(node, Some(shed)).await.is_none() {
-                warn!(%node, "does not answer, and sends no clients away");
+                warn!(%node, "the node did not answer the request to move clients");
             }
         }
         let before = counts.iter().sum();
@@ -126,13 +123,13 @@ async fn run(cluster: &Cluster) {
         if !are_back(before, after) {
             warn!(
                 before,
-                after, "clients that were sent away are not back: no more are"
+                after, "rebalancing stopped: clients have not reconnected"
             );
             return;
         }
     }
     warn!(
-        "clients are not spread evenly: they come back, or their sessions are to stay where they are"
+        "clients are not spread evenly: they return to the same node, or their sessions cannot move"
     );
 }
 
@@ -166,18 +163,18 @@ async fn settled(cluster: &Cluster, before: u64) -> u64 {
     let begin = Instant::now();
     let mut last = (Vec::new(), begin);
     while begin.elapsed() < PASS_MAX {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let now: Vec<Option<Load>> = loads(cluster).await.into_iter().map(|one| one.2).collect();
         if now != last.0 {
             last = (now, Instant::now());
         }
         let quiet = last.1.elapsed();
         let sheds = last.0.iter().flatten().any(|load| load.sheds);
-        let patience = match are_back(before, total(&last.0)) {
+        let quiet_min = match are_back(before, total(&last.0)) {
             true => QUIET,
             false => RETURN_MAX,
         };
-        if !sheds && quiet >= patience {
+        if !sheds && quiet >= quiet_min {
             break;
         }
     }
@@ -193,20 +190,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_are_sent_away_while_one_in_twenty_is_missing() {
+    fn rebalancing_stops_if_over_five_percent_do_not_reconnect() {
         assert!(are_back(100, 95) && are_back(3, 3) && are_back(5, 9));
         assert!(!are_back(100, 94) && !are_back(6, 5));
     }
 
     #[test]
-    fn counts_are_even_below_a_tenth() {
+    fn counts_within_ten_percent_are_even() {
         assert!(is_even(&[]) && is_even(&[7]) && is_even(&[0, 1]));
         assert!(is_even(&[100, 91, 95]));
         assert!(!is_even(&[100, 90]) && !is_even(&[2, 0]));
     }
 
     #[test]
-    fn those_with_too_many_keep_the_mean_and_those_below_it_get_the_rest() {
+    fn overloaded_nodes_shed_their_surplus_to_nodes_below_the_mean() {
         let loads = [(NodeId(1), 9), (NodeId(2), 0), (NodeId(3), 4)];
         let (sheds, to) = plan(&loads);
         assert_eq!((sheds, to), (vec![(NodeId(1), 5)], vec![NodeId(2)]));

@@ -119,7 +119,7 @@ impl Reloader {
             let applied = read.and_then(|apply| apply());
             report.parts.push(reloaded(name, applied));
         }
-        tell(&report);
+        log_report(&report);
         report
     }
 
@@ -223,9 +223,9 @@ pub fn certificates(shared: Arc<Shared>) -> Part {
         let warnings = shared.listeners.reload()?;
         let shared = Arc::clone(&shared);
         // Verification takes 0.1 ms per client, so it runs in the background and may finish after the response.
-        let judging = std::thread::Builder::new().name("certificates".to_owned());
-        let there = Arc::clone(&shared);
-        if judging.spawn(move || close_distrusted(&there)).is_err() {
+        let verifier = std::thread::Builder::new().name("certificates".to_owned());
+        let cloned = Arc::clone(&shared);
+        if verifier.spawn(move || close_distrusted(&cloned)).is_err() {
             close_distrusted(&shared);
         }
         Ok(warnings)
@@ -279,7 +279,7 @@ fn reloaded(name: &str, result: Result<Vec<String>, String>) -> ReloadedPart {
     }
 }
 
-fn tell(report: &Reload) {
+fn log_report(report: &Reload) {
     for part in &report.parts {
         match &part.error {
             None => info!(part = part.name, "reloaded"),

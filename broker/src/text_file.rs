@@ -22,21 +22,21 @@ pub enum TextError {
     TooLarge(u64),
     #[error("saved as {0}: save it as UTF-8")]
     Encoding(&'static str),
-    #[error("line {0}: a letter that is not saved as UTF-8: save the file as UTF-8")]
+    #[error("line {0}: invalid UTF-8: save the file as UTF-8")]
     Letter(usize),
     #[error("line {0}: a NUL character: the file is damaged, or not a text")]
     Nul(usize),
     #[error(
-        "it is binary (DER or PKCS #12) and has to be PEM: convert it with `openssl x509`, `pkey`, `crl` or `pkcs12`"
+        "the file is binary (DER or PKCS #12) and has to be PEM: convert it with `openssl x509`, `pkey`, `crl` or `pkcs12`"
     )]
     Der,
     #[error(
         "line {0}: a certificate in OpenSSL's own form (TRUSTED CERTIFICATE): convert it with `openssl x509 -in OLD -out NEW`"
     )]
     Trusted(usize),
-    #[error("line {0}: it has no line `-----END {1}-----`: a part of the file is missing")]
+    #[error("line {0}: missing line `-----END {1}-----`: the file is incomplete")]
     NoEnd(usize, String),
-    #[error("line {0}: this is no PEM: the file is damaged")]
+    #[error("line {0}: invalid PEM: the file is damaged")]
     Damaged(usize),
 }
 
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_saved_in_another_encoding_is_refused_with_its_cause() {
+    fn other_encodings_are_refused_with_the_cause() {
         let marked = [vec![0xff, 0xfe], utf16("a = 1\n")].concat();
         for wide in [marked, utf16("a = 1\n")] {
             assert_eq!(
@@ -256,7 +256,7 @@ mod tests {
         for ends in ["\n", "\r\n", "\r"] {
             let latin = [b"a", ends.as_bytes(), b"b", ends.as_bytes(), b"caf\xe9"].concat();
             let error = read_bytes(&latin).unwrap_err();
-            assert!(error.starts_with("line 3: a letter that is not saved as UTF-8"));
+            assert!(error.starts_with("line 3: invalid UTF-8"));
         }
         assert!(
             read_bytes(b"ab\nc\0")
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn pem_is_read_as_it_is_copied_and_put_together() {
+    fn pasted_and_concatenated_pem_is_read() {
         let block = "-----BEGIN X-----\nQUJD\n-----END X-----";
         let two = format!("{block}\n{block}\n");
         let indented = two.replace('\n', "  \r\n    ");
@@ -303,16 +303,16 @@ mod tests {
         assert!(matches!(decode_pem(&[0x30, 0x82, 1]), Err(TextError::Der)));
         let cut = format!("{block}\n{}", block.trim_end_matches("-----END X-----"));
         for (damaged, why) in [
-            (cut.as_str(), "line 4: it has no line `-----END X-----`"),
+            (cut.as_str(), "line 4: missing line `-----END X-----`"),
             (
                 &two.replacen("-----END X-----\n", "", 1),
-                "line 1: it has no line",
+                "line 1: missing line",
             ),
-            (&block[..block.len() - 1], "line 3: this is no PEM"),
-            (&block.replace("QUJD", "QU%D"), "line 2: this is no PEM"),
+            (&block[..block.len() - 1], "line 3: invalid PEM"),
+            (&block.replace("QUJD", "QU%D"), "line 2: invalid PEM"),
             (
                 "-----BEGIN X SECRETsecret-----END X-----",
-                "line 1: this is no PEM",
+                "line 1: invalid PEM",
             ),
         ] {
             let error = decode_pem(damaged.as_bytes()).unwrap_err().to_string();

@@ -43,7 +43,7 @@ fn advice(line: &str) -> Option<String> {
         return Some("write straight quotes, not curly ones".into());
     }
     if line.contains(['\u{a0}', '\u{202f}', '\u{200b}']) {
-        return Some("it has a no-break space, as text from a web page: write a plain one".into());
+        return Some("replace the no-break space (common on web pages) with a plain one".into());
     }
     if line.starts_with("```") {
         return Some("leave out the line that marks a block of code".into());
@@ -57,7 +57,7 @@ fn advice(line: &str) -> Option<String> {
     let word = value.split('#').next().unwrap_or_default().trim();
     let lower = word.to_ascii_lowercase();
     match lower.as_str() {
-        "true" | "false" => (word != lower).then(|| format!("write `{lower}`, in small letters")),
+        "true" | "false" => (word != lower).then(|| format!("write `{lower}`, in lowercase")),
         "yes" | "on" => Some("write `true`".into()),
         "no" | "off" => Some("write `false`".into()),
         _ => {

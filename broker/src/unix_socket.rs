@@ -79,7 +79,7 @@ impl Drop for SocketFile {
 /// Removes a socket file that has no listener. Any other file is left in place and causes an error.
 fn remove_stale(path: &Path) -> io::Result<()> {
     if !fs::symlink_metadata(path)?.file_type().is_socket() {
-        let what = "there is a file that is no socket";
+        let what = "the file exists and is not a socket";
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, what));
     }
     match connect(path) {

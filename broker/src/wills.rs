@@ -28,13 +28,13 @@ pub(crate) async fn publish(
 ) -> Option<WillPlaced> {
     let author = fired.will.author.clone();
     let Some(message) = will_message(fired, key) else {
-        warn!("a will cannot be read");
+        warn!("cannot decode a will");
         return Some(done());
     };
     if let Some(author) = author {
-        let as_what = (message.qos, message.retain);
+        let flags = (message.qos, message.retain);
         let subject = subject_of(author, message.publisher.clone());
-        if !may_publish_will(&shared, &subject, &message.topic, as_what) {
+        if !may_publish_will(&shared, &subject, &message.topic, flags) {
             return Some(done());
         }
     }

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn sockets_of_clients_leave_the_low_numbers_and_work_as_before() {
+    fn client_sockets_move_to_high_descriptors_and_still_work() {
         let descriptors = Descriptors::default();
         descriptors.begin(None);
         let first = descriptors.first();
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_number_for_clients_a_socket_stays_what_it_was() {
+    fn a_socket_is_returned_unchanged_if_the_client_range_is_full() {
         let descriptors = Descriptors::default();
         descriptors.first.set(RawFd::MAX).unwrap();
         let (_client, accepted) = UnixStream::pair().unwrap();

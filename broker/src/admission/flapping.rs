@@ -42,27 +42,27 @@ impl Flapping {
         let key = self.hasher.hash_one(name);
         if self.clients.len() >= CLIENTS_MAX && !self.clients.contains_key(&key) {
             self.clients
-                .retain(|_, lately| !lately.is_over(limits, now_us));
+                .retain(|_, recent| !recent.is_over(limits, now_us));
             if self.clients.len() >= CLIENTS_MAX {
                 return false;
             }
         }
-        let lately = self.clients.entry(key).or_insert(RecentConnects {
+        let recent = self.clients.entry(key).or_insert(RecentConnects {
             connects: 0,
             since_us: now_us,
             banned_until_us: 0,
         });
-        if lately.banned_until_us > now_us {
+        if recent.banned_until_us > now_us {
             return true;
         }
-        if lately.is_over(limits, now_us) {
-            (lately.connects, lately.since_us) = (0, now_us);
+        if recent.is_over(limits, now_us) {
+            (recent.connects, recent.since_us) = (0, now_us);
         }
-        lately.connects += 1;
-        let flaps = lately.connects > limits.connects_max;
+        recent.connects += 1;
+        let flaps = recent.connects > limits.connects_max;
         if flaps {
-            lately.banned_until_us = now_us.saturating_add(limits.ban_us);
-            lately.connects = 0;
+            recent.banned_until_us = now_us.saturating_add(limits.ban_us);
+            recent.connects = 0;
         }
         flaps
     }
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_too_often_is_sent_away_for_a_while() {
+    fn a_flapping_client_is_banned_temporarily() {
         let (mut flapping, a, b) = (Flapping::default(), id("a"), id("b"));
         for now in 0..3 {
             assert!(!flapping.connects(&a, LIMITS, now));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_now_and_then_is_not() {
+    fn occasional_reconnects_are_not_banned() {
         let (mut flapping, a) = (Flapping::default(), id("a"));
         for round in 0..20 {
             assert!(!flapping.connects(&a, LIMITS, round * 50));
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn few_are_remembered_and_those_that_are_banned_longest() {
+    fn tracking_is_bounded_and_keeps_banned_clients() {
         let mut flapping = Flapping::default();
         let bad = id("bad");
         for now in 0..4 {

@@ -38,7 +38,7 @@ mod tests {
     const SECOND: u64 = 1_000_000;
 
     #[test]
-    fn a_second_may_come_at_once_and_then_the_rate() {
+    fn a_burst_of_one_second_is_allowed() {
         let mut pace = Pace::default();
         let mut taken = 0;
         for ms in 0..10_000 {
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_over_the_rate_is_waited_for() {
+    fn exceeding_the_rate_causes_a_pause() {
         let mut pace = Pace::default();
         assert_eq!(pace.add(5, 100, 100), 0);
         assert_eq!(pace.add(5, 50, 100), SECOND / 2);
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_larger_than_the_rate_is_paid_off() {
+    fn an_amount_above_the_rate_is_paid_off_over_time() {
         let mut pace = Pace::default();
         assert_eq!(pace.add(0, 10_000, 1_000), 9 * SECOND);
         assert_eq!(pace.add(9 * SECOND, 0, 1_000), 0);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// A shortage ends after this long without a new occurrence. Each shortage is logged once.
-const SPELL: Duration = Duration::from_secs(5);
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
 /// Records when the descriptors for clients last ran out, or nearly ran out.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ impl Shortage {
     /// Call this when descriptors are available. Returns whether a shortage has just ended.
     pub fn ends(&self) -> bool {
         let mut last = self.last.lock();
-        let over = last.is_some_and(|last| last.elapsed() >= SPELL);
+        let over = last.is_some_and(|last| last.elapsed() >= QUIET_PERIOD);
         if over {
             *last = None;
         }
@@ -33,6 +33,6 @@ impl Shortage {
     /// Whether a shortage is in progress.
     pub fn lasts(&self) -> bool {
         let last = self.last.lock();
-        last.is_some_and(|last| last.elapsed() < SPELL)
+        last.is_some_and(|last| last.elapsed() < QUIET_PERIOD)
     }
 }

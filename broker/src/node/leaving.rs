@@ -12,10 +12,10 @@ use crate::drain;
 use crate::state::Departure;
 
 /// How long a node keeps reporting that it has left the cluster. Waiting callers poll several times a second.
-const LEFT_TOLD: Duration = Duration::from_secs(1);
+const LEFT_LINGER: Duration = Duration::from_secs(1);
 /// Time for clients to receive their queued messages when no other node could accept them.
 const ALONE_MAX: Duration = Duration::from_secs(1);
-const ALONE_LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Running {
     /// Resolves when the node must exit (it was stopped, or leaves the cluster) and its clients are gone. A node that is only
@@ -30,11 +30,11 @@ impl Running {
                 () = self.cluster.may_go() => Departure::ForGood,
             };
             let gone = async {
-                let until = self.send_clients_away(departure).await;
+                let until = self.drain_clients(departure).await;
                 let is_late = !stop.is_cancelled();
                 tokio::select! {
                     () = stop.cancelled() => {
-                        let until = if is_late { self.drained_by() } else { until };
+                        let until = if is_late { self.deadline() } else { until };
                         self.stay_for_others(until).await;
                         Departure::ForNow
                     }
@@ -46,13 +46,13 @@ impl Running {
                     self.shared.departures.begin(departure);
                     return departure;
                 }
-                () = self.taken_back(departure) => self.take_clients_again().await,
+                () = self.drain_cancelled(departure) => self.resume_serving().await,
             }
         }
     }
 
     /// Resolves when every reason for the drain has been cancelled.
-    async fn taken_back(&self, departure: Departure) {
+    async fn drain_cancelled(&self, departure: Departure) {
         let mut drain = self.orders.drain.subscribe();
         loop {
             if drain.wait_for(|drains| !*drains).await.is_err() {
@@ -70,24 +70,24 @@ impl Running {
         }
     }
 
-    async fn take_clients_again(&self) {
+    async fn resume_serving(&self) {
         self.cluster.undrain().await;
         self.shared.router.stay();
         self.shared.departures.end();
-        info!("takes clients again");
+        info!("accepting clients again");
     }
 
     /// The deadline of a drain that starts now.
-    fn drained_by(&self) -> Instant {
+    fn deadline(&self) -> Instant {
         let time = u64::from(self.shared.config.cluster.drain_timeout_s);
         Instant::now() + Duration::from_secs(time)
     }
 
     /// Drains all clients. Returns the deadline of this drain.
-    async fn send_clients_away(&self, departure: Departure) -> Instant {
+    async fn drain_clients(&self, departure: Departure) -> Instant {
         info!(?departure, "draining");
         let hurry = self.orders.hurry.child_token();
-        let until = self.drained_by();
+        let until = self.deadline();
         self.shared.departures.begin(departure);
         let gone = async {
             // Hand over leadership first, so that client requests during the drain reach a leader that stays.
@@ -109,7 +109,7 @@ impl Running {
         let me = self.cluster.node_id();
         // Keep checking, because the other nodes may be about to stop too.
         while self.cluster.serving().iter().any(|(id, _)| *id != me) {
-            tokio::time::sleep(ALONE_LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         tokio::time::sleep(ALONE_MAX).await;
         hurry.cancel();
@@ -130,7 +130,7 @@ impl Running {
                 if loads.iter().all(is_done) {
                     return;
                 }
-                tokio::time::sleep(ALONE_LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         let limited = tokio::time::timeout_at(until, others_are_done);
@@ -139,11 +139,11 @@ impl Running {
 
     /// Shuts down the cluster side of the node. A member that has left keeps responding briefly, so that waiting callers see the
     /// result. If the leave was cancelled at the last moment, the node restarts.
-    pub(super) async fn say_goodbye(&self, departure: Departure) {
+    pub(super) async fn shut_down_cluster(&self, departure: Departure) {
         if self.cluster.shutdown().await {
-            tokio::time::sleep(LEFT_TOLD).await;
+            tokio::time::sleep(LEFT_LINGER).await;
         } else if departure == Departure::ForGood && !self.cluster.is_leaving() {
-            info!("it is to stay in the cluster after all");
+            info!("the leave was cancelled: this node stays in the cluster");
             self.orders.again.cancel();
         }
     }

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_rate_is_reached_the_sooner_the_shorter_the_span() {
+    fn shorter_averages_converge_faster() {
         let mut loads = Loads::new(Duration::from_secs(10));
         let mut totals = Totals::default();
         for _ in 0..30 {
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stopped_fades() {
+    fn averages_decay_without_traffic() {
         let mut loads = Loads::new(Duration::from_secs(60));
         let mut totals = Totals::default();
         totals.0[8] = 60;

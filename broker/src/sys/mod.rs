@@ -38,7 +38,7 @@ pub struct Sys {
 struct State {
     loads: Loads,
     /// The reading last sent to subscribers. `None` while there are no subscribers.
-    told: Option<Arc<Reading>>,
+    sent: Option<Arc<Reading>>,
     /// The last reading, and when it was taken.
     last: Option<(Instant, Arc<Reading>)>,
 }
@@ -55,7 +55,7 @@ impl Sys {
             interval,
             state: Mutex::new(State {
                 loads: Loads::new(interval),
-                told: None,
+                sent: None,
                 last: None,
             }),
         }))
@@ -78,16 +78,16 @@ impl Sys {
         let mut state = self.state.lock();
         state.loads.turn(&load::Totals::now());
         if !shared.router.has_sys_subscribers() {
-            (state.told, state.last) = (None, None);
+            (state.sent, state.last) = (None, None);
             return;
         }
         let reading = Arc::new(Reading::gather(shared, &state.loads));
         state.last = Some((Instant::now(), Arc::clone(&reading)));
         // Send only changes: each subscriber received all values when it subscribed.
-        let told = state.told.replace(Arc::clone(&reading));
+        let sent = state.sent.replace(Arc::clone(&reading));
         drop(state);
-        let Some(told) = told else { return };
-        for (topic, value) in reading.changes_since(&told) {
+        let Some(sent) = sent else { return };
+        for (topic, value) in reading.changes_since(&sent) {
             if let Ok(topic) = TopicName::try_from(topic) {
                 shared
                     .router
@@ -121,7 +121,7 @@ impl Sys {
                 reading
             }
         };
-        state.told.get_or_insert_with(|| Arc::clone(&reading));
+        state.sent.get_or_insert_with(|| Arc::clone(&reading));
         reading
     }
 }

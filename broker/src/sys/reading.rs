@@ -37,13 +37,13 @@ impl Reading {
         self.0.iter().map(|(topic, value)| (topic.as_str(), value))
     }
 
-    /// The values that are new or have changed since `former`.
+    /// The values that are new or have changed since `previous`.
     pub fn changes_since<'a>(
         &'a self,
-        former: &'a Reading,
+        previous: &'a Reading,
     ) -> impl Iterator<Item = (&'a str, &'a Bytes)> {
         self.values()
-            .filter(|(topic, value)| former.0.get(*topic) != Some(*value))
+            .filter(|(topic, value)| previous.0.get(*topic) != Some(*value))
     }
 
     fn broker(&mut self, name: &str, value: impl ToString) {
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_new_or_differs_has_changed() {
+    fn changes_contain_only_new_or_different_values() {
         let (mut old, mut new) = (Reading::default(), Reading::default());
         old.broker("same", 1);
         old.broker("other", 1);
