@@ -143,7 +143,7 @@ impl Reader<'_> {
         if let (Action::Subscribe, Some(_), Some(value)) =
             (rule.action, rule.retain, table.get("retain"))
         {
-            let why = "`retain` applies to publishes, but this is a subscribe rule";
+            let why = "`retain` does not apply to a subscribe rule";
             self.problem(value.span().start, why);
         }
         self.check_keys(table, rule.action);
@@ -431,7 +431,7 @@ mod tests {
         );
         assert_eq!(
             problems("[[rule]]\neffect = \"deny\"\naction = \"subscribe\"\nretain = true\n"),
-            ["line 4: `retain` applies to publishes, but this is a subscribe rule"]
+            ["line 4: `retain` does not apply to a subscribe rule"]
         );
         assert!(problems("[[rule]\n")[0].starts_with("line 1: "));
     }
