@@ -211,11 +211,7 @@ impl Reader<'_> {
     fn ip(&mut self, value: &Value<'_>) -> Option<Network> {
         let network = value.get_ref().as_str().and_then(|text| text.parse().ok());
         if network.is_none() {
-            self.bad(
-                "ip",
-                value,
-                "an IP address, or a network like \"10.0.0.0/8\"",
-            );
+            self.bad("ip", value, "an IP address or network like \"10.0.0.0/8\"");
         }
         network
     }
@@ -408,7 +404,7 @@ mod tests {
                 "line 6: `topics = []`: expected a list of topic filters, at least one",
                 "line 7: `qos = [3]`: expected a list of 0, 1 and 2, at least one",
                 "line 8: `retain = 1`: expected true or false",
-                "line 9: `ip = \"10.0.0.0/40\"`: expected an IP address, or a network like \"10.0.0.0/8\"",
+                "line 9: `ip = \"10.0.0.0/40\"`: expected an IP address or network like \"10.0.0.0/8\"",
                 "line 10: `group = \"ops\"`: expected the name of a list in [groups]",
                 "line 13: unknown key `topic`, the nearest known one is `topics`",
             ]
