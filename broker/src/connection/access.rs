@@ -36,14 +36,14 @@ impl Connection {
         };
         let allowed = rights.may_publish(acl, topic, publish.qos, publish.retain);
         if !allowed {
-            self.tell_refused("publish", topic.as_str(), |rules, subject| {
+            self.log_denied("publish", topic.as_str(), |rules, subject| {
                 rules.refusal_to_publish(subject, topic, (publish.qos, publish.retain))
             });
         }
         allowed
     }
 
-    fn tell_refused(
+    fn log_denied(
         &self,
         action: &'static str,
         topic: &str,
@@ -88,7 +88,7 @@ impl Connection {
             Some(Granted::Whole) => Some(rules.generation()),
             Some(Granted::Partly) => Some(0),
             None => {
-                self.tell_refused("subscribe", &filter.to_string(), |rules, subject| {
+                self.log_denied("subscribe", &filter.to_string(), |rules, subject| {
                     rules.refusal_to_subscribe(subject, &filter.filter, qos)
                 });
                 counter!("flotte_acl_denied_total", "action" => "subscribe").increment(1);

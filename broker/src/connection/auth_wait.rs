@@ -56,6 +56,6 @@ impl Arrival {
 }
 
 fn note_gone() {
-    debug!("gone before it was known who it is");
+    debug!("client disconnected during authentication");
     counter!("flotte_connects_total", "result" => "gone").increment(1);
 }

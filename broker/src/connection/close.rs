@@ -53,13 +53,13 @@ impl Connection {
             requests.close(&shared.router);
         }
         shared.router.feed(&self.session);
-        if end == End::TakenOver && self.has_unread_goodbye() {
+        if end == End::TakenOver && self.has_unread_disconnect() {
             // The client left first. The expiry of its session now belongs to the new connection.
             end = End::Disconnected { expiry_s: None };
         }
         // Propose the close before the client sees it. The client may reconnect at once, and its Open must come second.
         let commit = self.commit_end(&end, placed, is_settled);
-        self.last_words(&end, commit);
+        self.close_socket(&end, commit);
         if self.session.epoch() == self.epoch {
             self.session.inbound().lock().disconnect();
             if self.session.ends_with_connection() {
@@ -81,7 +81,7 @@ impl Connection {
         // Until all nodes support deferred wills, a moved client's will is dropped and other wills are published at once.
         let is_put_off = shared.cluster().feature_level() >= FeatureLevel::RETURNED_WILLS;
         let will_after_s =
-            (is_put_off && end.is_for_us()).then_some(shared.config.mqtt.will_after_drain_s);
+            (is_put_off && end.is_node_side()).then_some(shared.config.mqtt.will_after_drain_s);
         let (discard_will, expiry_s) = match *end {
             End::Disconnected { expiry_s } => (true, expiry_s),
             // The client should reconnect to another node, so the move does not trigger its will.
@@ -120,7 +120,7 @@ impl Connection {
         let listener = self.counted.as_ref().map(ConnectionGuard::listener);
         let referred =
             listener.and_then(|listener| drain::reference(&self.worker.shared, listener, reason));
-        let mut words = BytesMut::new();
+        let mut encoded = BytesMut::new();
         for reference in [referred, None] {
             let goodbye = Disconnect {
                 reason,
@@ -129,11 +129,11 @@ impl Connection {
                     .into_iter()
                     .collect(),
             };
-            words.clear();
-            if codec::encode(&goodbye.into(), self.version, &mut words).is_ok()
-                && words.len() <= bytes_max
+            encoded.clear();
+            if codec::encode(&goodbye.into(), self.version, &mut encoded).is_ok()
+                && encoded.len() <= bytes_max
             {
-                return words;
+                return encoded;
             }
         }
         // [MQTT-3.1.2-24]
@@ -141,7 +141,7 @@ impl Connection {
     }
 
     /// Closes the socket. An MQTT 5 client first receives the reason, if the socket has room [MQTT-3.14.0-1], [MQTT-4.13.1-1].
-    fn last_words(&mut self, end: &End, commit: Option<JoinHandle<()>>) {
+    fn close_socket(&mut self, end: &End, commit: Option<JoinHandle<()>>) {
         let reason = match end {
             End::Refused(reason) | End::Unreadable(reason) | End::SentAway(reason) => Some(*reason),
             End::TakenOver => Some(ReasonCode::SessionTakenOver),
@@ -166,14 +166,14 @@ impl Connection {
             // Send the messages that were queued since the last check.
             output.flush(now_ms(), self.worker.shared.cluster().lease().held());
         }
-        let (clean, bytes_max) = (output.takes_last_words(), output.packet_bytes_max());
+        let (clean, bytes_max) = (output.can_disconnect(), output.packet_bytes_max());
         output.disconnect();
         drop(output);
-        let words = match (reason, clean, self.version) {
+        let encoded = match (reason, clean, self.version) {
             (Some(reason), true, Version::V5) => self.goodbye(reason, bytes_max),
             _ => BytesMut::new(),
         };
-        if !words.is_empty() {
+        if !encoded.is_empty() {
             Count::packets_out(PacketType::Disconnect).add(1);
         }
         if let (End::Moved, Some(commit)) = (end, commit) {
@@ -186,9 +186,9 @@ impl Connection {
             };
             let socket = Arc::clone(&self.socket);
             let worker = &self.worker;
-            return worker.tell_when_known(socket, words, commit, (rest, for_good));
+            return worker.close_on_commit(socket, encoded, commit, (rest, for_good));
         }
-        self.socket.close(&words);
+        self.socket.close(&encoded);
         let is_over = match end {
             End::Lost => !self.socket.has_last_word(),
             End::Disconnected { .. } | End::DisconnectedWithWill { .. } => self.socket.is_plain(),

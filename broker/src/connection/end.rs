@@ -54,7 +54,7 @@ impl From<Refused> for End {
 
 impl End {
     /// Tells whether the connection ends because this node cannot serve it. The client should reconnect to any node.
-    pub(super) fn is_for_us(&self) -> bool {
+    pub(super) fn is_node_side(&self) -> bool {
         match self {
             End::Moved => true,
             End::SentAway(reason) | End::Refused(reason) => matches!(
@@ -72,7 +72,7 @@ impl End {
             End::DisconnectedWithWill { .. } => "client_with_will",
             End::Lost => "lost",
             End::Refused(ReasonCode::KeepAliveTimeout) => "keep_alive",
-            End::Refused(_) if self.is_for_us() => "sent_away",
+            End::Refused(_) if self.is_node_side() => "sent_away",
             End::Refused(_) | End::Unreadable(_) => "protocol",
             End::TakenOver => "taken_over",
             End::SentAway(_) => "sent_away",
@@ -85,21 +85,21 @@ impl End {
     pub(super) fn notice(&self) -> Option<Cause> {
         Some(match self {
             End::Refused(ReasonCode::ImplementationSpecificError) => {
-                Cause::SentAway("the cluster did not take a publish in time")
+                Cause::SentAway("the cluster did not accept a publish in time")
             }
             End::Refused(ReasonCode::UseAnotherServer) => {
-                Cause::SentAway("not all nodes knew of a subscription in time")
+                Cause::SentAway("a subscription did not reach all nodes in time")
             }
             End::SentAway(ReasonCode::UseAnotherServer) => {
-                Cause::SentAway("this node has had no lease to serve for too long")
+                Cause::SentAway("this node has had no lease for too long")
             }
-            End::Reset => Cause::SentAway("this start of the node is over"),
-            End::SentAway(ReasonCode::AdministrativeAction) => Cause::Closed("an operator did it"),
+            End::Reset => Cause::SentAway("this incarnation of the node has ended"),
+            End::SentAway(ReasonCode::AdministrativeAction) => Cause::Closed("by an operator"),
             End::SentAway(ReasonCode::NotAuthorized) => Cause::Closed(
-                "its user or certificate is there no more, or may not use its client identifier",
+                "the user or certificate is no longer valid, or may not use this client identifier",
             ),
             End::SentAway(reason) | End::Refused(reason) => Cause::Closed(reason.name()),
-            End::Moved => Cause::Closed("this node sends its clients away"),
+            End::Moved => Cause::Closed("this node is moving clients to other nodes"),
             End::TakenOver => Cause::Closed("another connection has the same client identifier"),
             // The client left by itself, or the decode error is already logged.
             End::Disconnected { .. }

@@ -13,7 +13,7 @@ use crate::transport::Socket;
 impl Connection {
     /// Tells whether a DISCONNECT has arrived behind packets that were not handled. Does not wait. The task budget of tokio bounds the
     /// number of reads.
-    pub(super) fn has_unread_goodbye(&mut self) -> bool {
+    pub(super) fn has_unread_disconnect(&mut self) -> bool {
         let mut rest = self.take_rest();
         rest.goodbye(&self.socket, &self.worker).now_or_never() == Some(true)
     }
@@ -38,7 +38,7 @@ impl Rest {
     pub(super) async fn goodbye(&mut self, socket: &Socket, worker: &Worker) -> bool {
         loop {
             match self.decoder.decode(&mut self.partial) {
-                Ok(Some(Packet::Disconnect(said))) => return said.reason == ReasonCode::Success,
+                Ok(Some(Packet::Disconnect(last))) => return last.reason == ReasonCode::Success,
                 Ok(Some(_)) => continue,
                 Ok(None) => {}
                 Err(_) => return false,

@@ -75,7 +75,7 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
         claimed: ByteStr::default(),
     };
     // The connection runs as a new task, so the memory of the handshake is freed.
-    match arrival.shake_hands().await {
+    match arrival.run_handshake().await {
         Some(connection) => connection.start(),
         None => {
             theirs.close(&[]);
@@ -104,7 +104,7 @@ pub(super) struct Arrival {
 }
 
 impl Arrival {
-    async fn shake_hands(mut self) -> Option<Connection> {
+    async fn run_handshake(mut self) -> Option<Connection> {
         let config = &self.worker.shared.config.mqtt;
         let max = config.max_packet_size.as_usize();
         let mut decoder = Decoder::new(config.max_connect_size.as_usize().min(max));
@@ -168,7 +168,7 @@ impl Arrival {
                 Ok(Some(_)) => return None,
                 Ok(None) => {}
                 Err(e) => {
-                    match WireProtocol::Mqtt.mistaken(buffer) {
+                    match WireProtocol::Mqtt.mismatch(buffer) {
                         Some(why) => self.tell(Cause::WrongPort(why), || ""),
                         None => self.tell(Cause::unreadable(&e), || e.to_string()),
                     }
@@ -178,7 +178,7 @@ impl Arrival {
                         if version == Version::V5
                             || e.reason() == ReasonCode::UnsupportedProtocolVersion
                         {
-                            self.say(version, e.reason());
+                            self.send_refusal(version, e.reason());
                         }
                     }
                     return None;
@@ -187,7 +187,7 @@ impl Arrival {
             tokio::select! {
                 biased;
                 wake = self.signal.wait() => if wake.has(Wake::TIMER) {
-                    self.tell(Cause::Refused("no CONNECT came in time"), || "");
+                    self.tell(Cause::Refused("no CONNECT arrived in time"), || "");
                     self.note_broken_layer();
                     counter!("flotte_connects_total", "result" => "timeout").increment(1);
                     return None;
@@ -208,7 +208,7 @@ impl Arrival {
                     },
                 },
                 () = place.sent_away() => {
-                    self.tell(Cause::Refused("others need its place, and it sent no CONNECT"), || "");
+                    self.tell(Cause::Refused("no CONNECT yet, and other clients need the slot"), || "");
                     counter!("flotte_connects_total", "result" => "displaced").increment(1);
                     self.socket.cut();
                     return None;
@@ -231,7 +231,7 @@ impl Arrival {
         if has_room {
             buffer.extend_from_slice(&chunk);
         } else {
-            let why = "too much is held for other CONNECTs";
+            let why = "pending CONNECTs use too much memory";
             self.tell(Cause::Refused(why), || "");
             counter!("flotte_connects_total", "result" => "pending_full").increment(1);
         }
@@ -327,12 +327,12 @@ impl Arrival {
 
     /// The client's version and limits, for the outbound half of the session.
     fn peer_of(&self, connect: &Connect) -> Peer {
-        let said = &connect.properties;
+        let properties = &connect.properties;
         Peer {
             version: connect.version,
-            receive_maximum: said.receive_maximum().map_or(u16::MAX, Into::into),
-            max_packet_size: said.maximum_packet_size(),
-            topic_alias_maximum: said.topic_alias_maximum().unwrap_or(0),
+            receive_maximum: properties.receive_maximum().map_or(u16::MAX, Into::into),
+            max_packet_size: properties.maximum_packet_size(),
+            topic_alias_maximum: properties.topic_alias_maximum().unwrap_or(0),
             mountpoint: self.listener.config.mountpoint.clone(),
         }
     }
@@ -412,12 +412,12 @@ impl Arrival {
     }
 
     pub(super) fn refuse(&self, version: Version, reason: ReasonCode) {
-        let is_told = [ReasonCode::BadUserNameOrPassword, ReasonCode::NotAuthorized];
-        if !is_told.contains(&reason) {
+        let already_logged = [ReasonCode::BadUserNameOrPassword, ReasonCode::NotAuthorized];
+        if !already_logged.contains(&reason) {
             self.tell(Cause::Refused(reason.name()), || "");
         }
         counter!("flotte_connects_total", "result" => "refused").increment(1);
-        self.say(version, reason);
+        self.send_refusal(version, reason);
     }
 
     pub(super) fn refuse_for(&self, version: Version, refusal: Refusal, user: Option<&str>) {
@@ -426,7 +426,7 @@ impl Arrival {
             None => String::new(),
         });
         counter!("flotte_connects_total", "result" => refusal.label()).increment(1);
-        self.say(version, refusal.reason());
+        self.send_refusal(version, refusal.reason());
     }
 
     /// Logs a notice about this client.
@@ -456,7 +456,7 @@ impl Arrival {
     }
 
     /// Sends a rejecting CONNACK and closes the socket. Sends nothing if the client cannot accept the packet.
-    fn say(&self, version: Version, reason: ReasonCode) {
+    fn send_refusal(&self, version: Version, reason: ReasonCode) {
         let listener = &self.listener.config;
         let referred = drain::reference(&self.worker.shared, listener, reason);
         // If the packet is too large for the client, retry without the server reference.

@@ -70,7 +70,7 @@ impl Arrival {
         shared.registry.open_failed(&admitted.client);
         match known {
             Presence::Gone => {
-                debug!("gone before it was let in");
+                debug!("client disconnected before CONNACK");
                 counter!("flotte_connects_total", "result" => "gone").increment(1);
             }
             Presence::TooMuch => {}

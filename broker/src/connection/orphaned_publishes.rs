@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_who_left_are_bounded_by_number_and_by_bytes() {
+    fn orphaned_publishes_are_bounded_by_count_and_bytes() {
         let one = Leaving::default().with(LEAVING_BYTES_MAX - 1);
         assert!(one.has_room(1) && !one.has_room(2));
         assert!(one.without(LEAVING_BYTES_MAX - 1).has_room(usize::MAX));

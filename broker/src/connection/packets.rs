@@ -125,7 +125,7 @@ impl Connection {
             return Err(End::Refused(ReasonCode::KeepAliveTimeout));
         }
         if self.stalled_at(now).is_some_and(|at| at <= now) {
-            debug!("the client takes nothing of a large message");
+            debug!("the client stopped reading a large message");
             return Err(End::Refused(ReasonCode::KeepAliveTimeout));
         }
         if self.unplaced_since.is_set() && shared.cluster().has_moving_backlog() {

@@ -67,7 +67,7 @@ fn serve(shared: &Shared, session: &Arc<Session>, kept: Vec<KeptSubscription>) -
         shared.router.subscribe_again(session, &filter, options, id);
     }
     if let Some(rules) = shared.router.acl().rules() {
-        session.judge_again(&rules);
+        session.reauthorize(&rules);
     }
     replays
 }

@@ -67,7 +67,7 @@ impl Connection {
         }
         let filters = self.filters_of(subscribe)?;
         let (mut reasons, mut routes, mut replays) = (Vec::new(), Vec::new(), Vec::new());
-        let mut lasting = Vec::new();
+        let mut durable = Vec::new();
         for (filter, options) in filters {
             if let Some(refusal) = self.refusal(&filter) {
                 reasons.push(refusal);
@@ -93,14 +93,14 @@ impl Connection {
                 return Err(End::TakenOver);
             }
             let noted = replay.as_ref().and_then(|replay| replay.noted.as_ref());
-            lasting.push(KeptSubscription {
+            durable.push(KeptSubscription {
                 replay: noted.map(|_| Default::default()),
                 ..record_of(&filter, options, id)
             });
             replays.extend(replay);
         }
-        let kept = self.session.kept().filter(|_| !lasting.is_empty());
-        let kept = kept.map(|kept| kept.session().subscribe(lasting, Vec::new()));
+        let kept = self.session.kept().filter(|_| !durable.is_empty());
+        let kept = kept.map(|kept| kept.session().subscribe(durable, Vec::new()));
         let suback = SubAck {
             packet_id: subscribe.packet_id,
             reasons,
@@ -161,7 +161,7 @@ impl Connection {
         let mut reasons = Vec::with_capacity(filters.len());
         let removed = filters.iter().map(|filter| filter.to_string().into());
         let kept = self.session.kept();
-        kept.into_iter().for_each(Kept::judge_waiting);
+        kept.into_iter().for_each(Kept::recheck_queue);
         let kept = kept.map(|kept| kept.session().subscribe(Vec::new(), removed.collect()));
         for filter in filters {
             self.session.subscriptions().lock().remove(&filter);
@@ -357,7 +357,7 @@ impl Serving {
             return Err(ReasonCode::SessionTakenOver);
         }
         let Ok(Ok(since)) = result else {
-            debug!("a subscription could not be made known to all nodes in time");
+            debug!("a subscription did not reach all nodes in time");
             // Disconnect instead of sending a SUBACK that may be false.
             return Err(ReasonCode::UseAnotherServer);
         };

@@ -219,7 +219,7 @@ mod tests {
         assert!(!fired(&signal).await);
         deadline.pull(5_000);
         wheel.turn_to(1_100);
-        assert!(!fired(&signal).await, "it was moved");
+        assert!(!fired(&signal).await, "the deadline was moved");
         wheel.turn_to(5_000);
         assert!(fired(&signal).await);
     }
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_deadline_that_is_pulled_often_stands_in_few_slots() {
+    async fn a_frequently_moved_deadline_occupies_few_slots() {
         let (wheel, signal) = (Wheel::new(), Arc::new(Signal::default()));
         let deadline = wheel.insert(signal, 100_000);
         for now in (0..50_000).step_by(100) {
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn deadlines_that_come_and_go_leave_nothing_behind() {
+    async fn removed_deadlines_do_not_leak() {
         let (wheel, signal) = (Wheel::new(), Arc::new(Signal::default()));
         let deadline = wheel.insert(Arc::clone(&signal), 2_000);
         for now in (0..60_000).step_by(10) {

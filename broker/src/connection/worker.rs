@@ -119,12 +119,12 @@ impl Worker {
         });
     }
 
-    /// Disconnects a client of a draining node, but sends `words` only after the Close is committed. If the client sends its own
-    /// DISCONNECT before it reads them, also commits `for_good`, which discards the will.
-    pub(super) fn tell_when_known(
+    /// Disconnects a client of a draining node, but sends `packet` only after the Close is committed. If the client sends its own
+    /// DISCONNECT before it reads ours, also commits `for_good`, which discards the will.
+    pub(super) fn close_on_commit(
         self: &Rc<Self>,
         socket: Arc<Socket>,
-        words: BytesMut,
+        packet: BytesMut,
         commit: tokio::task::JoinHandle<()>,
         (mut rest, for_good): (Rest, Close),
     ) {
@@ -135,24 +135,24 @@ impl Worker {
             let departures = &worker.shared.departures;
             let known = departures.may_be_told(commit);
             tokio::pin!(known);
-            let said = tokio::select! {
+            let has_quit = tokio::select! {
                 biased;
                 () = &mut known => false,
                 true = rest.goodbye(&socket, &worker) => true,
             };
-            if said {
+            if has_quit {
                 drop(worker.shared.commit_close(for_good));
                 known.await;
-                socket.close(&words);
+                socket.close(&packet);
                 worker.linger(socket);
             } else {
-                socket.close(&words);
+                socket.close(&packet);
                 let here = Rc::clone(&worker);
                 worker.linger_after(socket, |socket| async move {
                     // The client may have sent its own DISCONNECT before it read ours.
                     let ended = socket.end().await;
-                    let said = tokio::time::timeout(GOODBYE, rest.goodbye(&socket, &here));
-                    if ended.is_ok() && said.await == Ok(true) {
+                    let has_quit = tokio::time::timeout(GOODBYE, rest.goodbye(&socket, &here));
+                    if ended.is_ok() && has_quit.await == Ok(true) {
                         drop(here.shared.commit_close(for_good));
                     }
                 });
