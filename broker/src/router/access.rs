@@ -26,8 +26,8 @@ impl Router {
         self.epochs.touch_all();
         if let Some(rules) = self.acl.rules() {
             for session in sessions {
-                session.judge_again(&rules);
-                session.kept().into_iter().for_each(Kept::judge_waiting);
+                session.reauthorize(&rules);
+                session.kept().into_iter().for_each(Kept::recheck_queue);
                 let left = self.withdraw_denied(session, &rules);
                 // A member that returned messages receives no more until it joins again.
                 self.join_shares(session, &left);
@@ -41,15 +41,15 @@ impl Router {
         let Some(rules) = self.acl.rules() else {
             return;
         };
-        let (former, judged) = session.set_subject(Arc::clone(&subject), rules.generation());
-        let is_other = former.as_ref().is_some_and(|former| *former != subject);
-        if !is_other && judged == rules.generation() {
+        let (previous, checked) = session.set_subject(Arc::clone(&subject), rules.generation());
+        let is_other = previous.as_ref().is_some_and(|old| *old != subject);
+        if !is_other && checked == rules.generation() {
             return;
         }
         if is_other {
             // The previous connection may still be open. Detach it, so that its in-flight messages are checked too.
             session.output().lock().disconnect();
-            session.judge_again(&rules);
+            session.reauthorize(&rules);
             for (filter, _) in session.subscriptions().lock().iter() {
                 self.epochs.touch(&filter.filter);
             }
@@ -93,8 +93,8 @@ impl Router {
 }
 
 /// Lowers a target's QoS to the allowed maximum. Returns `false` if the topic is denied.
-fn keeps(judges: (&Rules, &Notices), topic: &TopicName, target: &mut Target) -> bool {
-    match allowed_qos(judges, topic, &target.session, target.qos) {
+fn keeps(access: (&Rules, &Notices), topic: &TopicName, target: &mut Target) -> bool {
+    match allowed_qos(access, topic, &target.session, target.qos) {
         // A durable session gets QoS 1 and 2 from its group, lowered on sending. Lowering to 0 here would deliver twice.
         Some(_) if target.session.kept().is_some() => true,
         Some(qos) => {

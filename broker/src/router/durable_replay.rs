@@ -80,12 +80,12 @@ impl Router {
             return Ok(false);
         };
         // Each step records its topic as progress, so earlier topics are never replayed again. Wait for their acknowledgements.
-        let mut goes_on = until(replay, has_acknowledged).await;
+        let mut proceed = until(replay, has_acknowledged).await;
         if let Some(noted) = &mut replay.noted {
             noted.pages.clear();
         }
         let mut pause = PAUSE;
-        while goes_on && !copies.is_empty() {
+        while proceed && !copies.is_empty() {
             // The client's backlog is older than the replay, so the group need not check it.
             let seen_end = drop_outdated(replay, &mut copies).max(kept.session().waited_end());
             let (mut noted, mut bytes) = (replay.noted.clone().unwrap_or_default(), 0);
@@ -121,15 +121,15 @@ impl Router {
             let Some(end) = end else {
                 tokio::time::sleep(pause).await;
                 pause = (2 * pause).min(PAUSE_MAX);
-                goes_on = replay.is_current();
+                proceed = replay.is_current();
                 continue;
             };
             pause = PAUSE;
             let is_near =
                 |session: &Session| session.output().lock().stored_done_end() + AHEAD >= end;
-            goes_on = until(replay, is_near).await;
+            proceed = until(replay, is_near).await;
         }
-        Ok(goes_on)
+        Ok(proceed)
     }
 
     /// Records that a page ending with `topic` is queued. Reports the pages that the client has acknowledged to the cluster.

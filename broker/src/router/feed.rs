@@ -51,7 +51,7 @@ impl Router {
         let mut void = is_lost.then_some(Settled::Dropped(DropReason::Invalid));
         if let Some(rules) = rules.filter(|_| stage != Stage::Received) {
             let topic = &delivery.message.topic;
-            let allowed = match kept.is_judged(copy) {
+            let allowed = match kept.needs_check(copy) {
                 // Rules limit the QoS of a subscription, and a copy may have a lower QoS. So accept a rule for any QoS.
                 true => session
                     .subject()

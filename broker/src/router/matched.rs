@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_memory_is_bounded_by_topics_and_by_those_who_get_them() {
+    fn the_cache_is_bounded_by_topics_and_targets() {
         let topic = |number: usize| TopicName::try_from(format!("t/{number}").as_str()).unwrap();
         let mut topics = Topics::default();
         for number in 0..=TOPICS_MAX {
@@ -189,6 +189,6 @@ mod tests {
         topics.insert(&topic(1), (0, 0), &matched(TARGETS_MAX));
         assert_eq!((topics.matches.len(), topics.targets), (1, TARGETS_MAX));
         topics.insert(&topic(1), (1, 0), &matched(TARGETS_MAX + 1));
-        assert!(topics.matches.is_empty(), "too many to be remembered");
+        assert!(topics.matches.is_empty(), "too many targets to cache");
     }
 }

@@ -14,7 +14,7 @@ use crate::notices::Notices;
 use crate::session::{Session, mark_dirty};
 
 /// A message that is being offered to local members.
-pub(super) struct Handing<'a> {
+pub(super) struct Handoff<'a> {
     pub(super) message: &'a Outgoing,
     pub(super) keeper: Option<Keeper>,
     pub(super) rules: Option<Arc<Rules>>,
@@ -24,7 +24,7 @@ pub(super) struct Handing<'a> {
     pub(super) kept: Option<Arc<Message>>,
 }
 
-impl Handing<'_> {
+impl Handoff<'_> {
     fn granted(&self, session: &Session, qos: QoS) -> Option<QoS> {
         match &self.rules {
             None => Some(qos),

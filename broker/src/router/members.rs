@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_keeps_its_member_and_few_move_when_one_goes() {
+    fn a_key_keeps_its_member_and_few_keys_move_when_a_member_leaves() {
         let (mut members, sessions) = members(&["a", "b", "c", "d"]);
         let of = |members: &Members, number: u64| {
             let ask = ask(Strategy::HashTopic, key_of(&number.to_string()), 0);
@@ -366,13 +366,13 @@ mod tests {
             assert!(count.abs_diff(100) < 50, "{name}: {count}");
         }
         assert!(members.remove(&sessions[1]));
-        for (number, former) in (0..).zip(&before) {
-            assert!(former == "b" || of(&members, number) == *former);
+        for (number, previous) in (0..).zip(&before) {
+            assert!(previous == "b" || of(&members, number) == *previous);
         }
     }
 
     #[test]
-    fn sticky_stays_with_its_member_until_that_one_goes() {
+    fn sticky_keeps_its_member_until_the_member_leaves() {
         let (mut members, sessions) = members(&["a", "b", "c"]);
         let of = |members: &Members, draw: u64| {
             taker(members, &ask(Strategy::Sticky, 0, draw << 32), ready).unwrap()
@@ -380,13 +380,13 @@ mod tests {
         assert_eq!(of(&members, 1), "b");
         assert_eq!(of(&members, 2), "b");
         members.remove(&sessions[0]);
-        assert_eq!(of(&members, 0), "b", "though another one went");
+        assert_eq!(of(&members, 0), "b", "another member left");
         members.remove(&sessions[1]);
         assert_eq!(of(&members, 0), "c");
     }
 
     #[test]
-    fn the_member_with_the_least_under_way_is_next() {
+    fn the_member_with_the_fewest_in_flight_is_next() {
         let (members, _sessions) = members(&["a", "b"]);
         let copies: Vec<_> = (0..3)
             .map(|_| members.copy(&members.connected[0], None))
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_room_is_passed_over() {
+    fn a_member_without_capacity_is_skipped() {
         let (members, _sessions) = members(&["full", "waits", "gone"]);
         let of = |name: &str| match name {
             "full" => Some(Readiness::Full),
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_full_or_blocked_takes_it_only_when_no_node_has_better() {
+    fn a_full_or_blocked_member_is_the_last_resort() {
         let (members, _sessions) = members(&["full", "blocked"]);
         let of = |name: &str| match name {
             "full" => Some(Readiness::Full),
@@ -431,7 +431,7 @@ mod tests {
         assert_eq!(
             taker(&members, &ask(Strategy::RoundRobin, 0, 0), of),
             None,
-            "perhaps another node has better"
+            "another node may have a ready member"
         );
         for _ in 0..4 {
             assert_eq!(taker(&members, &last(), of).as_deref(), Some("blocked"));
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_away_comes_last() {
+    fn an_offline_member_comes_last() {
         let (mut members, sessions) = members(&["a", "b"]);
         members.set_connected(&sessions[0], false);
         let counted = |members: &Members| (members.summary().count, members.summary().away);
@@ -458,7 +458,7 @@ mod tests {
         assert_eq!(taker(&members, &ask(Strategy::Random, 0, 0), away), None);
         assert!(taker(&members, &last(), away).is_some());
         members.set_connected(&sessions[1], true);
-        assert!(!members.insert(subscriber(&sessions[0])), "it is known");
+        assert!(!members.insert(subscriber(&sessions[0])), "duplicate");
         assert_eq!(counted(&members), (2, false));
         for session in &sessions {
             assert!(members.remove(session) && !members.remove(session));

@@ -32,7 +32,7 @@ pub use placing::{Notify, Placing};
 pub use publish::{Full, PublishOutcome};
 pub use replay::Replay;
 pub use share::Share;
-use share_queue::Drawings;
+use share_queue::Consumers;
 pub use share_queue::ShareConsumer;
 pub use subscribe_limit::{Turn, Turns};
 pub use subscriptions::{Change, Subscriber, Subscriptions, Target};
@@ -84,7 +84,7 @@ pub struct Router {
     /// removed.
     shares: Mutex<HashMap<SubscriptionFilter, Arc<Share>, RandomState>>,
     /// Local members of shared subscriptions that have a durable queue.
-    drawings: Mutex<Drawings>,
+    consumers: Mutex<Consumers>,
     /// The limits of a durable queue.
     queue: QueueLimits,
     /// The deduplication keys of messages that were delivered here and may be published again.
@@ -123,7 +123,7 @@ impl Router {
             strategy,
             durability,
             shares: Mutex::default(),
-            drawings: Mutex::default(),
+            consumers: Mutex::default(),
             queue,
             keys: Mutex::default(),
             fences: Mutex::default(),
@@ -223,7 +223,7 @@ impl Router {
         self.announce_later(filter, change);
         drop(subscriptions);
         if filter.share.is_some() {
-            self.stop_drawing(session, filter);
+            self.stop_consuming(session, filter);
         }
         true
     }
@@ -241,8 +241,8 @@ impl Router {
         *self.subscriptions.write() = Subscriptions::default();
         self.announcements.lock().reset();
         self.shares.lock().clear();
-        let drawings = std::mem::take(&mut *self.drawings.lock());
-        drop(drawings);
+        let consumers = std::mem::take(&mut *self.consumers.lock());
+        drop(consumers);
         self.epochs.touch_all();
     }
 

@@ -49,7 +49,7 @@ pub struct Chooser {
     /// Nodes that rejected a message, and until when they are skipped. Bounded by the size of the cluster.
     refused: SmallVec<[(NodeId, u64); 1]>,
     /// The number of messages in flight at each node, for "least-inflight".
-    under_way: SmallVec<[(NodeId, u32); 2]>,
+    in_flight: SmallVec<[(NodeId, u32); 2]>,
 }
 
 impl Chooser {
@@ -88,18 +88,18 @@ impl Chooser {
 
     /// Records that a node was given a message.
     pub fn handle_given(&mut self, node: NodeId) {
-        match self.under_way.iter_mut().find(|(known, _)| *known == node) {
+        match self.in_flight.iter_mut().find(|(known, _)| *known == node) {
             Some((_, count)) => *count += 1,
-            None => self.under_way.push((node, 1)),
+            None => self.in_flight.push((node, 1)),
         }
     }
 
     /// Records that a message given to a node was acknowledged or dropped.
     pub fn handle_done(&mut self, node: NodeId) {
-        if let Some((_, count)) = self.under_way.iter_mut().find(|(known, _)| *known == node) {
+        if let Some((_, count)) = self.in_flight.iter_mut().find(|(known, _)| *known == node) {
             *count = count.saturating_sub(1);
         }
-        self.under_way.retain(|(_, count)| *count > 0);
+        self.in_flight.retain(|(_, count)| *count > 0);
     }
 
     /// Returns the candidate nodes with their weights. Nodes with connected members are preferred.
@@ -140,7 +140,7 @@ impl Chooser {
     /// Returns the node with the fewest in-flight messages per member. Ties are broken round-robin.
     fn least(&mut self, open: &[(NodeRef, u32)]) -> NodeRef {
         let load = |node: NodeId| {
-            let known = self.under_way.iter().find(|(known, _)| *known == node);
+            let known = self.in_flight.iter().find(|(known, _)| *known == node);
             u64::from(known.map_or(0, |(_, count)| *count))
         };
         // a / m < b / n, without division.
@@ -283,14 +283,14 @@ mod tests {
     }
 
     #[test]
-    fn in_turn_each_member_of_the_cluster_gets_the_same() {
+    fn round_robin_is_even_across_all_members_of_the_cluster() {
         let members = [has(1, 1), has(2, 3)];
         let spread = spread(&members, 400, |_| ask(Strategy::RoundRobin));
         assert_eq!(spread, BTreeMap::from([(1, 100), (2, 300)]));
     }
 
     #[test]
-    fn chance_and_keys_weigh_members_too() {
+    fn random_and_hash_weight_nodes_by_member_count() {
         let members = [has(1, 1), has(2, 3)];
         for strategy in [Strategy::Random, Strategy::HashClient, Strategy::HashTopic] {
             let spread = spread(&members, 4_000, |number| Ask {
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_keeps_its_node_and_few_move_when_members_go() {
+    fn a_key_keeps_its_node_and_few_keys_move_when_members_leave() {
         let (before, after) = ([has(1, 2), has(2, 2), has(3, 2)], [has(1, 2), has(3, 2)]);
         let mut chooser = Chooser::default();
         for number in 0..1_000 {
@@ -355,7 +355,7 @@ mod tests {
         assert_eq!(
             chooser.choose(&members, &[], ME, &ask(strategy)),
             Some(node(2)),
-            "a connected one elsewhere"
+            "a connected remote member"
         );
     }
 
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_refused_is_passed_over_for_a_while() {
+    fn a_node_that_refused_is_skipped_for_a_while() {
         let (mut chooser, members) = (Chooser::default(), [has(1, 1), has(2, 1)]);
         chooser.handle_refused(NodeId(2), 0);
         let at = |now_ms, round| Ask {
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_connected_gets_what_no_other_can_get() {
+    fn a_node_with_only_offline_members_is_the_last_resort() {
         let mut chooser = Chooser::default();
         let members = [away(1, 5), has(2, 1)];
         let first = ask(Strategy::RoundRobin);

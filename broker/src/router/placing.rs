@@ -76,8 +76,8 @@ impl Placing {
 
     /// Returns the reason code for the publisher. MQTT 3.x can only report success.
     fn reason(&self, session: &Session) -> ReasonCode {
-        let is_told = || session.output().lock().version() == Some(Version::V5);
-        match self.refused.load(Ordering::Relaxed) && is_told() {
+        let is_v5 = || session.output().lock().version() == Some(Version::V5);
+        match self.refused.load(Ordering::Relaxed) && is_v5() {
             true => ReasonCode::QuotaExceeded,
             false => ReasonCode::Success,
         }

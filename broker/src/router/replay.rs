@@ -164,8 +164,8 @@ impl Router {
             let allowed = match &rules {
                 None => Some(replay.qos),
                 Some(rules) => {
-                    let judges = (&**rules, &*self.notices);
-                    allowed_qos(judges, &message.topic, &replay.session, replay.qos)
+                    let access = (&**rules, &*self.notices);
+                    allowed_qos(access, &message.topic, &replay.session, replay.qos)
                 }
             };
             let Some(allowed) = allowed else { continue };

@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::matched::MatchedShare;
-use super::member_delivery::Handing;
+use super::member_delivery::Handoff;
 use super::node_choice::{Ask, Chooser, Round, Tried, key_of};
 use super::pick::Pick;
 use super::placing::Placing;
@@ -376,7 +376,7 @@ impl Router {
         ask: &Ask,
         keeper: Option<Keeper>,
     ) -> bool {
-        let mut handing = Handing {
+        let mut handoff = Handoff {
             message,
             keeper,
             rules: self.acl().rules(),
@@ -387,7 +387,7 @@ impl Router {
         let subscriptions = self.subscriptions.read();
         subscriptions.members(filter).is_some_and(|members| {
             members.give(ask, |member, worst| {
-                handing.offer(members, member, worst, ask.now_ms)
+                handoff.offer(members, member, worst, ask.now_ms)
             })
         })
     }

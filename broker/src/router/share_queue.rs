@@ -26,7 +26,7 @@ use crate::session::{Output, Session, now_ms};
 const WINDOW_MAX: u32 = 256;
 
 /// All such members on this node, by subscription and client.
-pub(super) type Drawings =
+pub(super) type Consumers =
     HashMap<SubscriptionFilter, HashMap<ClientId, Arc<ShareConsumer>, RandomState>, RandomState>;
 
 /// One member of one shared subscription.
@@ -41,21 +41,21 @@ pub struct ShareConsumer {
 
 /// A copy in flight to a member. Dropping it reports its outcome to the session group.
 #[derive(Debug)]
-struct Drawn {
-    drawing: Arc<ShareConsumer>,
+struct Fetched {
+    consumer: Arc<ShareConsumer>,
     number: u64,
     fate: AtomicI32,
 }
 
 impl std::fmt::Debug for ShareConsumer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Drawing").field(&self.part).finish()
+        f.debug_tuple("ShareConsumer").field(&self.part).finish()
     }
 }
 
 impl ShareConsumer {
     /// Reads the messages assigned to the member, and writes as many as the client accepts.
-    fn draw(&self) {
+    fn fetch(&self) {
         let (Some(session), Some(me)) = (self.session.upgrade(), self.me.upgrade()) else {
             return;
         };
@@ -95,20 +95,20 @@ impl ShareConsumer {
         else {
             return;
         };
-        let drawn = Arc::new(Drawn {
-            drawing: Arc::clone(self),
+        let fetched = Arc::new(Fetched {
+            consumer: Arc::clone(self),
             number: copy.sequence,
             fate: AtomicI32::new(Fate::Handed.into()),
         });
         let Some(message) = message else {
-            return drawn.becomes(Fate::Invalid);
+            return fetched.set_fate(Fate::Invalid);
         };
         let mut qos = QoS::try_from(copy.qos).unwrap_or(QoS::AtMostOnce);
         if let Some(rules) = rules {
-            let judges = (rules, &*self.router.notices);
-            match allowed_qos(judges, &message.topic, session, qos) {
+            let access = (rules, &*self.router.notices);
+            match allowed_qos(access, &message.topic, session, qos) {
                 Some(allowed) => qos = allowed,
-                None => return drawn.becomes(Fate::Denied),
+                None => return fetched.set_fate(Fate::Denied),
             }
         }
         let delivery = Delivery {
@@ -116,7 +116,7 @@ impl ShareConsumer {
             qos,
             retain: copy.retain,
             subscription_ids: copy.subscription_ids.clone(),
-            share: Some(drawn),
+            share: Some(fetched),
         };
         // The caller flushes.
         let _ = output.enqueue(delivery, now_ms());
@@ -135,21 +135,21 @@ impl ShareConsumer {
 
 impl Follower for ShareConsumer {
     fn news(&self) {
-        self.draw();
+        self.fetch();
     }
 
     fn received(&self, _: &[u64]) {}
 }
 
-impl Drawn {
-    fn becomes(&self, fate: Fate) {
+impl Fetched {
+    fn set_fate(&self, fate: Fate) {
         self.fate.store(fate.into(), Ordering::Relaxed);
     }
 }
 
-impl SharedCopy for Drawn {
+impl SharedCopy for Fetched {
     fn filter(&self) -> &SubscriptionFilter {
-        self.drawing.part.filter()
+        self.consumer.part.filter()
     }
 
     fn keeper(&self) -> Option<Keeper> {
@@ -157,18 +157,18 @@ impl SharedCopy for Drawn {
     }
 
     fn goes_back(&self) -> bool {
-        let is_member = self.drawing.part.is_member();
+        let is_member = self.consumer.part.is_member();
         if is_member {
-            self.becomes(Fate::Returned);
+            self.set_fate(Fate::Returned);
         }
         is_member
     }
 }
 
-impl Drop for Drawn {
+impl Drop for Fetched {
     fn drop(&mut self) {
         let fate = Fate::try_from(self.fate.load(Ordering::Relaxed));
-        self.drawing
+        self.consumer
             .part
             .settle(self.number, fate.unwrap_or(Fate::Handed));
     }
@@ -186,14 +186,14 @@ impl Router {
     ) -> Option<BoxFuture<'static, Result<Option<u64>, Refused>>> {
         filter.share.as_ref()?;
         let is_durable = session.kept().is_some();
-        let is_lasting = is_durable && (options.qos > QoS::AtMostOnce || self.queue.qos0);
-        if !is_lasting && self.cluster().share_keeper(filter).is_none() {
+        let is_stored = is_durable && (options.qos > QoS::AtMostOnce || self.queue.qos0);
+        if !is_stored && self.cluster().share_keeper(filter).is_none() {
             return None;
         }
         // No window means that the client is not connected yet. It joins once it is connected.
         let window = session.output().lock().window()?;
-        let drawing = self.drawing(session, filter)?;
-        Some(drawing.part.join(ShareTerms {
+        let consumer = self.consumer(session, filter)?;
+        Some(consumer.part.join(ShareTerms {
             options,
             id,
             window: u32::from(window).min(self.queue.reach).min(WINDOW_MAX),
@@ -223,13 +223,13 @@ impl Router {
     }
 
     /// Returns the member's `ShareConsumer`, and creates it if needed.
-    fn drawing(
+    fn consumer(
         self: &Arc<Self>,
         session: &Arc<Session>,
         filter: &SubscriptionFilter,
     ) -> Option<Arc<ShareConsumer>> {
-        let mut drawings = self.drawings.lock();
-        let known = drawings
+        let mut consumers = self.consumers.lock();
+        let known = consumers
             .get(filter)
             .and_then(|all| all.get(&session.client));
         if let Some(known) = known.filter(|known| known.is_of(session)) {
@@ -238,29 +238,29 @@ impl Router {
         let part = self
             .cluster()
             .share_part(filter, session.client.as_bytes(), session.epoch())?;
-        let drawing = Arc::new_cyclic(|me| ShareConsumer {
+        let consumer = Arc::new_cyclic(|me| ShareConsumer {
             me: Weak::clone(me),
             router: Arc::clone(self),
             session: Arc::downgrade(session),
             part,
             moved: Mutex::default(),
         });
-        let follower: Arc<dyn Follower> = Arc::clone(&drawing) as _;
-        drawing.part.follow(Arc::downgrade(&follower));
+        let follower: Arc<dyn Follower> = Arc::clone(&consumer) as _;
+        consumer.part.follow(Arc::downgrade(&follower));
         if let Some(kept) = session.kept() {
-            kept.add_drawing(&drawing);
+            kept.add_consumer(&consumer);
         }
-        let all = drawings.entry(filter.clone()).or_default();
-        let former = all.insert(session.client.clone(), Arc::clone(&drawing));
-        drop(drawings);
-        drop(former);
-        Some(drawing)
+        let all = consumers.entry(filter.clone()).or_default();
+        let previous = all.insert(session.client.clone(), Arc::clone(&consumer));
+        drop(consumers);
+        drop(previous);
+        Some(consumer)
     }
 
     /// Stops reading the queue after UNSUBSCRIBE or the session's end. After UNSUBSCRIBE, the client completes sent messages.
-    pub(super) fn stop_drawing(&self, session: &Arc<Session>, filter: &SubscriptionFilter) {
-        let mut drawings = self.drawings.lock();
-        let Some(all) = drawings.get_mut(filter) else {
+    pub(super) fn stop_consuming(&self, session: &Arc<Session>, filter: &SubscriptionFilter) {
+        let mut consumers = self.consumers.lock();
+        let Some(all) = consumers.get_mut(filter) else {
             return;
         };
         let is_it = all
@@ -268,9 +268,9 @@ impl Router {
             .is_some_and(|one| one.is_of(session));
         let stopped = is_it.then(|| all.remove(&session.client)).flatten();
         if all.is_empty() {
-            drawings.remove(filter);
+            consumers.remove(filter);
         }
-        drop(drawings);
+        drop(consumers);
         let Some(stopped) = stopped else { return };
         if !session.is_ended() {
             stopped.part.unsubscribe();

@@ -44,7 +44,7 @@ impl Turns {
             .map_err(|_| async move {
                 line.acquire_many_owned(places)
                     .await
-                    .expect("the lines are never closed")
+                    .expect("the semaphores are never closed")
             })
     }
 }
@@ -56,10 +56,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_filters_wait_for_each_other_and_few_pass_them() {
+    fn large_subscribes_queue_and_small_ones_bypass_them() {
         let turns = Turns::default();
         let (Ok(first), Err(second)) = (turns.take(10 * FILTERS_MAX), turns.take(FEW + 1)) else {
-            panic!("the first goes alone");
+            panic!("only the first request gets a permit");
         };
         assert!(turns.take(FEW).is_ok());
         drop(first);

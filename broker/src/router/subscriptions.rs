@@ -245,10 +245,10 @@ impl FilterSubscribers {
 
     /// Adds or replaces a subscriber. Returns whether it is new.
     fn put(&mut self, subscriber: Subscriber) -> bool {
-        let former = self.take(&subscriber.session);
+        let previous = self.take(&subscriber.session);
         self.wanting_all += u32::from(subscriber.wants_all());
         self.subscribers.push(subscriber);
-        former.is_none()
+        previous.is_none()
     }
 
     fn take(&mut self, session: &Arc<Session>) -> Option<Subscriber> {
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn no_local_holds_back_only_what_it_covers() {
+    fn no_local_affects_only_its_own_subscription() {
         let (mut subscriptions, a) = (Subscriptions::default(), session("a"));
         let no_local = SubscribeOptions {
             no_local: true,
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_count_their_members_and_who_of_them_is_connected() {
+    fn shares_count_total_and_connected_members() {
         let members = |count, away| Change::Members(ShareMembers { count, away });
         let (mut subscriptions, a, b) = (Subscriptions::default(), session("a"), session("b"));
         let f = filter("$share/g/x");

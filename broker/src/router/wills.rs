@@ -66,9 +66,9 @@ mod tests {
         assert!(wills.insert(&key(3, 1), &a) && wills.insert(&key(3, 1), &b));
         assert!(!wills.insert(&key(3, 1), &a));
         wills.remove(&key(3, 1), &a);
-        assert!(wills.insert(&key(3, 1), &a), "nobody had it");
+        assert!(wills.insert(&key(3, 1), &a), "no member received the will");
         assert!(wills.insert(&key(5, 4), &a));
-        assert!(!wills.insert(&key(3, 1), &b), "below the floor it was done");
+        assert!(!wills.insert(&key(3, 1), &b), "keys below floor are done");
         assert_eq!(wills.groups[&1].shares.len(), 1);
     }
 }
