@@ -7,13 +7,13 @@ use super::{Session, SubscriptionSet};
 use crate::auth::acl::{Granted, Rules, Subject};
 
 impl Session {
-    /// Sets the ACL subject, which outlives the connection. `judged` is the generation of the rules that check the queued
+    /// Sets the ACL subject, which outlives the connection. `checked` is the generation of the rules that check the queued
     /// messages. Returns the previous subject and generation.
-    pub fn set_subject(&self, subject: Arc<Subject>, judged: u32) -> (Option<Arc<Subject>>, u32) {
+    pub fn set_subject(&self, subject: Arc<Subject>, checked: u32) -> (Option<Arc<Subject>>, u32) {
         let mut attachment = self.attachment.lock();
         let rare = attachment.rare.get_or_insert_default();
-        let judged = std::mem::replace(&mut rare.judged, judged);
-        (rare.subject.replace(subject), judged)
+        let checked = std::mem::replace(&mut rare.checked, checked);
+        (rare.subject.replace(subject), checked)
     }
 
     /// Returns the ACL subject.
@@ -39,7 +39,7 @@ impl Session {
     }
 
     /// Rechecks all subscriptions against these rules.
-    pub fn judge_again(&self, rules: &Rules) {
+    pub fn reauthorize(&self, rules: &Rules) {
         let subject = self.subject();
         // Hold the lock, so that no subscription checked against other rules is added meanwhile.
         let subscriptions = self.subscriptions.lock();
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn deliveries_are_judged_unless_every_subscription_is_whole_under_the_rules_in_force() {
+    fn deliveries_are_checked_unless_current_rules_fully_allow_every_subscription() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("acl.toml");
         let write = |denied: &str| {
@@ -101,7 +101,7 @@ mod tests {
         let acl = Acl::new(&config).unwrap();
         let first = acl.rules().unwrap();
         let session = session();
-        assert!(!session.is_granted_under(&first), "not before it is known");
+        assert!(!session.is_granted_under(&first), "not checked yet");
         subscribe(&session, "a/#", first.generation());
         subscribe(&session, "b/#", first.generation());
         assert!(session.is_granted_under(&first));
@@ -109,22 +109,22 @@ mod tests {
         acl.replace(acl.read_again().unwrap().unwrap());
         let second = acl.rules().unwrap();
         assert!(!session.is_granted_under(&second), "other rules");
-        session.judge_again(&second);
+        session.reauthorize(&second);
         assert!(session.is_granted_under(&second));
         subscribe(&session, "c/#", first.generation());
         assert!(
             !session.is_granted_under(&second),
-            "judged by rules that are gone"
+            "checked against outdated rules"
         );
-        session.judge_again(&second);
+        session.reauthorize(&second);
         subscribe(&session, "+", 0);
         assert!(!session.is_granted_under(&second), "in part");
-        session.judge_again(&second);
+        session.reauthorize(&second);
         assert!(!session.is_granted_under(&second), "still in part");
 
         write("y");
         acl.replace(acl.read_again().unwrap().unwrap());
-        session.judge_again(&acl.rules().unwrap());
+        session.reauthorize(&acl.rules().unwrap());
         assert!(!session.is_granted_under(&acl.rules().unwrap()));
     }
 }

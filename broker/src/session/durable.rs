@@ -20,9 +20,9 @@ pub struct Kept {
     session: DurableSession,
     feeding: Arc<Feeding>,
     /// Each copy below this sequence number needs an ACL check: its subscription or rules may no longer exist.
-    judged_before: AtomicU64,
+    check_before: AtomicU64,
     /// The session's memberships in the durable queues of shared subscriptions.
-    drawings: Mutex<Vec<Weak<ShareConsumer>>>,
+    consumers: Mutex<Vec<Weak<ShareConsumer>>>,
 }
 
 /// Moves messages from the durable queue to the client's output.
@@ -46,26 +46,26 @@ impl Kept {
         Kept {
             session: kept,
             feeding,
-            judged_before: AtomicU64::new(0),
-            drawings: Mutex::default(),
+            check_before: AtomicU64::new(0),
+            consumers: Mutex::default(),
         }
     }
 
     /// Starts the notifications of new messages.
     pub fn begin(&self) {
-        self.judge_waiting();
+        self.recheck_queue();
         self.session.follow(self.follower());
     }
 
     /// Requires an ACL check for every copy queued so far. Call this when subscriptions or rules change.
-    pub fn judge_waiting(&self) {
+    pub fn recheck_queue(&self) {
         let end = self.session.end();
-        self.judged_before.fetch_max(end, Ordering::Relaxed);
+        self.check_before.fetch_max(end, Ordering::Relaxed);
     }
 
     /// Tells whether a copy needs its own ACL check.
-    pub fn is_judged(&self, copy: &KeptCopy) -> bool {
-        copy.sequence < self.judged_before.load(Ordering::Relaxed)
+    pub fn needs_check(&self, copy: &KeptCopy) -> bool {
+        copy.sequence < self.check_before.load(Ordering::Relaxed)
     }
 
     /// Returns the cluster's handle to the session.
@@ -79,19 +79,19 @@ impl Kept {
     }
 
     /// Registers a membership in a shared subscription, whose QoS 2 messages arrive through this session's queue.
-    pub fn add_drawing(&self, drawing: &Arc<ShareConsumer>) {
-        let mut drawings = self.drawings.lock();
-        drawings.retain(|one| one.strong_count() > 0);
-        drawings.push(Arc::downgrade(drawing));
+    pub fn add_consumer(&self, consumer: &Arc<ShareConsumer>) {
+        let mut consumers = self.consumers.lock();
+        consumers.retain(|one| one.strong_count() > 0);
+        consumers.push(Arc::downgrade(consumer));
     }
 
     /// Tells the shared subscriptions how many copies from this session's queue the client has not completed.
     pub fn has_left(&self, copies: usize) {
-        let drawings: Vec<_> = match &*self.drawings.lock() {
+        let consumers: Vec<_> = match &*self.consumers.lock() {
             none if none.is_empty() => return,
             some => some.iter().filter_map(Weak::upgrade).collect(),
         };
-        drawings.iter().for_each(|drawing| drawing.release(copies));
+        consumers.iter().for_each(|each| each.release(copies));
     }
 
     /// Reports the outcome of copies to the cluster.

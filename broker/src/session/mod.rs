@@ -113,7 +113,7 @@ struct Rare {
     /// The ACL subject, while there are rules.
     subject: Option<Arc<Subject>>,
     /// The generation of the rules that checked the queued messages when the client last connected.
-    judged: u32,
+    checked: u32,
 }
 
 impl Attachment {
@@ -270,8 +270,8 @@ impl Session {
     fn attach(&self, info: ClientInfo, signal: Arc<Signal>) -> Vec<Closer> {
         let mut attachment = self.attachment.lock();
         let attached = Box::new(Attached { info, signal });
-        if let Some(former) = attachment.client.replace(attached) {
-            former.signal.raise(Wake::TAKEN_OVER);
+        if let Some(previous) = attachment.client.replace(attached) {
+            previous.signal.raise(Wake::TAKEN_OVER);
         }
         attachment.take_closers()
     }

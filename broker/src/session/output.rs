@@ -50,7 +50,7 @@ pub struct Output {
     /// Writing is paused because the node has no lease. None of the buffered bytes were written.
     withheld: bool,
     /// Deduplicates replayed and live retained messages, during a replay and shortly after.
-    meeting: Option<Box<RetainedDedup>>,
+    dedup: Option<Box<RetainedDedup>>,
 }
 
 impl Output {
@@ -63,7 +63,7 @@ impl Output {
             dirty: false,
             blocked: false,
             withheld: false,
-            meeting: None,
+            dedup: None,
         }
     }
 
@@ -85,7 +85,7 @@ impl Output {
         metrics::count(&self.outbound.disconnect());
         self.buffer = BytesMut::new();
         (self.blocked, self.withheld) = (false, false);
-        self.meeting = None;
+        self.dedup = None;
         self.link = None;
     }
 
@@ -398,7 +398,7 @@ impl Output {
 
     /// Tells whether a DISCONNECT can be written next. Output that was withheld without a lease is skipped, except for CONNACK,
     /// which must come first.
-    pub fn takes_last_words(&mut self) -> bool {
+    pub fn can_disconnect(&mut self) -> bool {
         let is_connack = |first: &u8| first >> 4 == PacketType::ConnAck as u8;
         self.is_flushed() || self.withheld && !self.buffer.first().is_some_and(is_connack)
     }

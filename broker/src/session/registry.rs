@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_kick_right_behind_the_open_reaches_the_connection() {
+    async fn a_kick_right_after_the_open_reaches_the_connection() {
         let (registry, signal) = (Registry::default(), Arc::new(Signal::default()));
         registry.opening(&id());
         registry.opened(&id(), (5, false), fresh, (info(), Arc::clone(&signal)));
@@ -311,17 +311,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_former_connection_that_is_still_there_is_closed() {
-        let (registry, former) = (Registry::default(), Arc::new(Signal::default()));
-        let (told, closed) = std::sync::mpsc::channel();
+    async fn a_previous_connection_that_is_still_open_is_closed() {
+        let (registry, previous) = (Registry::default(), Arc::new(Signal::default()));
+        let (sender, closed) = std::sync::mpsc::channel();
         registry.opening(&id());
-        registry.opened(&id(), (5, false), fresh, (info(), Arc::clone(&former)));
+        registry.opened(&id(), (5, false), fresh, (info(), Arc::clone(&previous)));
         let session = registry.kicked(&id(), 5).unwrap();
-        let done = move || told.send(()).unwrap();
+        let done = move || sender.send(()).unwrap();
         assert!(session.close(Wake::CLOSE, Box::new(done)).is_none());
         open(&registry, 6, true);
-        assert!(taken_over(&former).await);
-        assert!(closed.try_recv().is_ok(), "nobody waits for it any longer");
+        assert!(taken_over(&previous).await);
+        assert!(closed.try_recv().is_ok(), "the close callback has run");
     }
 
     #[test]
@@ -373,7 +373,7 @@ mod tests {
         assert!(registry.kicked(&id(), 5).is_none());
         assert!(matches!(opened(&registry, 5, false), Claim::TakenOver));
         assert!(matches!(opened(&registry, 6, false), Claim::Mine { .. }));
-        assert!(registry.kicked(&id(), 5).is_none(), "it is newer");
+        assert!(registry.kicked(&id(), 5).is_none(), "the session is newer");
         assert!(registry.kicked(&id(), 6).is_some());
     }
 
@@ -385,7 +385,7 @@ mod tests {
         let second = registry.opening(&id());
         assert!(!registry.is_latest(&id(), first) && registry.is_latest(&id(), second));
         opened(&registry, 5, false);
-        assert!(!registry.is_latest(&id(), first), "the later one is let in");
+        assert!(!registry.is_latest(&id(), first), "the later open wins");
         registry.open_failed(&id());
         assert!(!registry.is_latest(&id(), first));
     }
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_left_behind() {
+    fn the_registry_leaks_no_entries() {
         let registry = Registry::default();
         let Claim::Mine { session, .. } = open(&registry, 1, false) else {
             panic!()

@@ -204,112 +204,112 @@ mod tests {
     }
 
     #[test]
-    fn message_that_came_live_is_known_by_index_and_topic_until_the_replays_are_over() {
-        let mut meeting = RetainedDedup::default();
-        let since = meeting.begin();
-        assert!(meeting.comes_live(7, "a", Some(FORM)));
-        assert!(meeting.came_live(7, "a", since));
-        assert!(!meeting.came_live(7, "b", since));
-        assert!(!meeting.came_live(8, "a", since));
-        meeting.end();
-        meeting.comes_live(9, "a", Some(FORM));
-        let since = meeting.begin();
-        assert!(!meeting.came_live(7, "a", since) && !meeting.came_live(9, "a", since));
+    fn live_message_is_tracked_by_index_and_topic_until_replays_end() {
+        let mut dedup = RetainedDedup::default();
+        let since = dedup.begin();
+        assert!(dedup.comes_live(7, "a", Some(FORM)));
+        assert!(dedup.came_live(7, "a", since));
+        assert!(!dedup.came_live(7, "b", since));
+        assert!(!dedup.came_live(8, "a", since));
+        dedup.end();
+        dedup.comes_live(9, "a", Some(FORM));
+        let since = dedup.begin();
+        assert!(!dedup.came_live(7, "a", since) && !dedup.came_live(9, "a", since));
     }
 
     #[test]
-    fn older_message_is_not_replayed_behind_a_live_one_of_its_topic() {
-        let mut meeting = RetainedDedup::default();
-        let since = meeting.begin();
-        meeting.comes_live(20, "a", Some(FORM));
-        meeting.comes_live(15, "a", Some(FORM));
-        assert!(meeting.came_live(5, "a", since) && meeting.came_live(20, "a", since));
-        assert!(!meeting.came_live(21, "a", since));
+    fn older_message_is_not_replayed_after_a_live_one_on_its_topic() {
+        let mut dedup = RetainedDedup::default();
+        let since = dedup.begin();
+        dedup.comes_live(20, "a", Some(FORM));
+        dedup.comes_live(15, "a", Some(FORM));
+        assert!(dedup.came_live(5, "a", since) && dedup.came_live(20, "a", since));
+        assert!(!dedup.came_live(21, "a", since));
     }
 
     #[test]
-    fn what_came_live_before_a_subscription_is_replayed_to_it() {
-        let mut meeting = RetainedDedup::default();
-        let first = meeting.begin();
-        meeting.comes_live(7, "a", Some(FORM));
-        let second = meeting.begin();
-        assert!(meeting.came_live(7, "a", first));
-        assert!(!meeting.came_live(7, "a", second));
+    fn message_sent_live_before_a_subscription_is_still_replayed() {
+        let mut dedup = RetainedDedup::default();
+        let first = dedup.begin();
+        dedup.comes_live(7, "a", Some(FORM));
+        let second = dedup.begin();
+        assert!(dedup.came_live(7, "a", first));
+        assert!(!dedup.came_live(7, "a", second));
     }
 
     #[test]
-    fn message_that_was_replayed_does_not_come_live_in_the_same_form() {
-        let mut meeting = RetainedDedup::default();
-        meeting.is_replayed(&replayed(7), "a", Some(FORM));
-        assert!(meeting.has_replayed());
-        assert!(!meeting.comes_live(7, "a", Some(FORM)));
-        assert!(meeting.comes_live(8, "a", Some(FORM)), "a later one");
+    fn replayed_message_is_not_sent_live_in_the_same_form() {
+        let mut dedup = RetainedDedup::default();
+        dedup.is_replayed(&replayed(7), "a", Some(FORM));
+        assert!(dedup.has_replayed());
+        assert!(!dedup.comes_live(7, "a", Some(FORM)));
+        assert!(dedup.comes_live(8, "a", Some(FORM)), "a later one");
         let other = Form { id: 1, ..FORM };
         assert!(
-            meeting.comes_live(7, "a", Some(other)),
+            dedup.comes_live(7, "a", Some(other)),
             "another subscription's"
         );
         assert!(
-            meeting.comes_live(7, "a", None),
-            "that of several subscriptions"
+            dedup.comes_live(7, "a", None),
+            "a copy for several subscriptions"
         );
     }
 
     #[test]
-    fn message_that_two_subscriptions_had_replayed_comes_live_in_neither_form() {
-        let mut meeting = RetainedDedup::default();
+    fn message_replayed_to_two_subscriptions_is_sent_live_in_neither_form() {
+        let mut dedup = RetainedDedup::default();
         let other = Form {
             qos: QoS::ExactlyOnce,
             ..FORM
         };
-        meeting.is_replayed(&replayed(7), "a", Some(FORM));
-        meeting.is_replayed(&replayed(7), "a", Some(other));
-        assert!(!meeting.comes_live(7, "a", Some(FORM)));
-        assert!(!meeting.comes_live(7, "a", Some(other)));
+        dedup.is_replayed(&replayed(7), "a", Some(FORM));
+        dedup.is_replayed(&replayed(7), "a", Some(other));
+        assert!(!dedup.comes_live(7, "a", Some(FORM)));
+        assert!(!dedup.comes_live(7, "a", Some(other)));
     }
 
     #[test]
-    fn older_message_does_not_come_live_behind_a_replayed_one() {
-        let mut meeting = RetainedDedup::default();
-        meeting.is_replayed(&replayed(7), "a", Some(FORM));
-        assert!(!meeting.comes_live(6, "a", Some(FORM)));
-        assert!(!meeting.comes_live(7, "a", Some(FORM)));
+    fn older_message_is_not_sent_live_after_a_replayed_one() {
+        let mut dedup = RetainedDedup::default();
+        dedup.is_replayed(&replayed(7), "a", Some(FORM));
+        assert!(!dedup.comes_live(6, "a", Some(FORM)));
+        assert!(!dedup.comes_live(7, "a", Some(FORM)));
     }
 
     #[test]
-    fn older_message_that_another_subscription_wants_comes_and_the_later_one_again_behind_it() {
-        let mut meeting = RetainedDedup::default();
+    fn older_message_for_another_subscription_is_sent_and_the_newer_one_repeated() {
+        let mut dedup = RetainedDedup::default();
         let shared = Replayed {
             is_alone: false,
             ..replayed(7)
         };
-        meeting.is_replayed(&shared, "a", Some(FORM));
-        assert!(meeting.comes_live(6, "a", Some(FORM)));
-        assert!(meeting.comes_live(7, "a", Some(FORM)));
+        dedup.is_replayed(&shared, "a", Some(FORM));
+        assert!(dedup.comes_live(6, "a", Some(FORM)));
+        assert!(dedup.comes_live(7, "a", Some(FORM)));
     }
 
     #[test]
-    fn what_was_retained_long_ago_is_not_kept_in_mind() {
-        let mut meeting = RetainedDedup::default();
+    fn old_retained_messages_are_not_tracked() {
+        let mut dedup = RetainedDedup::default();
         let old = Replayed {
             upto: RECENT_INDEXES + 1,
             ..replayed(1)
         };
-        meeting.is_replayed(&old, "a", Some(FORM));
-        assert!(!meeting.has_replayed());
+        dedup.is_replayed(&old, "a", Some(FORM));
+        assert!(!dedup.has_replayed());
     }
 
     #[test]
-    fn both_ways_are_bounded() {
-        let mut meeting = RetainedDedup::default();
-        meeting.begin();
+    fn live_and_replayed_entries_are_bounded() {
+        let mut dedup = RetainedDedup::default();
+        dedup.begin();
         for index in 1..=2 * KEPT_MAX as u64 {
             let topic = index.to_string();
-            meeting.comes_live(index, &topic, None);
-            meeting.is_replayed(&replayed(index), &topic, Some(FORM));
+            dedup.comes_live(index, &topic, None);
+            dedup.is_replayed(&replayed(index), &topic, Some(FORM));
         }
         assert_eq!(
-            (meeting.live.map(|live| live.len()), meeting.replayed.len()),
+            (dedup.live.map(|live| live.len()), dedup.replayed.len()),
             (Some(KEPT_MAX), KEPT_MAX)
         );
     }

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn few_and_many_behave_alike() {
+    fn small_and_large_sets_behave_alike() {
         for count in [1, FEW, FEW + 1, 10 * FEW] {
             let mut all = SubscriptionSet::default();
             for number in 0..count {
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_had_many_and_has_none_costs_as_little_as_before() {
+    fn an_emptied_set_frees_its_memory() {
         let mut all = SubscriptionSet::default();
         (0..10 * FEW).for_each(|number| assert!(!all.insert(subscription(number, 0))));
         (0..10 * FEW).for_each(|number| assert!(all.remove(&subscription(number, 0).filter)));
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn it_takes_no_more_room_than_a_list() {
+    fn the_set_is_no_larger_than_a_vec() {
         assert_eq!(size_of::<SubscriptionSet>(), size_of::<Vec<Subscription>>());
     }
 }

@@ -8,32 +8,32 @@ use crate::session::retained_dedup::{Form, Replayed};
 impl Output {
     /// Call before adding a subscription that needs a replay. Returns the `since` mark for that replay.
     pub fn expect_replay(&mut self) -> u64 {
-        self.meeting.get_or_insert_default().begin()
+        self.dedup.get_or_insert_default().begin()
     }
 
     /// Call when all replays have finished. Returns whether a replayed message may still arrive live.
     pub fn replays_done(&mut self) -> bool {
-        self.meeting.as_mut().is_some_and(|meeting| {
-            meeting.end();
-            meeting.has_replayed()
+        self.dedup.as_mut().is_some_and(|dedup| {
+            dedup.end();
+            dedup.has_replayed()
         })
     }
 
     /// Frees the deduplication state once no replayed message can arrive live.
     pub fn forget_replays(&mut self) {
-        self.meeting = None;
+        self.dedup = None;
     }
 
     /// Records a live message retained at this meta index. Returns `false` if it, or a newer message, was already replayed.
     pub fn comes_live(&mut self, retain_index: u64, topic: &str, form: Option<Form>) -> bool {
-        let meeting = self.meeting.as_mut();
-        meeting.is_none_or(|meeting| meeting.comes_live(retain_index, topic, form))
+        let dedup = self.dedup.as_mut();
+        dedup.is_none_or(|dedup| dedup.comes_live(retain_index, topic, form))
     }
 
     /// Tells whether a message of this topic that is newer than `index` arrived live after `since`.
     pub fn is_outdated(&self, index: u64, topic: &str, since: u64) -> bool {
-        let meeting = self.meeting.as_ref();
-        meeting.is_some_and(|meeting| meeting.came_live(index + 1, topic, since))
+        let dedup = self.dedup.as_ref();
+        dedup.is_some_and(|dedup| dedup.came_live(index + 1, topic, since))
     }
 
     /// Tells whether to queue a replayed message: neither it nor a newer message of its topic arrived live after `since`. If so,
@@ -44,15 +44,15 @@ impl Output {
         since: u64,
         delivery: &Delivery,
     ) -> bool {
-        let Some(meeting) = &mut self.meeting else {
+        let Some(dedup) = &mut self.dedup else {
             return true;
         };
         let topic = delivery.message.topic.as_str();
-        if meeting.came_live(replayed.index, topic, since) {
+        if dedup.came_live(replayed.index, topic, since) {
             return false;
         }
         let form = Form::new(delivery.qos, &delivery.subscription_ids);
-        meeting.is_replayed(replayed, topic, form);
+        dedup.is_replayed(replayed, topic, form);
         true
     }
 }

@@ -107,7 +107,7 @@ impl Bench {
 }
 
 #[tokio::test]
-async fn a_client_that_takes_nothing_of_a_large_payload_has_a_minute() {
+async fn a_client_that_stops_reading_a_large_payload_times_out_after_a_minute() {
     let mut bench = Bench::connected().await;
     assert_eq!(bench.output.stalled_at(1_000), None, "nothing is large");
     bench.deliver(vec![7; 4 << 20]);
@@ -123,24 +123,24 @@ async fn a_client_that_takes_nothing_of_a_large_payload_has_a_minute() {
 }
 
 #[tokio::test]
-async fn a_client_that_takes_a_little_now_and_then_may_stay() {
+async fn a_slow_reader_does_not_time_out() {
     let mut bench = Bench::connected().await;
     bench.deliver(vec![7; 4 << 20]);
     let (mut now_ms, mut taken) = (0, 0);
     while let Some(has_to_go) = bench.output.stalled_at(now_ms) {
-        assert_eq!(has_to_go, now_ms + LIMIT_MS, "it has taken something");
+        assert_eq!(has_to_go, now_ms + LIMIT_MS, "reading extends the deadline");
         now_ms = has_to_go - 1;
         assert_eq!(bench.output.stalled_at(now_ms), Some(has_to_go));
         taken += bench.client_reads().await;
     }
-    assert!(now_ms > 2 * LIMIT_MS, "it took its time");
+    assert!(now_ms > 2 * LIMIT_MS, "reading outlasted the limit");
     taken += bench.client_reads().await;
     // CONNACK, and the head of the PUBLISH.
     assert_eq!(taken, 4 + 4 + 1 + 3 + 2 + (4 << 20));
 }
 
 #[tokio::test]
-async fn nothing_is_written_without_a_lease_and_all_of_it_once_it_is_back() {
+async fn output_is_withheld_until_the_lease_returns() {
     let mut bench = Bench::connected().await;
     bench.read();
     for payload in [b"a", b"b"] {
@@ -157,27 +157,27 @@ async fn nothing_is_written_without_a_lease_and_all_of_it_once_it_is_back() {
 }
 
 #[tokio::test]
-async fn last_words_do_not_wait_for_what_was_withheld() {
+async fn disconnect_does_not_wait_for_withheld_output() {
     let mut bench = Bench::connected().await;
     bench.enqueue(b"a".to_vec());
     assert!(
-        !bench.output.takes_last_words(),
-        "it is to be written first"
+        !bench.output.can_disconnect(),
+        "pending output is written first"
     );
     bench.output.flush(0, false);
-    assert!(bench.output.takes_last_words());
+    assert!(bench.output.can_disconnect());
     // The next packet is only partly written, so no DISCONNECT can follow it.
     assert!(bench.output.writable(0, true));
     bench.deliver(vec![7; 4 << 20]);
     bench.output.flush(0, false);
-    assert!(!bench.output.takes_last_words());
+    assert!(!bench.output.can_disconnect());
 }
 
 /// [MQTT-3.14.0-1]
 #[tokio::test]
-async fn no_last_words_come_before_connack() {
+async fn no_disconnect_is_sent_before_connack() {
     let mut bench = Bench::connecting().await;
     bench.output.flush(0, false);
-    assert!(!bench.output.takes_last_words());
-    assert!(bench.output.writable(0, true) && bench.output.takes_last_words());
+    assert!(!bench.output.can_disconnect());
+    assert!(bench.output.writable(0, true) && bench.output.can_disconnect());
 }
