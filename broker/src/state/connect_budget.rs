@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_greedy_are_refused_and_the_usual_are_not() {
+    fn an_exhausted_budget_refuses_only_large_connects() {
         let all = PendingConnects::new(100_000);
         let mut greedy = all.begin();
         assert!(greedy.grow(60_000));
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_held_is_free_when_it_goes() {
+    fn dropping_a_pending_connect_frees_its_bytes() {
         let all = PendingConnects::new(10_000);
         let mut first = all.begin();
         assert!(first.grow(10_000));

@@ -98,6 +98,6 @@ mod tests {
         departures.begin(Departure::ForNow);
         assert_eq!(departures.reason(), Some(ReasonCode::ServerMoved));
         departures.end();
-        assert_eq!(departures.reason(), None, "it stays after all");
+        assert_eq!(departures.reason(), None, "the departure was cancelled");
     }
 }
