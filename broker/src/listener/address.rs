@@ -28,7 +28,7 @@ pub struct Addresses {
 
 /// An address that this machine does not have.
 #[derive(Debug, thiserror::Error)]
-#[error("{key} = {address}: {source}; it was waited for {} seconds", PATIENCE.as_secs())]
+#[error("{key} = {address}: {source}; waited for {} seconds", PATIENCE.as_secs())]
 pub struct Missing {
     key: String,
     address: Address,
@@ -77,7 +77,7 @@ async fn wait_for(key: &str, address: &Address, until: Instant) -> Result<Socket
         let source = match look_for(address, until).await {
             Ok(found) => {
                 if waits {
-                    info!(key, %address, "the address is there");
+                    info!(key, %address, "the address is now available");
                 }
                 return Ok(found);
             }
@@ -92,7 +92,7 @@ async fn wait_for(key: &str, address: &Address, until: Instant) -> Result<Socket
             });
         }
         if !std::mem::replace(&mut waits, true) {
-            warn!(key, %address, error = %source, "this machine does not have the address yet: it is waited for, 60 seconds at most");
+            warn!(key, %address, error = %source, "this machine does not have the address yet: waiting up to 60 seconds");
         }
         sleep(LOOK_EVERY).await;
     }
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn names_of_this_machine_lead_to_its_addresses() {
+    async fn local_host_names_resolve_to_local_addresses() {
         let found = Addresses::find(&config("localhost:1883")).await.unwrap();
         let expected = Addresses {
             cluster: "127.0.0.1:7883".parse().unwrap(),
@@ -147,7 +147,7 @@ mod tests {
 
     /// Uses TEST-NET-1 (RFC 5737), which is assigned to no machine.
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_never_comes_is_waited_for_and_named() {
+    async fn a_missing_address_times_out_and_is_named_in_the_error() {
         let begin = Instant::now();
         let missing = Addresses::find(&config("192.0.2.1:1883"))
             .await

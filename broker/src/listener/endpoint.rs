@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_is_reached_where_its_node_is() {
+    fn a_listener_is_advertised_with_the_host_of_its_node() {
         let name = "flotte-0.flotte:7883";
         let at = |text: &str| Some(text.to_owned());
         assert_eq!(reached("0.0.0.0:1883", name), at("flotte-0.flotte:1883"));
@@ -76,14 +76,14 @@ mod tests {
     }
 
     #[test]
-    fn what_others_cannot_reach_is_not_told() {
+    fn an_unreachable_listener_is_not_advertised() {
         assert_eq!(reached("127.0.0.1:1883", "flotte-0.flotte:7883"), None);
         assert_eq!(reached("0.0.0.0:1883", "0.0.0.0:7883"), None);
         assert_eq!(reached("unix:/run/a.sock", "10.0.0.1:7883"), None);
     }
 
     #[test]
-    fn what_is_advertised_goes_before_all() {
+    fn a_configured_advertise_address_takes_precedence() {
         let config = listener::Config {
             advertise: Some("mqtt.example:8883".parse().unwrap()),
             ..listener::Config::default()

@@ -41,14 +41,14 @@ impl Intake {
         if refusal == Some(Refusal::Files) || admission.descriptors.are_short(clients) {
             self.is_short(None);
         } else if admission.shortage.ends() {
-            info!("there is room for more clients again");
+            info!("clients can be accepted again");
         }
         let turned_away = match refusal {
             None => None,
             Some(refusal) => {
                 let Some(turned_away) = admission.turn_away(refusal) else {
                     counter!("flotte_connects_total", "result" => refusal.label()).increment(1);
-                    debug!(%peer, ?refusal, "closed without a word");
+                    debug!(%peer, ?refusal, "connection closed without CONNACK");
                     return None;
                 };
                 Some(turned_away)
@@ -72,15 +72,15 @@ impl Intake {
             return;
         }
         if let Some(error) = error.filter(|e| Errno::from_io_error(e) != Some(Errno::MFILE)) {
-            return warn!(%error, "no more clients can be accepted: this machine has no room for another socket");
+            return warn!(%error, "no more clients can be accepted: this machine lacks the resources for another socket");
         }
         let limit = flotte_cluster::descriptors::limit();
         let clients = self.shared.connections.load(Ordering::Relaxed);
         warn!(
             limit,
             clients,
-            "few or no more clients can be accepted: this process has nearly as many open files as it may have, and keeps the rest for its \
-             journal and its links; raise that limit (LimitNOFILE of the service, `ulimit -n`), or spread clients over more nodes"
+            "few or no more clients can be accepted: this process is near its limit of open files, and reserves the rest for its \
+             journal and links; raise the limit (LimitNOFILE of the service, `ulimit -n`), or spread clients over more nodes"
         );
     }
 

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_taken_once_and_closed_until_it_is_opened() {
+    fn a_port_is_bound_once_and_refuses_connections_until_opened() {
         let address = free("127.0.0.1");
         let mut port = Port::take(address, Family::Both).unwrap();
         assert!(is_busy(Port::take(address, Family::Both)));
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_taken_again_while_old_connections_fade_away() {
+    fn a_port_can_be_rebound_while_old_connections_linger() {
         let address = free("127.0.0.1");
         for _ in 0..2 {
             let mut port = Port::take(address, Family::Both).unwrap();
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn both_kinds_of_all_addresses_have_one_port() {
+    fn ipv4_and_ipv6_wildcard_addresses_share_one_port() {
         let ipv4 = free("0.0.0.0");
         let ipv6 = SocketAddr::new("::".parse().unwrap(), ipv4.port());
         let mut first = Port::take(ipv4, Family::Both).unwrap();
