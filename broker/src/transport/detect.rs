@@ -27,25 +27,25 @@ impl WireProtocol {
     }
 
     /// Explains the mismatch if a port for `self` receives `first`. Returns `None` if the protocol is right or unknown.
-    pub fn mistaken(self, first: &[u8]) -> Option<&'static str> {
+    pub fn mismatch(self, first: &[u8]) -> Option<&'static str> {
         match (self, WireProtocol::of(first)?) {
             (WireProtocol::Mqtt, WireProtocol::Tls) => {
-                Some("it speaks TLS, and this port is without: \"mqtts\" is the protocol for it")
+                Some("the client speaks TLS, but this port does not: use an \"mqtts\" listener")
             }
             (WireProtocol::Mqtt, WireProtocol::Http) => Some(
-                "it speaks HTTP or WebSocket, and this port MQTT: \"ws\" is the protocol for it, \"wss\" over TLS",
+                "the client speaks HTTP or WebSocket, but this port expects MQTT: use a \"ws\" listener, or \"wss\" for TLS",
             ),
             (WireProtocol::Tls, WireProtocol::Mqtt) => {
-                Some("it speaks plain MQTT, and this port wants TLS")
+                Some("the client speaks plain MQTT, but this port expects TLS")
             }
             (WireProtocol::Tls, WireProtocol::Http) => {
-                Some("it speaks plain HTTP or WebSocket, and this port wants TLS")
+                Some("the client speaks plain HTTP or WebSocket, but this port expects TLS")
             }
             (WireProtocol::Http, WireProtocol::Tls) => {
-                Some("it speaks TLS, and this port is without: \"wss\" is the protocol for it")
+                Some("the client speaks TLS, but this port does not: use a \"wss\" listener")
             }
             (WireProtocol::Http, WireProtocol::Mqtt) => Some(
-                "it speaks MQTT without WebSocket: \"mqtt\" is the protocol for it, \"mqtts\" over TLS",
+                "the client speaks MQTT without WebSocket: use an \"mqtt\" listener, or \"mqtts\" for TLS",
             ),
             _ => None,
         }
@@ -57,17 +57,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_protocol_is_known_by_its_first_bytes() {
+    fn each_protocol_is_detected_by_its_first_bytes() {
         let begins: [(&[u8], WireProtocol); 4] = [
             (&[0x16, 3, 1, 2, 0, 1], WireProtocol::Tls),
             (&[0x10, 12, 0, 4], WireProtocol::Mqtt),
             (b"GET /mqtt HTTP/1.1\r\n", WireProtocol::Http),
             (b"PRI * HTTP/2.0\r\n", WireProtocol::Http),
         ];
-        for (first, speech) in begins {
-            assert_eq!(WireProtocol::of(first), Some(speech));
+        for (first, protocol) in begins {
+            assert_eq!(WireProtocol::of(first), Some(protocol));
             for wanted in [WireProtocol::Mqtt, WireProtocol::Tls, WireProtocol::Http] {
-                assert_eq!(wanted.mistaken(first).is_none(), wanted == speech);
+                assert_eq!(wanted.mismatch(first).is_none(), wanted == protocol);
             }
         }
         for other in [&b""[..], b"G", b"SSH-2.0", &[0x16], &[0x30, 1]] {

@@ -134,17 +134,17 @@ impl Layered<'_> {
         Ok(())
     }
 
-    /// Sends `words` and then the layers' closing messages, as far as possible without blocking.
-    pub fn close(&self, words: &[u8]) {
+    /// Sends `packet` and then the layers' closing messages, as far as possible without blocking.
+    pub fn close(&self, packet: &[u8]) {
         let mut layers = self.layers.lock();
-        if !words.is_empty()
-            && let Err(error) = layers.seal(words)
+        if !packet.is_empty()
+            && let Err(error) = layers.seal(packet)
         {
-            debug!(%error, "last words");
+            debug!(%error, "cannot encode the final packet");
         }
         layers.close();
         if let Err(error) = layers.push(self.stream) {
-            debug!(%error, "last words");
+            debug!(%error, "cannot send the closing messages");
         }
     }
 
@@ -179,13 +179,13 @@ impl Layered<'_> {
     /// later revocation counts but a later expiry does not.
     pub fn is_still_trusted(&self, since: UnixTime) -> bool {
         // Verification is slow, so it runs outside the lock.
-        let to_judge = self
+        let to_verify = self
             .layers
             .lock()
             .tls
             .as_mut()
-            .and_then(|tls| tls.to_judge());
-        to_judge.is_none_or(|(chain, clients)| clients.still_take(&chain, since))
+            .and_then(|tls| tls.to_verify());
+        to_verify.is_none_or(|(chain, clients)| clients.still_take(&chain, since))
     }
 
     /// Queues the TLS ClientHello.
@@ -257,10 +257,10 @@ impl Layers {
             None => data.extend_from_slice(bytes),
             Some(ws) => {
                 if let Err(ended) = ws.decode(bytes, data, &mut answers, unwritten) {
-                    let mistaken = is_first
-                        .then(|| WireProtocol::Http.mistaken(bytes))
+                    let mismatch = is_first
+                        .then(|| WireProtocol::Http.mismatch(bytes))
                         .flatten();
-                    over = Some((ended, mistaken));
+                    over = Some((ended, mismatch));
                 }
             }
         };
@@ -268,12 +268,12 @@ impl Layers {
             None => pass_on(received),
             Some(tls) => {
                 if let Err(error) = tls.open(received, &mut self.sealed, &mut pass_on) {
-                    let mistaken = match error {
-                        SessionError::NotTls => WireProtocol::Tls.mistaken(received),
+                    let mismatch = match error {
+                        SessionError::NotTls => WireProtocol::Tls.mismatch(received),
                         _ => None,
                     };
-                    match mistaken {
-                        Some(mistaken) => self.end(mistaken),
+                    match mismatch {
+                        Some(mismatch) => self.end(mismatch),
                         None => self.end(error),
                     }
                 } else if tls.has_ended() {
@@ -286,11 +286,11 @@ impl Layers {
         {
             self.end(error);
         }
-        if let Some((ended, mistaken)) = over {
+        if let Some((ended, mismatch)) = over {
             self.close();
             self.left = ended == Ended::Closed(Closed::ByPeer);
-            match mistaken {
-                Some(mistaken) => self.end(mistaken),
+            match mismatch {
+                Some(mismatch) => self.end(mismatch),
                 None => self.end(ended),
             }
         }
@@ -368,7 +368,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_idle_websocket_costs_above_its_socket_is_small() {
+    fn an_idle_websocket_has_little_memory_overhead() {
         let bytes = size_of::<Mutex<Layers>>();
         assert!(bytes <= 88, "{bytes}");
     }

@@ -18,13 +18,13 @@ const LINGER_BYTES_MAX: usize = 1 << 20;
 const READ_BYTES: usize = 16 << 10;
 
 impl Socket {
-    /// Sends `words` and then the layers' closing messages, without blocking. A client with a full socket misses them.
-    pub fn close(&self, words: &[u8]) {
+    /// Sends `packet` and then the layers' closing messages, without blocking. A client with a full socket misses them.
+    pub fn close(&self, packet: &[u8]) {
         match self.layered() {
             None => {
-                let _ = self.stream.try_write(words);
+                let _ = self.stream.try_write(packet);
             }
-            Some(layered) => layered.close(words),
+            Some(layered) => layered.close(packet),
         }
     }
 
@@ -61,14 +61,14 @@ impl Socket {
 
     async fn drain(&self) -> io::Result<()> {
         self.end().await?;
-        let mut thrown_away = 0;
+        let mut discarded = 0;
         let mut buffer = BytesMut::new();
-        while thrown_away < LINGER_BYTES_MAX {
+        while discarded < LINGER_BYTES_MAX {
             buffer.clear();
             buffer.reserve(READ_BYTES);
             match poll_fn(|cx| self.stream.poll_read(cx, &mut buffer)).await? {
                 0 => break,
-                bytes => thrown_away += bytes,
+                bytes => discarded += bytes,
             }
         }
         Ok(())

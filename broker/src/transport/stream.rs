@@ -68,7 +68,7 @@ impl Stream {
     /// Reports a short read to tokio as `WouldBlock`. That clears the readiness, so each wake-up costs one system call.
     fn try_read(&self, buffer: &mut impl BufMut) -> io::Result<usize> {
         let room = buffer.chunk_mut().len();
-        debug_assert!(room > 0, "a read without room looks like the end");
+        debug_assert!(room > 0, "a read into a full buffer looks like EOF");
         let mut short = None;
         let mut read = |read: io::Result<usize>| match read? {
             bytes if 0 < bytes && bytes < room => {
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_comes_is_read_also_after_a_short_read_and_the_end_is_told() {
+    async fn reading_continues_after_a_short_read_and_reports_eof() {
         let (ours, mut theirs) = std::os::unix::net::UnixStream::pair()
             .map(|(ours, theirs)| {
                 ours.set_nonblocking(true).unwrap();

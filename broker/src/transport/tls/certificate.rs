@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_nobody_is_no_identity() {
+    fn a_certificate_without_a_usable_name_has_no_identity() {
         let nobody = certificate(|_| {});
         for kind in [
             CertIdentity::CommonName,
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_certificate_is_seen() {
+    fn certificate_expiry_is_read() {
         let der = certificate(|params| {
             params.not_before = rcgen::date_time_ymd(2020, 1, 1);
             params.not_after = rcgen::date_time_ymd(2021, 1, 1);

@@ -26,7 +26,7 @@ use crate::text_file::{self, TextError};
 /// Gauges, in seconds since 1970.
 const CERTIFICATE_END: &str = "flotte_tls_certificate_expiry_timestamp_seconds";
 /// A hint about the most common defect of a revocation list that can be decoded.
-const LIST_ADVICE: &str = ": it has to be of version 2 and to name its next update, as `openssl ca -gencrl` makes it where its configuration has `crlnumber`";
+const LIST_ADVICE: &str = ": the list must be version 2 and name its next update; use `openssl ca -gencrl` with `crlnumber` set";
 const CRL_END: &str = "flotte_tls_crl_expiry_timestamp_seconds";
 
 /// Why the files of a listener cannot be used; the message names key and file.
@@ -111,7 +111,7 @@ impl Tls {
         let identity = Identity(config.tls_identity);
         describe_gauge!(
             CERTIFICATE_END,
-            "Until when the certificate of a listener holds, in seconds since 1970"
+            "When the certificate of a listener expires, in seconds since 1970"
         );
         describe_gauge!(
             CRL_END,
@@ -179,10 +179,10 @@ impl Tls {
         }
         if current.crl_end.is_some_and(|end| end < now) {
             let what_now = match self.files.crl_expired {
-                CrlExpired::Accept => "certificates that were taken back since then are accepted",
+                CrlExpired::Accept => "certificates revoked since then are accepted",
                 CrlExpired::Refuse => "clients of its authority are refused",
             };
-            let text = "a revocation list has expired: put a new one in its place and reload";
+            let text = "a revocation list has expired: replace it and reload";
             doubts.push(format!("{}: {text}; {what_now}", name(crl)));
         }
         doubts
@@ -206,10 +206,10 @@ impl Files {
             rustls::Error::InconsistentKeys(_) => self.unusable(
                 "key",
                 key,
-                format!("it is not the key of the certificate {cert:?}; that of the server has to stand first there"),
+                format!("not the key of the certificate {cert:?}; the server certificate must be first in that file"),
             ),
             rustls::Error::General(problem) => {
-                let taken = "taken are RSA from 2,048 bits on, ECDSA with P-256, P-384 or P-521, and Ed25519";
+                let taken = "supported keys are RSA with at least 2,048 bits, ECDSA with P-256, P-384 or P-521, and Ed25519";
                 self.unusable("key", key, format!("{problem}: {taken}"))
             }
             e => self.unusable("cert", cert, e.to_string()),
@@ -227,7 +227,7 @@ impl Files {
         config.ignore_client_order = true;
         config.alpn_protocols = self.protocols.clone();
         config.ticketer = aws_lc_rs::Ticketer::new()
-            .map_err(|e| self.unusable("key", key, format!("no keys for tickets: {e}")))?;
+            .map_err(|e| self.unusable("key", key, format!("cannot create ticket keys: {e}")))?;
         // One ticket is enough, because a device has one connection at a time.
         config.send_tls13_tickets = 1;
         Ok(Arc::new(Current {
@@ -365,7 +365,7 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
         let is_encrypted = pem.windows(9).any(|word| word == b"ENCRYPTED");
         match is_encrypted {
             true => {
-                "its private key has a passphrase: remove it with `openssl pkey -in OLD -out NEW`"
+                "the private key has a passphrase: remove it with `openssl pkey -in OLD -out NEW`"
                     .to_owned()
             }
             false => no_pem("private key", &error),
@@ -375,8 +375,8 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 
 fn no_pem(what: &str, error: &pem::Error) -> String {
     match error {
-        pem::Error::NoItemsFound => format!("there is no {what} in PEM in it"),
-        error => format!("no {what} in PEM: {error}"),
+        pem::Error::NoItemsFound => format!("the file has no {what} in PEM format"),
+        error => format!("no {what} in PEM format: {error}"),
     }
 }
 

@@ -14,9 +14,9 @@ use super::settings::TlsSettings;
 #[derive(Debug)]
 pub struct Opening {
     terms: Arc<TlsSettings>,
-    heard: Vec<u8>,
+    transcript: Vec<u8>,
     /// The number of bytes already sent to the client.
-    said: usize,
+    sent_len: usize,
     /// Set if the client resumes a session whose certificate is no longer valid.
     is_void: bool,
 }
@@ -26,21 +26,21 @@ impl Opening {
     pub fn new(terms: Arc<TlsSettings>) -> Opening {
         Opening {
             terms,
-            heard: Vec::new(),
-            said: 0,
+            transcript: Vec::new(),
+            sent_len: 0,
             is_void: false,
         }
     }
 
     /// Records received bytes. Returns the total length so far.
-    pub fn hear(&mut self, received: &[u8]) -> usize {
-        self.heard.extend_from_slice(received);
-        self.heard.len()
+    pub fn record_input(&mut self, received: &[u8]) -> usize {
+        self.transcript.extend_from_slice(received);
+        self.transcript.len()
     }
 
     /// Counts bytes sent to the client.
-    pub fn say(&mut self, bytes: usize) {
-        self.said += bytes;
+    pub fn count_sent(&mut self, bytes: usize) {
+        self.sent_len += bytes;
     }
 
     /// Whether the client resumes a session whose certificate is no longer valid.
@@ -70,6 +70,6 @@ impl Opening {
     /// Returns a connection without resumption, the bytes to replay, and how many output bytes the client already has.
     pub fn anew(self) -> Result<(UnbufferedServerConnection, Vec<u8>, usize), rustls::Error> {
         let connection = UnbufferedServerConnection::new(Arc::clone(&self.terms.anew))?;
-        Ok((connection, self.heard, self.said))
+        Ok((connection, self.transcript, self.sent_len))
     }
 }

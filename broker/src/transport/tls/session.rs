@@ -21,7 +21,7 @@ use super::verifier::{Clients, advice};
 /// legitimate ClientHello or certificate chain reaches this limit.
 const INCOMING_BYTES_MAX: usize = 32 << 10;
 /// Maximum bytes received before resumption is decided: two hellos, or one hello and a certificate chain.
-const HEARD_BYTES_MAX: usize = 2 * INCOMING_BYTES_MAX;
+const TRANSCRIPT_BYTES_MAX: usize = 2 * INCOMING_BYTES_MAX;
 /// An upper bound on the bytes that a record adds to its payload.
 const RECORD_OVERHEAD: usize = 64;
 /// The first byte of every handshake.
@@ -31,16 +31,16 @@ const HANDSHAKE: u8 = 0x16;
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
     /// No alert is sent.
-    #[error("what came first is no TLS")]
+    #[error("the first bytes are not TLS")]
     NotTls,
     #[error("TLS: {0}{why}", why = advice(.0))]
     Tls(#[from] rustls::Error),
-    #[error("TLS: a message that is too long")]
+    #[error("TLS: a message is too long")]
     TooLong,
-    #[error("TLS: nothing may be sent now")]
+    #[error("TLS: cannot send in the current state")]
     NotOpen,
     #[error(
-        "TLS: the keys of this connection are good for 2^24 records, as always in TLS 1.2 with AES-GCM; a client that offers TLS 1.3 or ChaCha20-Poly1305 has no such limit"
+        "TLS: the keys reached the limit of 2^24 records for TLS 1.2 with AES-GCM; TLS 1.3 and ChaCha20-Poly1305 avoid this limit"
     )]
     UsedUp,
 }
@@ -58,7 +58,7 @@ pub struct Session {
     /// The listener's current settings, if it requests client certificates.
     in_force: Option<Arc<CurrentSettings>>,
     /// The generation of the settings that the client was last verified against.
-    judged_by: u32,
+    verified_by: u32,
 }
 
 enum Side {
@@ -102,7 +102,7 @@ impl Session {
         Ok(Session {
             opening: Some(Box::new(Opening::new(terms))),
             in_force: Some(Arc::clone(in_force)),
-            judged_by: number,
+            verified_by: number,
             ..session
         })
     }
@@ -125,7 +125,7 @@ impl Session {
             identity,
             opening: None,
             in_force: None,
-            judged_by: 0,
+            verified_by: 0,
         }
     }
 
@@ -162,9 +162,9 @@ impl Session {
 
     /// Returns the client's certificate chain and the current verifier, if the settings have changed since the last verification.
     /// Returns them only once per change.
-    pub fn to_judge(&mut self) -> Option<(Vec<CertificateDer<'static>>, Arc<Clients>)> {
+    pub fn to_verify(&mut self) -> Option<(Vec<CertificateDer<'static>>, Arc<Clients>)> {
         let (number, terms) = self.in_force.as_ref()?.terms();
-        if std::mem::replace(&mut self.judged_by, number) == number {
+        if std::mem::replace(&mut self.verified_by, number) == number {
             return None;
         }
         let Side::Server(connection) = &self.connection else {
@@ -193,7 +193,7 @@ impl Session {
         }
         let start = out.len();
         if let Some(opening) = &mut self.opening
-            && opening.hear(received) > HEARD_BYTES_MAX
+            && opening.record_input(received) > TRANSCRIPT_BYTES_MAX
         {
             self.state = State::Failed;
             return Err(SessionError::TooLong);
@@ -201,27 +201,27 @@ impl Session {
         let taken = self.take_in(received, out, data);
         if let Some(opening) = self.opening.take_if(|opening| opening.is_void()) {
             out.truncate(start);
-            return self.begin_anew(*opening, out, data);
+            return self.restart_handshake(*opening, out, data);
         }
         if let Some(opening) = &mut self.opening {
-            opening.say(out.len() - start);
+            opening.count_sent(out.len() - start);
         }
         taken
     }
 
     /// Replays the handshake without resumption. Output that was already sent is skipped, so the client notices nothing.
-    fn begin_anew(
+    fn restart_handshake(
         &mut self,
         opening: Opening,
         out: &mut BytesMut,
         data: &mut dyn FnMut(&[u8]),
     ) -> Result<(), SessionError> {
-        let (connection, mut heard, said) = opening.anew()?;
+        let (connection, mut transcript, sent_len) = opening.anew()?;
         self.connection = Side::Server(connection);
         self.incoming = Vec::new();
         let mut answer = BytesMut::new();
-        let taken = self.take_in(&mut heard, &mut answer, data);
-        out.extend_from_slice(answer.get(said..).unwrap_or_default());
+        let taken = self.take_in(&mut transcript, &mut answer, data);
+        out.extend_from_slice(answer.get(sent_len..).unwrap_or_default());
         taken
     }
 

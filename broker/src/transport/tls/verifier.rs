@@ -143,18 +143,18 @@ pub fn advice(error: &Error) -> &'static str {
     };
     match error {
         CertificateError::UnknownRevocationStatus => {
-            ": `tls.crl` has no revocation list of the authority that issued it"
+            ": `tls.crl` has no revocation list of the authority that issued the certificate"
         }
         CertificateError::ExpiredRevocationList
         | CertificateError::ExpiredRevocationListContext { .. } => {
             ": a revocation list in `tls.crl` is past its next update"
         }
         CertificateError::Other(other) if other.0.is::<Version1>() => {
-            ": it is an X.509 v1 certificate, as `openssl x509 -req` makes them without `-extfile`; issue it again with one, for v3"
+            ": this is an X.509 v1 certificate; issue it again as v3, by running `openssl x509 -req` with `-extfile`"
         }
         // rustls has no variant for this webpki error.
         CertificateError::Other(other) if other.0.to_string() == "CaUsedAsEndEntity" => {
-            ": it is the certificate of an authority, as `openssl req -x509` makes them; issue one for the client with it"
+            ": this is a CA certificate, as made by `openssl req -x509`; use it to issue a client certificate"
         }
         _ => "",
     }

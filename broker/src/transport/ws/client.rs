@@ -37,7 +37,7 @@ impl Handshake {
             Ok(httparse::Status::Partial) if self.head.len() <= RESPONSE_BYTES_MAX => {
                 return Ok(None);
             }
-            _ => return Err("the answer is no HTTP".to_owned()),
+            _ => return Err("the response is not HTTP".to_owned()),
         };
         if response.code != Some(101) {
             let (code, reason) = (
@@ -52,7 +52,7 @@ impl Handshake {
             })
         };
         if !has("sec-websocket-accept", &accept_of(&self.key)) {
-            return Err("the answer is to another request".to_owned());
+            return Err("missing or wrong `Sec-WebSocket-Accept`".to_owned());
         }
         if !has("sec-websocket-protocol", "mqtt") {
             return Err("the server does not speak MQTT".to_owned());

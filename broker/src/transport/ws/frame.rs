@@ -217,10 +217,10 @@ impl Decoder {
                 Err(protocol_error("a message begins before the last has ended"))
             }
             Opcode::Continuation if !self.in_message => {
-                Err(protocol_error("a continuation of no message"))
+                Err(protocol_error("an unexpected continuation"))
             }
             _ if opcode.is_control() && byte & FIN == 0 => {
-                Err(protocol_error("a control frame in fragments"))
+                Err(protocol_error("a fragmented control frame"))
             }
             _ => Ok(()),
         }
@@ -258,7 +258,7 @@ impl Decoder {
             short => (u64::from(short), 0, 2),
         };
         if left < shortest || left > u64::MAX >> 1 {
-            return Err(protocol_error("a length that is not well formed"));
+            return Err(protocol_error("a malformed frame length"));
         }
         if left > self.frame_bytes_max {
             return Err(Closed::Refused {
@@ -277,7 +277,7 @@ impl Decoder {
             if self.empty_frames > EMPTY_FRAMES_MAX {
                 return Err(Closed::Refused {
                     code: 1008,
-                    why: "frames without end and without data",
+                    why: "too many empty frames in a row",
                 });
             }
         }

@@ -37,11 +37,11 @@ impl Origins {
         match self {
             Origins::Any => None,
             Origins::ThisMachine => (!Origin::is_local(origin)).then_some(
-                "its origin is not this machine: for others set `ws_origins`, or \"*\" there for any",
+                "the origin is not this machine: add it to `ws_origins`, or use \"*\" to allow any",
             ),
             Origins::Listed(listed) => {
                 let is_listed = listed.iter().any(|one| one.eq_ignore_ascii_case(origin));
-                (!is_listed).then_some("its origin is none of the listener's `ws_origins`")
+                (!is_listed).then_some("the origin is not in the listener's `ws_origins`")
             }
         }
     }
@@ -127,7 +127,7 @@ impl WebSocket {
                 .decode(input, data, answers, unwritten)
                 .map_err(Ended::from),
             State::Closed => Ok(()),
-            State::Asked(_) | State::Asking(_) => match self.shake_hands(input, answers) {
+            State::Asked(_) | State::Asking(_) => match self.run_handshake(input, answers) {
                 Ok(Some(rest)) => return self.decode(&rest, data, answers, unwritten),
                 Ok(None) => Ok(()),
                 Err(ended) => Err(ended),
@@ -140,7 +140,7 @@ impl WebSocket {
     }
 
     /// Advances the handshake. Once it is complete, returns the bytes that followed it.
-    fn shake_hands(
+    fn run_handshake(
         &mut self,
         input: &[u8],
         answers: &mut BytesMut,

@@ -46,7 +46,7 @@ impl Request {
             // This client would not understand an HTTP response.
             return Answer::Refused {
                 response: String::new(),
-                why: "what came first is no HTTP",
+                why: "the first bytes are not HTTP",
             };
         }
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
@@ -55,10 +55,10 @@ impl Request {
             Ok(httparse::Status::Complete(head_len)) => head_len,
             Ok(httparse::Status::Partial) if beyond.is_empty() => return Answer::Partial,
             Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => {
-                let why = "its headers are too long, or too many";
+                let why = "the headers are too long or too many";
                 return refuse("431 Request Header Fields Too Large", "", why);
             }
-            Err(_) => return bad_request("it is no well-formed HTTP"),
+            Err(_) => return bad_request("malformed HTTP"),
         };
         match Offer::read(&request, rules) {
             Ok(offer) => Answer::Accepted {
@@ -81,36 +81,36 @@ impl Offer {
     fn read(request: &httparse::Request<'_, '_>, rules: &Rules) -> Result<Offer, Answer> {
         let headers = Headers(request.headers);
         if request.method != Some("GET") {
-            let why = "its method is not GET";
+            let why = "the method is not GET";
             return Err(refuse("405 Method Not Allowed", "Allow: GET\r\n", why));
         }
         let path = path_of(request.path.unwrap_or_default());
         if !rules.paths.is_empty() && !rules.paths.iter().any(|one| one == path) {
-            let why = "its path is none of the listener's `ws_paths`";
+            let why = "the path is not in the listener's `ws_paths`";
             return Err(refuse("404 Not Found", "", why));
         }
         if request.version != Some(1) || !headers.has_one("host") {
-            return Err(bad_request("it is not HTTP/1.1 with one header `Host`"));
+            return Err(bad_request("HTTP/1.1 with one `Host` header is required"));
         }
         // Reject a body: a proxy would read the bytes after the headers as the body, but we would read them as frames.
         let is_length_0 = headers.all("content-length").all(|length| length == "0");
         if !is_length_0 || headers.all("transfer-encoding").next().is_some() {
-            return Err(bad_request("it has a body"));
+            return Err(bad_request("the request has a body"));
         }
-        if !headers.has_word("upgrade", "websocket") {
+        if !headers.has_token("upgrade", "websocket") {
             let why =
-                "it has no header `Upgrade: websocket`, and this port speaks MQTT over WebSocket";
+                "the header `Upgrade: websocket` is missing; this port expects MQTT over WebSocket";
             let upgrade = "Upgrade: websocket\r\n";
             return Err(refuse("426 Upgrade Required", upgrade, why));
         }
-        if !headers.has_word("connection", "upgrade") {
+        if !headers.has_token("connection", "upgrade") {
             return Err(bad_request(
-                "it has no header `Connection: Upgrade`, which proxies pass on only when told to",
+                "the header `Connection: Upgrade` is missing; a proxy must be set to forward it",
             ));
         }
         if headers.one("sec-websocket-version") != Some("13") {
             let version = "Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n";
-            let why = "its `Sec-WebSocket-Version` is not 13";
+            let why = "`Sec-WebSocket-Version` is not 13";
             return Err(refuse("426 Upgrade Required", version, why));
         }
         let key = headers.one("sec-websocket-key").unwrap_or_default();
@@ -118,20 +118,20 @@ impl Offer {
             .decode(key)
             .is_ok_and(|nonce| nonce.len() == 16)
         {
-            return Err(bad_request("it has no good `Sec-WebSocket-Key`"));
+            return Err(bad_request("missing or invalid `Sec-WebSocket-Key`"));
         }
         let mut origins = headers.all("origin");
         if let Some(why) = origins.find_map(|origin| rules.origins.refusal(origin)) {
             return Err(refuse("403 Forbidden", "", why));
         }
         // [MQTT-6.0.0-4]
-        let offered = |name: &str| headers.words("sec-websocket-protocol").any(|w| w == name);
+        let offered = |name: &str| headers.tokens("sec-websocket-protocol").any(|w| w == name);
         let protocol = match (offered(PROTOCOL), offered(OLD_PROTOCOL)) {
             (true, _) => PROTOCOL,
             (false, true) => OLD_PROTOCOL,
             (false, false) => {
                 return Err(bad_request(
-                    "it does not offer the subprotocol `mqtt` (`Sec-WebSocket-Protocol`)",
+                    "the client does not offer the subprotocol `mqtt` (`Sec-WebSocket-Protocol`)",
                 ));
             }
         };
@@ -206,14 +206,14 @@ impl<'a> Headers<'a> {
     }
 
     /// The comma-separated items of all headers with this name.
-    fn words(&self, name: &str) -> impl Iterator<Item = &'a str> {
+    fn tokens(&self, name: &str) -> impl Iterator<Item = &'a str> {
         self.all(name)
             .flat_map(|value| value.split(','))
             .map(str::trim)
     }
 
-    fn has_word(&self, name: &str, word: &str) -> bool {
-        self.words(name).any(|one| one.eq_ignore_ascii_case(word))
+    fn has_token(&self, name: &str, token: &str) -> bool {
+        self.tokens(name).any(|one| one.eq_ignore_ascii_case(token))
     }
 }
 
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn any_path_is_taken_unless_some_are_named() {
+    fn any_path_is_accepted_unless_paths_are_configured() {
         let paths = ["/mqtt".to_owned(), "/".to_owned()];
         let named = Rules {
             paths: paths.into(),
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_version_that_is_spoken() {
+    fn a_refusal_names_the_supported_version() {
         let answer = ask(&REQUEST.replace("Version: 13", "Version: 8"));
         let Answer::Refused { response, .. } = answer else {
             panic!("accepted");
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn mqtt_is_selected_wherever_it_stands_in_the_list() {
+    fn mqtt_is_selected_at_any_position_in_the_list() {
         for offer in [
             "mqttv3.1, mqtt",
             "chat,mqtt , x",
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn browsers_come_from_the_origins_that_are_listed() {
+    fn browsers_are_accepted_only_from_listed_origins() {
         let rules = Rules {
             origins: Origins::Listed(vec!["https://good.example".to_owned()].into()),
             ..Rules::default()
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_request_ends() {
+    fn an_oversized_request_is_refused() {
         let mut request = Request::default();
         let mut taken = request.take(b"GET /mqtt HTTP/1.1\r\nX: ", &Rules::default());
         let mut sent = 0;
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_http_gets_no_answer() {
+    fn non_http_input_gets_no_response() {
         for bytes in [&b"\x10\x0C\x00\x04MQTT"[..], b"\x16\x03\x01\x02\x00"] {
             let answer = Request::default().take(bytes, &Rules::default());
             assert!(
@@ -386,7 +386,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn however_it_is_cut_the_answer_is_the_same(piece in 1..60_usize, rest in prop::collection::vec(any::<u8>(), 0..20)) {
+        fn any_split_gives_the_same_response(piece in 1..60_usize, rest in prop::collection::vec(any::<u8>(), 0..20)) {
             let bytes = [REQUEST.as_bytes(), &rest].concat();
             let mut request = Request::default();
             let mut pieces = bytes.chunks(piece);
@@ -406,7 +406,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+        fn arbitrary_input_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
             let _ = Request::default().take(&bytes, &Rules::default());
             let text = [b"GET /mqtt HTTP/1.1\r\n", &bytes[..]].concat();
             let _ = Request::default().take(&text, &Rules::default());

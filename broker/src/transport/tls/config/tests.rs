@@ -117,13 +117,13 @@ impl Fixture {
 }
 
 #[test]
-fn files_that_fit_are_taken() {
+fn matching_files_are_accepted() {
     Tls::new(&fixture().config).unwrap();
 }
 
 /// Byte order marks and other line endings must not hide a certificate.
 #[test]
-fn files_are_taken_however_they_were_saved() {
+fn files_are_accepted_however_they_were_saved() {
     let fixture = fixture();
     let good = |name: &str| std::fs::read_to_string(fixture.dir.path().join(name)).unwrap();
     let (cert, ca) = (good("cert.pem"), good("ca.pem"));
@@ -146,7 +146,7 @@ fn files_are_taken_however_they_were_saved() {
 }
 
 #[test]
-fn what_is_wrong_with_a_file_is_said_with_its_key_and_path() {
+fn a_file_error_names_the_key_and_path() {
     let fixture = fixture();
     let (other_cert, other_key) = certificate(&fixture.authority);
     let good = |name: &str| std::fs::read_to_string(fixture.dir.path().join(name)).unwrap();
@@ -160,37 +160,37 @@ fn what_is_wrong_with_a_file_is_said_with_its_key_and_path() {
         (
             "cert.pem",
             "",
-            r#"listener.mqtt.tls.cert = "/cert.pem": there is no certificate in PEM in it"#,
+            r#"listener.mqtt.tls.cert = "/cert.pem": the file has no certificate in PEM format"#,
         ),
         (
             "cert.pem",
             &key,
-            r#"listener.mqtt.tls.cert = "/cert.pem": there is no certificate in PEM in it"#,
+            r#"listener.mqtt.tls.cert = "/cert.pem": the file has no certificate in PEM format"#,
         ),
         (
             "cert.pem",
             &other_cert,
-            r#"listener.mqtt.tls.key = "/key.pem": it is not the key of the certificate "/cert.pem"; that of the server has to stand first there"#,
+            r#"listener.mqtt.tls.key = "/key.pem": not the key of the certificate "/cert.pem"; the server certificate must be first in that file"#,
         ),
         (
             "key.pem",
             &other_key,
-            r#"listener.mqtt.tls.key = "/key.pem": it is not the key of the certificate "/cert.pem"; that of the server has to stand first there"#,
+            r#"listener.mqtt.tls.key = "/key.pem": not the key of the certificate "/cert.pem"; the server certificate must be first in that file"#,
         ),
         (
             "key.pem",
             &cert,
-            r#"listener.mqtt.tls.key = "/key.pem": there is no private key in PEM in it"#,
+            r#"listener.mqtt.tls.key = "/key.pem": the file has no private key in PEM format"#,
         ),
         (
             "ca.pem",
             "nothing",
-            r#"listener.mqtt.tls.client_ca = "/ca.pem": there is no certificate in PEM in it"#,
+            r#"listener.mqtt.tls.client_ca = "/ca.pem": the file has no certificate in PEM format"#,
         ),
         (
             "crl.pem",
             &ca,
-            r#"listener.mqtt.tls.crl = "/crl.pem": there is no revocation list in PEM in it"#,
+            r#"listener.mqtt.tls.crl = "/crl.pem": the file has no revocation list in PEM format"#,
         ),
     ] {
         fixture.write(file, content);
@@ -252,20 +252,20 @@ fn a_listener_without_a_file_that_it_needs_is_refused() {
 }
 
 #[test]
-fn a_certificate_of_version_1_is_taken_with_its_own_key() {
+fn a_v1_certificate_is_accepted_with_its_own_key() {
     let fixture = fixture();
     fixture.write("cert.pem", OF_OPENSSL.0);
     assert!(
         fixture
             .refused()
-            .contains("it is not the key of the certificate")
+            .contains("not the key of the certificate")
     );
     fixture.write("key.pem", OF_OPENSSL.1);
     Tls::new(&fixture.config).unwrap();
 }
 
 #[test]
-fn a_byte_order_mark_hides_nothing() {
+fn a_byte_order_mark_is_ignored() {
     let fixture = fixture();
     for name in ["cert.pem", "key.pem", "crl.pem"] {
         let text = std::fs::read_to_string(fixture.dir.path().join(name)).unwrap();
@@ -287,7 +287,7 @@ fn a_byte_order_mark_hides_nothing() {
 
 /// Otherwise a reload that only adds a user would invalidate all session tickets and verify all certificates again.
 #[test]
-fn files_that_are_read_again_and_are_the_same_change_nothing() {
+fn reloading_unchanged_files_changes_nothing() {
     let fixture = fixture();
     let tls = Tls::new(&fixture.config).unwrap();
     let number = || tls.in_force.terms().0;
@@ -300,7 +300,7 @@ fn files_that_are_read_again_and_are_the_same_change_nothing() {
 }
 
 #[test]
-fn keys_that_do_not_wear_out_are_preferred_in_either_version() {
+fn ciphers_without_a_record_limit_are_preferred_in_both_versions() {
     let tls = Tls::new(&fixture().config).unwrap();
     let config = Arc::clone(&tls.current.read().terms.config);
     assert!(config.ignore_client_order);
@@ -316,14 +316,14 @@ fn keys_that_do_not_wear_out_are_preferred_in_either_version() {
 }
 
 /// Verifies a chain: the client's certificate first, then its issuers.
-fn judged(fixture: &Fixture, chain: &[&CertificateDer<'static>]) -> Result<(), String> {
+fn verify(fixture: &Fixture, chain: &[&CertificateDer<'static>]) -> Result<(), String> {
     let tls = Tls::new(&fixture.config).unwrap();
     let current = Arc::clone(&tls.current.read());
     let others: Vec<CertificateDer<'_>> = chain[1..].iter().map(|&one| one.clone()).collect();
     let clients = current.terms.clients.as_ref().unwrap();
     let verified = clients.verify_client_cert(chain[0], &others, UnixTime::now());
-    let told = |error| SessionError::from(error).to_string();
-    verified.map(|_| ()).map_err(told)
+    let describe = |error| SessionError::from(error).to_string();
+    verified.map(|_| ()).map_err(describe)
 }
 
 fn device(authority: &Authority, serial: u64) -> CertificateDer<'static> {
@@ -334,28 +334,28 @@ fn device(authority: &Authority, serial: u64) -> CertificateDer<'static> {
 }
 
 #[test]
-fn an_expired_list_counts_or_refuses_as_it_is_configured() {
+fn an_expired_crl_is_used_or_refuses_clients_as_configured() {
     let mut fixture = fixture();
     fixture.write("crl.pem", &crl(&fixture.authority, 7, 2021));
     let (good, revoked) = (device(&fixture.authority, 8), device(&fixture.authority, 7));
-    assert_eq!(judged(&fixture, &[&good]), Ok(()));
-    assert!(judged(&fixture, &[&revoked]).is_err());
+    assert_eq!(verify(&fixture, &[&good]), Ok(()));
+    assert!(verify(&fixture, &[&revoked]).is_err());
     let tls = Tls::new(&fixture.config).unwrap();
     let end = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1_609_459_200);
     assert_eq!(tls.current.read().crl_end, Some(end));
     fixture.config.tls_crl_expired = CrlExpired::Refuse;
-    let refused = judged(&fixture, &[&good]).unwrap_err();
+    let refused = verify(&fixture, &[&good]).unwrap_err();
     assert!(refused.contains("past its next update"), "{refused}");
 }
 
 #[test]
-fn each_authority_that_issues_certificates_of_clients_needs_its_list() {
+fn each_issuer_of_client_certificates_needs_a_crl() {
     let fixture = fixture();
     let root = &fixture.authority;
     let key = KeyPair::generate().unwrap();
     let plant = CertifiedIssuer::signed_by(authority_params("plant", 13), key, root).unwrap();
     let (good, revoked) = (device(&plant, 8), device(&plant, 7));
-    let refused = judged(&fixture, &[&good, plant.der()]).unwrap_err();
+    let refused = verify(&fixture, &[&good, plant.der()]).unwrap_err();
     assert!(
         refused.contains("no revocation list of the authority"),
         "{refused}"
@@ -368,15 +368,15 @@ fn each_authority_that_issues_certificates_of_clients_needs_its_list() {
         (crl(root, 13, 2120) + &of_plant, false),
     ] {
         fixture.write("crl.pem", &lists);
-        let judged_good = judged(&fixture, &[&good, plant.der()]);
-        assert_eq!(judged_good.is_ok(), is_taken, "{judged_good:?}");
-        assert!(judged(&fixture, &[&revoked, plant.der()]).is_err());
+        let result = verify(&fixture, &[&good, plant.der()]);
+        assert_eq!(result.is_ok(), is_taken, "{result:?}");
+        assert!(verify(&fixture, &[&revoked, plant.der()]).is_err());
     }
 }
 
 #[test]
-fn a_client_with_a_certificate_of_version_1_is_told_how_to_make_another() {
+fn the_error_for_a_v1_client_certificate_explains_the_fix() {
     let certificate = CertificateDer::from_pem_slice(OF_OPENSSL.0.as_bytes()).unwrap();
-    let refused = judged(&fixture(), &[&certificate]).unwrap_err();
+    let refused = verify(&fixture(), &[&certificate]).unwrap_err();
     assert!(refused.contains("-extfile"), "{refused}");
 }

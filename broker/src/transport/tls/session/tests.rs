@@ -188,7 +188,7 @@ impl ResolvesClientCert for Certificates {
 }
 
 #[test]
-fn who_resumes_a_session_that_does_not_count_any_more_shows_the_certificate_of_now() {
+fn resuming_an_invalidated_session_requires_the_current_certificate() {
     // A client that guesses the wrong key exchange group must send a second hello.
     let other_groups = [Some(NamedGroup::secp384r1), Some(NamedGroup::secp256r1)];
     for (version, groups) in [
@@ -238,7 +238,7 @@ fn who_resumes_a_session_that_does_not_count_any_more_shows_the_certificate_of_n
                 assert_eq!(pair.server.peer().as_deref(), Some(name), "{version:?}");
                 assert_eq!(pair.at_server, b"CONNECT");
                 let Side::Server(connection) = &pair.server.connection else {
-                    unreachable!("it is the server");
+                    unreachable!("this is the server side");
                 };
                 assert_eq!(connection.handshake_kind(), Some(kind), "{version:?}");
             }
@@ -253,13 +253,13 @@ fn who_resumes_a_session_that_does_not_count_any_more_shows_the_certificate_of_n
             );
             assert!(!pair.to_client.is_empty() && !pair.server.is_open());
             assert_eq!(pair.server.peer(), None);
-            assert_eq!(pair.at_server, b"", "handed out before it was judged");
+            assert_eq!(pair.at_server, b"", "data released before verification");
         }
     }
 }
 
 #[test]
-fn much_may_come_together_with_the_end_of_a_handshake() {
+fn bulk_data_may_arrive_with_the_end_of_the_handshake() {
     // The second case forces a HelloRetryRequest.
     for group in [None, Some(NamedGroup::secp384r1)] {
         let (server, device) = (Judging::new(&TLS13), certificate("device"));
@@ -270,18 +270,18 @@ fn much_may_come_together_with_the_end_of_a_handshake() {
             .with_client_auth_cert(vec![device.0.clone()], device.1)
             .unwrap();
         let mut pair = Pair::new(&server.trusting(&device.0, group), &client.into());
-        pair.first = &[7; HEARD_BYTES_MAX];
+        pair.first = &[7; TRANSCRIPT_BYTES_MAX];
         pair.run(1 << 20);
-        assert!(pair.at_server == [7; HEARD_BYTES_MAX], "{group:?}");
+        assert!(pair.at_server == [7; TRANSCRIPT_BYTES_MAX], "{group:?}");
     }
 }
 
 #[test]
-fn keys_that_are_used_up_end_a_session_with_the_reason_and_a_last_word() {
+fn exhausted_keys_close_the_session_with_a_reason_and_a_final_record() {
     const LIMIT: u64 = 10;
     let suite = aws_lc_rs::cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256;
     let SupportedCipherSuite::Tls12(suite) = suite else {
-        panic!("it is one of TLS 1.2");
+        panic!("this is a TLS 1.2 suite");
     };
     let worn = Tls12CipherSuite {
         common: CipherSuiteCommon {
@@ -318,7 +318,7 @@ fn keys_that_are_used_up_end_a_session_with_the_reason_and_a_last_word() {
 }
 
 #[test]
-fn data_goes_both_ways_in_either_version_however_it_is_cut() {
+fn data_flows_both_ways_in_both_versions_for_any_split() {
     for version in [&TLS12, &TLS13] {
         for piece in [1, 1_000, 1 << 20] {
             let mut pair = pair(version);
@@ -336,7 +336,7 @@ fn data_goes_both_ways_in_either_version_however_it_is_cut() {
 }
 
 #[test]
-fn something_may_be_written_while_half_a_record_is_there() {
+fn writing_works_while_a_record_is_partly_received() {
     let mut pair = pair(&TLS13);
     pair.run(1 << 20);
     pair.client
@@ -366,7 +366,7 @@ fn something_may_be_written_while_half_a_record_is_there() {
 }
 
 #[test]
-fn an_end_is_told() {
+fn a_close_is_reported() {
     let mut pair = pair(&TLS13);
     pair.run(1 << 20);
     pair.client.seal(b"last", &mut pair.to_server).unwrap();
@@ -380,7 +380,7 @@ fn an_end_is_told() {
 }
 
 #[test]
-fn what_is_no_tls_gets_no_answer() {
+fn non_tls_input_gets_no_response() {
     let mut pair = pair(&TLS13);
     let mut out = BytesMut::new();
     let error = pair
@@ -391,7 +391,7 @@ fn what_is_no_tls_gets_no_answer() {
 }
 
 #[test]
-fn a_handshake_that_goes_wrong_gets_an_alert() {
+fn a_failed_handshake_gets_an_alert() {
     let mut pair = pair(&TLS13);
     let mut hello = pair.to_server.to_vec();
     // The session id is longer than the message.
@@ -434,7 +434,7 @@ fn a_hello_that_never_ends_is_refused() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), at in 0..200_usize, open: bool) {
+    fn arbitrary_input_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..300), at in 0..200_usize, open: bool) {
         let mut pair = pair(&TLS13);
         let mut received = if open {
             pair.run(1 << 20);

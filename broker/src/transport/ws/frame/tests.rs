@@ -109,7 +109,7 @@ fn a_close_is_echoed_with_its_code_and_nothing_after_it_is_read() {
 }
 
 #[test]
-fn what_is_not_well_formed_is_refused_with_the_code_for_it() {
+fn malformed_frames_are_refused_with_the_matching_code() {
     let cases: [(&str, Vec<u8>, u16); 21] = [
         ("text", frame(0x81, MASK, b"hello"), 1003),
         ("text in fragments", frame(0x01, MASK, b"hello"), 1003),
@@ -138,7 +138,7 @@ fn what_is_not_well_formed_is_refused_with_the_code_for_it() {
             1007,
         ),
         (
-            "longer length than need be",
+            "non-minimal length",
             b"\x82\xFE\x00\x02\0\0\0\0hi".to_vec(),
             1002,
         ),
@@ -163,14 +163,14 @@ fn what_is_not_well_formed_is_refused_with_the_code_for_it() {
 }
 
 #[test]
-fn the_head_alone_is_enough_to_refuse() {
+fn a_frame_is_refused_by_its_header_alone() {
     for head in [&b"\xC2"[..], b"\x81", b"\x82\x05", b"\x89\xFE"] {
         refused_with(head);
     }
 }
 
 #[test]
-fn endless_empty_fragments_end() {
+fn too_many_empty_fragments_are_refused() {
     let mut bytes = frame(0x02, MASK, b"");
     for _ in 0..EMPTY_FRAMES_MAX {
         bytes.extend(frame(0x00, MASK, b""));
@@ -186,7 +186,7 @@ fn endless_empty_fragments_end() {
 }
 
 #[test]
-fn pings_without_end_are_not_all_answered() {
+fn a_ping_flood_is_only_partly_answered() {
     let bytes = frame(0x89, MASK, &[7; 125]).repeat(10_000);
     let out = read(&bytes);
     assert_eq!(out.end, Ok(()));
@@ -195,7 +195,7 @@ fn pings_without_end_are_not_all_answered() {
 }
 
 #[test]
-fn the_latest_ping_is_answered_however_much_waits() {
+fn the_latest_ping_is_answered_despite_a_backlog() {
     let ping = |decoder: &mut Decoder, payload: &[u8], unwritten| {
         let mut answers = BytesMut::new();
         let bytes = frame(0x89, MASK, payload);
@@ -212,7 +212,7 @@ fn the_latest_ping_is_answered_however_much_waits() {
     let decoder = &mut Decoder::new(Side::Server, MAX);
     for payload in [b"1", b"2"] {
         let answers = ping(decoder, payload, ANSWER_BYTES_MAX);
-        assert_eq!(answers, b"", "so much waits already");
+        assert_eq!(answers, b"", "the output is full");
     }
     assert_eq!(owed(decoder), b"\x8A\x012");
     assert_eq!(owed(decoder), b"", "once");
@@ -222,7 +222,7 @@ fn the_latest_ping_is_answered_however_much_waits() {
 }
 
 #[test]
-fn a_decoder_keeps_no_buffer_while_nothing_is_under_way() {
+fn an_idle_decoder_keeps_no_buffer() {
     let mut decoder = Decoder::new(Side::Server, MAX);
     let bytes = [frame(0x89, MASK, &[7; 125]), frame(0x82, MASK, &[7; 300])].concat();
     decoder
@@ -260,7 +260,7 @@ fn conversation() -> impl Strategy<Value = (Vec<u8>, Vec<u8>, Vec<u8>)> {
 
 proptest! {
     #[test]
-    fn however_it_is_cut_the_same_comes_out((bytes, data, answers) in conversation(), piece in 1..50_usize) {
+    fn any_split_gives_the_same_data((bytes, data, answers) in conversation(), piece in 1..50_usize) {
         let out = read_in_pieces(&bytes, piece);
         prop_assert_eq!(out.end, Ok(()));
         prop_assert_eq!(out.data, data);
@@ -268,7 +268,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_comes_the_end_does_not_depend_on_how_it_is_cut(bytes in prop::collection::vec(any::<u8>(), 0..200), piece in 1..20_usize) {
+    fn noise_has_the_same_outcome_in_any_split(bytes in prop::collection::vec(any::<u8>(), 0..200), piece in 1..20_usize) {
         let (whole, cut) = (read(&bytes), read_in_pieces(&bytes, piece));
         prop_assert_eq!(whole.data, cut.data);
         prop_assert_eq!(whole.answers, cut.answers);
@@ -276,7 +276,7 @@ proptest! {
     }
 
     #[test]
-    fn what_one_side_writes_the_other_reads(payload in prop::collection::vec(any::<u8>(), 0..3_000), times in 1..30_usize) {
+    fn frames_round_trip_between_peers(payload in prop::collection::vec(any::<u8>(), 0..3_000), times in 1..30_usize) {
         for (writes, reads) in [(Side::Client, Side::Server), (Side::Server, Side::Client)] {
             let (mut bytes, mut data) = (BytesMut::new(), BytesMut::new());
             let payload = payload.repeat(times);
