@@ -205,7 +205,7 @@ fn encode_body<B: Body + ?Sized>(
 ) -> Result<(), EncodeError> {
     let end = begin_frame(body, version, 0, dst)?;
     body.put_body(version, dst);
-    debug_assert_eq!(dst.len(), end, "the body is as long as it was measured");
+    debug_assert_eq!(dst.len(), end, "the body has its computed length");
     Ok(())
 }
 

@@ -10,13 +10,13 @@ use crate::text::TextError;
 pub enum DecodeError {
     /// CONNECT has an unsupported protocol name or level. Reply in the version given by
     /// [`answer_version`](DecodeError::answer_version).
-    #[error("protocol level {level} under this protocol name is not served")]
+    #[error("protocol level {level} is not supported with this protocol name")]
     UnsupportedVersion {
         /// The requested protocol level.
         level: u8,
     },
     /// The packet is larger than the limit of the decoder.
-    #[error("a packet of {size} bytes, {max} are allowed")]
+    #[error("a packet of {size} bytes exceeds the limit of {max}")]
     PacketTooLarge {
         /// Size of the whole packet in bytes, known from its header.
         size: usize,
@@ -55,7 +55,7 @@ pub enum Malformed {
     #[error("the packet ends within a field")]
     Truncated,
     /// Bytes are left over after the last field.
-    #[error("{0} bytes too many at the end of the packet")]
+    #[error("{0} extra bytes at the end of the packet")]
     TrailingBytes(usize),
     /// A string is not a valid MQTT string.
     #[error(transparent)]
@@ -70,7 +70,7 @@ pub enum Malformed {
     #[error("subscription options {0:#010b}")]
     SubscribeOptions(u8),
     /// There is no such property.
-    #[error("{0:#04x} is no property")]
+    #[error("unknown property {0:#04x}")]
     UnknownProperty(u32),
     /// The property is not allowed in this packet.
     #[error("{property} in {context}")]
@@ -158,10 +158,10 @@ pub enum EncodeError {
         version: Version,
     },
     /// 3.x has no CONNACK return code for the reason: the connection is closed without CONNACK.
-    #[error("no return code says {0}")]
+    #[error("MQTT 3.x has no return code for {0}")]
     NoReturnCode(ReasonCode),
     /// The receiver would have to reject the packet.
-    #[error("the packet breaks a rule: {0}")]
+    #[error("invalid packet: {0}")]
     Invalid(#[from] DecodeError),
 }
 

@@ -96,7 +96,7 @@ reason_codes! {
 
 /// A byte that is not a 5.0 reason code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{0:#04x} is no reason code")]
+#[error("unknown reason code {0:#04x}")]
 pub struct UnknownReasonCode(pub u8);
 
 impl ReasonCode {

@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_keyed_by_it_is_read_with_a_plain_str() {
+    fn a_map_with_bytestr_keys_is_searched_by_str() {
         let mut map = HashMap::new();
         map.insert(ByteStr::try_from("a/b").unwrap(), 1);
         assert_eq!(map.get("a/b"), Some(&1));

@@ -28,7 +28,7 @@ fn the_version_comes_from_connect() {
 }
 
 #[test]
-fn a_refused_connect_still_tells_its_version() {
+fn a_refused_connect_still_reports_its_version() {
     let mut decoder = Decoder::new(1000);
     let mut src = BytesMut::from(&b"\x10\x0A\0\x04MQTT\x05\x01\0\0"[..]);
     let error = decoder.decode(&mut src).unwrap_err();
@@ -49,7 +49,7 @@ fn connect_comes_first_and_once() {
 }
 
 #[test]
-fn the_first_byte_is_judged_before_the_length() {
+fn the_first_byte_is_checked_before_the_length() {
     let expected = Violation::ConnectExpected(PacketType::Publish);
     assert_eq!(first(&[0x30, 0x80, 0x80, 0x80, 0x80]), Err(expected.into()));
 }
@@ -90,7 +90,7 @@ fn an_oversized_packet_is_refused_by_its_header() {
 }
 
 #[test]
-fn a_padded_length_is_malformed_in_5_alone() {
+fn a_padded_length_is_malformed_only_in_v5() {
     let expected = Ok(PubAck::new(id(1), ReasonCode::Success).into());
     let padded = [0x40, 0x82, 0x80, 0x00, 0, 1];
     assert_eq!(from_client(V3, &padded), expected);
@@ -114,7 +114,7 @@ fn missing_counts_down_to_a_whole_packet() {
 }
 
 #[test]
-fn decoding_leaves_what_follows() {
+fn decoding_leaves_the_following_bytes() {
     let mut decoder = Decoder::after_connect(V4, 100);
     let mut src = BytesMut::from(&b"\x40\x02\0\x01\xC0"[..]);
     assert!(decoder.decode(&mut src).unwrap().is_some());
@@ -145,7 +145,7 @@ fn a_packet_beyond_the_four_byte_length_is_not_written() {
 }
 
 #[test]
-fn errors_know_the_reason_to_answer_with() {
+fn errors_map_to_reason_codes() {
     for (error, reason) in [
         (
             DecodeError::UnsupportedVersion { level: 6 },
@@ -253,7 +253,7 @@ proptest! {
     }
 
     #[test]
-    fn what_was_read_can_be_written_and_read_again(version in versions(), bytes in noise()) {
+    fn decoded_packets_round_trip(version in versions(), bytes in noise()) {
         let (packets, _) = decode_all(decoder_for(version), [&bytes[..]]);
         for packet in packets {
             let version = match &packet {

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn it_does_not_exist_in_3x() {
+    fn auth_does_not_exist_in_3x() {
         for version in [V3, V4] {
             let refused = Err(Malformed::PacketType(15).into());
             assert_eq!(from_client(version, &[0xF0]), refused);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn only_its_three_reasons_are_taken() {
+    fn only_the_three_auth_reasons_are_accepted() {
         let (context, code) = (Context::Auth, 0x87);
         let refused = Violation::ReasonCode { context, code };
         assert_eq!(from_client(V5, &[0xF0, 1, code]), Err(refused.into()));

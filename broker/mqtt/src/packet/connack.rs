@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn session_present_is_told_except_in_3_1() {
+    fn session_present_is_encoded_except_in_3_1() {
         both_ways(accepted(true), V4, &[0x20, 2, 1, 0]);
         both_ways(accepted(true), V5, &[0x20, 3, 1, 0, 0]);
         both_ways(accepted(false), V3, &[0x20, 2, 0, 0]);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_that_3x_cannot_tell_is_not_written() {
+    fn a_refusal_without_a_3x_return_code_is_not_written() {
         let reason = ReasonCode::MalformedPacket;
         for version in [V3, V4] {
             let written = encoded(ConnAck::refused(reason), version);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn all_its_properties_are_carried() {
+    fn all_properties_round_trip() {
         let connack = ConnAck {
             properties: Properties::from(vec![
                 Property::SessionExpiry(1),

@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shortest_one_in_each_version() {
+    fn a_minimal_connect_in_each_version() {
         both_ways(connect(V3, "c"), V3, &v3_bytes(2, b"\0\x01c"));
         both_ways(connect(V4, ""), V4, &v4_bytes(2, b"\0\0"));
         both_ways(connect(V5, ""), V5, &v5_bytes(2, b"\0\0\0"));
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn long_and_empty_client_ids_are_taken() {
+    fn long_and_empty_client_ids_are_accepted() {
         for version in [V3, V4, V5] {
             for client_id in [String::new(), "x".repeat(24), "é".repeat(30_000)] {
                 let packet = connect(version, &client_id);

@@ -68,14 +68,14 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_is_told_in_5_alone() {
+    fn the_reason_is_encoded_only_in_v5() {
         let taken_over = Disconnect::new(ReasonCode::SessionTakenOver);
         both_ways(taken_over.clone(), V5, &[0xE0, 1, 0x8E]);
         assert_eq!(&encoded(taken_over, V4).unwrap()[..], [0xE0, 0]);
     }
 
     #[test]
-    fn all_its_properties_are_carried() {
+    fn all_properties_round_trip() {
         let disconnect = Disconnect {
             reason: ReasonCode::DisconnectWithWill,
             properties: Properties::from(vec![

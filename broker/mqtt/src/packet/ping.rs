@@ -34,7 +34,7 @@ mod tests {
     use crate::error::Malformed;
 
     #[test]
-    fn they_are_two_bytes_in_every_version() {
+    fn pings_are_two_bytes_in_every_version() {
         for version in [V3, V4, V5] {
             both_ways(Packet::PingReq, version, &[0xC0, 0]);
             both_ways(Packet::PingResp, version, &[0xD0, 0]);

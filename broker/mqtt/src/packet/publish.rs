@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_and_id_stand_in_every_version() {
+    fn flags_and_id_are_encoded_in_every_version() {
         let packet = Publish {
             dup: true,
             retain: true,
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_payload_is_a_payload() {
+    fn an_empty_payload_is_valid() {
         let packet = Publish {
             payload: Bytes::new(),
             ..publish(QoS::AtMostOnce, None)
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn all_its_properties_are_carried() {
+    fn all_properties_round_trip() {
         let packet = Publish {
             properties: Properties::from(vec![
                 Property::PayloadFormat(1),
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delivery_of_3x_has_nothing_of_5() {
+    fn a_3x_delivery_has_no_v5_fields() {
         let properties = Properties::from(vec![Property::PayloadFormat(1)]);
         let delivery = PublishParts {
             subscription_ids: &[1],

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_stand_in_the_order_of_the_filters() {
+    fn codes_are_in_filter_order() {
         let reasons = [
             ReasonCode::GrantedQoS2,
             ReasonCode::UnspecifiedError,
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn properties_stand_before_the_codes() {
+    fn properties_precede_the_codes() {
         let mut granted = suback(&[ReasonCode::GrantedQoS1]);
         granted.properties.push(Property::ReasonString(text("r")));
         both_ways(granted, V5, &[0x90, 8, 1, 2, 4, 0x1F, 0, 1, b'r', 1]);

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn one_identifier_of_at_least_1_is_taken() {
+    fn one_nonzero_identifier_is_accepted() {
         let properties = |list: &[u8]| {
             let len = list.len() as u8;
             let mut bytes = vec![0x82, len + 7, 0, 1, len];
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_0010_and_may_say_dup_in_3_1() {
+    fn flags_are_0010_and_may_include_dup_in_3_1() {
         let bytes = |first| [first, 6, 0, 1, 0, 1, b'a', 0];
         assert!(from_client(V3, &bytes(0x8A)).is_ok());
         for first in [0x80, 0x81, 0x83, 0x86, 0x8A] {

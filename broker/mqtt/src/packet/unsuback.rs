@@ -92,7 +92,7 @@ mod tests {
     use crate::property::Property;
 
     #[test]
-    fn in_3x_it_is_just_the_id() {
+    fn a_3x_unsuback_has_only_the_id() {
         let unsuback = UnsubAck {
             packet_id: id(7),
             reasons: vec![],
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn in_5_it_has_a_code_for_each_filter() {
+    fn a_v5_unsuback_has_a_code_for_each_filter() {
         let unsuback = UnsubAck {
             packet_id: id(7),
             reasons: vec![ReasonCode::Success, ReasonCode::NoSubscriptionExisted],

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_stand_one_after_the_other() {
+    fn filters_are_encoded_in_order() {
         let body = [0, 3, b'a', b'/', b'+', 0, 1, b'#'];
         for version in [V3, V4] {
             let bytes = [&[0xA2, 10, 0, 9][..], &body].concat();
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn user_properties_stand_before_the_filters() {
+    fn user_properties_precede_the_filters() {
         let mut packet = unsubscribe(&["a"]);
         packet.properties.push(Property::user(text("k"), text("v")));
         let bytes = [0xA2, 13, 0, 9, 7, 0x26, 0, 1, b'k', 0, 1, b'v', 0, 1, b'a'];

@@ -92,32 +92,32 @@ impl Properties {
     copied! {
         payload_format PayloadFormat u8, "0: bytes, 1: UTF-8 text.";
         message_expiry MessageExpiry u32, "The lifetime of the message in seconds.";
-        session_expiry SessionExpiry u32, "How long the session outlives its connection, in seconds; `u32::MAX` is for ever.";
+        session_expiry SessionExpiry u32, "How long the session outlives its connection, in seconds; `u32::MAX` is forever.";
         server_keep_alive ServerKeepAlive u16, "The keep alive that the server imposes, in seconds.";
         request_problem_info RequestProblemInfo bool, "Whether the client wants reason strings and user properties; absent means yes.";
-        will_delay WillDelay u32, "How long the will waits, in seconds.";
+        will_delay WillDelay u32, "The delay before the will is published, in seconds.";
         request_response_info RequestResponseInfo bool, "Whether the client wants response information; absent means no.";
-        receive_maximum ReceiveMaximum u16, "How many QoS 1 and 2 messages may be under way at once; absent means 65,535.";
-        topic_alias_maximum TopicAliasMaximum u16, "The greatest topic alias; absent means none.";
+        receive_maximum ReceiveMaximum u16, "How many QoS 1 and 2 messages may be in flight at once; absent means 65,535.";
+        topic_alias_maximum TopicAliasMaximum u16, "The highest topic alias allowed; absent means no aliases.";
         topic_alias TopicAlias u16, "The topic alias.";
-        maximum_qos MaximumQoS QoS, "The greatest QoS of a PUBLISH; absent means QoS 2.";
+        maximum_qos MaximumQoS QoS, "The highest QoS allowed in a PUBLISH; absent means QoS 2.";
         retain_available RetainAvailable bool, "Whether messages can be retained; absent means yes.";
-        maximum_packet_size MaximumPacketSize u32, "The largest packet, in bytes; absent means no limit.";
+        maximum_packet_size MaximumPacketSize u32, "The maximum packet size in bytes; absent means no limit.";
         wildcard_available WildcardAvailable bool, "Whether filters may have wildcards; absent means yes.";
         subscription_ids_available SubscriptionIdsAvailable bool, "Whether subscriptions may have identifiers; absent means yes.";
         shared_available SharedAvailable bool, "Whether subscriptions may be shared; absent means yes.";
     }
 
     borrowed! {
-        content_type ContentType ByteStr, "What the payload is.";
-        response_topic ResponseTopic ByteStr, "Where an answer goes.";
-        correlation_data CorrelationData Bytes, "What ties an answer to its request.";
-        assigned_client_id AssignedClientId ByteStr, "The client id that the server chose.";
+        content_type ContentType ByteStr, "The content type of the payload, such as a MIME type.";
+        response_topic ResponseTopic ByteStr, "The topic for the response to this request.";
+        correlation_data CorrelationData Bytes, "Data that matches a response to its request.";
+        assigned_client_id AssignedClientId ByteStr, "The client id that the server assigned.";
         auth_method AuthMethod ByteStr, "The authentication method.";
         auth_data AuthData Bytes, "The authentication data.";
-        response_info ResponseInfo ByteStr, "The basis of response topics.";
-        server_reference ServerReference ByteStr, "The other server.";
-        reason_string ReasonString ByteStr, "What a human should read.";
+        response_info ResponseInfo ByteStr, "The string from which the client builds response topics.";
+        server_reference ServerReference ByteStr, "Another server that the client can use.";
+        reason_string ReasonString ByteStr, "A human-readable reason, for diagnostics.";
     }
 
     /// The subscription identifiers; SUBSCRIBE has at most one.
@@ -142,7 +142,7 @@ impl Properties {
     // [MQTT-3.3.2-20]
     #[must_use]
     pub fn forwardable(&self) -> Self {
-        let goes_on = |property: &&Property| {
+        let is_forwarded = |property: &&Property| {
             matches!(
                 property,
                 Property::PayloadFormat(_)
@@ -153,8 +153,8 @@ impl Properties {
                     | Property::User(_)
             )
         };
-        let mut list = Vec::with_capacity(self.iter().filter(goes_on).count());
-        list.extend(self.iter().filter(goes_on).cloned());
+        let mut list = Vec::with_capacity(self.iter().filter(is_forwarded).count());
+        list.extend(self.iter().filter(is_forwarded).cloned());
         list.into()
     }
 
@@ -193,12 +193,12 @@ impl Properties {
         while !reader.is_empty() {
             list.push(Property::read(&mut reader, context, &mut seen)?);
         }
-        list.give_back_spare();
+        list.shrink();
         Ok(list)
     }
 
     /// Frees the spare capacity of a long list. Tiny properties are already several times larger in memory than on the wire.
-    fn give_back_spare(&mut self) {
+    fn shrink(&mut self) {
         match &mut self.0 {
             Some(list) if list.len() > USUAL_LEN_MAX => list.shrink_to_fit(),
             _ => {}
@@ -281,7 +281,7 @@ mod tests {
     use crate::packet::testing::text;
 
     #[test]
-    fn empty_ones_take_a_pointer_and_no_allocation() {
+    fn an_empty_list_is_one_pointer_without_allocation() {
         assert_eq!(size_of::<Properties>(), 8);
         let mut properties = Properties::from(vec![Property::TopicAlias(1)]);
         assert!(properties.remove(PropertyId::TopicAlias));
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_belongs_to_the_message_is_forwarded() {
+    fn only_message_properties_are_forwarded() {
         let message = [
             Property::user(text("b"), text("1")),
             Property::PayloadFormat(1),
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_list_keeps_no_spare_room() {
+    fn a_long_list_keeps_no_spare_capacity() {
         let mut src = Bytes::from([0x26, 0, 0, 0, 0].repeat(1025));
         let list = Properties::decode(&mut src, Context::Will).unwrap();
         assert_eq!(list.len(), 1025);
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn every_property_has_a_place() {
+    fn every_property_is_allowed_in_some_context() {
         assert_eq!(PropertyId::ALL.len(), 27);
         for id in PropertyId::ALL {
             assert_eq!(PropertyId::from_value(id.value().into()), Some(*id));

@@ -182,18 +182,18 @@ impl Inbound {
     /// Registers a QoS 1 or 2 PUBLISH. The caller must always complete the ticket, even for a duplicate.
     pub fn start(&mut self, id: PacketId, qos: QoS) -> Result<(Ticket, Begin), SessionError> {
         debug_assert!(qos > QoS::AtMostOnce, "QoS 0 is not acknowledged");
-        let former = match qos {
+        let previous = match qos {
             QoS::ExactlyOnce => self.begun.get().and_then(|begun| begun.get(&id)).copied(),
             QoS::AtMostOnce | QoS::AtLeastOnce => None,
         };
-        let begin = match former {
+        let begin = match previous {
             None => Begin::New,
             // [MQTT-4.3.3-10]
             Some(begun) if begun.is_settled => Begin::Duplicate,
             Some(begun) if begun.sequence >= self.connection_first => Begin::Duplicate,
             Some(_) => Begin::Unsettled,
         };
-        let counted = match former {
+        let counted = match previous {
             Some(begun) if begun.sequence >= self.connection_first => Counted::No,
             _ => Counted::Yes,
         };
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unheard_outcome_is_settled_late_or_routed_again() {
+    fn an_unknown_outcome_is_settled_late_or_routed_again() {
         let mut inbound = connected(Version::V5);
         let (late, _) = start(&mut inbound, 1, QoS::ExactlyOnce);
         let (_, _) = start(&mut inbound, 2, QoS::ExactlyOnce);
@@ -566,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn begun_ids_of_old_connections_stay_bounded() {
+    fn pending_ids_of_old_connections_stay_bounded() {
         let mut inbound = connected(Version::V5);
         let mut values = 1..;
         for _ in 0..2 {

@@ -66,7 +66,7 @@ impl Delivery {
     /// A placeholder copy with an empty message, for cases where the message is not needed.
     pub fn of_nothing() -> Self {
         let nothing = || Message {
-            topic: TopicName::try_from("-").expect("it is a name"),
+            topic: TopicName::try_from("-").expect("valid topic"),
             payload: Bytes::new(),
             properties: Properties::new(),
             qos: QoS::AtMostOnce,
@@ -153,7 +153,7 @@ mod tests {
     use crate::text::ByteStr;
 
     #[test]
-    fn tiny_properties_count_as_what_they_take_in_memory() {
+    fn tiny_properties_count_with_their_size_in_memory() {
         const COUNT: usize = 1_000;
         let tiny = Property::user(ByteStr::new(), ByteStr::new());
         let message = Message {

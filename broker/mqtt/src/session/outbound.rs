@@ -345,7 +345,7 @@ impl Outbound {
         let link = self
             .link
             .as_mut()
-            .expect("a window allows only while connected");
+            .expect("an open window implies a connection");
         let (sequence, id) = self.flight.place(&waiting);
         let delivery = waiting.delivery;
         let dup = match waiting.stage {
@@ -552,7 +552,7 @@ mod tests {
     const V5: Peer = Peer::unlimited(Version::V5);
 
     #[test]
-    fn a_large_payload_stays_where_it_is_and_holds_back_what_follows() {
+    fn a_large_payload_is_not_copied_and_blocks_later_packets() {
         let config = OutboundConfig::default();
         let mut bench = Bench::connected(config, Peer::unlimited(Version::V5));
         let text = "x".repeat(TAIL_BYTES);
@@ -563,7 +563,7 @@ mod tests {
         bench.enqueue(copy("zero", 0));
         let tail = bench.outbound.tail_mut().unwrap();
         assert_eq!(tail.at, bench.dst.len());
-        assert_eq!(tail.payload.as_ptr(), payload.as_ptr(), "it is not copied");
+        assert_eq!(tail.payload.as_ptr(), payload.as_ptr(), "zero-copy");
         bench.dst.extend_from_slice(&payload);
         assert_eq!(bench.written(), [format!("{text}/1")]);
         assert!(
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_of_a_large_payload_goes_with_its_connection() {
+    fn the_rest_of_a_large_payload_is_dropped_on_disconnect() {
         let config = OutboundConfig::default();
         let mut bench = Bench::connected(config, Peer::unlimited(Version::V5));
         bench.enqueue(copy(&"x".repeat(TAIL_BYTES), 1));
@@ -641,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_pubrec_is_answered_so_that_the_client_gets_on() {
+    fn an_unknown_pubrec_is_answered_so_the_client_can_continue() {
         let mut bench = Bench::connected(OutboundConfig::default(), V5);
         assert_eq!(
             bench.pubrec(7, ReasonCode::Success).outcome,
@@ -729,7 +729,7 @@ mod tests {
     }
 
     #[test]
-    fn qos0_passes_what_waits_for_the_window() {
+    fn qos0_overtakes_messages_waiting_for_the_window() {
         let mut bench = Bench::connected(OutboundConfig::default(), small_window(1));
         bench.enqueue(copy("a", 1));
         bench.enqueue(copy("b", 1));
@@ -781,7 +781,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_drops_the_oldest_and_spares_what_was_sent() {
+    fn a_full_queue_drops_the_oldest_unsent_message() {
         let config = OutboundConfig {
             queue_max_messages: 3,
             ..Default::default()
@@ -807,7 +807,7 @@ mod tests {
     }
 
     #[test]
-    fn drop_new_refuses_the_newcomer() {
+    fn drop_new_refuses_the_new_message() {
         let config = OutboundConfig {
             queue_max_bytes: 300,
             overflow: Overflow::DropNew,
@@ -823,7 +823,7 @@ mod tests {
     }
 
     #[test]
-    fn what_expired_makes_room_whatever_the_policy() {
+    fn expired_messages_free_space_under_any_policy() {
         for overflow in [Overflow::DropNew, Overflow::DropOld] {
             let config = OutboundConfig {
                 queue_max_messages: 3,
@@ -859,7 +859,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_denied_is_taken_out_of_the_queue_and_of_what_would_be_sent_again() {
+    fn denied_messages_are_removed_from_queue_and_resends() {
         let denied = |copy: &Delivery| copy.message.payload.starts_with(b"no");
         let mut bench = Bench::connected(OutboundConfig::default(), small_window(2));
         for payload in ["no 1", "a", "no 2", "b"] {
@@ -870,7 +870,7 @@ mod tests {
         bench.outbound.check_invariants();
         assert!(shared.is_empty());
         let denials = tally.dropped(DropReason::Denied);
-        assert_eq!(denials, 1, "what was sent is with the client");
+        assert_eq!(denials, 1, "the client has the sent messages");
         let _ = bench.outbound.disconnect();
         let (_, tally) = bench.outbound.withdraw(denied);
         bench.outbound.check_invariants();
@@ -885,7 +885,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_beyond_the_byte_limit_is_taken_beside_half_of_it() {
+    fn an_oversized_message_is_accepted_if_the_queue_is_at_most_half_full() {
         for (others, outcome) in [
             (2, Outcome::Queued),
             (3, Outcome::Dropped(DropReason::QueueFull)),
@@ -906,14 +906,14 @@ mod tests {
     }
 
     #[test]
-    fn a_replay_leaves_room_for_what_comes_live() {
+    fn a_replay_leaves_space_for_live_messages() {
         let config = OutboundConfig {
             queue_max_messages: 8,
             ..OutboundConfig::default()
         };
         let mut bench = Bench::new(config);
         let has_room = |bench: &Bench, bytes| bench.outbound.has_room_to_replay(bytes);
-        assert!(has_room(&bench, usize::MAX / 2), "one that would be alone");
+        assert!(has_room(&bench, usize::MAX / 2), "the queue is empty");
         bench.enqueue(copy("a", 1));
         assert!(has_room(&bench, 100) && !has_room(&bench, 20 << 20));
         bench.enqueue(copy("b", 1));
@@ -921,7 +921,7 @@ mod tests {
     }
 
     #[test]
-    fn two_messages_beyond_the_byte_limit_are_not_taken() {
+    fn the_queue_never_holds_two_oversized_messages() {
         let config = OutboundConfig {
             queue_max_bytes: 200,
             ..Default::default()
@@ -939,7 +939,7 @@ mod tests {
     }
 
     #[test]
-    fn qos0_for_the_absent_is_dropped_unless_configured() {
+    fn qos0_for_an_offline_client_is_dropped_unless_configured() {
         let mut bench = Bench::new(OutboundConfig::default());
         let enqueued = bench.enqueue(copy("a", 0));
         assert_eq!(enqueued.outcome, Outcome::Dropped(DropReason::QoS0Offline));
@@ -975,7 +975,7 @@ mod tests {
         assert_eq!(
             bench.bytes(),
             [0x34, 12, 0, 1, b't', 0, 1, 5, 2, 0, 0, 0, 3, b'a'],
-            "what is left is rewritten"
+            "the remaining expiry is sent"
         );
         bench.enqueue(expiring("b", NOW + 2_500));
         bench.enqueue(copy("c", 1));
@@ -999,7 +999,7 @@ mod tests {
     }
 
     #[test]
-    fn expire_sweeps_what_waits() {
+    fn expire_removes_expired_messages_from_the_queue() {
         let mut bench = Bench::new(OutboundConfig::default());
         for at in [NOW + 1, NOW + 1_000] {
             let expires_at_ms = Some(at);
@@ -1017,7 +1017,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_client_cannot_take_is_dropped_as_if_done() {
+    fn a_message_too_large_for_the_client_is_dropped_as_if_delivered() {
         let peer = Peer {
             max_packet_size: Some(9),
             ..V5
@@ -1040,7 +1040,7 @@ mod tests {
     }
 
     #[test]
-    fn topics_are_sent_once_where_the_client_takes_aliases() {
+    fn topics_are_sent_once_if_the_client_accepts_aliases() {
         let peer = Peer {
             topic_alias_maximum: 1,
             ..V5
@@ -1061,7 +1061,7 @@ mod tests {
         assert_eq!(
             bench.bytes(),
             [0x30, 5, 0, 1, b'u', 0, b'c'],
-            "one alias is all it takes"
+            "only one alias is allowed"
         );
         assert!(
             bench
@@ -1145,7 +1145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaving_member_gives_up_what_another_may_get() {
+    fn a_leaving_member_returns_messages_that_another_may_receive() {
         let mut bench = Bench::connected(OutboundConfig::default(), small_window(3));
         bench.enqueue(shared("a", 1));
         bench.enqueue(shared("b", 2));
@@ -1163,7 +1163,7 @@ mod tests {
     }
 
     #[test]
-    fn who_unsubscribes_gives_up_only_what_was_never_sent() {
+    fn unsubscribing_returns_only_unsent_messages() {
         let mut bench = Bench::connected(OutboundConfig::default(), small_window(1));
         bench.enqueue(shared("a", 1));
         bench.enqueue(shared("b", 1));
@@ -1182,7 +1182,7 @@ mod tests {
     }
 
     #[test]
-    fn readiness_says_what_would_become_of_one_more() {
+    fn readiness_predicts_the_outcome_of_the_next_enqueue() {
         let config = OutboundConfig {
             queue_max_messages: 3,
             ..OutboundConfig::default()
@@ -1194,7 +1194,7 @@ mod tests {
         assert_eq!(
             bench.outbound.readiness(usize::MAX / 2),
             Readiness::Ready,
-            "a copy that would be alone is always taken"
+            "an empty queue accepts any copy"
         );
         bench.enqueue(shared("a", 1));
         assert_eq!(bench.outbound.readiness(1), Readiness::Waiting);
@@ -1206,7 +1206,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_session_counts_what_it_held() {
+    fn ending_a_session_counts_its_remaining_messages() {
         let mut bench = Bench::connected(OutboundConfig::default(), small_window(1));
         for qos in [1, 1, 2] {
             bench.enqueue(copy("x", qos));
@@ -1217,7 +1217,7 @@ mod tests {
 
     /// A drain waits only for the copies that were queued when it began, not for later copies.
     #[test]
-    fn what_stood_in_the_line_is_done_though_more_comes() {
+    fn is_done_before_ignores_messages_queued_later() {
         let mut bench = Bench::connected(OutboundConfig::default(), small_window(2));
         assert!(bench.outbound.is_done_before(bench.outbound.line_end()));
         for payload in ["a", "b", "c"] {

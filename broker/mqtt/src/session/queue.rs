@@ -152,7 +152,7 @@ impl Queue {
         let lines = self.lines.get_mut()?;
         let waiting = lines.reliable.pop_front()?;
         lines.bytes -= waiting.delivery.message.held_bytes();
-        give_back(&mut lines.reliable);
+        shrink(&mut lines.reliable);
         Some(waiting)
     }
 
@@ -160,7 +160,7 @@ impl Queue {
         let lines = self.lines.get_mut()?;
         let delivery = lines.qos0.pop_front()?;
         lines.bytes -= delivery.message.held_bytes();
-        give_back(&mut lines.qos0);
+        shrink(&mut lines.qos0);
         Some(delivery)
     }
 
@@ -273,7 +273,7 @@ pub(super) fn held_bytes<'a>(copies: impl IntoIterator<Item = &'a Delivery>) -> 
 }
 
 /// Frees the memory of an empty queue. A small allocation is kept, because light traffic reuses it.
-fn give_back<T>(queue: &mut VecDeque<T>) {
+fn shrink<T>(queue: &mut VecDeque<T>) {
     if queue.is_empty() && queue.capacity() > IDLE_CAPACITY {
         *queue = VecDeque::new();
     }

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_have_the_ids_of_their_sequences_and_their_ends_are_told() {
+    fn packet_ids_follow_sequences_and_outcomes_are_reported() {
         let mut bench = Bench::new(2);
         bench.put(32_767, Stage::Repeated, copy("a", 1));
         bench.put(32_769, Stage::New, copy("b", 1));
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn pubrel_waits_until_it_is_noted_that_the_client_has_the_message() {
+    fn pubrel_waits_until_the_pubrec_is_recorded() {
         let mut bench = Bench::new(9);
         bench.put(0, Stage::Received, copy("", 2));
         bench.put(1, Stage::New, copy("a", 2));
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_sent_is_told_in_its_turn() {
+    fn unsendable_copies_are_reported_in_order() {
         let mut bench = Bench::new(9);
         let long = "x".repeat(99);
         bench.put(0, Stage::New, copy("old", 1));
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn other_copies_have_ids_of_their_own_and_count_here() {
+    fn unstored_copies_have_separate_ids_and_are_counted_locally() {
         let mut bench = Bench::new(9);
         bench.put(0, Stage::New, copy("a", 1));
         let shared = Delivery {
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_asked_for_than_a_little_ahead() {
+    fn prefetch_is_bounded() {
         let mut bench = Bench::new(1);
         for sequence in 0..=AHEAD as u64 {
             assert!(bench.0.wants_stored());
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_sent_beyond_the_end_that_was_told() {
+    fn nothing_is_sent_beyond_the_reported_end() {
         let mut bench = Bench::new(1);
         bench.put(0, Stage::New, copy("a", 1));
         bench.put(1, Stage::New, copy("b", 2));
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resumed_window_goes_on_where_packet_ids_begin_again() {
+    fn a_resumed_window_continues_across_packet_id_wraparound() {
         let mut bench = Bench::new(9);
         bench.put(65_533, Stage::Received, copy("", 2));
         bench.put(65_534, Stage::Repeated, copy("a", 2));

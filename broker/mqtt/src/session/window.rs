@@ -150,7 +150,7 @@ impl Window {
 
     /// The state of a sequence that `sequence_of` returned.
     pub(super) fn slot(&self, sequence: u64) -> &Slot {
-        let slots = self.slots.get().expect("it is under way");
+        let slots = self.slots.get().expect("the sequence is in flight");
         &slots[(sequence - self.first) as usize]
     }
 
@@ -178,7 +178,7 @@ impl Window {
     /// Marks a sequence as done and advances the window past leading `Done` slots. Returns the copy if its message was still
     /// held.
     pub(super) fn complete(&mut self, sequence: u64) -> Option<Delivery> {
-        let former = self.replace(sequence, Slot::Done);
+        let previous = self.replace(sequence, Slot::Done);
         self.undone -= 1;
         let slots = self.slots.made();
         while matches!(slots.front(), Some(Slot::Done)) {
@@ -189,7 +189,7 @@ impl Window {
         if slots.is_empty() && slots.capacity() > IDLE_SLOTS {
             self.slots.clear();
         }
-        held(former)
+        held(previous)
     }
 
     /// The sequences and copies whose message is still held, in order.

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcards_stand_only_where_they_may() {
+    fn misplaced_wildcards_are_refused() {
         for text in [
             "#", "+", "/", "a/#", "+/+", "/+", "+/", "a//#", "$SYS/#", "$share/x",
         ] {
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn case_and_slashes_are_taken_as_given() {
+    fn case_and_slashes_are_significant() {
         assert!(!matches("ACCOUNTS", "Accounts"));
         assert!(!matches("/finance", "finance") && !matches("a/", "a") && !matches("a", "a/"));
     }

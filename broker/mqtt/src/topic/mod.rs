@@ -25,21 +25,21 @@ use crate::reason::ReasonCode;
 /// Why a client's string is not a valid topic name or filter. [`TopicError::reason`] gives the matching reason code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TopicError {
-    #[error("a topic name or filter has at least one character")]
+    #[error("a topic name or filter must have at least one character")]
     Empty,
-    #[error("not a string by MQTT's rules")]
+    #[error("not a valid MQTT string")]
     NotText,
-    #[error("a topic name has no wildcards")]
+    #[error("a topic name must have no wildcards")]
     WildcardInName,
-    #[error("`#` stands alone in the last level")]
+    #[error("`#` must be alone in the last level")]
     MisplacedHash,
-    #[error("`+` fills its whole level")]
+    #[error("`+` must fill its whole level")]
     MisplacedPlus,
     #[error("a shared subscription has the form $share/NAME/FILTER, with no wildcard in NAME")]
     MalformedShare,
-    #[error("a mountpoint is the name of a topic, other than one of `$`")]
+    #[error("a mountpoint must be a topic name that is not `/` and does not start with `$`")]
     NoMountpoint,
-    #[error("with the mountpoint before it, it is longer than 65,535 bytes")]
+    #[error("the topic with its mountpoint is longer than 65,535 bytes")]
     TooLong,
 }
 

@@ -74,14 +74,14 @@ mod tests {
     }
 
     #[test]
-    fn what_hides_everything_or_is_no_place_is_refused() {
+    fn empty_dollar_and_wildcard_mountpoints_are_refused() {
         for text in ["", "/", "$SYS", "$SYS/x/", "a/+", "#"] {
             assert!(Mountpoint::parse(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn names_get_it_and_lose_it() {
+    fn the_mountpoint_is_added_to_and_stripped_from_names() {
         let mountpoint = Mountpoint::parse("m").unwrap();
         for (theirs, whole) in [("t", "m/t"), ("/t", "m//t"), ("$x/y", "m/$x/y")] {
             let name = mountpoint.name(&theirs.try_into().unwrap()).unwrap();
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_get_it_behind_the_name_of_a_share() {
+    fn the_mountpoint_is_inserted_after_the_share_name() {
         let mountpoint = Mountpoint::parse("m/").unwrap();
         for (theirs, whole) in [
             ("#", "m/#"),

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn names_with_wildcards_or_nothing_are_refused() {
+    fn empty_names_and_names_with_wildcards_are_refused() {
         assert_eq!(TopicName::try_from(""), Err(TopicError::Empty));
         for text in ["+", "#", "a/+", "a+", "a#b", "a/#"] {
             assert_eq!(

@@ -38,8 +38,8 @@ impl<V: Named> NameTree<V> {
 
     /// Inserts a value and returns the previous value with the same name.
     pub fn insert(&mut self, value: V) -> Option<V> {
-        let former = self.set.replace(Item(value))?;
-        Some(former.0)
+        let previous = self.set.replace(Item(value))?;
+        Some(previous.0)
     }
 
     pub fn remove(&mut self, name: &TopicName) -> Option<V> {
@@ -52,8 +52,8 @@ impl<V: Named> NameTree<V> {
     }
 
     fn take(&mut self, name: &[u8]) -> Option<V> {
-        let former = self.set.take(probe(&name))?;
-        Some(former.0)
+        let previous = self.set.take(probe(&name))?;
+        Some(previous.0)
     }
 
     pub fn get(&self, name: &TopicName) -> Option<&V> {
@@ -103,7 +103,7 @@ impl<V: Named> NameTree<V> {
         };
         loop {
             let Item(value) = range.next()?;
-            match judge(&levels, value.name(), &mut seek) {
+            match classify(&levels, value.name(), &mut seek) {
                 Verdict::Match => {
                     visit(value);
                     visited += 1;
@@ -144,7 +144,7 @@ enum Verdict {
 
 /// Compares a name with a filter's levels. For `Verdict::Seek`, it writes the smallest key that could match next into `seek`.
 /// That key is always greater than `name`.
-fn judge(filter: &[&[u8]], name: &[u8], seek: &mut Vec<u8>) -> Verdict {
+fn classify(filter: &[&[u8]], name: &[u8], seek: &mut Vec<u8>) -> Verdict {
     let starts_wild = matches!(filter.first(), Some(&(b"+" | b"#")));
     if starts_wild && name.starts_with(b"$") {
         // [MQTT-4.7.2-1]; `%` is the character after `$`.
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_is_followed_by_what_is_below_it() {
+    fn a_topic_sorts_directly_before_its_subtopics() {
         let tree = tree(&["a!", "b", "a/b", "a", "a/", "a b", "a//x"]);
         let order: Vec<_> = tree.iter().map(|kept| kept.name.as_str()).collect();
         assert_eq!(order, ["a", "a/", "a//x", "a/b", "a b", "a!", "b"]);
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_goes_on_behind_a_topic_that_is_gone() {
+    fn paging_continues_after_a_removed_topic() {
         let mut tree = tree(&["a/1", "a/2", "a/3", "b"]);
         let mut first = Vec::new();
         let cursor = tree.page(&filter("a/+"), None, 2, |kept| {
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_of_32768_levels_is_no_trouble() {
+    fn a_name_of_32768_levels_is_supported() {
         let deep = "/".repeat(32_767);
         let tree = tree(&[&deep]);
         assert_eq!(pages(&tree, &filter("#"), 3).len(), 1);
@@ -426,7 +426,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pages_hold_what_the_naive_matcher_finds(
+        fn pages_agree_with_the_naive_matcher(
             names in prop::collection::vec(name_text(), 0..40),
             filters in prop::collection::vec(filter_text(), 1..8),
             limit in 1usize..6,

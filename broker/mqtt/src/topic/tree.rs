@@ -120,7 +120,7 @@ impl<V> TopicTree<V> {
         }
         self.values
             .get_mut(node.value)
-            .expect("the number of a node is that of its value")
+            .expect("a node and its value have the same index")
     }
 
     /// Removes a filter and the nodes that no other filter needs.
@@ -216,7 +216,7 @@ impl<V> TopicTree<V> {
             .skip(1)
             .filter(|(_, node)| node.parent != FREE)
         {
-            assert!(!node.is_bare(), "a node that no filter needs is gone");
+            assert!(!node.is_bare(), "unused nodes are removed");
             let parent = &self.nodes[node.parent as usize];
             let id = id as u32;
             if parent.plus == id || parent.hash == id {
@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_comes_back_when_filters_go() {
+    fn removing_filters_frees_memory() {
         let mut tree = TopicTree::new();
         let empty = tree.allocated_bytes();
         let filters: Vec<_> = (0..5_000).map(|i| filter(&format!("a/{i}/+/b"))).collect();
@@ -589,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn topics_and_filters_of_32768_levels_are_no_trouble() {
+    fn topics_and_filters_of_32768_levels_are_supported() {
         let deep = "/".repeat(32_767);
         let wild = format!("{}+", "+/".repeat(32_767));
         let mut tree = tree(&[&deep, &wild, "#", "+/#", "/+/#"]);

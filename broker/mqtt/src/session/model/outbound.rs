@@ -182,7 +182,7 @@ impl Client {
             assert_eq!(
                 self.known.get(&id),
                 Some(&number),
-                "a resend of what was sent before"
+                "a resend needs an earlier send"
             );
         } else {
             assert_eq!(
@@ -369,7 +369,7 @@ impl World {
             Due::Rec => outbound.handle_pubrec(id, reason, now_ms, dst),
             Due::Comp => outbound.handle_pubcomp(id, now_ms, dst),
         };
-        let acked = acked.expect("the client keeps to the protocol");
+        let acked = acked.expect("the client follows the protocol");
         assert_ne!(acked.outcome, AckOutcome::Unknown, "{due:?} for {id}");
         acked.tally
     }
