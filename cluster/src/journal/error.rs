@@ -20,11 +20,11 @@ pub enum JournalError {
     Dead { cause: String },
     /// The disk is full, so the whole request was rejected. A purge frees space, and later requests may succeed.
     #[error(
-        "journal: no room on the disk: {needed} bytes wanted, {free} free, {kept} of them kept back"
+        "journal: no space on the disk: {needed} bytes needed, {free} free, {kept} of them reserved"
     )]
     Full { needed: u64, free: u64, kept: u64 },
     /// The queue is full. Nothing was done. Retry when the queue has room.
-    #[error("journal: {waiting} requests wait already")]
+    #[error("journal: the queue is full with {waiting} requests")]
     Busy { waiting: usize },
     /// The request would leave a gap in the group's log, which is a bug in the caller. Nothing was done.
     #[error("journal: group {group} expects index {expected}, not {index}", group = group.0)]
@@ -55,10 +55,10 @@ pub enum JournalError {
         known: u32,
     },
     /// The directory could not be read or prepared at open.
-    #[error("journal: can not open: {cause}")]
+    #[error("journal: cannot open: {cause}")]
     Open { cause: String },
     /// An entry could not be read from the disk. Nothing else is wrong with the journal.
-    #[error("journal: can not read segment {segment:016x}.seg: {cause}")]
+    #[error("journal: cannot read segment {segment:016x}.seg: {cause}")]
     Read { segment: u64, cause: String },
     /// The journal was shut down.
     #[error("journal: shut down")]

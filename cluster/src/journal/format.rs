@@ -231,7 +231,7 @@ mod tests {
     };
 
     #[test]
-    fn record_comes_back_as_written() {
+    fn record_round_trips() {
         let mut out = Vec::new();
         encode(&mut out, 77, LABEL, (5, 4), b"hello");
         assert_eq!(out.len(), record_size(5));
@@ -245,14 +245,14 @@ mod tests {
     }
 
     #[test]
-    fn record_of_another_use_of_the_segment_is_none() {
+    fn record_from_another_use_of_the_segment_is_invalid() {
         let mut out = Vec::new();
         encode(&mut out, 77, LABEL, (5, 4), b"hello");
         assert_eq!(decode_header(&out, 78), None);
     }
 
     #[test]
-    fn any_flipped_bit_of_a_record_shows() {
+    fn any_flipped_bit_of_a_record_is_detected() {
         let mut out = Vec::new();
         encode(&mut out, 77, LABEL, (5, 4), b"hello world");
         for bit in 0..(RECORD_HEADER + 11) * 8 {
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn segment_header_comes_back_and_any_flipped_bit_shows() {
+    fn segment_header_round_trips_and_any_flipped_bit_is_detected() {
         let header = SegmentHeader {
             segment: 8,
             salt: 99,
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_and_short_bytes_are_no_record() {
+    fn zeroes_and_short_input_are_not_records() {
         assert_eq!(decode_header(&[0; 64], 0), None);
         assert_eq!(decode_header(&[1; 10], 0), None);
     }

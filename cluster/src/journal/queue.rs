@@ -196,19 +196,19 @@ impl Shared {
         self.room.notified()
     }
 
-    pub(super) fn with_index<T>(&self, look: impl FnOnce(&Index) -> T) -> T {
-        look(&self.state.lock().index)
+    pub(super) fn with_index<T>(&self, inspect: impl FnOnce(&Index) -> T) -> T {
+        inspect(&self.state.lock().index)
     }
 
     /// As `with_index`, with the open segments, and fails when the journal is dead.
     pub(super) fn lookup<T>(
         &self,
-        look: impl FnOnce(&Index, &BTreeMap<u64, Arc<Segment>>) -> T,
+        inspect: impl FnOnce(&Index, &BTreeMap<u64, Arc<Segment>>) -> T,
     ) -> Result<T, JournalError> {
         let state = self.state.lock();
         match &state.dead {
             Some(error) => Err(error.clone()),
-            None => Ok(look(&state.index, &state.segments)),
+            None => Ok(inspect(&state.index, &state.segments)),
         }
     }
 

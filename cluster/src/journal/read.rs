@@ -113,7 +113,7 @@ impl Run {
                     && (header.index, header.term) == (entry.index, entry.term)
             });
             let data = header.and_then(|header| header.data(&bytes));
-            let data = data.ok_or_else(|| lost(group, entry, "the checksum does not fit"))?;
+            let data = data.ok_or_else(|| lost(group, entry, "checksum mismatch"))?;
             records.push(Record {
                 index: entry.index,
                 term: entry.term,

@@ -79,22 +79,22 @@ pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened,
     replay.check()?;
     if let Some(last) = found.last_mut() {
         last.cut(end)
-            .map_err(|error| JournalError::open("cut off the tail", &error))?;
+            .map_err(|error| JournalError::open("truncate the tail", &error))?;
     }
     if torn > 0 {
         tracing::warn!(
             bytes = torn,
-            "the journal had a torn tail, which was cut off"
+            "truncated the journal's torn tail (an incomplete write)"
         );
     }
-    let mut maker = SegmentAllocator::new(disk, &config, leftovers.recycled, leftovers.floor);
-    maker
+    let mut allocator = SegmentAllocator::new(disk, &config, leftovers.recycled, leftovers.floor);
+    allocator
         .raise_floor(replay.expected - 1)
         .map_err(|error| JournalError::open("raise the floor", &error))?;
     for blank in blanks.into_iter().rev() {
-        maker.discard(Arc::new(blank.into_segment()));
+        allocator.discard(Arc::new(blank.into_segment()));
     }
-    let active = Arc::new(maker.make_first(found.last().map_or(1, |last| last.number + 1))?);
+    let active = Arc::new(allocator.make_first(found.last().map_or(1, |last| last.number + 1))?);
     let mut segments: BTreeMap<_, _> = found
         .into_iter()
         .map(|segment| (segment.number, Arc::new(segment.into_segment())))
@@ -107,7 +107,7 @@ pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened,
         sequence: replay.expected,
         kept: replay.kept,
     };
-    let writer = Writer::new(Arc::clone(&shared), Spares::new(maker), position);
+    let writer = Writer::new(Arc::clone(&shared), Spares::new(allocator), position);
     Ok(Opened { shared, writer })
 }
 
@@ -156,7 +156,7 @@ fn find_one(disk: &dyn Disk, number: u64) -> Result<Found, JournalError> {
     let mut head = vec![0; (SEGMENT_HEADER + RECORD_HEADER).min(len as usize)];
     file.read_exact_at(&mut head, 0).map_err(failed)?;
     let header = SegmentHeader::decode(&head).map_err(|bad| match bad {
-        BadHeader::Unreadable => damaged(number, 0, "the segment's header does not fit"),
+        BadHeader::Unreadable => damaged(number, 0, "invalid segment header"),
         BadHeader::Version(found) => JournalError::Version {
             segment: number,
             found,
@@ -164,7 +164,7 @@ fn find_one(disk: &dyn Disk, number: u64) -> Result<Found, JournalError> {
         },
     })?;
     if header.segment != number {
-        return Err(damaged(number, 0, "the segment has another number"));
+        return Err(damaged(number, 0, "wrong segment number in header"));
     }
     let first = format::decode_header(&head[SEGMENT_HEADER..], header.seed());
     Ok(Found {
@@ -196,7 +196,7 @@ fn split_blanks(found: &mut Vec<Found>) -> Result<Vec<Found>, JournalError> {
         Some(number) => Err(damaged(
             number,
             SEGMENT_HEADER as u64,
-            "the segment's first record does not fit",
+            "the segment's first record is invalid",
         )),
         None => Ok(blanks),
     }
@@ -248,7 +248,7 @@ impl Replay {
         let bytes = segment.read()?;
         let end = self.records(segment, &bytes, next)?;
         if self.expected != next {
-            return Err(segment.corrupt(&bytes, end, "the record does not fit"));
+            return Err(segment.corrupt(&bytes, end, "invalid record"));
         }
         Ok(())
     }
@@ -261,7 +261,7 @@ impl Replay {
             return Err(segment.corrupt(
                 &bytes,
                 end,
-                "the record does not fit, though it was durable",
+                "invalid record in data that was already synced",
             ));
         }
         Ok((end as u64, torn_bytes(&bytes, end, &segment.header)))
@@ -274,7 +274,7 @@ impl Replay {
             return Err(segment.corrupt(
                 &bytes,
                 SEGMENT_HEADER,
-                "the record does not fit, though it was durable",
+                "invalid record in data that was already synced",
             ));
         }
         Ok(torn_bytes(&bytes, SEGMENT_HEADER, &segment.header))

@@ -216,15 +216,15 @@ impl SegmentAllocator {
         let alone = Arc::try_unwrap(segment).ok();
         let recycle =
             !self.recycled && alone.is_some_and(|segment| segment.len == self.segment_bytes);
-        let put_away = if recycle {
+        let discarded = if recycle {
             self.disk.rename(&name, RECYCLED)
         } else {
             self.disk.remove(&name)
         };
         self.recycled |= recycle;
         // Sync after each segment, so that a crash cannot leave a gap between segments.
-        if let Err(error) = put_away.and_then(|()| self.disk.sync_dir()) {
-            self.failed = Some(JournalError::dead("put away a segment", &error));
+        if let Err(error) = discarded.and_then(|()| self.disk.sync_dir()) {
+            self.failed = Some(JournalError::dead("discard a segment", &error));
         }
     }
 }
@@ -252,7 +252,7 @@ enum AllocatorThread {
 
 /// The writer's handle to the `SegmentAllocator`. Keeps one spare segment ready.
 pub(super) struct Spares {
-    workshop: AllocatorThread,
+    worker: AllocatorThread,
     /// A segment was requested but not fetched yet.
     asked: bool,
     ready: Option<Segment>,
@@ -261,9 +261,9 @@ pub(super) struct Spares {
 }
 
 impl Spares {
-    pub(super) fn new(maker: SegmentAllocator) -> Self {
+    pub(super) fn new(allocator: SegmentAllocator) -> Self {
         Self {
-            workshop: AllocatorThread::Here(maker),
+            worker: AllocatorThread::Here(allocator),
             asked: false,
             ready: None,
             failed: None,
@@ -272,8 +272,8 @@ impl Spares {
 
     /// Moves the work to a thread of its own.
     pub(super) fn spawn(&mut self) -> std::io::Result<()> {
-        let AllocatorThread::Here(mut maker) =
-            std::mem::replace(&mut self.workshop, AllocatorThread::Closed)
+        let AllocatorThread::Here(mut allocator) =
+            std::mem::replace(&mut self.worker, AllocatorThread::Closed)
         else {
             return Ok(());
         };
@@ -282,9 +282,9 @@ impl Spares {
         let work = move || {
             while let Ok(task) = inbox.recv() {
                 match task {
-                    Task::Discard { segments, floor } => maker.discard_all(segments, floor),
+                    Task::Discard { segments, floor } => allocator.discard_all(segments, floor),
                     Task::Make(number) => {
-                        if outbox.send(maker.make(number)).is_err() {
+                        if outbox.send(allocator.make(number)).is_err() {
                             return;
                         }
                     }
@@ -294,7 +294,7 @@ impl Spares {
         let handle = std::thread::Builder::new()
             .name("journal-spare".to_owned())
             .spawn(work)?;
-        self.workshop = AllocatorThread::Thread {
+        self.worker = AllocatorThread::Thread {
             tasks,
             made,
             handle,
@@ -306,7 +306,7 @@ impl Spares {
     pub(super) fn prepare(&mut self, number: u64) {
         if self.ready.is_none()
             && !self.asked
-            && let AllocatorThread::Thread { tasks, .. } = &self.workshop
+            && let AllocatorThread::Thread { tasks, .. } = &self.worker
         {
             self.asked = tasks.send(Task::Make(number)).is_ok();
         }
@@ -333,8 +333,8 @@ impl Spares {
     fn fetch(&mut self, number: u64) -> Result<Segment, JournalError> {
         self.prepare(number);
         self.asked = false;
-        match &mut self.workshop {
-            AllocatorThread::Here(maker) => maker.make(number),
+        match &mut self.worker {
+            AllocatorThread::Here(allocator) => allocator.make(number),
             AllocatorThread::Thread { made, .. } => made.recv().unwrap_or_else(|_| Err(closed())),
             AllocatorThread::Closed => Err(closed()),
         }
@@ -343,7 +343,7 @@ impl Spares {
     /// Length of the spare segment in bytes, or 0 if it is not ready. Never waits.
     pub(super) fn prepared(&mut self) -> u64 {
         if self.asked
-            && let AllocatorThread::Thread { made, .. } = &self.workshop
+            && let AllocatorThread::Thread { made, .. } = &self.worker
             && let Ok(segment) = made.try_recv()
         {
             self.asked = false;
@@ -363,8 +363,8 @@ impl Spares {
 
     /// Discards unused segments. All records up to `floor` must be durable.
     pub(super) fn discard(&mut self, segments: Vec<Arc<Segment>>, floor: u64) {
-        match &mut self.workshop {
-            AllocatorThread::Here(maker) => maker.discard_all(segments, floor),
+        match &mut self.worker {
+            AllocatorThread::Here(allocator) => allocator.discard_all(segments, floor),
             // If the thread has exited, the next `ensure` reports the error.
             AllocatorThread::Thread { tasks, .. } => {
                 drop(tasks.send(Task::Discard { segments, floor }))
@@ -380,7 +380,7 @@ impl Drop for Spares {
             tasks,
             made,
             handle,
-        } = std::mem::replace(&mut self.workshop, AllocatorThread::Closed)
+        } = std::mem::replace(&mut self.worker, AllocatorThread::Closed)
         {
             drop(tasks);
             drop(made);
@@ -393,6 +393,6 @@ impl Drop for Spares {
 
 fn closed() -> JournalError {
     JournalError::Dead {
-        cause: "the thread that prepares segments is gone".to_owned(),
+        cause: "the thread that prepares segments has stopped".to_owned(),
     }
 }

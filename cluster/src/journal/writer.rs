@@ -144,7 +144,7 @@ impl Writer {
             .commit()
             .and_then(|()| if removal { self.reclaim() } else { Ok(()) });
         if let Err(error) = outcome.and_then(|()| self.seal()) {
-            tracing::error!(%error, "the journal is dead");
+            tracing::error!(%error, "the journal has failed permanently");
             let unfinished = self.finished.drain(..).chain(self.staged.drain(..));
             let requests = unfinished
                 .map(|one| one.request)
@@ -477,7 +477,7 @@ impl Writer {
 fn exhausted(error: JournalError) -> JournalError {
     match error {
         JournalError::Full { .. } => JournalError::Dead {
-            cause: format!("no room even for votes, truncations and purges; {error}"),
+            cause: format!("no space even for votes, truncations and purges; {error}"),
         },
         other => other,
     }

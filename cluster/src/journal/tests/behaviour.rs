@@ -147,7 +147,7 @@ fn groups_that_wait_for_a_flush_share_the_next_one() {
 }
 
 #[test]
-fn hole_is_refused_and_changes_nothing() {
+fn gap_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let journal = open(&dir, JournalConfig::default());
     append(&journal, ONE, records(5, 2, 1)).unwrap();
@@ -173,7 +173,7 @@ fn hole_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn purge_beyond_the_end_empties_the_log_and_it_goes_on_there() {
+fn purge_beyond_the_end_empties_the_log_and_sets_the_next_index() {
     let dir = tempfile::tempdir().unwrap();
     let journal = open(&dir, JournalConfig::default());
     append(&journal, ONE, records(1, 3, 1)).unwrap();
@@ -221,7 +221,7 @@ fn too_long_a_record_is_refused_and_the_longest_fits() {
     let dir = tempfile::tempdir().unwrap();
     let journal = open(&dir, small());
     let Err(JournalError::TooLarge { max, .. }) = append(&journal, ONE, records(1, 1, 5000)) else {
-        panic!("it was taken");
+        panic!("the request was accepted");
     };
     assert!(append(&journal, ONE, records(1, 1, max + 1)).is_err());
     append(&journal, ONE, records(1, 3, max)).unwrap();
@@ -238,7 +238,7 @@ fn too_long_a_record_is_refused_and_the_longest_fits() {
 }
 
 #[test]
-fn read_stops_at_its_limit_but_gives_one() {
+fn read_stops_at_its_limit_but_returns_at_least_one_entry() {
     let dir = tempfile::tempdir().unwrap();
     for cache_bytes in [0, 1 << 20] {
         let journal = open(
@@ -291,7 +291,7 @@ fn cache_keeps_its_limit_and_recent_entries_need_no_disk() {
 }
 
 #[test]
-fn old_segments_go_and_votes_and_purge_marks_stay() {
+fn old_segments_are_reclaimed_but_votes_and_purge_marks_stay() {
     let dir = tempfile::tempdir().unwrap();
     let journal = open(&dir, small());
     vote(&journal, GroupId(3), b"older vote").unwrap();
@@ -323,7 +323,7 @@ fn old_segments_go_and_votes_and_purge_marks_stay() {
 }
 
 #[test]
-fn groups_that_keep_the_journal_long_are_named_with_what_has_to_go() {
+fn groups_that_pin_segments_are_listed_with_the_index_to_purge() {
     let dir = tempfile::tempdir().unwrap();
     let journal = open(&dir, small());
     append(&journal, GroupId(5), records(1, 1, 10)).unwrap();
@@ -351,11 +351,11 @@ fn groups_that_keep_the_journal_long_are_named_with_what_has_to_go() {
     let [(ONE, last)] = journal.pinning(0)[..] else {
         panic!("{:?}", journal.pinning(0));
     };
-    assert!(last < 40, "what is in the present segment stays");
+    assert!(last < 40, "entries in the active segment stay");
 }
 
 #[test]
-fn purged_segment_is_read_to_the_end_by_who_holds_it() {
+fn purged_segment_stays_readable_for_its_holder() {
     // A reader holds a segment while its entries are purged and it is dropped. The file must not be reused.
     let mut rig = Rig::open(&SimDisk::new(), small()).unwrap();
     rig.submit(1, Step::Append(records(1, 5, 400)));
@@ -387,7 +387,7 @@ fn purged_segment_is_read_to_the_end_by_who_holds_it() {
 }
 
 #[test]
-fn full_queue_refuses_and_there_is_room_after_the_writer_took_it() {
+fn full_queue_refuses_until_the_writer_drains_it() {
     let config = JournalConfig {
         queue_max: 3,
         ..small()
@@ -468,7 +468,7 @@ fn waiting_callers_all_get_through_a_small_queue() {
 }
 
 #[test]
-fn shutdown_writes_what_waits_and_refuses_what_comes() {
+fn shutdown_writes_queued_requests_and_refuses_new_ones() {
     let dir = tempfile::tempdir().unwrap();
     let journal = open(&dir, JournalConfig::default());
     let mut reported = Vec::new();
@@ -488,7 +488,7 @@ fn shutdown_writes_what_waits_and_refuses_what_comes() {
 }
 
 #[test]
-fn last_handle_may_go_on_the_writer_thread() {
+fn last_handle_may_be_dropped_on_the_writer_thread() {
     let dir = tempfile::tempdir().unwrap();
     let journal = open(&dir, JournalConfig::default());
     let (tx, rx) = mpsc::channel();

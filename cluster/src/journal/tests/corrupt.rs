@@ -34,7 +34,7 @@ fn records_of(bytes: &[u8]) -> Vec<(usize, RecordHeader)> {
 }
 
 #[test]
-fn any_flipped_bit_is_refused_by_name_or_changes_nothing() {
+fn any_flipped_bit_is_reported_with_its_location_or_is_harmless() {
     let (disk, world) = prepared();
     for name in disk.names() {
         let Some(segment) = segment_number(&name) else {
@@ -134,7 +134,7 @@ fn missing_segment_is_refused() {
 }
 
 #[test]
-fn other_format_is_refused_by_its_number() {
+fn other_format_is_refused_with_its_version() {
     let disk = SimDisk::new();
     drop(Rig::open(&disk, small()).unwrap());
     let name = disk
@@ -162,7 +162,7 @@ fn other_format_is_refused_by_its_number() {
 }
 
 #[test]
-fn read_of_a_damaged_entry_names_it_and_the_journal_goes_on() {
+fn read_of_a_damaged_entry_names_it_and_the_journal_continues() {
     let disk = SimDisk::new();
     let mut rig = Rig::open(&disk, small()).unwrap();
     rig.submit(1, Step::Append(records(1, 4, 100)));

@@ -25,11 +25,11 @@ fn kept(before: &Rig, after: &Rig, what: &str) {
 }
 
 /// Writes more and reopens the journal. Records lost in the crash must not reappear.
-fn goes_on(mut rig: Rig, seed: u64, what: &str) {
+fn assert_usable(mut rig: Rig, seed: u64, what: &str) {
     rig.work(&mut Dice(seed), 3).unwrap();
     for disk in [rig.disk.clone(), rig.disk.reboot(Fate::AllLost)] {
         let again = Rig::open(&disk, small()).unwrap_or_else(|error| panic!("{what}: {error}"));
-        assert_eq!(again.world(), rig.world(), "{what}: after going on");
+        assert_eq!(again.world(), rig.world(), "{what}: after more steps");
     }
 }
 
@@ -57,7 +57,7 @@ fn crash_at_every_operation_keeps_what_was_acknowledged() {
                     Ok(before) => kept(before, &after, &what),
                     Err(_) => assert_eq!(*after.world(), World::default(), "{what}"),
                 }
-                goes_on(after, at, &what);
+                assert_usable(after, at, &what);
             }
             disk.revive();
             let what = format!("seed {seed}, killed at {at}");
@@ -65,10 +65,10 @@ fn crash_at_every_operation_keeps_what_was_acknowledged() {
             if let Ok(before) = &before {
                 kept(before, &after, &what);
             }
-            goes_on(after, at, &what);
+            assert_usable(after, at, &what);
         }
     }
-    assert!(reclaimed, "no seed let a segment go");
+    assert!(reclaimed, "no seed reclaimed a segment");
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn crash_while_opening_after_a_crash_keeps_what_was_acknowledged() {
                 let after =
                     Rig::open(&disk, small()).unwrap_or_else(|error| panic!("{what}: {error}"));
                 kept(&before, &after, &what);
-                goes_on(after, at, &what);
+                assert_usable(after, at, &what);
             }
         }
     }
@@ -144,7 +144,7 @@ fn torn_tail_at_every_byte_is_cut_and_measured() {
             (torn..=torn.max(sizes_sum)).contains(&reported),
             "{what}: {torn} torn, {reported} reported"
         );
-        goes_on(after, cut as u64, &what);
+        assert_usable(after, cut as u64, &what);
     }
 }
 
@@ -234,7 +234,7 @@ fn segment_stays_until_the_purge_of_its_entries_is_durable() {
 }
 
 #[test]
-fn lying_sync_gives_a_former_state_or_is_detected() {
+fn lying_sync_gives_an_earlier_state_or_is_detected() {
     let (mut former, mut detected) = (0, 0);
     for seed in 1..=150 {
         let disk = SimDisk::new();
@@ -255,7 +255,7 @@ fn lying_sync_gives_a_former_state_or_is_detected() {
                     former += 1;
                     let known = before.history.contains(after.world());
                     assert!(known, "seed {seed}, {fate:?}: made up\n{:?}", after.world());
-                    goes_on(after, seed, &format!("seed {seed}, {fate:?}"));
+                    assert_usable(after, seed, &format!("seed {seed}, {fate:?}"));
                 }
                 Err(JournalError::Corrupt { .. }) => detected += 1,
                 Err(error) => panic!("seed {seed}, {fate:?}: {error}"),

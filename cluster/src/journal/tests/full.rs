@@ -29,7 +29,7 @@ fn filled(segments: u64) -> (Rig, World) {
             return (rig, before);
         }
     }
-    unreachable!("the disk never ran full")
+    unreachable!("the disk never became full")
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn full_disk_refuses_appends_and_nothing_of_them_is_visible() {
 }
 
 #[test]
-fn full_disk_takes_votes_and_purges_and_goes_on_after_them() {
+fn full_disk_accepts_votes_and_purges_and_then_recovers() {
     let (mut rig, mut world) = filled(3);
     let last = world.log(1).next() - 1;
     for step in [
@@ -88,14 +88,14 @@ fn full_disk_still_opens_and_can_be_purged() {
 }
 
 #[test]
-fn refused_append_takes_those_behind_it_along_but_no_other_group() {
+fn refused_append_fails_later_appends_of_its_group_only() {
     let (mut rig, mut world) = filled(3);
     let next = world.log(1).next();
     let before = rig.results().len();
     rig.submit(1, Step::Append(records(next + 1, 2, 500)));
     assert!(
         matches!(rig.results().last(), Some(Err(JournalError::Gap { .. }))),
-        "the refused one left a hole"
+        "the refused append left a gap"
     );
     rig.submit(1, Step::Append(records(next, 2, 500)));
     rig.submit(1, Step::Append(records(next + 2, 1, 1)));
@@ -112,7 +112,7 @@ fn refused_append_takes_those_behind_it_along_but_no_other_group() {
 }
 
 #[test]
-fn append_longer_than_the_room_left_is_taken_out_of_the_segments_it_reached() {
+fn append_longer_than_the_free_space_is_rolled_back_in_all_segments() {
     for segments in 1..5 {
         let disk = SimDisk::new();
         disk.limit(segments * 4096);
@@ -136,7 +136,7 @@ fn append_longer_than_the_room_left_is_taken_out_of_the_segments_it_reached() {
 }
 
 #[test]
-fn write_without_room_refuses_the_appends_of_the_batch_and_keeps_the_rest() {
+fn write_without_space_refuses_the_appends_of_the_batch_and_keeps_the_rest() {
     for after in (0..700).step_by(7) {
         let disk = SimDisk::new();
         let mut rig = Rig::open(&disk, small()).unwrap();
@@ -219,7 +219,7 @@ fn a_vote_that_could_not_be_written_again_keeps_its_segment() {
 }
 
 #[test]
-fn append_refused_by_a_write_without_room_never_comes_back() {
+fn append_refused_by_a_write_without_space_never_reappears() {
     let disk = SimDisk::new();
     let mut rig = Rig::open(&disk, small()).unwrap();
     rig.submit(1, Step::Append(records(1, 1, 20)));
@@ -248,7 +248,7 @@ fn append_refused_by_a_write_without_room_never_comes_back() {
 }
 
 #[test]
-fn room_kept_back_refuses_appends_before_the_disk_is_full() {
+fn reserved_space_refuses_appends_before_the_disk_is_full() {
     let disk = SimDisk::new();
     disk.limit(10 * 4096);
     let config = JournalConfig {
@@ -285,7 +285,7 @@ fn failed_sync_is_final() {
 }
 
 #[test]
-fn room_for_entries_is_over_before_one_is_refused_and_a_purge_brings_it_back() {
+fn lack_of_space_is_reported_before_an_append_fails_and_ends_with_a_purge() {
     let disk = SimDisk::new();
     disk.limit(6 * 4096);
     let journal = Journal::start(Arc::new(disk), small()).unwrap();

@@ -46,7 +46,7 @@ enum Change {
 }
 
 #[derive(Clone)]
-enum Naming {
+enum DirOp {
     Add(String, usize),
     Rename(String, String),
     Remove(String),
@@ -64,7 +64,7 @@ struct State {
     files: Vec<Content>,
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
-    pending_names: Vec<Naming>,
+    pending_names: Vec<DirOp>,
     /// Number of modifying operations so far.
     ops: u64,
     crash_at: Option<u64>,
@@ -122,17 +122,17 @@ fn apply(bytes: &mut Vec<u8>, change: &Change) {
     }
 }
 
-fn name(names: &mut BTreeMap<String, usize>, naming: &Naming) {
-    match naming {
-        Naming::Add(name, id) => {
+fn name(names: &mut BTreeMap<String, usize>, dir_op: &DirOp) {
+    match dir_op {
+        DirOp::Add(name, id) => {
             names.insert(name.clone(), *id);
         }
-        Naming::Rename(from, to) => {
+        DirOp::Rename(from, to) => {
             if let Some(id) = names.remove(from) {
                 names.insert(to.clone(), id);
             }
         }
-        Naming::Remove(name) => {
+        DirOp::Remove(name) => {
             names.remove(name);
         }
     }
@@ -219,10 +219,10 @@ impl State {
         }
     }
 
-    fn rename_all(&mut self, naming: Naming) -> io::Result<()> {
+    fn rename_all(&mut self, dir_op: DirOp) -> io::Result<()> {
         let alive = self.op()?;
-        name(&mut self.names, &naming);
-        self.pending_names.push(naming);
+        name(&mut self.names, &dir_op);
+        self.pending_names.push(dir_op);
         Self::done(alive)
     }
 
@@ -264,8 +264,8 @@ impl SimDisk {
             Fate::AllKept | Fate::LastCut(_) => state.pending_names.len(),
             Fate::Random(_) => dice.below(state.pending_names.len() as u64 + 1) as usize,
         };
-        for naming in &state.pending_names[..kept] {
-            name(&mut names, naming);
+        for dir_op in &state.pending_names[..kept] {
+            name(&mut names, dir_op);
         }
         let survived = |content: &Content| {
             let now = content.survive(fate, &mut dice);
@@ -337,7 +337,7 @@ impl SimDisk {
         let gate = self.0.lock().gate.take();
         if let Some(gate) = gate {
             gate.begun.send(()).expect("the test waits");
-            gate.go_on.recv_timeout(LIMIT).expect("it is let go on");
+            gate.go_on.recv_timeout(LIMIT).expect("the gate opens");
         }
     }
 
@@ -385,7 +385,7 @@ impl Disk for SimDisk {
         }
         let id = state.files.len();
         state.files.push(Content::default());
-        state.rename_all(Naming::Add(name.to_owned(), id))?;
+        state.rename_all(DirOp::Add(name.to_owned(), id))?;
         Ok(Arc::new(SimFile {
             disk: self.clone(),
             id,
@@ -404,11 +404,11 @@ impl Disk for SimDisk {
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.0
             .lock()
-            .rename_all(Naming::Rename(from.to_owned(), to.to_owned()))
+            .rename_all(DirOp::Rename(from.to_owned(), to.to_owned()))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.lock().rename_all(Naming::Remove(name.to_owned()))
+        self.0.lock().rename_all(DirOp::Remove(name.to_owned()))
     }
 
     fn sync_dir(&self) -> io::Result<()> {
