@@ -23,9 +23,9 @@ const ENTRY_OVERHEAD: u64 = 64;
 /// The `nice` value of the thread that writes a snapshot.
 const BACKGROUND_NICE: i32 = 10;
 /// Within a batch, waiters are notified of progress after at most this many entries.
-const TELL_EVERY: u64 = 256;
+const REPORT_EVERY: u64 = 256;
 /// Waiters are also notified after this much time.
-const TELL_AFTER: Duration = Duration::from_millis(20);
+const REPORT_AFTER: Duration = Duration::from_millis(20);
 
 type LibrarySnapshot = Snapshot<CommittedLeaderId, NodeId, NodeInfo, SnapshotFile>;
 
@@ -159,16 +159,16 @@ impl RaftStateMachine<Types> for Applier {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let (mut untold, mut began) = (0, Instant::now());
+        let (mut unreported, mut began) = (0, Instant::now());
         while let Some(item) = entries.next().await {
             self.apply_one(item?)?;
-            untold += 1;
-            if untold == TELL_EVERY || began.elapsed() > TELL_AFTER {
+            unreported += 1;
+            if unreported == REPORT_EVERY || began.elapsed() > REPORT_AFTER {
                 self.progress.tell();
                 // A long backlog must not starve the other tasks on this thread.
                 tokio::task::yield_now().await;
                 // Restart the clock after the yield. Otherwise a busy thread would apply only one entry in each turn.
-                (untold, began) = (0, Instant::now());
+                (unreported, began) = (0, Instant::now());
             }
         }
         self.progress.tell();
@@ -281,7 +281,7 @@ fn older_one(snapshots: &GroupSnapshots, error: SnapshotError) -> io::Result<Sto
     if !full {
         return Err(error.into());
     }
-    tracing::warn!(%error, "no room for a snapshot");
+    tracing::warn!(%error, "no disk space for a snapshot");
     snapshots.note_refused();
     match snapshots.current() {
         Some(older) => Ok(older),

@@ -180,7 +180,7 @@ pub fn append_in(request: proto::AppendRequest) -> Result<AppendEntriesRequest<T
     for entry in request.entries {
         let id = log_id_in(entry.id.ok_or(Malformed("an entry without its index"))?);
         if id.index != next {
-            return Err(Malformed("entries that do not follow each other"));
+            return Err(Malformed("entries are not consecutive"));
         }
         next = next.saturating_add(1);
         let payload = payload_in(entry.payload.ok_or(Malformed("an entry without payload"))?)?;
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn payloads_come_back_as_they_were() {
+    fn payloads_round_trip() {
         let payloads = [
             EntryPayload::Blank,
             EntryPayload::Normal(Command(Bytes::from_static(b"x"))),
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_come_back_as_they_were() {
+    fn votes_round_trip() {
         for vote in [
             Vote::new(3, NodeId(9)),
             Vote::new_committed(4, NodeId(1)),
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_membership_comes_back() {
+    fn an_empty_membership_round_trips() {
         let meta = SnapshotMeta::default();
         assert_eq!(meta_in(meta_out(1, &meta)).unwrap(), meta);
         let meta = SnapshotMeta {
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_messages_are_refused() {
         assert!(decode_payload(Bytes::from_static(&[0xff, 1, 2])).is_err());
         assert!(decode_payload(Bytes::new()).is_err());
         assert!(vote_in(None).is_err());

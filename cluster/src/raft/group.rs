@@ -390,7 +390,7 @@ impl Group {
     /// Stops the replica. Everything that it has acknowledged is already on disk.
     pub async fn shutdown(&self) {
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::error!(group = %self.inner.id, %error, "the group ended badly");
+            tracing::error!(group = %self.inner.id, %error, "the group did not shut down cleanly");
         }
         self.inner.stopped.cancelled().await;
     }

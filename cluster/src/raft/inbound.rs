@@ -111,7 +111,7 @@ impl Inbound {
         });
         if !request.entries.is_empty() && !self.journal.has_room(bytes.sum()) {
             tokio::time::sleep(NO_ROOM_PAUSE).await;
-            return Err("there is no room for entries on the disk of this node".to_owned());
+            return Err("no space for entries on the disk of this node".to_owned());
         }
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
@@ -127,7 +127,7 @@ impl Inbound {
     fn asked(&self, request: proto::VoteRequest) -> Result<VoteRequest<Types>, String> {
         let request = codec::ask_vote_in(request).map_err(text)?;
         match request.last_log_id < self.seen {
-            true => Err("its log ends before what this replica once had".to_owned()),
+            true => Err("the candidate's log is behind this replica's previous log".to_owned()),
             false => Ok(request),
         }
     }
@@ -181,7 +181,7 @@ impl Inbound {
         }
         let after = transfer.offset.saturating_add(data.len() as u64);
         if after > size {
-            return Err(text(Malformed("a snapshot longer than it says")));
+            return Err(text(Malformed("snapshot exceeds its declared size")));
         }
         let staged = Arc::clone(&transfer.staged);
         let at = transfer.offset;
@@ -214,7 +214,7 @@ impl Inbound {
         // Leave some space, because the node needs to make small writes all the time.
         if !self.snapshots.has_room(size.saturating_add(SPARE_BYTES)) {
             tokio::time::sleep(NO_ROOM_PAUSE).await;
-            return Err("there is no room for a snapshot on the disk of this node".to_owned());
+            return Err("no space for a snapshot on the disk of this node".to_owned());
         }
         tracing::info!(group = %self.group, size, "receiving a snapshot");
         let snapshots = Arc::clone(&self.snapshots);

@@ -64,7 +64,7 @@ impl LogStore {
         let Some((vote, seen)) = self.stored_vote()?.filter(|(_, seen)| *seen < last) else {
             return Ok(());
         };
-        tracing::debug!(group = %self.group, ?seen, ?last, "its log is removed");
+        tracing::debug!(group = %self.group, ?seen, ?last, "removing the group's log");
         let stored = codec::encode_vote(&vote, last);
         let saved = self.journal.save_vote_durably(self.group, stored);
         saved.await.map_err(broken)

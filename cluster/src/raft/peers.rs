@@ -96,7 +96,7 @@ impl Client {
         let haste = match &request {
             // The last chunk is not bulk: it is answered only after the installation, and other groups must not wait for that.
             Request::Snapshot(chunk) if chunk.offset + (chunk.data.len() as u64) < chunk.size => {
-                self.haste_of_data()
+                self.data_priority()
             }
             _ => Priority::Now,
         };
@@ -109,7 +109,7 @@ impl Client {
     }
 
     /// The meta group never waits for the entries and snapshots of session groups.
-    fn haste_of_data(&self) -> Priority {
+    fn data_priority(&self) -> Priority {
         match self.peers.group {
             GroupId::META => Priority::Now,
             _ => Priority::Bulk,
@@ -129,7 +129,7 @@ impl Client {
         let haste = match self.kind {
             Kind::Heartbeats if self.peers.urgent.load(Ordering::Acquire) == 0 => Priority::MayWait,
             Kind::Heartbeats => Priority::Now,
-            Kind::Log => self.haste_of_data(),
+            Kind::Log => self.data_priority(),
         };
         let limit = match haste {
             Priority::Bulk => BULK_TIMEOUT,
@@ -224,7 +224,7 @@ impl Client {
             if received.offset <= offset {
                 stalls += 1;
                 if stalls > CHUNK_STALLS_MAX {
-                    let error = NetworkError::from_string("the receiver does not move on");
+                    let error = NetworkError::from_string("the receiver makes no progress");
                     return Err(StreamingError::Network(error));
                 }
             }
@@ -358,16 +358,16 @@ where
             let (room, waits) = (self.waiting.len() < PIPELINE, !self.waiting.is_empty());
             let Some(input) = self.input.as_mut() else {
                 let answer = self.waiting.next().await?;
-                return Some(self.judge(answer));
+                return Some(self.check(answer));
             };
             let is_queuing = !self.queuing.is_terminated();
             tokio::select! {
                 biased;
                 queued = &mut self.queuing, if is_queuing => match queued {
                     Ok(waiting) => self.waiting.push_back(waiting),
-                    Err(error) => return Some(self.judge(Err(error))),
+                    Err(error) => return Some(self.check(Err(error))),
                 },
-                Some(answer) = self.waiting.next(), if waits => return Some(self.judge(answer)),
+                Some(answer) = self.waiting.next(), if waits => return Some(self.check(answer)),
                 request = input.next(), if room && !is_queuing => match request {
                     Some(request) => self.queuing = self.client.clone().begin_append(request).boxed().fuse(),
                     None => self.input = None,
@@ -376,7 +376,7 @@ where
         }
     }
 
-    fn judge(&mut self, answer: AppendResult) -> AppendResult {
+    fn check(&mut self, answer: AppendResult) -> AppendResult {
         if !matches!(answer, Ok(Ok(_))) {
             self.input = None;
             self.queuing = Fuse::terminated();

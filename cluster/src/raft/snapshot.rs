@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_one_is_longer_or_shorter_by_what_came_and_went_since() {
+    fn the_size_estimate_follows_changes_since_the_last_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let group = SnapshotStore::open(dir.path()).unwrap();
         let group = group.group(GroupId(3)).unwrap();
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_again_and_again_does_not_put_the_next_one_off() {
+    fn repeated_requests_do_not_postpone_the_next_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let group = SnapshotStore::open(dir.path()).unwrap();
         let group = group.group(GroupId(3)).unwrap();
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_replaced_takes_room_for_as_long_as_it_is_read() {
+    fn a_replaced_snapshot_uses_space_while_it_is_read() {
         let dir = tempfile::tempdir().unwrap();
         let group = SnapshotStore::open(dir.path()).unwrap();
         let group = group.group(GroupId(3)).unwrap();
@@ -509,7 +509,7 @@ mod tests {
 
     /// `commit` must not wait for a file descriptor, because it blocks all readers of the newest snapshot.
     #[test]
-    fn a_file_gets_its_name_without_another_descriptor() {
+    fn renaming_a_file_needs_no_new_descriptor() {
         let dir = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(dir.path()).unwrap();
         let group = Arc::new(store.group(GroupId(3)).unwrap());
@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn half_written_files_go_at_the_next_start() {
+    fn half_written_files_are_removed_at_the_next_start() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("3-0.tmp"), b"half").unwrap();
         SnapshotStore::open(dir.path()).unwrap();
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_from_elsewhere_is_adopted_but_not_that_of_another_group() {
+    fn a_received_snapshot_is_adopted_only_by_its_own_group() {
         let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let source = SnapshotStore::open(there.path()).unwrap();
         let theirs = source

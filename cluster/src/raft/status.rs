@@ -138,7 +138,7 @@ pub enum StartError {
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// The replica could not be restored because of an error in the log, the snapshot or the machine.
-    #[error("group {group} does not start: {cause}")]
+    #[error("group {group} cannot start: {cause}")]
     Storage { group: GroupId, cause: String },
 }
 
@@ -201,9 +201,9 @@ pub enum MembershipError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitializeError {
     /// The replica already has a log or a vote.
-    #[error("the group has a past already")]
+    #[error("the group is already initialized")]
     NotEmpty,
-    #[error("this node is not among the first members")]
+    #[error("this node is not among the initial members")]
     NotAMember,
     #[error("the group has stopped")]
     Stopped,
@@ -217,7 +217,7 @@ pub enum TransferError {
     /// No other voter is connected, or the named one is not a voter or not connected.
     #[error("no voter can take over")]
     NobodyThere,
-    #[error("nobody took over within {0:?}")]
+    #[error("no voter took over within {0:?}")]
     Timeout(Duration),
     #[error("the group has stopped")]
     Stopped,
@@ -263,7 +263,7 @@ impl FatalSignal {
             if reason.is_some() {
                 return false;
             }
-            tracing::error!(reason = %death, "the node cannot go on");
+            tracing::error!(reason = %death, "the node cannot continue");
             *reason = Some(death);
             true
         });

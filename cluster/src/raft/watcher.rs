@@ -27,7 +27,7 @@ use crate::journal::{GroupId, Journal};
 use crate::net::{Network, NodeId};
 
 /// Each entry changes the library's metrics several times, so changes are checked only once in this interval.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const CHECK_EVERY: Duration = Duration::from_millis(10);
 
 /// The state of the task.
 pub struct Watcher {
@@ -75,9 +75,9 @@ impl Watcher {
             self.catch_up();
             self.snapshot_if_due(&gauges).await;
             self.trim(&mut trimmed).await;
-            let next_look = Instant::now() + LOOK_EVERY;
+            let next_check = Instant::now() + CHECK_EVERY;
             let changed = async {
-                tokio::time::sleep_until(next_look).await;
+                tokio::time::sleep_until(next_check).await;
                 metrics.changed().await
             };
             tokio::select! {

@@ -77,7 +77,7 @@ impl SnapshotFile {
         file.read_exact_at(&mut crc, size - CRC_LEN)
             .map_err(failed)?;
         if summed != u32::from_le_bytes(crc) {
-            return Err(corrupt("the checksum differs"));
+            return Err(corrupt("checksum mismatch"));
         }
         let mut head = [0; HEAD_LEN as usize];
         file.read_exact_at(&mut head, 0).map_err(failed)?;
@@ -91,16 +91,16 @@ impl SnapshotFile {
             .map_err(|_| corrupt("too short"))?;
         let state_at = HEAD_LEN + u64::from(length);
         if length > META_LEN_MAX || state_at + CRC_LEN > size {
-            return Err(corrupt("its head is too long"));
+            return Err(corrupt("its header is too long"));
         }
         let mut encoded = vec![0; length as usize];
         file.read_exact_at(&mut encoded, HEAD_LEN).map_err(failed)?;
         let meta = proto::SnapshotMeta::decode(Bytes::from(encoded))
-            .map_err(|_| corrupt("its head cannot be decoded"))?;
+            .map_err(|_| corrupt("its header cannot be decoded"))?;
         if meta.group != group.0 {
-            return Err(corrupt("it is of another group"));
+            return Err(corrupt("it belongs to another group"));
         }
-        let meta = codec::meta_in(meta).map_err(|_| corrupt("its head makes no sense"))?;
+        let meta = codec::meta_in(meta).map_err(|_| corrupt("its header is invalid"))?;
         let file = Self {
             file: Arc::new(file),
             size,

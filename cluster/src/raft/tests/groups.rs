@@ -58,7 +58,7 @@ async fn a_lost_leader_is_replaced_and_catches_up_from_its_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_nodes_come_back_with_what_was_committed() {
+async fn committed_entries_survive_a_restart_of_all_nodes() {
     let config = GroupConfig {
         snapshot_entries: 40,
         snapshot_bytes: 1 << 30,
@@ -162,7 +162,7 @@ async fn a_read_index_covers_all_that_was_committed_before() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_handed_over_to_whom_it_was_meant_for() {
+async fn leadership_is_transferred_to_the_chosen_node() {
     let cluster = Cluster::founded(quick()).await;
     fill(&cluster, 0, 10).await;
     let old = cluster.leader().await;
@@ -281,7 +281,7 @@ async fn a_single_node_is_a_group_of_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unknown_command_stops_the_node_and_says_so() {
+async fn an_unknown_command_stops_the_node_with_a_reason() {
     let cluster = Cluster::start(1, quick()).await;
     cluster.found(&[1]).await;
     let node = cluster.leader().await;
@@ -348,7 +348,7 @@ async fn only_the_newest_snapshot_stays_on_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_large_entries_that_a_snapshot_covers_no_more_stay_than_their_bytes_allow() {
+async fn the_log_tail_covered_by_a_snapshot_is_limited_in_bytes() {
     let config = GroupConfig {
         snapshot_bytes: 200_000,
         log_tail_bytes: 100_000,
@@ -376,7 +376,7 @@ async fn of_large_entries_that_a_snapshot_covers_no_more_stay_than_their_bytes_a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_log_stops_the_node_and_says_so() {
+async fn a_failed_log_stops_the_node_with_a_reason() {
     let cluster = Cluster::founded(quick()).await;
     let node = cluster.leader().await;
     node.break_journal();
@@ -396,7 +396,7 @@ async fn a_failed_log_stops_the_node_and_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_of_a_former_replica_goes_and_the_replica_comes_back() {
+async fn a_removed_replica_loses_its_log_and_can_return() {
     let mut cluster = Cluster::founded(quick()).await;
     for number in 0..30 {
         cluster.propose(&number.to_string()).await;
@@ -469,7 +469,7 @@ async fn the_log_of_a_former_replica_goes_and_the_replica_comes_back() {
 
 /// The replica's snapshot dates from a time when it was the only voter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_former_replica_does_not_lead_by_voters_of_long_ago() {
+async fn a_removed_replica_cannot_lead_with_an_outdated_voter_set() {
     let mut cluster = Cluster::start(1, quick()).await;
     cluster.found(&[1]).await;
     for number in 0..10 {
@@ -489,7 +489,7 @@ async fn a_former_replica_does_not_lead_by_voters_of_long_ago() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_is_released_up_to_an_entry_though_a_member_is_away() {
+async fn a_log_is_released_up_to_an_entry_though_a_member_is_offline() {
     let mut cluster = Cluster::founded(quick()).await;
     cluster.propose("before").await;
     let leader = cluster.leader().await.id.0;

@@ -380,7 +380,7 @@ pub async fn until(node: &Node, what: &str, condition: impl FnMut(&GroupStatus) 
     let reached = tokio::time::timeout(LIMIT, watch.wait_for(condition)).await;
     assert!(
         reached.is_ok(),
-        "still not: {what}; {:?}",
+        "timed out: {what}; {:?}",
         node.group.status()
     );
 }

@@ -77,7 +77,7 @@ impl History {
             assert!(state[..shortest] == states[0][..shortest], "states differ");
             let held: HashSet<&Bytes> = state.iter().collect();
             let lost = self.acknowledged.iter().find(|entry| !held.contains(entry));
-            assert_eq!(lost, None, "acknowledged, and gone");
+            assert_eq!(lost, None, "an acknowledged entry is lost");
         }
     }
 }
