@@ -20,21 +20,21 @@ const CONNACK: u8 = 0x20;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stranger {
     /// The name does not resolve to an address.
-    #[error("its name leads to no address: {0}")]
+    #[error("its name does not resolve: {0}")]
     NoName(String),
     /// Nobody listens there.
-    #[error("refused: nobody listens there")]
+    #[error("refused: nothing listens on that port")]
     Refused,
     /// The host is down, or the network drops the packets.
     #[error("no answer")]
     NoAnswer,
     /// The port is an MQTT port for clients.
     #[error(
-        "speaks MQTT: that is a port for clients; the port for nodes is 7883 where nothing else is set"
+        "speaks MQTT: that is a port for clients; the default port for nodes is 7883"
     )]
     Mqtt,
     /// The port accepts connections, but answers neither as a node nor with MQTT.
-    #[error("takes connections, but does not answer as a node")]
+    #[error("accepts connections, but does not answer as a node")]
     Other,
 }
 
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_at_an_address_is_told_apart() {
+    async fn the_kind_of_service_at_an_address_is_diagnosed() {
         let broker = answering(&[CONNACK, 2, 0, 1]).await;
         assert_eq!(found(&broker).await, Stranger::Mqtt);
         let other = answering(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;

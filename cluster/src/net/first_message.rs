@@ -102,7 +102,7 @@ impl tonic::codegen::Body for Opening {
 
 fn oversized() -> Status {
     turned_away("oversized");
-    let why = format!("a first message of more than {FIRST_BYTES_MAX} bytes");
+    let why = format!("a first message of more than {FIRST_BYTES_MAX} bytes is refused");
     Status::resource_exhausted(why)
 }
 
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn the_length_of_the_first_message_counts_in_whatever_pieces_it_comes() {
+    fn the_first_message_is_limited_however_it_is_fragmented() {
         let mut large = opening(CONTROL);
         assert!(large.check(&[0, 0, 1]).is_ok());
         assert!(large.check(&[0, 1, 9, 9]).is_err(), "65,537 bytes");
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_large_comes_behind_a_probe() {
+    fn no_large_message_may_follow_a_probe() {
         let small = [0, 0, 0, 0, 1, 7];
         let large = [0; FIRST_BYTES_MAX as usize];
         let mut probe = opening("/flotte.v1.Node/Probe");

@@ -170,7 +170,7 @@ pub fn check(ours: &Hello, theirs: &Hello) -> Result<(), String> {
         ));
     }
     if theirs.node_id == 0 {
-        return Err(format!("{them} has no node id; it talks to {us}"));
+        return Err(format!("{them} sent no node id to {us}"));
     }
     if theirs.node_id == ours.node_id {
         return Err(format!("{them} has the same node id as {us}"));
@@ -206,24 +206,24 @@ pub fn check_caller(ours: &Hello, theirs: &Hello) -> Result<(), String> {
     check(ours, theirs)?;
     if theirs.cluster_id == 0 {
         return Err(format!(
-            "{} belongs to no cluster: it may ask {} who is there, and nothing else",
+            "{} belongs to no cluster: it may only probe {}",
             Named(theirs),
             Named(ours)
         ));
     }
     match theirs.meant_for {
         0 => Ok(()),
-        meant => check_met(theirs, ours, NodeId(meant)),
+        meant => check_node_id(theirs, ours, NodeId(meant)),
     }
 }
 
 /// Checks the reply to an outbound handshake. It must come from the `expected` node.
 pub fn check_callee(ours: &Hello, theirs: &Hello, expected: NodeId) -> Result<(), String> {
     check(ours, theirs)?;
-    check_met(ours, theirs, expected)
+    check_node_id(ours, theirs, expected)
 }
 
-fn check_met(caller: &Hello, callee: &Hello, expected: NodeId) -> Result<(), String> {
+fn check_node_id(caller: &Hello, callee: &Hello, expected: NodeId) -> Result<(), String> {
     if callee.node_id != expected.0 {
         return Err(format!(
             "{} answers where {} expects node {expected}",
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn who_belongs_to_no_cluster_may_probe_and_opens_no_stream() {
+    fn a_node_without_a_cluster_may_probe_but_not_open_a_stream() {
         let why = check_caller(&hello(1, 7), &hello(2, 0)).expect_err("a stream");
         assert!(why.contains("belongs to no cluster"), "{why}");
         assert_eq!(check_caller(&hello(1, 0), &hello(2, 7)), Ok(()));
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_know_the_level_of_the_cluster_is_refused_by_both_sides() {
+    fn a_node_below_the_cluster_level_is_refused_by_both_sides() {
         let claims = Claims {
             cluster_id: 7,
             incarnation: 1,
@@ -326,7 +326,7 @@ mod tests {
         assert_eq!(
             check(&silent, &of(2, 3, 1)),
             Ok(()),
-            "of a version before levels"
+            "a version without feature levels"
         );
     }
 

@@ -120,7 +120,7 @@ enum Standing {
 struct Stranger {
     place: Place,
     /// The timeout. `None` while the connection has a stream, because the peer may be a member that this node does not know yet.
-    patience: Option<Pin<Box<Sleep>>>,
+    deadline: Option<Pin<Box<Sleep>>>,
     /// The stranger slot that this connection occupies.
     _free: OwnedSemaphorePermit,
 }
@@ -148,7 +148,7 @@ impl Caller {
     /// Marks the connection as carrying the stream of a node not known as a member. It has no timeout, but can be evicted.
     pub(super) fn is_node(&self) {
         if let Standing::Stranger(stranger) = &mut *self.standing.lock() {
-            stranger.patience = None;
+            stranger.deadline = None;
         }
     }
 
@@ -184,14 +184,14 @@ impl Stranger {
     fn new(strangers: &Places, free: OwnedSemaphorePermit) -> Self {
         Self {
             place: strangers.line().enter(),
-            patience: Some(Box::pin(sleep(STRANGER_MAX))),
+            deadline: Some(Box::pin(sleep(STRANGER_MAX))),
             _free: free,
         }
     }
 
     fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        match (self.place.poll_sent_away(cx), &mut self.patience) {
-            (Poll::Pending, Some(patience)) => patience.as_mut().poll(cx),
+        match (self.place.poll_sent_away(cx), &mut self.deadline) {
+            (Poll::Pending, Some(deadline)) => deadline.as_mut().poll(cx),
             (polled, _) => polled,
         }
     }
@@ -206,7 +206,7 @@ struct Connection {
 impl Connection {
     fn new(stream: TcpStream, caller: Caller) -> Self {
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "no TCP_NODELAY on a connection of the cluster port");
+            tracing::debug!(%error, "cannot set TCP_NODELAY on a cluster connection");
         }
         Self { stream, caller }
     }

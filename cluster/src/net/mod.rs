@@ -176,7 +176,7 @@ pub enum CallError {
     #[error("refused: {0}")]
     Refused(String),
     /// The peer's version does not know the request.
-    #[error("the peer is of a version that does not know this request")]
+    #[error("the peer's version does not support this request")]
     Unknown,
     /// The peer could not handle the request.
     #[error("the peer answers: {0}")]

@@ -261,7 +261,7 @@ impl Shared {
     /// Opens a new connection to `host:port`. The error is a human-readable text.
     pub(super) async fn connect(&self, address: &str) -> Result<Channel, String> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| format!("{address:?} is no address: {}", chain(&error)))?
+            .map_err(|error| format!("invalid address {address:?}: {}", chain(&error)))?
             .connect_timeout(self.config.connect_timeout)
             .http2_keep_alive_interval(self.config.keep_alive_interval)
             .keep_alive_timeout(self.config.keep_alive_timeout)

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frame_takes_what_waits_up_to_its_size() {
+    async fn a_frame_takes_queued_envelopes_up_to_its_size() {
         let (outbox, mut frames) = channel(LIMITS);
         for call in 1..=4 {
             outbox.push(envelope(call, 20)).await.unwrap();
@@ -235,7 +235,7 @@ mod tests {
         assert!(frames.next().await.is_none());
     }
 
-    fn patient(call: u64) -> Envelope {
+    fn deferrable(call: u64) -> Envelope {
         Envelope {
             may_wait: true,
             ..envelope(call, 5)
@@ -243,26 +243,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_may_wait_goes_together_once_others_had_their_turns() {
+    async fn deferrable_envelopes_are_batched_after_yielding() {
         let (outbox, mut frames) = channel(LIMITS);
-        outbox.push(patient(1)).await.unwrap();
+        outbox.push(deferrable(1)).await.unwrap();
         for call in 2..=u64::from(TURNS) {
             assert!(frames.next().now_or_never().is_none());
-            outbox.push(patient(call)).await.unwrap();
+            outbox.push(deferrable(call)).await.unwrap();
         }
         assert!(frames.next().now_or_never().is_none());
         let frame = frames.next().await.unwrap();
         assert_eq!(frame.envelopes.len(), usize::from(TURNS));
-        outbox.push(patient(3)).await.unwrap();
+        outbox.push(deferrable(3)).await.unwrap();
         drop(outbox);
         assert_eq!(frames.next().await.unwrap().envelopes.len(), 1);
         assert!(frames.next().await.is_none());
     }
 
     #[tokio::test]
-    async fn what_may_not_wait_goes_at_once_and_takes_the_others_along() {
+    async fn an_urgent_envelope_flushes_the_queue_at_once() {
         let (outbox, mut frames) = channel(LIMITS);
-        outbox.push(patient(1)).await.unwrap();
+        outbox.push(deferrable(1)).await.unwrap();
         assert!(frames.next().now_or_never().is_none());
         outbox.push(envelope(2, 5)).await.unwrap();
         let frame = frames.next().now_or_never().unwrap().unwrap();
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_are_bounded_and_come_back_with_the_frame() {
+    async fn queued_bytes_are_bounded_and_released_with_the_frame() {
         let (outbox, mut frames) = channel(LIMITS);
         outbox.push(envelope(1, 70)).await.unwrap();
         let mut second = Box::pin(outbox.push(envelope(2, 70)));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_envelope_over_the_whole_room_goes_alone() {
+    async fn an_envelope_over_the_queue_capacity_is_sent_alone() {
         let (outbox, mut frames) = channel(LIMITS);
         outbox.push(envelope(1, 150)).await.unwrap();
         assert!(outbox.push(envelope(2, 1)).now_or_never().is_none());

@@ -40,7 +40,7 @@ pub(super) struct Peer {
     wake: Notify,
     cancel: CancellationToken,
     /// The last logged error, so that a persistent error is logged only once.
-    complaint: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
     /// Limits alternating errors to one log line a minute each.
     lines: Mutex<LogLimit<String>>,
 }
@@ -60,7 +60,7 @@ enum Failure {
 
 /// When to connect again.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Again {
+enum Retry {
     Now,
     AfterBackoff,
 }
@@ -87,7 +87,7 @@ impl Peer {
             standing: RwLock::new(Standing::Down),
             wake: Notify::new(),
             cancel,
-            complaint: Mutex::new(None),
+            last_error: Mutex::new(None),
             lines: Mutex::default(),
         })
     }
@@ -113,7 +113,7 @@ impl Peer {
             return Ok(());
         }
         Err(format!(
-            "node {} ({:?}) comes as its start {}, and start {newest} of it is known: its disk is an older copy",
+            "node {} ({:?}) has incarnation {}, but incarnation {newest} is already known: its disk is an older copy",
             self.id, theirs.name, theirs.incarnation
         ))
     }
@@ -183,24 +183,24 @@ impl Peer {
                 Ok(outcome) => outcome,
                 Err(_) => Err(Failure::Unreachable(format!("no handshake in {limit:?}"))),
             };
-            let again = match outcome {
+            let retry = match outcome {
                 Ok(established) => {
                     let since = Instant::now();
-                    let again = self
+                    let retry = self
                         .serve(shared, established, &mut claims, &mut address)
                         .await;
                     // If the stream fails quickly, the delays keep growing.
                     if since.elapsed() > limit {
                         backoff.reset();
                     }
-                    again
+                    retry
                 }
                 Err(failure) => {
                     self.fail(shared, &target, failure);
-                    Again::AfterBackoff
+                    Retry::AfterBackoff
                 }
             };
-            if again == Again::AfterBackoff {
+            if retry == Retry::AfterBackoff {
                 tokio::select! {
                     () = tokio::time::sleep(backoff.delay()) => {}
                     () = self.wake.notified() => {}
@@ -236,9 +236,9 @@ impl Peer {
             .into_inner();
         let (theirs, first) = first_answer(&mut answers).await?;
         identity::check_callee(&ours, &theirs, self.id).map_err(Failure::Refused)?;
-        let judged = self.judge_start(&theirs);
-        let judged = judged.and_then(|()| shared.handler.judge_start(&theirs));
-        judged.map_err(Failure::Refused)?;
+        let checked = self.judge_start(&theirs);
+        let checked = checked.and_then(|()| shared.handler.judge_start(&theirs));
+        checked.map_err(Failure::Refused)?;
         let peer = PeerIdentity::from(theirs);
         let session = Arc::new(Session::new(peer, queue, shared.config.calls_max));
         Ok(Established {
@@ -255,7 +255,7 @@ impl Peer {
         established: Established,
         claims: &mut watch::Receiver<Claims>,
         address: &mut watch::Receiver<(u64, String)>,
-    ) -> Again {
+    ) -> Retry {
         let Established {
             session,
             mut answers,
@@ -273,29 +273,29 @@ impl Peer {
             );
         };
         // A flapping connection is logged once a minute, and again when it has become stable.
-        let mut is_told = self.is_news(&format!("{} is there", peer.incarnation));
-        if is_told {
+        let mut is_logged = self.should_log(&format!("{} is there", peer.incarnation));
+        if is_logged {
             connected();
         }
         let stays = tokio::time::sleep(LOG_EVERY);
         tokio::pin!(stays);
-        self.complaint.lock().take();
+        self.last_error.lock().take();
         self.set_standing(shared, Standing::Up(Arc::clone(&session)));
         first
             .into_iter()
             .for_each(|answer| session.answered(answer));
-        let (again, why) = loop {
+        let (retry, why) = loop {
             let frame = tokio::select! {
                 frame = answers.message() => frame,
-                () = &mut stays, if !is_told => {
-                    is_told = true;
+                () = &mut stays, if !is_logged => {
+                    is_logged = true;
                     connected();
                     continue;
                 }
-                () = session.closed() => break (Again::AfterBackoff, "the stream ended".to_owned()),
-                () = session.expired() => break (Again::Now, "the peer has a newer incarnation".to_owned()),
-                _ = claims.changed() => break (Again::Now, "this node's identity changed".to_owned()),
-                _ = address.changed() => break (Again::Now, "the address changed".to_owned()),
+                () = session.closed() => break (Retry::AfterBackoff, "the stream ended".to_owned()),
+                () = session.expired() => break (Retry::Now, "the peer has a newer incarnation".to_owned()),
+                _ = claims.changed() => break (Retry::Now, "this node's identity changed".to_owned()),
+                _ = address.changed() => break (Retry::Now, "the address changed".to_owned()),
             };
             match frame {
                 Ok(Some(frame)) => {
@@ -303,21 +303,21 @@ impl Peer {
                         session.answered(answer);
                     }
                 }
-                Ok(None) => break (Again::AfterBackoff, "the peer ended the stream".to_owned()),
-                Err(status) => break (Again::AfterBackoff, chain(&status)),
+                Ok(None) => break (Retry::AfterBackoff, "the peer ended the stream".to_owned()),
+                Err(status) => break (Retry::AfterBackoff, chain(&status)),
             }
         };
         self.set_standing(shared, Standing::Down);
         // A deliberate reconnect is not logged.
-        let is_lost = matches!(again, Again::AfterBackoff);
-        if is_lost && self.is_news(&format!("{} is gone", peer.incarnation)) {
+        let is_lost = matches!(retry, Retry::AfterBackoff);
+        if is_lost && self.should_log(&format!("{} is gone", peer.incarnation)) {
             tracing::info!(peer = self.name(), reason = why, "connection to peer ended");
         }
-        again
+        retry
     }
 
     /// Tells whether `cause` has not been logged in the last minute.
-    fn is_news(&self, cause: &str) -> bool {
+    fn should_log(&self, cause: &str) -> bool {
         let mut lines = self.lines.lock();
         lines.handle(cause.to_owned(), Instant::now()).is_some()
     }
@@ -328,8 +328,8 @@ impl Peer {
             Failure::Refused(text) => (text.clone(), Standing::Refused(text)),
         };
         self.set_standing(shared, standing);
-        let mut complaint = self.complaint.lock();
-        if complaint.as_ref() == Some(&text) || !self.is_news(&text) {
+        let mut last_error = self.last_error.lock();
+        if last_error.as_ref() == Some(&text) || !self.should_log(&text) {
             tracing::debug!(
                 peer = self.name(),
                 address,
@@ -343,7 +343,7 @@ impl Peer {
             true => tracing::info!(peer, address, error, "no connection to peer yet"),
             false => tracing::warn!(peer, address, error, "no connection to peer"),
         }
-        *complaint = Some(text);
+        *last_error = Some(text);
     }
 
     fn set_standing(&self, shared: &Shared, standing: Standing) {

@@ -31,7 +31,7 @@ use crate::log_limit::LogLimit;
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Refusals that are remembered so that each is logged once.
-const COMPLAINTS_MAX: usize = 256;
+const REFUSALS_MAX: usize = 256;
 
 /// Limit for concurrent probes. A probe that asks to join waits for a commit. A node that gets no answer retries.
 const PROBES_MAX: usize = 256;
@@ -40,7 +40,7 @@ const PROBES_MAX: usize = 256;
 pub(super) struct Service {
     shared: Arc<Shared>,
     /// The last reason for rejecting each node, by node id.
-    complaints: Mutex<HashMap<u64, String>>,
+    refusals: Mutex<HashMap<u64, String>>,
     lines: Mutex<LogLimit<(u64, String)>>,
     /// Limits concurrent probes.
     probes: Semaphore,
@@ -50,7 +50,7 @@ impl Service {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         Self {
             shared,
-            complaints: Mutex::new(HashMap::new()),
+            refusals: Mutex::new(HashMap::new()),
             lines: Mutex::default(),
             probes: Semaphore::new(PROBES_MAX),
         }
@@ -59,23 +59,23 @@ impl Service {
     /// Checks whether a node may open a stream. The error is sent to that node.
     fn admit(&self, theirs: &Hello) -> Result<(), String> {
         let admitted = admit(&self.shared, theirs);
-        let mut complaints = self.complaints.lock();
+        let mut refusals = self.refusals.lock();
         match &admitted {
             Ok(()) => {
-                complaints.remove(&theirs.node_id);
+                refusals.remove(&theirs.node_id);
             }
             Err(why) => {
                 turned_away("handshake");
-                if complaints.len() >= COMPLAINTS_MAX {
-                    complaints.clear();
+                if refusals.len() >= REFUSALS_MAX {
+                    refusals.clear();
                 }
-                let known = complaints.insert(theirs.node_id, why.clone());
+                let known = refusals.insert(theirs.node_id, why.clone());
                 // Callers choose their own ids, so they could flood the log without a rate limit.
                 let cause = (theirs.node_id, why.clone());
-                let is_news = known.as_ref() != Some(why)
+                let should_log = known.as_ref() != Some(why)
                     && self.lines.lock().handle(cause, Instant::now()).is_some();
                 match why.ends_with(NO_MEMBER_YET) {
-                    _ if !is_news => {}
+                    _ if !should_log => {}
                     true => tracing::info!(peer = theirs.name, reason = why, "refused a peer"),
                     false => tracing::warn!(peer = theirs.name, reason = why, "refused a peer"),
                 }
@@ -226,7 +226,7 @@ impl Node for Service {
     ) -> Result<Response<ProbeResponse>, Status> {
         let Ok(_place) = self.probes.try_acquire() else {
             turned_away("probes");
-            return Err(Status::resource_exhausted("too many probes are under way"));
+            return Err(Status::resource_exhausted("too many probes in flight"));
         };
         let answer = self.shared.handler.probe(request.into_inner());
         Ok(Response::new(answer.await))
@@ -333,7 +333,7 @@ impl Inbound {
                 frame = requests.message() => frame,
                 Some(ended) = self.tasks.join_next(), if !self.tasks.is_empty() => {
                     if let Err(error) = ended && error.is_panic() {
-                        tracing::error!(%error, "a request of a peer panicked");
+                        tracing::error!(%error, "the handler of a peer's request panicked");
                     }
                     continue;
                 }
@@ -385,7 +385,7 @@ impl Inbound {
             _ => &self.room,
         };
         let Ok(permit) = Arc::clone(room).try_acquire_owned() else {
-            let text = "busy: too many requests of this node are under way";
+            let text = "busy: too many requests from this node are in flight";
             return self.answer(call, Body::Error(text.to_owned())).await;
         };
         // The handler does its order-dependent work in this call, before the task is spawned.

@@ -169,7 +169,7 @@ impl TestNode {
 async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < LIMIT, "still not: {what}");
+        assert!(start.elapsed() < LIMIT, "timed out: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -246,7 +246,7 @@ async fn a_slow_request_holds_up_no_other() {
 }
 
 #[tokio::test]
-async fn too_many_requests_are_answered_busy_but_consensus_and_leases_go_on() {
+async fn too_many_requests_are_answered_busy_but_consensus_and_leases_continue() {
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let config = NetConfig {
         requests_max: 2,
@@ -289,7 +289,7 @@ async fn a_node_knows_who_has_a_stream_to_it() {
     connected(&a, &b).await;
     let of_a = callers.wait_for(|_| b.network.is_called_by(a.id));
     tokio::time::timeout(LIMIT, of_a).await.unwrap().unwrap();
-    assert!(!a.network.is_called_by(b.id), "one way is not the other");
+    assert!(!a.network.is_called_by(b.id), "streams are one-way");
     a.network.remove_peer(b.id);
     let gone = callers.wait_for(|_| !b.network.is_called_by(a.id));
     tokio::time::timeout(LIMIT, gone).await.unwrap().unwrap();
@@ -320,14 +320,14 @@ async fn a_stopped_peer_fails_calls_at_once_and_comes_back() {
     a.knows(&b);
     connected(&a, &b).await;
     let hang = Body::ReadIndexRequest(ReadIndexRequest::default());
-    let under_way = a
+    let in_flight = a
         .network
         .send(b.id, hang, LIMIT, Priority::Now)
         .await
         .unwrap();
     let address = b.address;
     b.stop().await;
-    assert_eq!(under_way.wait().await, Err(CallError::Unreachable));
+    assert_eq!(in_flight.wait().await, Err(CallError::Unreachable));
     until("down", || !a.network.connected(NodeId(2))).await;
     assert_eq!(a.ask(NodeId(2), 1).await, Err(CallError::Unreachable));
     let again = TestNode::start_with(2, 7, 2, NetConfig::new(address)).await;
@@ -427,7 +427,7 @@ async fn nodes_without_a_cluster_open_no_streams_and_those_of_another_one_lose_t
     let changes = a.network.changes();
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(a.ask(b.id, 1).await, Err(CallError::Unreachable));
-    assert!(!changes.has_changed().unwrap(), "nor does it try");
+    assert!(!changes.has_changed().unwrap(), "no attempt is made");
     a.network.identity().set_cluster_id(0xa);
     connected(&a, &b).await;
     b.network.identity().set_cluster_id(0xb);
@@ -578,7 +578,7 @@ fn calls_may_come_from_another_runtime() {
 
 /// An older node cannot decode the body of a newer request. All versions report this with the same text.
 #[tokio::test]
-async fn a_request_of_a_later_version_is_known_to_be_unknown() {
+async fn a_request_of_a_later_version_is_reported_as_unknown() {
     let (a, b) = (
         TestNode::start(1, 7, 1).await,
         TestNode::start(2, 7, 1).await,
@@ -624,7 +624,7 @@ async fn ends(replies: &mut Streaming<LinkReply>) {
 }
 
 #[tokio::test]
-async fn a_stranger_that_reads_nothing_has_to_go_too() {
+async fn an_unknown_caller_that_never_reads_is_disconnected() {
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     const PING: [u8; 17] = [0, 0, 8, 6, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
     let node = patient(2).await;
@@ -641,7 +641,7 @@ async fn a_stranger_that_reads_nothing_has_to_go_too() {
     pause();
     let closed = async { while deaf.write_all(&pings).await.is_ok() {} };
     let closed = timeout(Duration::from_secs(60), closed).await;
-    assert!(closed.is_ok(), "it holds its place for ever");
+    assert!(closed.is_ok(), "the connection was never closed");
 }
 
 #[tokio::test]
@@ -651,7 +651,7 @@ async fn a_newer_link_of_a_node_ends_the_older_one() {
     let mut older = link_of(1, endpoint.connect().await.unwrap()).await;
     let mut newer = link_of(1, endpoint.connect().await.unwrap()).await;
     ends(&mut older).await;
-    assert!(newer.message().now_or_never().is_none(), "it stands");
+    assert!(newer.message().now_or_never().is_none(), "open");
 }
 
 #[tokio::test]
@@ -672,12 +672,12 @@ async fn a_connection_stays_no_longer_than_its_stream() {
     ends(&mut older).await;
     pause();
     let closed = timeout(Duration::from_secs(60), closed).await;
-    assert!(closed.is_ok(), "it is held for ever");
+    assert!(closed.is_ok(), "the connection was never closed");
     drop(channel);
 }
 
 #[tokio::test]
-async fn those_who_are_not_known_as_members_make_room_for_each_other() {
+async fn non_members_evict_only_each_other() {
     const COUNT: u64 = 300;
     let (a, b) = (TestNode::start(1, 7, 1).await, patient(2).await);
     *b.handler.unknown.lock() = Some(100);
@@ -689,6 +689,6 @@ async fn those_who_are_not_known_as_members_make_room_for_each_other() {
         links.push(link_of(id, endpoint.connect().await.unwrap()).await);
     }
     ends(&mut links[0]).await;
-    assert!(links[299].message().now_or_never().is_none(), "it stands");
-    assert!(a.network.connected(b.id), "a member was sent away");
+    assert!(links[299].message().now_or_never().is_none(), "open");
+    assert!(a.network.connected(b.id), "a member was evicted");
 }
