@@ -14,7 +14,7 @@ pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, Inva
     let decoded =
         SessionCommand::decode(command.clone()).map_err(|e| InvalidCommand::Void(e.to_string()))?;
     let decoded = decoded.command.ok_or_else(|| unknown_command(&command))?;
-    let since = came_with(&decoded);
+    let since = required_level(&decoded);
     if since > level {
         return Err(InvalidCommand::Early(since));
     }
@@ -38,7 +38,7 @@ fn check(command: &Command) -> Result<(), String> {
 }
 
 /// The feature level that introduced a command. In an entry of a lower level the command is void, as it is for older versions.
-fn came_with(command: &Command) -> FeatureLevel {
+fn required_level(command: &Command) -> FeatureLevel {
     match command {
         Command::Open(_)
         | Command::Close(_)

@@ -117,9 +117,9 @@ impl Outbox {
 
     /// Handles the previous owner's report that connection `epoch` ended. Returns `true` if this releases a will to the leader.
     pub(super) fn heard(&mut self, client: &Bytes, epoch: u64, discard: bool) -> bool {
-        let is_it = |held: Held| held.unheard == Some(epoch);
+        let awaits = |held: Held| held.unheard == Some(epoch);
         let mut keys = self.keys_of(client).into_iter();
-        let Some(key) = keys.find(|key| self.wills[key].held.is_some_and(is_it)) else {
+        let Some(key) = keys.find(|key| self.wills[key].held.is_some_and(awaits)) else {
             return false;
         };
         if discard {
@@ -192,7 +192,7 @@ impl Outbox {
     }
 
     /// Stops waiting for reports on how a client's previous connections ended.
-    pub(super) fn hear_no_more(&mut self, client: &Bytes) {
+    pub(super) fn stop_awaiting_owners(&mut self, client: &Bytes) {
         for key in self.keys_of(client) {
             if let Some(held) = self.wills.get_mut(&key).and_then(|f| f.held.as_mut()) {
                 held.unheard = None;

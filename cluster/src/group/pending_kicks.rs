@@ -19,7 +19,7 @@ pub struct Ended {
 }
 
 /// The leader waits this long before it notifies a home. The opening node also notifies the home, which usually confirms first.
-const TOLD_AFTER_MS: u64 = 100;
+const KICK_DELAY_MS: u64 = 100;
 
 /// Ended sessions that their homes have not confirmed. At most one entry per home and client, and none for homes that are gone.
 #[derive(Debug, Default)]
@@ -59,18 +59,18 @@ impl PendingKicks {
     }
 
     /// Returns the notifications due at state time `now_ms`, except those in flight. A home gets at most `at_once` at a time.
-    pub fn due(&self, now_ms: u64, under_way: &BTreeSet<Ended>, at_once: usize) -> Vec<Ended> {
+    pub fn due(&self, now_ms: u64, in_flight: &BTreeSet<Ended>, at_once: usize) -> Vec<Ended> {
         let mut due = Vec::new();
         for (node, clients) in &self.homes {
-            let busy = under_way.iter().filter(|ended| ended.home.node == *node);
+            let busy = in_flight.iter().filter(|ended| ended.home.node == *node);
             let room = at_once.saturating_sub(busy.count());
             if room == 0 {
                 continue;
             }
-            let is_due = |former: &&Former| former.since_ms.saturating_add(TOLD_AFTER_MS) <= now_ms;
+            let is_due = |former: &&Former| former.since_ms.saturating_add(KICK_DELAY_MS) <= now_ms;
             let formers = clients.iter().filter(|(_, former)| is_due(former));
             let ended = formers.map(|(client, former)| former.of(*node, client));
-            due.extend(ended.filter(|ended| !under_way.contains(ended)).take(room));
+            due.extend(ended.filter(|ended| !in_flight.contains(ended)).take(room));
         }
         due
     }
@@ -135,7 +135,7 @@ impl PendingKicks {
     /// Panics if an invariant is broken. For tests.
     pub(super) fn check_invariants(&self, last_epoch: u64) {
         for clients in self.homes.values() {
-            assert!(!clients.is_empty(), "a home with nothing to be told");
+            assert!(!clients.is_empty(), "a home without pending kicks");
             let epochs = clients.values().map(|former| former.epoch);
             epochs.for_each(|epoch| assert!(epoch <= last_epoch));
         }

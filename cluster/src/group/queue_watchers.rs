@@ -71,7 +71,7 @@ impl Followers {
     pub fn note(&self, clients: Vec<Arc<[u8]>>) {
         let mut state = self.state.lock();
         let state = &mut *state;
-        let were_none = state.waiting.is_empty();
+        let was_empty = state.waiting.is_empty();
         for client in clients {
             let Some(following) = state.all.get_mut(&client) else {
                 continue;
@@ -81,7 +81,7 @@ impl Followers {
                 state.waiting.push(client);
             }
         }
-        if were_none && !state.waiting.is_empty() {
+        if was_empty && !state.waiting.is_empty() {
             self.wake.notify_one();
         }
     }

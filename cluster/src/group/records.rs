@@ -37,10 +37,10 @@ impl Restoring {
         use group_record::Record as R;
         let record = record
             .record
-            .ok_or("a snapshot record of an unknown kind")?;
+            .ok_or("unknown kind of snapshot record")?;
         let Some((of, mut payload)) = self.partial.take() else {
             let bytes = match &record {
-                R::PayloadPart(_) => return Err("a part of no payload".into()),
+                R::PayloadPart(_) => return Err("unexpected payload part".into()),
                 R::Message(message) => message.payload_bytes,
                 R::Outbox(outbox) => outbox.payload_bytes,
                 R::Assembly(assembly) => assembly.held_bytes,
@@ -53,7 +53,7 @@ impl Restoring {
             return self.state.restore(record, None, &mut self.read);
         };
         let R::PayloadPart(part) = record else {
-            return Err("a payload that ends too early".into());
+            return Err("truncated payload".into());
         };
         match payload.append(&part)? {
             Some(whole) => self.state.restore(of, Some(whole), &mut self.read),
@@ -67,7 +67,7 @@ impl Restoring {
     /// Returns the restored state. Call it after the last record.
     pub fn done(self) -> Result<GroupState, String> {
         match self.partial {
-            Some(_) => Err("a payload that ends too early".into()),
+            Some(_) => Err("truncated payload".into()),
             None => Ok(self.state),
         }
     }
@@ -191,7 +191,7 @@ impl GroupState {
                 self.outbox.restore(o.key, FiredWill { client, will, held });
             }
             R::Untold(untold) => {
-                let home = untold.home.ok_or("a record of a home without it")?;
+                let home = untold.home.ok_or("pending kick record without home")?;
                 let ended = Ended {
                     epoch: home.epoch,
                     home: node_ref(home),
@@ -212,7 +212,7 @@ impl GroupState {
                 let held = apart.unwrap_or_default();
                 self.assemblies.restore(&record, &held)?;
             }
-            R::PayloadPart(_) => return Err("a part of no payload".into()),
+            R::PayloadPart(_) => return Err("unexpected payload part".into()),
             R::Session(record) => {
                 let id = record.client.clone();
                 let mut client = self.remove(&id).ok_or("a session without client")?;

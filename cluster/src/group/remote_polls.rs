@@ -16,13 +16,13 @@ const CLIENTS_MAX: usize = 10_000;
 #[derive(Debug, Default)]
 pub struct RemotePolls {
     /// At most one entry per cluster member.
-    nodes: Mutex<BTreeMap<NodeId, Asking>>,
+    nodes: Mutex<BTreeMap<NodeId, Poller>>,
     /// Whether any node has polled. Usually false, because most groups have a replica on every node.
     is_asked: AtomicBool,
 }
 
 #[derive(Debug)]
-struct Asking {
+struct Poller {
     /// Notifications that the node has not received yet.
     news: News,
     /// Counts the node's polls. Only the latest poll gets the notifications.
@@ -71,18 +71,18 @@ impl RemotePolls {
     pub fn note(&self, clients: impl Iterator<Item = (NodeId, Arc<[u8]>)>) {
         let mut nodes = self.nodes.lock();
         for (node, client) in clients {
-            if let Some(asking) = nodes.get_mut(&node) {
-                asking.news.add(client);
-                asking.wake.notify_waiters();
+            if let Some(poller) = nodes.get_mut(&node) {
+                poller.news.add(client);
+                poller.wake.notify_waiters();
             }
         }
     }
 
     /// Makes every node check all of its clients. Called when a snapshot has replaced the state.
     pub fn note_all(&self) {
-        for asking in self.nodes.lock().values_mut() {
-            asking.news = News::all();
-            asking.wake.notify_waiters();
+        for poller in self.nodes.lock().values_mut() {
+            poller.news = News::all();
+            poller.wake.notify_waiters();
         }
     }
 
@@ -92,27 +92,27 @@ impl RemotePolls {
         let (turn, wake) = {
             let mut nodes = self.nodes.lock();
             self.is_asked.store(true, Ordering::Release);
-            let asking = nodes.entry(node).or_insert_with(|| Asking {
+            let poller = nodes.entry(node).or_insert_with(|| Poller {
                 news: News::all(),
                 turn: 0,
                 wake: Arc::default(),
             });
             if begins {
-                asking.news = News::all();
+                poller.news = News::all();
             }
-            asking.turn += 1;
-            asking.wake.notify_waiters();
-            (asking.turn, Arc::clone(&asking.wake))
+            poller.turn += 1;
+            poller.wake.notify_waiters();
+            (poller.turn, Arc::clone(&poller.wake))
         };
         loop {
             // Register before the check, so that no notification is missed in between.
             let woken = wake.notified();
-            if let Some(asking) = self.nodes.lock().get_mut(&node) {
-                if asking.turn != turn {
+            if let Some(poller) = self.nodes.lock().get_mut(&node) {
+                if poller.turn != turn {
                     return News::default();
                 }
-                if !asking.news.is_empty() {
-                    return std::mem::take(&mut asking.news);
+                if !poller.news.is_empty() {
+                    return std::mem::take(&mut poller.news);
                 }
             }
             woken.await;
@@ -133,29 +133,29 @@ mod tests {
     }
 
     #[test]
-    fn a_node_hears_of_its_clients_once_and_of_all_where_it_may_have_missed_some() {
-        let abroad = RemotePolls::default();
-        assert!(!abroad.is_asked());
-        let first = abroad.news(NODE, false).now_or_never();
-        assert_eq!(first, Some(News::all()), "it was not known");
-        let mut waiting = Box::pin(abroad.news(NODE, false));
+    fn a_poll_reports_each_client_once_or_all_after_a_possible_gap() {
+        let polls = RemotePolls::default();
+        assert!(!polls.is_asked());
+        let first = polls.news(NODE, false).now_or_never();
+        assert_eq!(first, Some(News::all()), "the node is new");
+        let mut waiting = Box::pin(polls.news(NODE, false));
         assert_eq!(waiting.as_mut().now_or_never(), None);
-        abroad.note([(NodeId(8), client("b")), (NODE, client("a"))].into_iter());
+        polls.note([(NodeId(8), client("b")), (NODE, client("a"))].into_iter());
         let news = waiting.as_mut().now_or_never();
         assert_eq!(news.map(|news| news.clients), Some([client("a")].into()));
-        assert_eq!(abroad.news(NODE, false).now_or_never(), None);
-        assert_eq!(abroad.news(NODE, true).now_or_never(), Some(News::all()));
+        assert_eq!(polls.news(NODE, false).now_or_never(), None);
+        assert_eq!(polls.news(NODE, true).now_or_never(), Some(News::all()));
     }
 
     #[test]
-    fn a_question_that_was_repeated_takes_no_news() {
-        let abroad = RemotePolls::default();
-        let _ = abroad.news(NODE, false).now_or_never();
-        let mut former = Box::pin(abroad.news(NODE, false));
+    fn a_superseded_poll_consumes_no_notifications() {
+        let polls = RemotePolls::default();
+        let _ = polls.news(NODE, false).now_or_never();
+        let mut former = Box::pin(polls.news(NODE, false));
         assert_eq!(former.as_mut().now_or_never(), None);
-        let mut latter = Box::pin(abroad.news(NODE, false));
+        let mut latter = Box::pin(polls.news(NODE, false));
         assert_eq!(latter.as_mut().now_or_never(), None);
-        abroad.note([(NODE, client("a"))].into_iter());
+        polls.note([(NODE, client("a"))].into_iter());
         assert_eq!(former.as_mut().now_or_never(), Some(News::default()));
         assert!(
             latter
@@ -166,11 +166,11 @@ mod tests {
     }
 
     #[test]
-    fn news_are_bounded() {
-        let abroad = RemotePolls::default();
-        let _ = abroad.news(NODE, false).now_or_never();
+    fn notifications_are_bounded() {
+        let polls = RemotePolls::default();
+        let _ = polls.news(NODE, false).now_or_never();
         let clients = (0..=CLIENTS_MAX).map(|n| (NODE, client(&n.to_string())));
-        abroad.note(clients);
-        assert_eq!(abroad.news(NODE, false).now_or_never(), Some(News::all()));
+        polls.note(clients);
+        assert_eq!(polls.news(NODE, false).now_or_never(), Some(News::all()));
     }
 }

@@ -177,7 +177,7 @@ fn a_session_that_opens_elsewhere_ends_at_its_home() {
     assert_eq!(moved.ended, [ended], "it was connected");
     assert!(moved.openers.iter().eq([&B]));
     let here = rig.run(B, rig.up_to_date(open(true, 60))).1;
-    assert!(here.ended.is_empty(), "whoever opens it there sees to it");
+    assert!(here.ended.is_empty(), "the opening node ends the session");
     let epoch = rig.state.client(b"c").unwrap().epoch;
     rig.close(B, epoch, true);
     let back = rig.run(A, rig.up_to_date(open(false, 60))).1;
@@ -199,7 +199,7 @@ fn a_clean_start_ends_the_old_session() {
 }
 
 #[test]
-fn takeover_names_the_former_owner_and_fences_its_epoch() {
+fn takeover_names_the_previous_owner_and_fences_its_epoch() {
     let mut rig = Rig::default();
     let old = rig.open(A, open(true, 0));
     let new = rig.open(B, open(true, 0));
@@ -398,7 +398,7 @@ fn node_down_takes_clients_offline_and_keeps_the_will_delay() {
     for orphan in orphans {
         rig.run(B, orphan);
     }
-    assert_eq!(rig.wills(), ["will"], "only that without a delay");
+    assert_eq!(rig.wills(), ["will"], "only the undelayed will");
     assert!(rig.state.client(b"plain").is_none());
     assert!(rig.state.orphans(|node| node != A, 10).is_empty());
     rig.run(
@@ -445,31 +445,31 @@ fn taken_over_elsewhere() -> (Rig, u64) {
         },
     );
     rig.open(B, open(true, 0));
-    assert_eq!(rig.wills(), [""; 0], "A may have been told goodbye");
+    assert_eq!(rig.wills(), [""; 0], "A may have received DISCONNECT");
     (rig, former.epoch)
 }
 
 #[test]
-fn a_goodbye_that_an_open_elsewhere_overtook_discards_the_will() {
+fn a_disconnect_overtaken_by_a_remote_open_discards_the_will() {
     let (mut rig, epoch) = taken_over_elsewhere();
     rig.close(A, epoch, true);
     rig.now_ms = 60_000;
     assert_eq!(rig.wills(), [""; 0]);
-    assert_eq!(rig.state.outbox().floor(), 2, "nothing is left of it");
+    assert_eq!(rig.state.outbox().floor(), 2, "the will is removed");
 }
 
 #[test]
-fn the_will_of_a_client_that_is_taken_over_elsewhere_waits_for_the_former_owner() {
+fn after_a_remote_takeover_the_will_waits_for_the_previous_owner() {
     let (mut rig, epoch) = taken_over_elsewhere();
     let effects = rig.close(A, epoch, false);
-    assert!(effects.fired, "the leader is told");
+    assert!(effects.fired, "the leader is notified");
     assert_eq!(rig.wills(), ["will"]);
     rig.close(A, epoch, true);
-    assert_eq!(rig.wills(), ["will"], "its word is given");
+    assert_eq!(rig.wills(), ["will"], "the first Close decides");
 }
 
 #[test]
-fn the_will_of_a_client_that_is_taken_over_waits_for_a_silent_owner_no_longer_than_allowed() {
+fn after_a_takeover_the_wait_for_a_silent_owner_is_bounded() {
     let (mut rig, _) = taken_over_elsewhere();
     rig.now_ms = 1_999;
     assert_eq!(rig.wills(), [""; 0]);
@@ -480,7 +480,7 @@ fn the_will_of_a_client_that_is_taken_over_waits_for_a_silent_owner_no_longer_th
 }
 
 #[test]
-fn each_of_several_owners_gives_its_own_word() {
+fn each_previous_owner_decides_about_its_own_will() {
     let mut rig = Rig::default();
     let with_will = || Open {
         will: will(0),
@@ -555,7 +555,7 @@ fn a_late_open_leaves_a_newer_connection_elsewhere_alone() {
         ..OpenReply::default()
     };
     assert_eq!(OpenReply::decode(reply).unwrap(), conflict);
-    assert_eq!(effects, Effects::default(), "nobody is told anything");
+    assert_eq!(effects, Effects::default(), "nobody is notified");
     assert_eq!(rig.state.client(b"c").cloned(), before);
     assert_eq!(rig.state.last_epoch(), newer.epoch, "no epoch is used up");
     rig.now_ms = 60_000;
@@ -572,11 +572,11 @@ fn a_late_open_does_not_move_a_session_that_is_at_another_node_by_now() {
     let late = rig.open_late(A, seen, open(false, 60));
     assert_eq!((late.conflict, late.epoch), (moved.epoch, 0));
     let back = rig.open(B, open(false, 60));
-    assert!(back.session_present, "its home is where it was last");
+    assert!(back.session_present, "the session has not moved");
 }
 
 #[test]
-fn an_open_displaces_what_its_node_had_seen() {
+fn an_open_displaces_the_connection_that_its_node_had_seen() {
     let mut rig = Rig::default();
     let older = rig.open(B, open(true, 0));
     let newer = rig.open_late(A, older.epoch, open(true, 0));
@@ -608,7 +608,7 @@ fn opens_of_one_node_come_in_order_whatever_it_has_seen() {
 }
 
 #[test]
-fn a_client_whose_node_went_down_is_open_to_all() {
+fn any_node_may_open_a_client_whose_node_went_down() {
     let mut rig = Rig::default();
     let with_will = Open {
         will: will(10),
@@ -633,17 +633,17 @@ fn a_storm_of_opens_settles_with_one_connection() {
         incarnation: 1,
     });
     // Pending Opens: the node, and the epoch that the Open displaces.
-    let mut under_way: Vec<(NodeRef, u64)> = Vec::new();
-    under_way.extend(nodes.repeat(EACH).into_iter().map(|node| (node, 0)));
+    let mut in_flight: Vec<(NodeRef, u64)> = Vec::new();
+    in_flight.extend(nodes.repeat(EACH).into_iter().map(|node| (node, 0)));
     let mut opened = Vec::new();
     let mut rounds = 0;
-    while !under_way.is_empty() {
+    while !in_flight.is_empty() {
         rounds += 1;
-        for (node, displaces) in std::mem::take(&mut under_way) {
+        for (node, displaces) in std::mem::take(&mut in_flight) {
             let reply = rig.open_late(node, displaces, open(true, 0));
             match reply.conflict {
                 0 => opened.push((reply.epoch, node, reply.former)),
-                conflict => under_way.push((node, conflict)),
+                conflict => in_flight.push((node, conflict)),
             }
         }
     }
@@ -665,20 +665,20 @@ fn untold(rig: &Rig) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn a_former_home_is_to_be_told_until_it_has_closed_that_epoch() {
+fn a_kick_is_pending_until_the_previous_home_closes_that_epoch() {
     let mut rig = Rig::default();
     let first = rig.open(A, open(true, 0));
     let second = rig.open(B, open(true, 0));
     assert_eq!(untold(&rig), [(A.node.0, first.epoch)]);
     rig.close(B, first.epoch, false);
     rig.close(A, second.epoch, false);
-    assert_eq!(untold(&rig).len(), 1, "that was not its word");
+    assert_eq!(untold(&rig).len(), 1, "wrong node or wrong epoch");
     rig.close(A, first.epoch, false);
     assert_eq!(untold(&rig), []);
 }
 
 #[test]
-fn a_former_home_without_a_connection_has_only_to_be_told() {
+fn a_previous_home_without_a_connection_only_needs_a_notification() {
     let mut rig = Rig::default();
     let first = rig.open(A, open(false, 60));
     rig.close(A, first.epoch, true);
@@ -697,7 +697,7 @@ fn a_former_home_without_a_connection_has_only_to_be_told() {
 }
 
 #[test]
-fn the_home_of_an_expired_session_is_to_be_told() {
+fn the_home_of_an_expired_session_gets_a_kick() {
     let mut rig = Rig::default();
     let first = rig.open(A, open(false, 5));
     rig.close(A, first.epoch, true);
@@ -710,7 +710,7 @@ fn the_home_of_an_expired_session_is_to_be_told() {
 }
 
 #[test]
-fn of_several_epochs_a_home_is_told_the_newest() {
+fn a_pending_kick_carries_the_newest_epoch() {
     let mut rig = Rig::default();
     let first = rig.open(A, open(true, 0));
     rig.open(B, open(true, 0));
@@ -719,13 +719,13 @@ fn of_several_epochs_a_home_is_told_the_newest() {
     let second = (B.node.0, fourth.epoch - 2);
     assert_eq!(untold(&rig), [(A.node.0, third.epoch), second]);
     rig.close(A, first.epoch, false);
-    assert_eq!(untold(&rig).len(), 2, "a newer one is there");
+    assert_eq!(untold(&rig).len(), 2, "a newer epoch is pending");
     rig.close(A, third.epoch, false);
     assert_eq!(untold(&rig), [second]);
 }
 
 #[test]
-fn a_home_that_is_no_more_is_told_nothing() {
+fn a_home_that_is_gone_gets_no_kick() {
     let mut rig = Rig::default();
     rig.open(A, open(true, 0));
     rig.open(B, open(true, 0));
@@ -744,7 +744,7 @@ fn a_home_that_is_no_more_is_told_nothing() {
 
 /// In a usual takeover the home reports first, so the delay saves a message. The limit keeps one home from delaying others.
 #[test]
-fn homes_are_told_after_a_moment_and_so_many_at_once() {
+fn kicks_are_delayed_and_limited_in_number() {
     let mut rig = Rig::default();
     for number in 0..5 {
         let client = Bytes::from(format!("c{number}"));
@@ -760,7 +760,7 @@ fn homes_are_told_after_a_moment_and_so_many_at_once() {
         }
     }
     let none = std::collections::BTreeSet::new();
-    let due = |rig: &Rig, now, under_way| rig.state.untold().due(now, under_way, 3);
+    let due = |rig: &Rig, now, in_flight| rig.state.untold().due(now, in_flight, 3);
     assert_eq!(due(&rig, 99, &none), []);
     let first = due(&rig, 100, &none);
     assert_eq!(first.len(), 3);

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_are_known_while_something_is_kept_for_them() {
+    fn users_are_tracked_while_they_have_stored_data() {
         let users = Users::default();
         let one = |bytes| Usage { sessions: 1, bytes };
         let ann = users.add(Some("ann".into()), one(5));

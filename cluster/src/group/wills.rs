@@ -32,11 +32,11 @@ impl GroupState {
             return true;
         }
         // This node's earlier incarnations cannot report any more. The current one can: it may never have accepted the CONNECT.
-        let says = |owner: &NodeRef| match open.wills_first {
+        let reports = |owner: &NodeRef| match open.wills_first {
             true => *owner == from || owner.node != from.node,
             false => *owner != from,
         };
-        let held = owner.filter(says);
+        let held = owner.filter(reports);
         let held = held.map(|_| Held::unheard(old.epoch, self.time_ms));
         self.fire(open.client.clone(), *will, held, effects);
         false
@@ -59,8 +59,8 @@ impl GroupState {
 
     /// Drops the postponed will of a client that sent DISCONNECT while the broker was disconnecting it. It left on purpose.
     pub(super) fn drop_put_off(&mut self, id: &Bytes, epoch: u64) {
-        let is_it = |client: &Client| client.epoch == epoch && client.will_after_s.is_some();
-        if !self.clients.get(id).is_some_and(is_it) {
+        let matches = |client: &Client| client.epoch == epoch && client.will_after_s.is_some();
+        if !self.clients.get(id).is_some_and(matches) {
             return;
         }
         if let Some(mut client) = self.remove(id) {
@@ -109,7 +109,7 @@ impl GroupState {
             };
         }
         if take.is_over {
-            self.outbox.hear_no_more(&take.client);
+            self.outbox.stop_awaiting_owners(&take.client);
         }
         self.outbox.returned(&take.client, take.after, room)
     }

@@ -160,7 +160,7 @@ impl PayloadFiles {
         match Self::append(dir, &mut self.current, payload) {
             Ok(filed) => Some(filed),
             Err(error) => {
-                warn!(dir = %dir.dir.display(), %error, "messages that wait stay in memory: they cannot be written to a file");
+                warn!(dir = %dir.dir.display(), %error, "cannot write queued messages to a file, so they stay in memory");
                 self.failed_at = Some(Instant::now());
                 self.current = None;
                 None
@@ -213,7 +213,7 @@ impl FiledPayload {
         let mut payload = vec![0; self.len()];
         let read = self.file.file.read_exact_at(&mut payload, self.at);
         read.inspect_err(|error| {
-            let what = format!("a message that waits cannot be read back: {error}");
+            let what = format!("cannot read a queued message from its file: {error}");
             self.file.fatal.raise(Death::Disk(what));
         })?;
         Ok(payload.into())
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn payloads_are_read_as_they_were_written_and_leave_no_names() {
+    fn payloads_round_trip_through_unlinked_files() {
         let (dir, mut files) = files(0);
         let filed: Vec<FiledPayload> = (0..3u8)
             .map(|fill| files.put(&[fill; 1_000]).unwrap())
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_that_cannot_be_read_ends_the_node() {
+    fn an_unreadable_payload_stops_the_node() {
         let (_dir, mut files) = files(0);
         let filed = files.put(&[1; 1_000]).unwrap();
         filed.file.file.set_len(10).unwrap();

@@ -421,7 +421,7 @@ mod tests {
 
     /// Only the order of the log decides which copies a full queue drops.
     #[test]
-    fn a_queue_from_a_snapshot_drops_what_the_others_drop() {
+    fn a_restored_queue_drops_the_same_messages_as_other_replicas() {
         let limits = QueueLimits {
             messages: 3,
             bytes: 1 << 20,

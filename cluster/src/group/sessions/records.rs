@@ -184,7 +184,7 @@ impl Sessions {
         read: &mut Reading,
     ) -> Result<(), String> {
         let message = record.message.as_ref();
-        let message = message.ok_or("the record of a message without it")?;
+        let message = message.ok_or("message record without message")?;
         let times = (record.expires_at_ms, record.since_ms);
         let stored = Stored::expiring(message, times, &mut self.files);
         read.messages.insert(record.number, Arc::new(stored));
@@ -257,7 +257,7 @@ impl Sessions {
                 })
             }
         };
-        let queue = queue.ok_or("copies of no session")?;
+        let queue = queue.ok_or("copies without a session")?;
         let before = queue.bytes();
         for copy in record.copies {
             let message = match copy.message {

@@ -58,7 +58,7 @@ fn publish(sessions: &mut Sessions, message: &Publication) -> Enqueued {
 fn payloads(sessions: &Sessions, number: SessionNo, from: u64) -> Vec<String> {
     let page = sessions.page(number, from, ROOM).into_iter();
     page.map(|copy| {
-        let message = copy.message.expect("it waits");
+        let message = copy.message.expect("queued");
         String::from_utf8(message.publication().unwrap().payload.to_vec()).unwrap()
     })
     .collect()
@@ -72,13 +72,13 @@ fn settle(sessions: &mut Sessions, number: SessionNo, first: u64, count: u32, fa
     };
     let before = *sessions.counts();
     let _ = sessions.settle(number, 0, &[run]);
-    assert_eq!(*sessions.counts(), before, "of a session before this one");
+    assert_eq!(*sessions.counts(), before, "the ack is for an old session");
     let _ = sessions.settle(number, 1, &[run]);
     sessions.check_invariants();
 }
 
 #[test]
-fn a_message_waits_once_for_each_session_with_all_that_matched() {
+fn a_message_is_queued_once_per_session_with_all_matching_subscriptions() {
     let mut sessions = Sessions::default();
     let one = sessions.begin(b"one", 1, limits(10));
     let two = sessions.begin(b"two", 1, limits(10));
@@ -97,7 +97,7 @@ fn a_message_waits_once_for_each_session_with_all_that_matched() {
 }
 
 #[test]
-fn the_publisher_gets_nothing_of_its_own_where_it_says_so() {
+fn no_local_skips_the_publisher() {
     let mut sessions = Sessions::default();
     let own = sessions.begin(b"p", 1, limits(10));
     subscribe(&mut sessions, own, "a", 1 | 4, 0);
@@ -132,7 +132,7 @@ fn routes_are_wanted_from_the_first_reliable_subscriber_to_the_last() {
     assert_eq!(
         wanted(later),
         Some((Wants::Reliable, 1)),
-        "it was wanted already"
+        "the route was already wanted"
     );
     assert_eq!(sessions.unsubscribe(one, "a", 10), None);
     assert_eq!(sessions.end(two, 11), [Unwanted::new("a", 11)]);
@@ -143,7 +143,7 @@ fn routes_are_wanted_from_the_first_reliable_subscriber_to_the_last() {
 }
 
 #[test]
-fn a_full_queue_drops_what_was_never_sent_and_nothing_else() {
+fn a_full_queue_drops_only_unsent_messages() {
     let mut sessions = Sessions::default();
     let number = sessions.begin(b"c", 1, limits(4));
     subscribe(&mut sessions, number, "a", 1, 0);
@@ -167,9 +167,9 @@ fn a_full_queue_drops_what_was_never_sent_and_nothing_else() {
 }
 
 #[test]
-fn other_policies_keep_the_old_and_one_tells_the_publisher() {
+fn drop_new_and_refuse_keep_old_messages_and_refuse_notifies_the_publisher() {
     let mut sessions = Sessions::default();
-    for (overflow, is_told) in [(Overflow::DropNew, false), (Overflow::Refuse, true)] {
+    for (overflow, is_refused) in [(Overflow::DropNew, false), (Overflow::Refuse, true)] {
         let number = sessions.begin(
             b"c",
             1,
@@ -180,7 +180,7 @@ fn other_policies_keep_the_old_and_one_tells_the_publisher() {
         );
         subscribe(&mut sessions, number, "a", 1, 0);
         let refused = ["0", "1", "2"].map(|p| publish(&mut sessions, &message("a", p)).is_refused);
-        assert_eq!(refused, [false, false, is_told]);
+        assert_eq!(refused, [false, false, is_refused]);
         sessions.disconnect(number, Some(0));
         assert_eq!(sessions.holds(number).unwrap().messages, 2);
         sessions.end(number, 1);
@@ -188,7 +188,7 @@ fn other_policies_keep_the_old_and_one_tells_the_publisher() {
 }
 
 #[test]
-fn expired_messages_make_room_and_those_that_were_sent_stay() {
+fn expired_messages_free_space_unless_they_were_sent() {
     let mut sessions = Sessions::default();
     let number = sessions.begin(b"c", 1, limits(4));
     subscribe(&mut sessions, number, "a", 1, 0);
@@ -212,7 +212,7 @@ fn expired_messages_make_room_and_those_that_were_sent_stay() {
 }
 
 #[test]
-fn what_may_have_been_sent_says_so_on_the_next_connection() {
+fn possibly_sent_messages_are_marked_on_the_next_connection() {
     let mut sessions = Sessions::default();
     let number = sessions.begin(b"c", 1, limits(100));
     subscribe(&mut sessions, number, "a", 2, 0);
@@ -239,7 +239,7 @@ fn what_may_have_been_sent_says_so_on_the_next_connection() {
 }
 
 #[test]
-fn publishes_of_a_client_are_begun_once_until_they_are_released() {
+fn publishes_of_a_client_are_deduplicated_until_released() {
     let mut sessions = Sessions::default();
     let number = sessions.begin(b"c", 1, limits(1));
     assert!(sessions.begin_publish(number, 5) && !sessions.begin_publish(number, 5));
@@ -271,7 +271,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     /// Once sent, a sequence number always refers to the same message. Messages stay in order.
     #[test]
-    fn what_was_sent_keeps_its_number(steps in steps(), messages in 1_u32..12) {
+    fn a_sent_message_keeps_its_number(steps in steps(), messages in 1_u32..12) {
         let mut sessions = Sessions::default();
         let number = sessions.begin(b"c", 1, limits(messages));
         subscribe(&mut sessions, number, "a", 2, 0);
@@ -389,7 +389,7 @@ fn payloads_of_a_long_queue_come_from_files_as_from_memory() {
         let stored = copy.message.as_ref().unwrap();
         let sent = stored.message(|end| end).unwrap().unwrap();
         let again = stored.message(|end| end).unwrap().unwrap();
-        assert!(Arc::ptr_eq(&sent, &again), "one for all that send it");
+        assert!(Arc::ptr_eq(&sent, &again), "senders share one message");
         stored.is_filed()
     });
     assert_eq!(filed.count(), 45);
@@ -399,7 +399,7 @@ fn payloads_of_a_long_queue_come_from_files_as_from_memory() {
 }
 
 #[test]
-fn a_filter_of_many_sessions_has_each_of_them_once() {
+fn a_filter_lists_each_of_many_sessions_once() {
     let mut sessions = Sessions::default();
     let begin = |client: u8| sessions.begin(&[client], 1, limits(9));
     let all: Vec<SessionNo> = (0..100).map(begin).collect();

@@ -15,7 +15,7 @@ impl GroupState {
                     || client.will.is_some()
                     || client.session.is_some()
                     || client.is_trace(),
-                "{id:?} is kept for nothing"
+                "{id:?} is stored without a reason"
             );
             if let Some(due) = next_due(client) {
                 let timers = match client.will_after_s {

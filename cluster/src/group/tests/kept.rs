@@ -65,7 +65,7 @@ impl Rig {
 }
 
 #[test]
-fn a_session_is_found_at_any_node_with_what_came_meanwhile() {
+fn a_session_resumes_at_any_node_with_its_queued_messages() {
     let mut rig = Rig::default();
     let opened = rig.open(A, durable("c"));
     assert!(opened.kept && !opened.session_present);
@@ -107,7 +107,7 @@ fn a_session_whose_client_left_in_the_middle_of_publishes_ends_with_its_expiry()
 }
 
 #[test]
-fn an_acknowledgement_of_a_former_session_changes_nothing() {
+fn an_acknowledgement_of_a_previous_session_changes_nothing() {
     let mut rig = Rig::default();
     let former = rig.open(A, durable("c"));
     let clean = Open {
@@ -159,7 +159,7 @@ fn a_session_outlives_its_node_and_ends_with_its_expiry() {
 }
 
 #[test]
-fn a_clean_start_a_short_goodbye_and_another_user_end_it() {
+fn a_clean_start_a_zero_expiry_or_another_user_ends_the_session() {
     let mut rig = Rig::default();
     let opened = rig.open(A, durable("c"));
     rig.run(A, subscribe("c", opened.epoch));
@@ -213,7 +213,7 @@ fn a_session_that_is_resumed_without_expiry_ends_with_that_connection() {
 }
 
 #[test]
-fn a_connect_that_hung_does_not_end_what_came_later() {
+fn a_delayed_connect_does_not_end_a_newer_session() {
     let mut rig = Rig::default();
     let seen = rig.state.last_epoch();
     let opened = rig.open(B, durable("c"));
@@ -261,7 +261,7 @@ fn messages_for_one_connection_and_repeated_ones() {
 }
 
 #[test]
-fn a_qos_2_publish_is_left_to_the_leader_if_its_node_goes() {
+fn the_leader_takes_over_a_qos_2_publish_if_its_node_is_gone() {
     let mut rig = Rig::default();
     let opened = rig.open(A, durable("c"));
     let post = || {
@@ -313,7 +313,7 @@ fn replayed(rig: &mut Rig, epoch: u64, upto: Option<&'static str>, since: u64) {
 }
 
 #[test]
-fn a_replay_stands_where_the_client_had_all_until_it_is_finished() {
+fn a_replay_keeps_its_acknowledged_position_until_it_is_finished() {
     let mut rig = Rig::default();
     let opened = rig.open(A, durable("c"));
     let standing = |rig: &Rig| {
@@ -349,10 +349,10 @@ fn a_replay_stands_where_the_client_had_all_until_it_is_finished() {
     assert!(rig.enqueue(step("", since + 1)).0.held);
     assert!(
         rig.enqueue(step("a/a", since)).0.held,
-        "one before it was not taken"
+        "an earlier step was not accepted"
     );
     assert_eq!(rig.enqueue(step("", since)).0.end, 1);
-    assert!(rig.enqueue(step("", since)).0.held, "it came before");
+    assert!(rig.enqueue(step("", since)).0.held, "a repeat");
     assert_eq!(standing(&rig), Some((since, "a/b".into())));
     replayed(&mut rig, opened.epoch, Some("a/c"), since);
     assert_eq!(standing(&rig), Some((since, "a/c".into())));

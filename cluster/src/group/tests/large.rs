@@ -126,7 +126,7 @@ fn a_message_in_parts_is_whole_in_the_queue_and_in_snapshots() {
 
 /// The reply must not suggest that the message was accepted.
 #[test]
-fn a_message_without_its_parts_is_lost_and_says_so() {
+fn a_message_without_its_parts_is_reported_as_lost() {
     let mut rig = Rig::default();
     let epoch = rig.listener();
     assert!(rig.end(A, 1).overtaken);
@@ -145,7 +145,7 @@ fn a_message_without_its_parts_is_lost_and_says_so() {
 }
 
 #[test]
-fn what_a_node_had_begun_goes_with_its_start() {
+fn partial_messages_are_dropped_with_their_incarnation() {
     let mut rig = Rig::default();
     rig.listener();
     rig.send_parts(A, 1);
@@ -164,14 +164,14 @@ fn what_a_node_had_begun_goes_with_its_start() {
         })
     };
     rig.run(B, gone(A));
-    assert!(rig.state.homes().contains(&NEXT_A), "it is another start");
+    assert!(rig.state.homes().contains(&NEXT_A), "a new incarnation");
     rig.run(B, gone(NEXT_A));
     assert!(rig.state.homes().is_empty());
     assert!(rig.end(NEXT_A, 2).overtaken);
 }
 
 #[test]
-fn what_comes_in_parts_is_bounded_and_one_of_any_size_comes_alone() {
+fn partial_messages_are_bounded_but_a_single_one_may_have_any_size() {
     let mut rig = Rig::default();
     let begin = |number, mib: u64| part(number, 0, "x".into(), mib << 20);
     assert_eq!(rig.part(A, begin(1, 256)), Answer::Taken);

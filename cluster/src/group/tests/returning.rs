@@ -54,7 +54,7 @@ fn fire(rig: &mut Rig, epoch: u64) {
 }
 
 #[test]
-fn whoever_opens_a_client_gets_the_will_of_the_connection_before() {
+fn the_opening_node_gets_the_will_of_the_previous_connection() {
     let mut rig = Rig::default();
     let first = rig.open(A, returning(true, 0, "first", 0));
     let same_node = rig.open(A, returning(true, 0, "second", 0));
@@ -72,7 +72,7 @@ fn whoever_opens_a_client_gets_the_will_of_the_connection_before() {
     assert_eq!(
         topics(after_restart.wills),
         both,
-        "what is not done comes again"
+        "unfinished wills are handed out again"
     );
     rig.run(restarted, Command::WillDone(WillDone { key: 1 }));
     rig.run(restarted, Command::WillDone(WillDone { key: 2 }));
@@ -82,7 +82,7 @@ fn whoever_opens_a_client_gets_the_will_of_the_connection_before() {
 }
 
 #[test]
-fn a_connection_that_was_never_let_in_leaves_no_will() {
+fn a_connection_that_was_never_accepted_leaves_no_will() {
     let mut rig = Rig::default();
     // All CONNECTs waited for a leader, and the client abandoned all but the last.
     let opens = [(); 5].map(|()| rig.open(A, returning(true, 0, "gone", 0)));
@@ -106,7 +106,7 @@ fn a_will_that_fired_before_the_client_returned_goes_first_too() {
 }
 
 #[test]
-fn the_word_of_a_former_owner_decides_about_the_will() {
+fn the_previous_owner_decides_about_the_will() {
     for (discards, left) in [(true, vec![]), (false, vec![("gone".into(), false)])] {
         let mut rig = Rig::default();
         let old = rig.open(A, returning(true, 0, "gone", 0));
@@ -123,7 +123,7 @@ fn the_word_of_a_former_owner_decides_about_the_will() {
 }
 
 #[test]
-fn a_former_owner_that_is_no_more_is_not_waited_for() {
+fn a_previous_owner_that_is_gone_is_not_awaited() {
     let mut rig = Rig::default();
     rig.open(A, returning(true, 0, "gone", 0));
     let new = rig.open(B, returning(true, 0, "later", 0));
@@ -137,7 +137,7 @@ fn a_former_owner_that_is_no_more_is_not_waited_for() {
 }
 
 #[test]
-fn the_leader_publishes_what_the_node_of_a_returned_client_leaves_undone() {
+fn the_leader_publishes_wills_that_the_opening_node_leaves_unpublished() {
     let mut rig = Rig::default();
     rig.open(A, returning(true, 0, "gone", 0));
     let new = rig.open(A, returning(true, 0, "later", 0));
@@ -148,16 +148,16 @@ fn the_leader_publishes_what_the_node_of_a_returned_client_leaves_undone() {
     assert!(rig.run(B, Command::Offline(offline)).1.fired);
     assert_eq!(rig.wills(), ["later"]);
     rig.now_ms = UNHEARD_MS;
-    assert_eq!(rig.wills(), ["gone", "later"], "nobody says more of it");
+    assert_eq!(rig.wills(), ["gone", "later"], "the wait timed out");
     let mut rig = Rig::default();
     rig.open(A, returning(true, 0, "gone", 0));
     rig.open(A, returning(true, 0, "later", 0));
     rig.now_ms = 10_000;
-    assert_eq!(rig.wills(), ["gone"], "it has had time enough");
+    assert_eq!(rig.wills(), ["gone"], "the node has timed out");
 }
 
 #[test]
-fn a_client_that_was_sent_away_leaves_no_will_if_it_returns_in_time() {
+fn a_client_disconnected_by_the_server_leaves_no_will_if_it_returns_in_time() {
     for clean in [true, false] {
         let mut rig = Rig::default();
         let old = rig.open(A, returning(clean, 0, "gone", 0));
@@ -174,7 +174,7 @@ fn a_client_that_was_sent_away_leaves_no_will_if_it_returns_in_time() {
 
 /// The client may reconnect before the cluster knows that the broker disconnected it.
 #[test]
-fn a_client_that_returns_before_its_goodbye_is_committed_leaves_no_will() {
+fn a_client_that_returns_before_its_close_is_committed_leaves_no_will() {
     let mut rig = Rig::default();
     let old = rig.open(A, returning(true, 0, "gone", 0));
     let new = rig.open(B, returning(true, 0, "later", 0));
@@ -216,14 +216,14 @@ fn many_large_wills_come_in_pages() {
 }
 
 #[test]
-fn a_client_that_was_sent_away_and_stays_away_leaves_its_will() {
+fn a_client_disconnected_by_the_server_leaves_its_will_if_it_stays_offline() {
     let mut rig = Rig::default();
     let old = rig.open(A, returning(true, 0, "gone", 0));
     send_away(&mut rig, A, old.epoch, 60);
     rig.now_ms = 60_000;
     let due = |rig: &Rig, open| rig.state.due(rig.now_ms, open, 10).len();
-    assert_eq!(due(&rig, 0), 0, "it can return to nobody");
-    assert_eq!(due(&rig, 59_999), 0, "it could return for less than that");
+    assert_eq!(due(&rig, 0), 0, "no node accepts clients");
+    assert_eq!(due(&rig, 59_999), 0, "the time to return is not over");
     assert_eq!(due(&rig, 60_000), 1);
     fire(&mut rig, old.epoch);
     assert_eq!(rig.wills(), ["gone"]);
@@ -231,7 +231,7 @@ fn a_client_that_was_sent_away_and_stays_away_leaves_its_will() {
 }
 
 #[test]
-fn a_client_that_says_goodbye_while_it_is_sent_away_leaves_no_will() {
+fn a_client_disconnect_during_a_server_disconnect_discards_the_will() {
     for (expiry_s, stays) in [(0, false), (30, true)] {
         let mut rig = Rig::default();
         let old = rig.open(A, returning(false, expiry_s, "gone", 0));
@@ -246,7 +246,7 @@ fn a_client_that_says_goodbye_while_it_is_sent_away_leaves_no_will() {
 }
 
 #[test]
-fn the_session_of_a_client_that_was_sent_away_ends_in_its_own_time() {
+fn a_server_disconnect_does_not_change_the_session_expiry() {
     let mut rig = Rig::default();
     let old = rig.open(A, returning(false, 30, "gone", 0));
     send_away(&mut rig, A, old.epoch, 60);
@@ -260,7 +260,7 @@ fn the_session_of_a_client_that_was_sent_away_ends_in_its_own_time() {
         [Command::End(end.clone())]
     );
     let ended = rig.run(B, Command::End(end)).1.ended;
-    assert_eq!(ended.len(), 1, "its home is told");
+    assert_eq!(ended.len(), 1, "its home is notified");
     assert!(rig.wills().is_empty() && rig.state.due(59_999, u64::MAX, 10).is_empty());
     rig.now_ms = 60_000;
     fire(&mut rig, old.epoch);
@@ -277,7 +277,7 @@ fn a_will_keeps_its_own_delay_where_that_is_longer() {
 }
 
 #[test]
-fn an_open_says_whether_it_drops_a_will_that_waited() {
+fn an_open_reports_whether_it_drops_a_delayed_will() {
     let mut rig = Rig::default();
     let old = rig.open(A, returning(true, 0, "gone", 0));
     assert!(!old.drops_will);

@@ -24,12 +24,12 @@ fn another_user_does_not_displace_a_connected_client() {
     let again = rig.open(B, of(Some("ann"), true, 60));
     assert!(
         !again.taken && again.former.is_some(),
-        "her own is displaced"
+        "the same user may take over"
     );
 }
 
 #[test]
-fn another_user_gets_a_new_session_and_the_will_of_the_one_before_is_published() {
+fn another_user_gets_a_new_session_and_the_previous_will_is_published() {
     for (will_after_s, delay_s) in [(None, 100), (Some(30), 0), (Some(30), 100)] {
         let mut rig = Rig::default();
         let will = will(delay_s);
@@ -57,7 +57,7 @@ fn another_user_gets_a_new_session_and_the_will_of_the_one_before_is_published()
 }
 
 #[test]
-fn a_client_of_nobody_belongs_to_whoever_comes() {
+fn any_user_may_claim_an_unowned_client() {
     let mut rig = Rig::default();
     rig.open(A, of(None, false, 60));
     let taken_over = rig.open(A, of(Some("ann"), false, 60));
@@ -68,12 +68,12 @@ fn a_client_of_nobody_belongs_to_whoever_comes() {
     };
     assert!(
         rig.open(A, as_before).session_present,
-        "where nobody owns clients"
+        "without client ownership"
     );
 }
 
 #[test]
-fn what_is_kept_is_counted_by_user() {
+fn stored_data_is_counted_per_user() {
     let mut rig = Rig::default();
     rig.open(
         A,
@@ -95,7 +95,7 @@ fn is_full(reply: &OpenReply) -> bool {
 }
 
 #[test]
-fn what_adds_more_than_the_group_may_keep_changes_nothing() {
+fn an_open_over_the_storage_limit_changes_nothing() {
     let mut rig = Rig::default();
     let usage = |sessions, bytes| Some(flotte_proto::Usage { sessions, bytes });
     let with = |all, user, expiry_s, will| Open {
@@ -112,7 +112,7 @@ fn what_adds_more_than_the_group_may_keep_changes_nothing() {
         assert!(is_full(&rig.open(A, refused)) && rig.state.is_empty());
     }
     let plain = rig.open(A, with(none, none, 0, None));
-    assert!(!is_full(&plain), "nothing stays of it");
+    assert!(!is_full(&plain), "nothing is stored");
     let first = rig.open(A, with(usage(1, 1_000), much, 60, will(0)));
     assert!(!is_full(&first));
     let again = rig.open(B, with(none, none, 60, will(0)));
@@ -126,9 +126,9 @@ fn what_adds_more_than_the_group_may_keep_changes_nothing() {
     assert_eq!(
         refused.full(),
         KeptLimit::SessionsOfUser,
-        "it adds to what bob has"
+        "bob's usage would grow"
     );
-    assert!(!is_full(&rig.open(B, bobs(much))), "it adds nothing to all");
+    assert!(!is_full(&rig.open(B, bobs(much))), "total usage is equal");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn a_purged_client_is_gone_with_its_session_and_will() {
     assert!(found(reply) && rig.state.is_empty());
     let ended = &effects.ended[0];
     assert_eq!((ended.home, ended.epoch), (A, held.epoch));
-    assert!(rig.wills().is_empty(), "it may have said goodbye");
+    assert!(rig.wills().is_empty(), "DISCONNECT may have been sent");
     rig.close(A, held.epoch, false);
     assert_eq!(rig.wills(), ["will"]);
 

@@ -115,9 +115,9 @@ impl Shares {
             return reply;
         };
         let (terms, limits) = (Terms::of(join), join.limits.unwrap_or_default());
-        let is_lasting = terms.is_durable && (join.options & 3 > 0 || limits.qos0);
+        let needs_queue = terms.is_durable && (join.options & 3 > 0 || limits.qos0);
         if !self.all.contains_key(text) {
-            if !is_lasting {
+            if !needs_queue {
                 reply.absent = true;
                 return reply;
             }
@@ -138,7 +138,7 @@ impl Shares {
                 // The previous connection may still be open, and all of its assigned messages may have been sent.
                 share.leave(at, SentEnd::Unknown, around.counts);
             }
-            if is_lasting {
+            if needs_queue {
                 (share.limits, share.strategy) = (limits, join.strategy());
             }
             let member = &mut share.members[at];

@@ -162,5 +162,5 @@ fn bytes(of: &[u8]) -> Bytes {
 }
 
 fn text(of: &Bytes) -> Result<&str, String> {
-    std::str::from_utf8(of).map_err(|e| format!("the name of a shared subscription: {e}"))
+    std::str::from_utf8(of).map_err(|e| format!("invalid shared subscription name: {e}"))
 }

@@ -373,7 +373,7 @@ impl Share {
     pub fn check_invariants(&self, moves: &Moves) {
         self.queue.check_invariants();
         let mut known = self.returned.clone();
-        let mut add = |sequence| assert!(known.insert(sequence), "{sequence} stands twice");
+        let mut add = |sequence| assert!(known.insert(sequence), "duplicate {sequence}");
         for member in &self.members {
             assert!(member.node.is_some() || member.terms.is_durable && member.given().is_empty());
             for given in member.given() {
@@ -391,7 +391,7 @@ impl Share {
             let copy = self.queue.copy(*sequence);
             copy.is_some_and(|copy| copy.stage != Stage::Done)
         });
-        assert!(sent.eq(known), "each that was given is with somebody");
+        assert!(sent.eq(known), "every assigned message has a holder");
         let is_idle = !self.has_waiting() || self.next_member().is_none();
         assert!(is_idle, "nothing waits while a member has room");
     }

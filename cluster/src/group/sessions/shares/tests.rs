@@ -128,12 +128,12 @@ impl Bench {
 }
 
 #[test]
-fn only_a_member_that_lasts_begins_a_queue() {
+fn only_a_durable_member_creates_a_queue() {
     let mut bench = Bench::default();
     assert!(bench.join(&terms("live", 1, 2, 9)).absent);
     assert!(
         bench.join(&terms("d", 1, 0, 9)).absent,
-        "QoS 0 does not wait"
+        "QoS 0 is not queued"
     );
     let reply = bench.join(&terms("d", 1, 1, 9));
     assert!(reply.wants.is_some() && !reply.elsewhere);
@@ -145,7 +145,7 @@ fn only_a_member_that_lasts_begins_a_queue() {
 }
 
 #[test]
-fn members_with_room_take_turns() {
+fn members_with_capacity_take_turns() {
     let mut bench = Bench::with(&[terms("d", 1, 1, 2), terms("b", 2, 1, 9)]);
     bench.publish(1, &["1", "2", "3", "4", "5", "6"]);
     assert_eq!(bench.held("d", 1), ["1", "3"]);
@@ -160,11 +160,11 @@ fn members_with_room_take_turns() {
 }
 
 #[test]
-fn messages_wait_while_nobody_is_there() {
+fn messages_are_queued_while_all_members_are_offline() {
     let mut bench = Bench::with(&[terms("d", 1, 1, 2)]);
     assert!(!bench.leave("d", 1, Some(0)));
     bench.publish(1, &["1", "2", "3"]);
-    assert!(bench.held("d", 1).is_empty(), "who is away holds nothing");
+    assert!(bench.held("d", 1).is_empty(), "the member is offline");
     bench.join(&terms("other", 1, 1, 2));
     assert_eq!(bench.held("other", 1), ["1", "2"]);
     bench.join(&terms("d", 2, 1, 2));
@@ -172,7 +172,7 @@ fn messages_wait_while_nobody_is_there() {
 }
 
 #[test]
-fn what_a_leaving_member_has_not_done_goes_to_others_first() {
+fn unfinished_messages_of_a_leaving_member_are_reassigned_first() {
     let mut bench = Bench::with(&[terms("d", 1, 1, 3), terms("b", 1, 1, 1)]);
     bench.publish(1, &["1", "2", "3", "4", "5"]);
     assert_eq!(bench.held("d", 1), ["1", "3", "4"]);
@@ -237,7 +237,7 @@ fn a_qos_2_message_goes_into_the_session_of_its_member_or_to_another_one() {
     assert_eq!(
         bench.held("d", 7),
         ["moved"],
-        "it takes its part of the window"
+        "a moved message counts against the window"
     );
     assert!(bench.moving().is_empty());
     bench.settle("d", 7, (0, 1), Fate::Handed);
@@ -247,18 +247,18 @@ fn a_qos_2_message_goes_into_the_session_of_its_member_or_to_another_one() {
     assert_eq!(
         bench.held("live", 1),
         ["2"],
-        "the connection of the other one is over"
+        "the other member's connection has ended"
     );
     bench.moved(key, true);
     assert_eq!(
         bench.held("live", 1),
         ["2"],
-        "it is known what became of it"
+        "the outcome of the move is known"
     );
 }
 
 #[test]
-fn a_message_that_comes_again_is_taken_once() {
+fn a_repeated_message_is_queued_once() {
     let mut bench = Bench::with(&[terms("d", 1, 1, 9)]);
     let key = WillKey {
         group: 1,
@@ -279,7 +279,7 @@ fn a_message_that_comes_again_is_taken_once() {
 }
 
 #[test]
-fn who_gets_a_message_follows_the_strategy() {
+fn the_strategy_selects_the_receiver() {
     let who = |strategy: ShareStrategy| {
         let join = |client, window| JoinShare {
             strategy: strategy.into(),
@@ -298,7 +298,7 @@ fn who_gets_a_message_follows_the_strategy() {
     let by_topic = [held("123", "56"), held("", "56")];
     assert!(
         by_topic.contains(&who(ShareStrategy::ByTopic)),
-        "all are of one topic"
+        "all messages have the same topic"
     );
 }
 
@@ -328,7 +328,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     /// Each message is always in exactly one place, and none waits while a member has room. A snapshot restores the same state.
     #[test]
-    fn each_message_is_with_one(steps in steps()) {
+    fn each_message_has_one_holder(steps in steps()) {
         let names = ["d1", "d2", "l1", "l2"];
         let mut epochs = [1u64; 4];
         let mut bench = Bench::with(&[terms("d1", 1, 1, 2)]);
@@ -394,7 +394,7 @@ fn absent_of(client: &str, epoch: u64) -> Absent {
 }
 
 #[test]
-fn a_member_that_gives_something_back_is_given_nothing_before_it_joins_again() {
+fn a_member_that_returns_a_message_gets_none_until_it_rejoins() {
     let mut bench = Bench::with(&[terms("d", 1, 1, 9)]);
     bench.publish(1, &["1", "2", "3"]);
     let _ = bench.join(&terms("b", 1, 1, 9));

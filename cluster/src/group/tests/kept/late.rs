@@ -49,7 +49,7 @@ fn a_will_whose_delay_has_passed_is_not_dropped_by_a_return() {
 
 /// A replica restored from a snapshot knows only the limits of the last connection.
 #[test]
-fn qos_0_waits_as_the_last_connection_says() {
+fn the_last_connection_decides_whether_qos_0_is_queued() {
     for qos0 in [false, true] {
         let with = |qos0| Open {
             queue: Some(QueueLimits { qos0, ..LIMITS }),
@@ -59,16 +59,16 @@ fn qos_0_waits_as_the_last_connection_says() {
         let opened = rig.open(A, with(!qos0));
         rig.run(A, subscribe("c", opened.epoch));
         let (_, effects) = rig.run(B, rig.up_to_date(with(qos0)));
-        let mut fleeting = message("1");
-        fleeting.message.as_mut().unwrap().qos = 0;
-        rig.enqueue(fleeting);
+        let mut at_most_once = message("1");
+        at_most_once.message.as_mut().unwrap().qos = 0;
+        rig.enqueue(at_most_once);
         assert_eq!(rig.depth("c"), Some(qos0.into()));
-        assert_eq!(effects.unwanted.len(), 1, "its route is looked at");
+        assert_eq!(effects.unwanted.len(), 1, "its route is checked");
     }
 }
 
 #[test]
-fn a_former_connection_hears_that_it_may_not_go_on_with_qos_2() {
+fn a_previous_connection_may_not_continue_with_qos_2() {
     let mut rig = Rig::default();
     let epochs = [A, B].map(|node| rig.open(node, durable("c")).epoch);
     let elsewhere = epochs.map(|epoch| {
@@ -91,12 +91,12 @@ fn a_former_connection_hears_that_it_may_not_go_on_with_qos_2() {
 }
 
 #[test]
-fn a_publisher_overtakes_unless_its_former_connection_was_settled() {
+fn a_publisher_overtakes_unless_its_previous_connection_was_settled() {
     let mut rig = Rig::default();
     let first = rig.open(A, durable("c"));
     rig.close(A, first.epoch, true);
     assert!(!rig.open(B, durable("c")).overtakes);
-    assert!(rig.open(A, durable("c")).overtakes, "it was still there");
+    assert!(rig.open(A, durable("c")).overtakes, "still connected");
     rig.now_ms += crate::fences::FENCED_MS;
     let offline = rig.state.orphans(|node| node != A, 1).remove(0);
     rig.run(B, offline);
@@ -124,10 +124,10 @@ fn expired_messages_that_may_have_been_sent_stay() {
     let mut rig = Rig::default();
     let opened = rig.open(A, durable("c"));
     rig.run(A, subscribe("c", opened.epoch));
-    let mut mortal = message("1");
-    mortal.message.as_mut().unwrap().expiry_ms = Some(10);
+    let mut expiring = message("1");
+    expiring.message.as_mut().unwrap().expiry_ms = Some(10);
     for _ in 0..7 {
-        rig.enqueue(mortal.clone());
+        rig.enqueue(expiring.clone());
     }
     rig.now_ms += 10;
     let sweep = Command::DropExpired(DropExpired {
@@ -142,7 +142,7 @@ fn expired_messages_that_may_have_been_sent_stay() {
 }
 
 #[test]
-fn commands_of_kept_sessions_wait_for_their_feature_level() {
+fn commands_of_durable_sessions_wait_for_their_feature_level() {
     let command = Some(Command::Enqueue(message("1")));
     let command = Bytes::from(SessionCommand { command }.encode_to_vec());
     let early = read_command(command.clone(), FeatureLevel::OWNED_CLIENTS);
