@@ -19,7 +19,7 @@ pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, Inva
     let decoded =
         MetaCommand::decode(command.clone()).map_err(|e| InvalidCommand::Void(e.to_string()))?;
     let decoded = decoded.command.ok_or_else(|| unknown_command(&command))?;
-    let since = came_with(&decoded);
+    let since = required_level(&decoded);
     if since > level {
         return Err(InvalidCommand::Early(since));
     }
@@ -28,7 +28,7 @@ pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, Inva
 }
 
 /// The feature level that introduced a command. In an entry of a lower level the command is void, as it is for older versions.
-fn came_with(command: &Command) -> FeatureLevel {
+fn required_level(command: &Command) -> FeatureLevel {
     match command {
         Command::Found(_)
         | Command::Up(_)

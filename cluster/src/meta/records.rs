@@ -66,7 +66,7 @@ impl MetaState {
         use meta_record::Record as R;
         let record = record
             .record
-            .ok_or("a snapshot record of a later version")?;
+            .ok_or("snapshot record from a newer version")?;
         if let R::PayloadPart(part) = record {
             return self.restore_part(&part);
         }
@@ -108,7 +108,7 @@ impl MetaState {
     /// Fails if the last restored payload is incomplete.
     pub fn restored(&self) -> Result<(), String> {
         match self.restoring {
-            Some(_) => Err("a payload that ends too early".into()),
+            Some(_) => Err("truncated payload".into()),
             None => Ok(()),
         }
     }
@@ -120,7 +120,7 @@ impl MetaState {
     }
 
     fn restore_part(&mut self, part: &[u8]) -> Result<(), String> {
-        let mut restoring = self.restoring.take().ok_or("a part of no payload")?;
+        let mut restoring = self.restoring.take().ok_or("stray payload part")?;
         let Some(payload) = restoring.payload.append(part)? else {
             self.restoring = Some(restoring);
             return Ok(());
@@ -143,7 +143,7 @@ impl MetaState {
         parse_topic(message.topic.clone())?;
         let retained = Retained::new(&message, record.index, record.time_ms);
         self.retained
-            .insert(retained.ok_or("a retained message that is none")?);
+            .insert(retained.ok_or("invalid retained message record")?);
         Ok(())
     }
 }

@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_comes_out_as_it_went_in() {
+    fn a_message_round_trips() {
         let message = RetainedMessage {
             topic: Bytes::from_static(b"site/7/state"),
             qos: 2,
@@ -393,7 +393,7 @@ mod tests {
         assert_eq!(retained.bytes(), 12 + 2 + 2);
         let copy = retained.message().payload;
         drop(retained);
-        assert_eq!(copy, "on", "it keeps what it shares");
+        assert_eq!(copy, "on", "the payload outlives the message");
     }
 
     #[test]
@@ -421,12 +421,12 @@ mod tests {
         assert_eq!(
             size_of::<Retained>(),
             16,
-            "a million of them stand in a tree"
+            "the tree may hold a million of these"
         );
     }
 
     #[test]
-    fn what_is_too_long_for_mqtt_is_not_taken() {
+    fn a_message_too_long_for_mqtt_is_rejected() {
         let message = RetainedMessage {
             topic: Bytes::from_static(b"t"),
             publisher: Bytes::from(vec![b'x'; 65_536]),
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn those_whose_end_has_come_go_first_and_no_others() {
+    fn only_expired_messages_are_removed_oldest_first() {
         let mut set = RetainedSet::default();
         for (name, end) in [("late", 30), ("never", 0), ("soon", 10), ("then", 20)] {
             assert!(set.store(ending(name, end), NO_LIMITS));
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_or_deleted_message_takes_its_end_with_it() {
+    fn replacing_or_deleting_a_message_removes_its_expiry() {
         let mut set = RetainedSet::default();
         set.store(ending("a", 10), NO_LIMITS);
         set.store(ending("a", 0), NO_LIMITS);

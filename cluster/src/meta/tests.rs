@@ -267,7 +267,7 @@ fn up(name: &str) -> Command {
 
 /// A node stays marked as draining until an Up without that flag. A node that is Down cannot set the flag.
 #[test]
-fn a_draining_node_is_known_to_until_its_next_up() {
+fn a_node_is_marked_as_draining_until_its_next_up() {
     let mut rig = Rig::new();
     let draining = |rig: &Rig| rig.state.members()[&NodeId(2)].draining;
     let drain = Command::Draining(flotte_proto::Draining { draining: true });
@@ -367,7 +367,7 @@ fn an_incarnation_that_is_not_known_yet_is_not_gone() {
 }
 
 #[test]
-fn batches_of_a_start_that_is_gone_are_not_taken_by_session_groups() {
+fn session_groups_refuse_batches_of_an_incarnation_that_is_gone() {
     let mut rig = Rig::new();
     let refusal = |rig: &Rig, group, from: NodeRef| {
         let batch = Batch {
@@ -387,7 +387,7 @@ fn batches_of_a_start_that_is_gone_are_not_taken_by_session_groups() {
         panic!("taken");
     };
     assert_eq!(reply.result, Some(batch_reply::Result::Stale(true)));
-    assert_eq!(refusal(&rig, 0, node(2, 1)), None, "meta judges for itself");
+    assert_eq!(refusal(&rig, 0, node(2, 1)), None, "meta checks by itself");
     let join = Join {
         node_id: 8,
         name: "n2".into(),
@@ -395,7 +395,7 @@ fn batches_of_a_start_that_is_gone_are_not_taken_by_session_groups() {
     };
     rig.run(node(1, 1), Command::Join(join));
     let Some(propose_response::Result::Reply(reply)) = refusal(&rig, 0, node(2, 1)) else {
-        panic!("one that was removed writes to the log");
+        panic!("a removed node may write to the log");
     };
     assert!(matches!(reply.result, Some(batch_reply::Result::Banned(_))));
 }
@@ -455,7 +455,7 @@ fn routes_lead_to_every_node_once() {
 }
 
 #[test]
-fn down_takes_all_routes_of_the_incarnation() {
+fn down_removes_all_routes_of_the_incarnation() {
     let mut rig = Rig::new();
     rig.run(node(2, 1), route("a", true));
     rig.run(node(2, 1), share("g", "a", 2));
@@ -485,7 +485,7 @@ fn a_down_node_may_propose_only_as_a_newer_incarnation() {
 }
 
 #[test]
-fn up_does_to_the_older_incarnation_what_down_does() {
+fn up_implies_down_for_the_older_incarnation() {
     let mut rig = Rig::new();
     rig.run(node(2, 1), route("a", true));
     rig.run(node(2, 2), up("n2"));
@@ -522,7 +522,7 @@ fn an_incarnation_that_does_not_rise_is_refused() {
 }
 
 #[test]
-fn a_stranger_is_refused() {
+fn a_non_member_is_refused() {
     let mut rig = Rig::new();
     let (reply, _) = rig.batch(node(8, 1), 1, vec![up("n8")]);
     assert!(matches!(
@@ -595,7 +595,7 @@ fn retained_is_replaced_deleted_and_limited() {
 }
 
 #[test]
-fn limits_are_those_of_the_command_by_number_and_by_bytes() {
+fn count_and_byte_limits_come_from_the_command() {
     let mut rig = Rig::new();
     let bytes = |bytes_max| Retain {
         bytes_max,
@@ -617,7 +617,7 @@ fn limits_are_those_of_the_command_by_number_and_by_bytes() {
 }
 
 #[test]
-fn what_is_refused_without_a_word_ends_what_was_retained() {
+fn a_silently_refused_message_deletes_the_retained_one() {
     let mut rig = Rig::new();
     rig.retain("a", "old");
     let evict = Retain {
@@ -634,13 +634,13 @@ fn what_is_refused_without_a_word_ends_what_was_retained() {
 #[test]
 fn retained_messages_expire_by_state_time_and_make_room() {
     let mut rig = Rig::new();
-    let lasting = |expiry_ms| Retain {
+    let expiring = |expiry_ms| Retain {
         expiry_ms: Some(expiry_ms),
         ..limited()
     };
     rig.pass_to(1_000);
-    rig.retain_with("a", "1", lasting(500));
-    rig.retain_with("b", "1", lasting(0));
+    rig.retain_with("a", "1", expiring(500));
+    rig.retain_with("b", "1", expiring(0));
     rig.retain("c", "1");
     let left = |rig: &Rig, topic: &str, now| {
         let topic = TopicName::try_from(topic).unwrap();
@@ -732,7 +732,7 @@ fn a_message_that_came_in_parts_is_retained_at_once_and_at_the_index_of_its_end(
 }
 
 #[test]
-fn a_message_that_did_not_come_whole_is_not_retained() {
+fn an_incomplete_message_is_not_retained() {
     use retain_reply::Result::Quota;
     let mut rig = Rig::new();
     rig.retain("t", "before");
@@ -743,7 +743,7 @@ fn a_message_that_did_not_come_whole_is_not_retained() {
     assert_eq!(
         large.run(&mut rig, large.part(3, 2)),
         Quota,
-        "of nothing that began"
+        "no message was begun"
     );
     assert_eq!(rig.retained("t").unwrap(), "before", "nothing half-made");
     let evicts = Large {
@@ -758,7 +758,7 @@ fn a_message_that_did_not_come_whole_is_not_retained() {
 }
 
 #[test]
-fn parts_go_with_the_start_of_the_node_that_began_them() {
+fn parts_are_dropped_with_their_incarnation() {
     let ends: [fn(&mut Rig); 3] = [
         |rig| drop(rig.run(node(1, 1), down(node(2, 1)))),
         |rig| drop(rig.run(node(2, 2), up("n2"))),
@@ -776,12 +776,12 @@ fn parts_go_with_the_start_of_the_node_that_began_them() {
         theirs.run(&mut rig, theirs.part(0, 3));
         ours.run(&mut rig, ours.part(0, 1));
         end(&mut rig);
-        assert_eq!(rig.state.assembling(), (1, 3), "that of the other stays");
+        assert_eq!(rig.state.assembling(), (1, 3), "the other node's stays");
     }
 }
 
 #[test]
-fn parts_behind_the_end_of_their_start_in_one_batch_are_void() {
+fn parts_after_the_end_of_their_incarnation_in_one_batch_are_void() {
     let mut rig = Rig::new();
     let large = Large::new(4, "abcde");
     let commands = vec![down(node(1, 1)), large.part(0, 3), large.last()];
@@ -792,7 +792,7 @@ fn parts_behind_the_end_of_their_start_in_one_batch_are_void() {
 }
 
 #[test]
-fn room_for_a_message_in_parts_is_kept_from_its_first_part_on() {
+fn the_first_part_reserves_space_for_the_whole_message() {
     use retain_reply::Result::{Quota, Stored};
     let mut rig = Rig::new();
     let bytes = |bytes_max| Retain {
@@ -816,7 +816,7 @@ fn room_for_a_message_in_parts_is_kept_from_its_first_part_on() {
     assert_eq!(
         rig.retain_with("b", "1", bytes(12)),
         Quota,
-        "it is promised"
+        "space reserved"
     );
     let second = large(3, 17);
     assert_eq!(second.run(&mut rig, second.part(0, 5)), Quota);
@@ -842,7 +842,7 @@ fn room_for_a_message_in_parts_is_kept_from_its_first_part_on() {
 }
 
 #[test]
-fn a_repeated_part_gets_its_answer_and_is_not_taken_twice() {
+fn a_repeated_part_is_answered_but_not_applied_twice() {
     let mut rig = Rig::new();
     let large = Large::new(4, "abcde");
     large.run(&mut rig, large.part(0, 3));
@@ -861,7 +861,7 @@ fn a_repeated_part_gets_its_answer_and_is_not_taken_twice() {
 
 /// Restoring a snapshot at any point and applying the remaining entries gives the same state as applying all entries.
 #[test]
-fn a_snapshot_amid_the_parts_and_the_rest_make_the_same_state() {
+fn restoring_a_snapshot_between_parts_gives_the_same_state() {
     use crate::assemblies::PART_BYTES;
     let payload: Bytes = (0..5 * PART_BYTES / 2).map(|n| n as u8).collect();
     let large = Large {
@@ -897,7 +897,7 @@ fn from_snapshot(state: &MetaState) -> MetaState {
 }
 
 #[test]
-fn a_snapshot_whose_parts_do_not_fit_is_refused() {
+fn a_snapshot_with_inconsistent_parts_is_refused() {
     use flotte_proto::{MetaRecord, meta_record::Record};
     let record = |record| MetaRecord {
         record: Some(record),
@@ -947,7 +947,7 @@ fn place(from: &[u64], members: &[u64]) -> Command {
 }
 
 #[test]
-fn a_member_is_forgotten_when_it_is_down_or_says_so_itself() {
+fn a_member_is_forgotten_when_it_is_down_or_at_its_own_request() {
     let mut rig = Rig::new();
     rig.run(node(2, 1), route("a", true));
     let refused = rig.run(node(1, 1), forget(2));
@@ -997,7 +997,7 @@ fn an_expelled_member_does_not_come_up() {
 }
 
 #[test]
-fn replicas_move_one_at_a_time_and_from_where_they_are() {
+fn replicas_move_one_at_a_time_from_their_current_placement() {
     let mut rig = Rig::new();
     let members = |rig: &Rig| {
         let placed = &rig.state.placement()[&GroupId(1)];
@@ -1022,7 +1022,7 @@ fn replicas_move_one_at_a_time_and_from_where_they_are() {
     rig.run(node(1, 1), place(&[1, 2, 3], &[1, 2, 4]));
     assert_eq!(members(&rig), (vec![1, 2, 4], true));
     rig.run(node(1, 1), place(&[1, 2, 4], &[1, 2]));
-    assert_eq!(members(&rig), (vec![1, 2, 4], true), "it moves still");
+    assert_eq!(members(&rig), (vec![1, 2, 4], true), "still moving");
     rig.check_snapshot();
     let settled = |members: &[u64]| {
         Command::Settled(Settled {
@@ -1031,15 +1031,15 @@ fn replicas_move_one_at_a_time_and_from_where_they_are() {
         })
     };
     rig.run(node(1, 1), settled(&[1, 2, 3]));
-    assert_eq!(members(&rig), (vec![1, 2, 4], true), "that was before");
+    assert_eq!(members(&rig), (vec![1, 2, 4], true), "a stale report");
     rig.run(node(1, 1), settled(&[1, 2, 4]));
     assert_eq!(members(&rig), (vec![1, 2, 4], false));
     let first = &rig.state.placement()[&GroupId(1)].first;
-    assert_eq!(first.len(), 3, "who made the group stays known");
+    assert_eq!(first.len(), 3, "the initial members stay known");
 }
 
 #[test]
-fn a_founder_that_does_not_come_is_away_since_the_founding() {
+fn a_founder_that_never_comes_up_is_offline_since_the_founding() {
     let machine = a_founded_machine(2);
     let founders: Vec<_> = machine.read().members().values().cloned().collect();
     assert!(
@@ -1050,12 +1050,12 @@ fn a_founder_that_does_not_come_is_away_since_the_founding() {
 }
 
 #[test]
-fn a_move_to_a_node_that_is_no_more_is_replaced() {
+fn a_move_to_a_node_that_is_gone_is_replaced() {
     let mut rig = Rig::new();
     rig.run(node(1, 1), place(&[1, 2, 3], &[1, 3]));
     rig.run(node(1, 1), place(&[1, 3], &[1, 2]));
     let members = |rig: &Rig| rig.state.placement()[&GroupId(1)].members.clone();
-    assert_eq!(members(&rig), [NodeId(1), NodeId(3)], "it moves still");
+    assert_eq!(members(&rig), [NodeId(1), NodeId(3)], "still moving");
     rig.run(node(1, 1), down(node(3, 1)));
     rig.run(node(1, 1), forget(3));
     rig.run(node(1, 1), place(&[1, 3], &[1, 2]));

@@ -37,7 +37,7 @@ fn raised() -> Rig {
 #[test]
 fn a_mixed_cluster_uses_the_lower_level_until_the_last_node_is_raised() {
     let mut rig = Rig::new();
-    assert_eq!(level(&rig), 1, "nobody said anything");
+    assert_eq!(level(&rig), 1, "no node reported a level");
     rig.run(node(1, 2), up_of("n1", 2));
     rig.run(node(2, 2), up_of("n2", 3));
     assert_eq!(level(&rig), 1);
@@ -52,28 +52,28 @@ fn a_node_that_is_down_counts_until_it_is_forgotten() {
     rig.run(node(1, 2), up_of("n1", 2));
     rig.run(node(2, 2), up_of("n2", 2));
     rig.run(node(1, 2), down(node(3, 1)));
-    assert_eq!(level(&rig), 1, "it may come back as it was");
+    assert_eq!(level(&rig), 1, "it may return with its old level");
     let forget = Command::Forget(flotte_proto::Forget { node_id: 3 });
     rig.run(node(1, 2), forget);
     assert_eq!(level(&rig), 2);
 }
 
 #[test]
-fn who_knows_less_than_the_cluster_uses_comes_up_no_more() {
+fn a_node_below_the_cluster_level_cannot_come_up() {
     let mut rig = raised();
     let why = refusal(&mut rig, node(3, 3), "n3", 1);
     assert!(why.contains("\"n3\" knows feature level 1"), "{why}");
     assert!(why.contains("the cluster uses level 2"), "{why}");
     assert!(
         rig.state.is_up(node(3, 2)),
-        "the start before is not touched"
+        "the previous incarnation is not affected"
     );
     rig.run(node(3, 4), up_of("n3", 2));
     assert_eq!(level(&rig), 2);
 }
 
 #[test]
-fn who_knows_less_does_not_join() {
+fn a_node_below_the_cluster_level_cannot_join() {
     let mut rig = raised();
     let join = |known| {
         Command::Join(Join {
@@ -88,12 +88,12 @@ fn who_knows_less_does_not_join() {
     assert!(why.contains("needs a newer version"), "{why}");
     assert!(!rig.state.members().contains_key(&NodeId(8)));
     assert!(rig.run(node(1, 2), join(3)).is_empty());
-    assert_eq!(level(&rig), 2, "the others know no more");
+    assert_eq!(level(&rig), 2, "the others support only level 2");
 }
 
 /// The node had already handed over all its replicas when an operator cancelled its leave.
 #[test]
-fn a_member_that_is_to_stay_does_not_say_that_it_has_left() {
+fn a_member_that_is_not_leaving_cannot_remove_itself() {
     let forget = || Command::Forget(flotte_proto::Forget { node_id: 2 });
     let mut rig = raised();
     let reply = rig.run(node(2, 2), forget());
@@ -159,7 +159,7 @@ fn an_entry_of_a_higher_level_stops_the_node_with_its_number() {
 
 /// No correct node writes such an entry, whether its version is newer or older.
 #[test]
-fn what_no_version_can_apply_is_left_out_and_all_go_on() {
+fn a_batch_that_no_version_can_apply_is_skipped() {
     for level in [0, 1, FeatureLevel::KNOWN.number()] {
         let mut rig = Rig::new();
         let before = rig.state.records();

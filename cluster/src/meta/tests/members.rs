@@ -44,7 +44,7 @@ fn nobody_takes_the_name_of_a_member_that_is_up() {
         why.contains("n3:7883") && why.contains("node.name"),
         "{why}"
     );
-    assert!(rig.state.is_up(node(3, 1)), "it serves on");
+    assert!(rig.state.is_up(node(3, 1)), "the member stays up");
     assert_eq!(rig.nodes("a"), [3]);
     assert!(!rig.state.members().contains_key(&NodeId(33)));
     rig.run(node(1, 1), down(node(3, 1)));
@@ -55,7 +55,7 @@ fn nobody_takes_the_name_of_a_member_that_is_up() {
 
 /// The node was removed while it was cut off, and continues its old sequence. It gets a ban, not a request to resend.
 #[test]
-fn whoever_is_no_member_is_refused_whatever_it_proposes() {
+fn every_proposal_of_a_non_member_is_refused() {
     let mut rig = Rig::new();
     for _ in 0..3 {
         rig.run(node(2, 1), route("a", true));
@@ -72,7 +72,7 @@ fn whoever_is_no_member_is_refused_whatever_it_proposes() {
 
 /// A copied disk picks the same next incarnation as the original did. Its Up must not be treated as a retry.
 #[test]
-fn another_process_with_a_known_number_is_refused_for_ever() {
+fn another_process_with_a_known_incarnation_is_banned() {
     let mut rig = Rig::new();
     let up_of = |process| {
         Command::Up(Up {
@@ -94,7 +94,7 @@ fn another_process_with_a_known_number_is_refused_for_ever() {
         };
         assert!(why.contains("older copy"), "{why}");
     }
-    assert!(rig.state.is_up(node(2, 6)), "the one that was there first");
+    assert!(rig.state.is_up(node(2, 6)), "the first process stays up");
     let hello = |incarnation, process| flotte_proto::Hello {
         node_id: 2,
         incarnation,
@@ -107,7 +107,7 @@ fn another_process_with_a_known_number_is_refused_for_ever() {
 }
 
 #[test]
-fn nobody_is_expelled_while_another_one_is() {
+fn only_one_member_is_expelled_at_a_time() {
     let mut rig = Rig::new();
     rig.run(node(1, 1), join(4, "n4"));
     rig.run(node(4, 1), up("n4"));
@@ -119,7 +119,7 @@ fn nobody_is_expelled_while_another_one_is() {
     assert_eq!(
         reason(&mut rig, leaving(3, false, false)),
         "",
-        "on its own it may"
+        "a voluntary leave is allowed"
     );
     rig.run(node(1, 1), down(node(2, 1)));
     let why = reason(&mut rig, leaving(4, true, false));
@@ -129,13 +129,13 @@ fn nobody_is_expelled_while_another_one_is() {
     assert_eq!(
         reason(&mut rig, leaving(3, true, true)),
         "",
-        "or it stays after all"
+        "the leave can be cancelled"
     );
     assert_eq!(reason(&mut rig, leaving(4, true, false)), "");
 }
 
 #[test]
-fn the_last_member_that_stays_does_not_leave() {
+fn the_last_remaining_member_cannot_leave() {
     let mut rig = Rig::new();
     assert_eq!(reason(&mut rig, leaving(1, false, false)), "");
     assert_eq!(reason(&mut rig, leaving(2, false, false)), "");
