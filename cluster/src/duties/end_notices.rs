@@ -13,14 +13,14 @@ use crate::id::NodeRef;
 const AT_ONCE: usize = 256;
 
 #[derive(Debug, Default)]
-pub(super) struct Telling {
+pub(super) struct EndNotices {
     /// Unanswered notices, at most [`AT_ONCE`] per home.
     under_way: BTreeSet<Ended>,
     /// Answered notices.
     told: Vec<Ended>,
 }
 
-impl Telling {
+impl EndNotices {
     pub fn handle_told(&mut self, ended: Ended) {
         if self.under_way.remove(&ended) {
             self.told.push(ended);

@@ -15,7 +15,7 @@ use flotte_proto::{SetGroupRoute, WillKey};
 use crate::group::{Applied, Ended, FiredWill, GroupState};
 use crate::id::{GroupId, NodeRef};
 use crate::meta::Routes;
-use end_notices::{Telling, homes_gone};
+use end_notices::{EndNotices, homes_gone};
 use expiry::Sweeping;
 use publishing::Publishing;
 use routing::Routing;
@@ -78,7 +78,7 @@ pub struct Duties {
     /// Ended sessions that this node still holds.
     own: Vec<Ended>,
     publishing: Publishing,
-    telling: Telling,
+    notices: EndNotices,
     routing: Routing,
     sweeping: Sweeping,
 }
@@ -94,7 +94,7 @@ impl Duties {
             proposes: false,
             own: Vec::new(),
             publishing: Publishing::default(),
-            telling: Telling::default(),
+            notices: EndNotices::default(),
             routing: Routing::new(group),
             sweeping: Sweeping::default(),
         }
@@ -130,7 +130,7 @@ impl Duties {
             Done::Proposed => self.proposes = false,
             Done::Sent(key) => self.publishing.handle_sent(key),
             Done::Published(key) => self.publishing.handle_published(key),
-            Done::Told(ended) => self.telling.handle_told(ended),
+            Done::Told(ended) => self.notices.handle_told(ended),
             Done::Routed => self.routing.handle_routed(),
         }
     }
@@ -161,7 +161,7 @@ impl Duties {
         if !self.leads {
             return Vec::new();
         }
-        let due = self.telling.poll(state.untold(), now_ms);
+        let due = self.notices.poll(state.untold(), now_ms);
         let mut orders: Vec<Order> = due.into_iter().map(Order::Tell).collect();
         let set = self.routing.poll(state, routes, now_ms);
         orders.extend((!set.is_empty()).then_some(Order::Route(set)));
@@ -173,7 +173,7 @@ impl Duties {
         let is_settled = view.up_ms >= self.settled_after_ms;
         let open_ms = if is_settled { view.open_ms } else { 0 };
         let mut commands = state.due(view.now_ms, open_ms, ROUND_MAX);
-        commands.extend(self.telling.take_told(state.untold()));
+        commands.extend(self.notices.take_told(state.untold()));
         let expired = self.sweeping.poll(state.sessions(), view.now_ms);
         commands.extend(expired.map(Command::DropExpired));
         if self.reconciles {

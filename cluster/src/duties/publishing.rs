@@ -14,18 +14,18 @@ const AT_ONCE: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct Publishing {
     /// Messages in flight by key, at most [`AT_ONCE`]. The value is true once the message is routed.
-    under_way: BTreeMap<u64, bool>,
+    in_flight: BTreeMap<u64, bool>,
 }
 
 impl Publishing {
     pub fn handle_sent(&mut self, key: u64) {
-        if let Some(is_sent) = self.under_way.get_mut(&key) {
+        if let Some(is_sent) = self.in_flight.get_mut(&key) {
             *is_sent = true;
         }
     }
 
     pub fn handle_published(&mut self, key: u64) {
-        self.under_way.remove(&key);
+        self.in_flight.remove(&key);
     }
 
     /// Returns the messages to publish now.
@@ -36,21 +36,21 @@ impl Publishing {
         now_ms: u64,
     ) -> impl Iterator<Item = (WillKey, FiredWill)> + use<> {
         let floor = outbox.floor();
-        let is_sent = |key| self.under_way.get(&key) == Some(&true);
+        let is_sent = |key| self.in_flight.get(&key) == Some(&true);
         let is_next = |key, fired: &FiredWill| {
-            !self.under_way.contains_key(&key) && outbox.before(&fired.client, key).all(is_sent)
+            !self.in_flight.contains_key(&key) && outbox.before(&fired.client, key).all(is_sent)
         };
         let due = outbox.publishable(now_ms);
         let next = due.filter(|(key, fired)| is_next(*key, fired));
         let next: Vec<(WillKey, FiredWill)> = next
-            .take(AT_ONCE.saturating_sub(self.under_way.len()))
+            .take(AT_ONCE.saturating_sub(self.in_flight.len()))
             .map(|(key, fired)| {
                 let group = group.0;
                 (WillKey { group, key, floor }, fired.clone())
             })
             .collect();
         let keys = next.iter().map(|(key, _)| (key.key, false));
-        self.under_way.extend(keys);
+        self.in_flight.extend(keys);
         next.into_iter()
     }
 }

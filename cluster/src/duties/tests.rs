@@ -169,13 +169,13 @@ fn published(orders: Vec<Order>) -> Vec<u64> {
 }
 
 #[test]
-fn wills_of_one_client_go_one_after_the_other() {
+fn wills_of_one_client_are_published_in_order() {
     let mut rig = Rig::new();
     rig.apply(vec![open("a", Some("1")), close("a", 1)]);
     rig.apply(vec![open("a", Some("2")), close("a", 2)]);
     rig.apply(vec![open("b", Some("3")), close("b", 3)]);
     assert_eq!(published(rig.poll()), [1, 3]);
-    assert!(published(rig.poll()).is_empty(), "they are under way");
+    assert!(published(rig.poll()).is_empty(), "wills are in flight");
     rig.duties.handle_done(Done::Sent(1));
     assert_eq!(published(rig.poll()), [2]);
     rig.duties.handle_done(Done::Published(3));
@@ -192,7 +192,7 @@ fn clients_of_nodes_that_are_gone_are_taken_offline_in_rounds() {
     rig.apply(vec![open("a", None)]);
     assert!(rig.poll().is_empty());
     rig.gone.push(OTHER);
-    assert!(rig.poll().is_empty(), "nobody has said so");
+    assert!(rig.poll().is_empty(), "not notified yet");
     rig.duties.handle_members();
     let orders = rig.poll();
     let Some(Order::Propose(commands)) = orders.first() else {
@@ -206,7 +206,7 @@ fn clients_of_nodes_that_are_gone_are_taken_offline_in_rounds() {
 }
 
 #[test]
-fn a_node_that_does_not_lead_ends_its_own_and_nothing_else() {
+fn a_follower_ends_only_its_own_sessions() {
     let mut rig = Rig::new();
     rig.duties.handle_leadership(false);
     rig.apply(vec![open("a", Some("1")), close("a", 1)]);
@@ -231,24 +231,24 @@ fn a_node_that_does_not_lead_ends_its_own_and_nothing_else() {
 }
 
 #[test]
-fn routes_are_set_where_the_node_of_the_client_did_not() {
+fn the_leader_sets_routes_that_the_clients_node_did_not_set() {
     let mut rig = Rig::new();
     rig.apply(vec![open("a", None), subscribe("a", 1, &["x", "y/+"])]);
     let mut set = rig.route(1_000);
     set.sort();
     let expected = ["x", "y/+"].map(|filter| (filter.to_owned(), Wants::Reliable));
     assert_eq!(set, expected);
-    assert!(rig.route(60_000).is_empty(), "all is as it should be");
+    assert!(rig.route(60_000).is_empty(), "routes are up to date");
 }
 
 #[test]
-fn what_nobody_wants_any_more_is_withdrawn_unless_somebody_comes_back() {
+fn an_unwanted_route_is_withdrawn_unless_a_subscriber_returns() {
     let mut rig = Rig::new();
     rig.apply(vec![open("a", None), subscribe("a", 1, &["x", "y"])]);
     rig.route(1_000);
     rig.apply(vec![unsubscribe("a", 1, "x")]);
     rig.apply(vec![unsubscribe("a", 1, "y")]);
-    assert!(rig.route(500).is_empty(), "many come back");
+    assert!(rig.route(500).is_empty(), "withdrawal is delayed");
     rig.apply(vec![subscribe("a", 1, &["y"])]);
     assert_eq!(rig.route(1_000), [("x".to_owned(), Wants::Nothing)]);
     assert_eq!(rig.routes.count_group(), 1);
@@ -266,7 +266,7 @@ fn a_route_that_came_too_late_is_found_by_the_next_comparison() {
     assert_eq!(rig.route(10_000), [("x".to_owned(), Wants::Nothing)]);
     let newer = (Wants::Reliable, rig.state.index() + 1);
     rig.routes.set_group(&filter, GROUP, newer, 10);
-    assert!(rig.route(10_000).is_empty(), "the group has gone on");
+    assert!(rig.route(10_000).is_empty(), "the route is newer");
 }
 
 #[test]
@@ -284,7 +284,7 @@ fn expired_messages_leave_queues_that_nobody_reads() {
         close("c", 1),
         join,
     ]);
-    let mortal = |share: &'static str| {
+    let expiring = |share: &'static str| {
         Command::Enqueue(Enqueue {
             message: Some(Publication {
                 topic: "t".into(),
@@ -296,7 +296,7 @@ fn expired_messages_leave_queues_that_nobody_reads() {
             ..Enqueue::default()
         })
     };
-    rig.apply(vec![mortal(""), mortal("$share/g/t")]);
+    rig.apply(vec![expiring(""), expiring("$share/g/t")]);
     assert_eq!(rig.poll(), []);
     rig.now_ms += 1_000;
     let Some(Order::Propose(commands)) = rig.poll().pop() else {
