@@ -18,7 +18,7 @@ pub const PART_BYTES: usize = 512 << 10;
 /// Maximum payload size: the size of the largest MQTT packet.
 pub const PAYLOAD_BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of incomplete payloads per node. Proposing nodes stay below this limit.
-const UNDER_WAY_MAX: usize = 16;
+const IN_FLIGHT_MAX: usize = 16;
 
 /// All incomplete payloads, by proposing node and payload number.
 #[derive(Debug, Default)]
@@ -95,10 +95,10 @@ impl Assemblies {
     /// Begins a payload whose message counts `bytes` against the limits. Returns `false` if a size is invalid, the number is in
     /// use, or the node has too many incomplete payloads.
     pub fn begin(&mut self, node: NodeId, number: u64, payload_bytes: u64, bytes: u64) -> bool {
-        let under_way = self.open.range((node, 0)..=(node, u64::MAX)).count();
+        let in_flight = self.open.range((node, 0)..=(node, u64::MAX)).count();
         let key = (node, number);
         let fits = (1..=PAYLOAD_BYTES_MAX).contains(&payload_bytes) && bytes >= payload_bytes;
-        if !fits || under_way >= UNDER_WAY_MAX || self.open.contains_key(&key) {
+        if !fits || in_flight >= IN_FLIGHT_MAX || self.open.contains_key(&key) {
             return false;
         }
         let data = Vec::with_capacity(usize::try_from(payload_bytes).unwrap_or(0));
@@ -157,7 +157,7 @@ impl Assemblies {
         let begun = self.begin(node, number, record.payload_bytes, record.bytes);
         match begun && (held.is_empty() || self.append(node, number, 0, held)) {
             true => Ok(()),
-            false => Err("a payload under way that is none".into()),
+            false => Err("invalid partial payload record".into()),
         }
     }
 
@@ -212,7 +212,7 @@ impl Restoring {
     pub fn begin(bytes: u64) -> Result<Self, String> {
         let capacity = usize::try_from(bytes).ok();
         let capacity = capacity.filter(|_| bytes <= PAYLOAD_BYTES_MAX);
-        let data = Vec::with_capacity(capacity.ok_or("a payload that is too large")?);
+        let data = Vec::with_capacity(capacity.ok_or("the payload is too large")?);
         Ok(Restoring { data, bytes })
     }
 
@@ -220,7 +220,7 @@ impl Restoring {
     pub fn append(&mut self, part: &[u8]) -> Result<Option<Bytes>, String> {
         let left = self.bytes - self.data.len() as u64;
         if part.is_empty() || part.len() as u64 > left {
-            return Err("a part that does not belong to its payload".into());
+            return Err("a payload part is empty or too long".into());
         }
         self.data.extend_from_slice(part);
         let is_whole = part.len() as u64 == left;
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_had_come_is_read_while_more_comes_and_after_it_went() {
+    fn received_parts_stay_readable_during_and_after_assembly() {
         let early: Vec<u8> = (0..=255).cycle().take(PART_BYTES + 10).collect();
         for whole in [false, true] {
             let mut all = Assemblies::default();
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_out_of_place_ends_it() {
+    fn a_misplaced_part_aborts_the_assembly() {
         for (offset, part) in [(0, &b"again"[..]), (4, b"hole"), (3, b"too long")] {
             let mut all = Assemblies::default();
             assert!(all.begin(N, 1, 7, 7) && all.append(N, 1, 0, b"abc"));
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_whole_is_not_taken_and_goes() {
+    fn an_incomplete_payload_is_discarded() {
         let mut all = Assemblies::default();
         assert!(all.begin(N, 1, 2, 2) && all.append(N, 1, 0, b"a"));
         assert_eq!(all.take(N, 1), None);
@@ -295,12 +295,12 @@ mod tests {
         for payload_bytes in [0, PAYLOAD_BYTES_MAX + 1, u64::MAX] {
             assert!(!all.begin(N, 1, payload_bytes, u64::MAX));
         }
-        assert!(!all.begin(N, 1, 5, 4), "it counts less than it holds");
-        for number in 0..UNDER_WAY_MAX as u64 {
+        assert!(!all.begin(N, 1, 5, 4), "counted size is too small");
+        for number in 0..IN_FLIGHT_MAX as u64 {
             assert!(all.begin(N, number, 1, 1));
         }
         assert!(!all.begin(N, 99, 1, 1));
-        assert!(all.begin(NodeId(8), 99, 1, 1), "each node has its own");
+        assert!(all.begin(NodeId(8), 99, 1, 1), "the limit is per node");
         all.drop_of(N);
         assert_eq!((all.bytes(), all.len()), (1, 1));
         assert!(all.begin(N, 99, 1, 1) && !all.begin(N, 99, 1, 1));

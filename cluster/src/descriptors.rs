@@ -116,7 +116,7 @@ fn tell(error: &impl Display) {
         .is_some();
     drop(lines);
     if due {
-        tracing::error!(%error, limit = limit(), "the node cannot open its own files, and waits: raise the limit of open files (LimitNOFILE of the service, `ulimit -n`; that of the machine is fs.file-max)");
+        tracing::error!(%error, limit = limit(), "the node cannot open its own files, and waits: raise the limit of open files (LimitNOFILE of the service or `ulimit -n`; the system-wide limit is fs.file-max)");
     }
 }
 
@@ -134,7 +134,7 @@ pub(crate) fn without_any<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
     std::thread::spawn(move || sender.send(work()));
     let done = done.recv_timeout(Duration::from_secs(5));
     rustix::process::setrlimit(Resource::Nofile, before).unwrap();
-    done.expect("it needs no other file")
+    done.expect("the work needs no new descriptor")
 }
 
 #[cfg(test)]
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn too_many_open_files_are_waited_out_and_other_errors_are_not() {
+    fn only_descriptor_shortages_are_retried() {
         let mut errors = vec![Errno::NFILE, Errno::MFILE, Errno::MFILE];
         let opened = patiently(|| {
             assert_eq!(are_awaited(), errors.len() < 3, "clients have to wait");

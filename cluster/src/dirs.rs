@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_parents_are_made_and_what_is_there_stays() {
+    fn missing_parents_are_created_and_existing_content_stays() {
         let dir = tempfile::tempdir().unwrap();
         let deep = dir.path().join("a/b/c");
         create(&deep).unwrap();
@@ -62,7 +62,7 @@ mod tests {
         std::fs::write(deep.join("kept"), "x").unwrap();
         create(&deep).unwrap();
         assert!(deep.join("kept").exists());
-        assert_eq!(mode(&deep), 0o750, "as its owner wants it");
+        assert_eq!(mode(&deep), 0o750, "the mode is unchanged");
         assert!(
             create(&deep.join("kept/d")).is_err(),
             "a file is in the way"

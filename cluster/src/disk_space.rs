@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_full_until_there_is_clearly_room_again() {
+    fn a_disk_stays_full_until_free_space_is_well_above_the_limit() {
         let (mut room, limits) = (Room::default(), DiskLimits::default());
         let mut changes = |free| (room.handle_usage(&usage(free), &limits), room.is_full());
         assert_eq!(changes(65 * MB), (false, false));
@@ -161,11 +161,11 @@ mod tests {
             total: 160 * MB,
             ..usage(100 * MB)
         };
-        assert_eq!(limits.reserve(&small), 32 * MB, "of a small volume");
+        assert_eq!(limits.reserve(&small), 32 * MB, "on a small volume");
     }
 
     #[test]
-    fn the_journal_follows_what_is_live_and_is_short_where_the_disk_is_nearly_full() {
+    fn the_journal_limit_follows_live_data_and_shrinks_on_a_nearly_full_disk() {
         let limits = DiskLimits::default();
         let at = |free, live| {
             let usage = Usage {

@@ -73,7 +73,7 @@ struct State {
 #[derive(Debug)]
 struct Waiting {
     since: Instant,
-    summons: Arc<EvictionSignal>,
+    signal: Arc<EvictionSignal>,
 }
 
 /// A waiter's eviction signal, shared by all its lines. `None` after it was evicted or has left. Lock order: the line first.
@@ -84,7 +84,7 @@ type EvictionSignal = Mutex<Option<oneshot::Sender<()>>>;
 pub struct Place {
     /// Each line, with the waiter's number in it.
     lines: Vec<(Arc<Line>, u64)>,
-    summons: Arc<EvictionSignal>,
+    signal: Arc<EvictionSignal>,
     /// `None` after the eviction signal was received.
     sent_away: Option<oneshot::Receiver<()>>,
 }
@@ -95,7 +95,7 @@ impl Line {
         let (sender, sent_away) = oneshot::channel();
         let place = Place {
             lines: Vec::new(),
-            summons: Arc::new(Mutex::new(Some(sender))),
+            signal: Arc::new(Mutex::new(Some(sender))),
             sent_away: Some(sent_away),
         };
         place.also_in(self)
@@ -111,7 +111,7 @@ impl Line {
                 return false;
             };
             // Without a sender, another line has already evicted this waiter. It must not count twice.
-            if let Some(sender) = waiting.summons.lock().take() {
+            if let Some(sender) = waiting.signal.lock().take() {
                 // Ignore the error: a waiter that is leaving right now also frees its place.
                 let _ = sender.send(());
                 return true;
@@ -133,8 +133,8 @@ impl Place {
         let mut state = line.state.lock();
         let number = state.next;
         state.next += 1;
-        let (since, summons) = (Instant::now(), Arc::clone(&self.summons));
-        state.waiting.insert(number, Waiting { since, summons });
+        let (since, signal) = (Instant::now(), Arc::clone(&self.signal));
+        state.waiting.insert(number, Waiting { since, signal });
         drop(state);
         self.lines.push((Arc::clone(line), number));
         self
@@ -151,7 +151,7 @@ impl Place {
 
     /// Leaves all lines. Returns `false` if the waiter was already evicted.
     pub fn leave(&mut self) -> bool {
-        let stayed = self.summons.lock().take().is_some();
+        let stayed = self.signal.lock().take().is_some();
         for (line, number) in self.lines.drain(..) {
             line.state.lock().waiting.remove(&number);
         }
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_newcomer_gets_the_place_of_one_that_waits_and_of_nobody_else() {
+    async fn a_new_connection_evicts_only_a_waiting_one() {
         let places = Arc::new(Places::new(2));
         let busy = places.take(|| ()).await;
         let waiting = places.take(|| ()).await;
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_one_that_has_waited_longest_goes_first() {
+    async fn the_longest_waiter_is_evicted_first() {
         let line = Arc::new(Line::default());
         let now = Duration::ZERO;
         assert!(!line.make_room(now) && !line.has(now));
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_waits_in_two_lines_makes_room_once() {
+    async fn a_waiter_in_two_lines_is_evicted_once() {
         let (all, some) = (Arc::new(Line::default()), Arc::new(Line::default()));
         let mut both = all.enter().also_in(&some);
         let now = Duration::ZERO;

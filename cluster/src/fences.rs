@@ -97,20 +97,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_former_connection_still_sends_is_refused_for_a_while() {
+    fn messages_of_a_previous_connection_are_refused_for_a_while() {
         let mut fences = Fences::default();
-        assert!(fences.admit(b"p", 3, false, 0), "nobody has moved");
+        assert!(fences.admit(b"p", 3, false, 0), "no fence yet");
         assert!(fences.admit(b"p", 4, true, 0));
         assert!(!fences.admit(b"p", 3, false, FENCED_MS - 1));
         assert!(fences.admit(b"q", 3, false, 1) && fences.admit(b"p", 4, false, 1));
         assert!(fences.admit(b"p", 4, true, FENCED_MS - 1));
-        assert!(!fences.admit(b"p", 3, false, FENCED_MS + 5), "it went on");
+        assert!(!fences.admit(b"p", 3, false, FENCED_MS + 5), "extended");
         assert!(fences.admit(b"p", 3, false, 3 * FENCED_MS));
         assert!(fences.publishers.is_empty() && fences.ends.is_empty());
     }
 
     #[test]
-    fn they_survive_a_snapshot() {
+    fn fences_survive_a_snapshot() {
         let mut fences = Fences::default();
         fences.admit(b"p", 4, true, 0);
         fences.admit(b"a", 7, true, 9);

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_says_nothing_knows_the_first_level() {
+    fn an_unreported_level_means_the_first_level() {
         assert_eq!(FeatureLevel::said(0), FeatureLevel::FIRST);
         assert_eq!(FeatureLevel::said(7).number(), 7);
     }

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_repeats_are_told_to_whoever_looks() {
+    fn polling_reports_the_last_repeats() {
         let now = Instant::now();
         let mut limit = LogLimit::default();
         for cause in ["once", "again", "again", "again"] {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_over_is_logged_at_once_when_it_comes_back() {
+    fn a_cleared_cause_is_logged_at_once_when_it_recurs() {
         let now = Instant::now();
         let mut limit = LogLimit::default();
         assert_eq!(limit.handle("lost", now), Some(1));
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_lines_than_causes_that_fit() {
+    fn lines_are_bounded_by_the_limit_on_causes() {
         let now = Instant::now();
         let mut limit = LogLimit::default();
         let lines = (0..10 * CAUSES_MAX).filter_map(|client| limit.handle(client, now));

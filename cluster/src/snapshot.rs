@@ -31,7 +31,7 @@ impl Encoded {
     pub fn push(&mut self, record: &impl Message) {
         record
             .encode_length_delimited(&mut self.0)
-            .expect("a vector grows");
+            .expect("writing to a Vec cannot fail");
     }
 
     pub fn write(self, out: &mut dyn Write) -> io::Result<()> {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn records_come_back_in_order() {
+    fn records_round_trip_in_order() {
         let mut bytes = Vec::new();
         write_records(members(1_000), &mut bytes).unwrap();
         let mut back = Vec::new();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_snapshot_is_an_error() {
+    fn a_truncated_snapshot_is_an_error() {
         let mut bytes = Vec::new();
         write_records(members(2), &mut bytes).unwrap();
         bytes.pop();

@@ -38,12 +38,12 @@ pub enum StoreError {
     Foreign(PathBuf, String),
     /// The node has left its cluster, which rejects its id permanently.
     #[error(
-        "the node of data directory {0} has left its cluster: take another directory, or remove this one, to join again"
+        "the node of data directory {0} has left its cluster: to join again, use another directory or remove this one"
     )]
     Left(PathBuf),
     /// The node is no longer a member of its cluster, which rejects its id permanently.
     #[error(
-        "the cluster refuses the node of data directory {0}: {1}: take another directory, or remove this one, to join again"
+        "the cluster refuses the node of data directory {0}: {1}: to join again, use another directory or remove this one"
     )]
     Refused(PathBuf, String),
     /// The stored data is damaged.
@@ -342,7 +342,7 @@ fn clear_unfinished(dir: &Path) -> io::Result<()> {
         for file in files {
             let path = file?.path();
             if path.extension().is_some_and(|extension| extension == "tmp") {
-                tracing::warn!(path = %path.display(), "the disk is full: a file that holds nothing is removed");
+                tracing::warn!(path = %path.display(), "the disk is full: removing a temporary file");
                 std::fs::remove_file(path)?;
             }
         }
@@ -357,7 +357,7 @@ fn make_room(dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     if reserve::spend(dir)? {
-        tracing::warn!(dir = %dir.display(), "the disk is full: its reserved room is used");
+        tracing::warn!(dir = %dir.display(), "the disk is full: releasing the reserved space");
     }
     match space(dir)?.0 < WRITE_BYTES {
         true => Err(io::Error::new(
@@ -380,8 +380,8 @@ fn has_journal(dir: &Path) -> io::Result<bool> {
 /// The error for a journal without a node id. With a new id the node would never serve, because its groups wait for the old id.
 fn lost(dir: &Path) -> StoreError {
     let why = format!(
-        "its file {DB} is missing, empty or zeroed, and with it the identity of the node whose journal is there; restore that \
-         file, or take an empty directory and join again"
+        "its file {DB} is missing, empty or zeroed, so the journal has no node identity; restore that \
+         file, or join again with an empty directory"
     );
     StoreError::Corrupt(dir.to_owned(), why)
 }
@@ -469,7 +469,7 @@ mod tests {
 
     /// The node holds its bootstrap lock during this write, so it must not wait for a descriptor.
     #[test]
-    fn a_grant_is_written_down_without_another_descriptor() {
+    fn storing_a_grant_needs_no_new_descriptor() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         crate::descriptors::without_any(move || store.set_grant(None).unwrap());
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_of_a_node_that_the_cluster_refuses_says_why() {
+    fn the_directory_of_a_refused_node_reports_the_reason() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         store.set_refused("its disk is an older copy").unwrap();

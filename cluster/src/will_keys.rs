@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_taken_once_and_forgotten_below_the_floor() {
+    fn a_key_is_accepted_once_and_forgotten_below_the_floor() {
         let mut keys = WillKeys::default();
         let key = |key, floor| WillKey {
             group: 1,
@@ -72,7 +72,7 @@ mod tests {
             floor: 1
         }));
         assert!(keys.insert(&key(5, 4)));
-        assert!(!keys.insert(&key(3, 1)), "below the floor it was done");
+        assert!(!keys.insert(&key(3, 1)), "keys below the floor are done");
         assert_eq!(keys.groups[&1].taken.len(), 1);
     }
 }

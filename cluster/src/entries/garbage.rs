@@ -149,7 +149,7 @@ fn survive(seed: u64, id: GroupId, machine: impl Fn() -> Box<dyn Machine>) -> u3
         let is_taken = apply(&replicas, index, &batch);
         assert!(
             is_fit || !is_taken,
-            "leaders refuse what replicas leave out"
+            "leaders refuse what replicas skip"
         );
         taken += u32::from(is_taken);
         sequence = match (is_fit, is_taken) {
@@ -160,7 +160,7 @@ fn survive(seed: u64, id: GroupId, machine: impl Fn() -> Box<dyn Machine>) -> u3
             let restored = machine();
             let state = written(&*replicas[0]);
             let restoring = restored.restore(index, &mut &state[..]);
-            restoring.expect("it can be taken back");
+            restoring.expect("the snapshot can be restored");
             replicas[1] = restored;
         }
     }
@@ -182,7 +182,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn much_of_the_garbage_is_taken() {
+fn many_random_batches_are_accepted() {
     let meta = || Box::new(a_founded_machine(3)) as Box<dyn Machine>;
     let sessions = || Box::new(GroupMachine::new(GroupId(1))) as Box<dyn Machine>;
     let taken: u32 = (0..20).map(|seed| survive(seed, GroupId::META, meta)).sum();

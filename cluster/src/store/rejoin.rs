@@ -115,7 +115,7 @@ mod tests {
 
     /// Simulates a crash after each step of the move.
     #[test]
-    fn a_job_that_was_cut_short_is_finished() {
+    fn an_interrupted_rejoin_is_completed() {
         for moved in 0..=ROOMS.len() {
             let dir = tempfile::tempdir().unwrap();
             let here = |room: &str| dir.path().join(room);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_that_was_not_finished_counts_for_nothing() {
+    fn an_incomplete_marker_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let id = Store::open(dir.path()).unwrap().node_id().unwrap();
         std::fs::write(dir.path().join("joining.new"), "left-").unwrap();
@@ -151,7 +151,7 @@ mod tests {
         let refused = Store::open(dir.path()).map(drop);
         assert!(
             refused.is_err(),
-            "nothing is moved by a file that is damaged"
+            "a damaged marker file must not move any data"
         );
         assert!(dir.path().join("state").exists());
     }

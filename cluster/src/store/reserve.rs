@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reserve_grows_as_there_is_room_and_takes_it_until_it_is_spent() {
+    fn the_reserve_grows_with_free_space_and_holds_it_until_spent() {
         const MB: u64 = 1 << 20;
         let dir = tempfile::tempdir().unwrap();
         let kept = |spare| {
@@ -85,10 +85,10 @@ mod tests {
         assert_eq!((kept(3 * MB), kept(5 * MB)), (0, 5 * MB));
         assert_eq!((kept(MB), kept(100 * MB)), (5 * MB, 200 * MB / 16));
         assert_eq!(kept(0), 200 * MB / 16);
-        assert!(!lend(dir.path(), 9 * MB).unwrap(), "that much is not there");
+        assert!(!lend(dir.path(), 9 * MB).unwrap(), "not enough to lend");
         assert_eq!(kept(0), 200 * MB / 16);
         assert!(lend(dir.path(), 8 * MB).unwrap());
-        assert_eq!(kept(0), 4 * MB, "it can still start");
+        assert_eq!(kept(0), 4 * MB, "enough is left to start");
         assert!(spend(dir.path()).unwrap());
         assert!(!spend(dir.path()).unwrap());
     }
