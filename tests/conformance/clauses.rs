@@ -6,14 +6,14 @@ use crate::{configured, v5, v311};
 
 const LIST: &str = include_str!("CLAUSES.md");
 
-/// How many clauses the standards number.
+/// The number of normative clauses in each standard.
 const CLAUSES_OF_3_1_1: usize = 141;
 const CLAUSES_OF_5_0: usize = 251;
 
-/// Of a hundred clauses that a server has to keep, how many may go without a test.
+/// The percentage of server clauses that may have no test.
 const UNTESTED_PER_CENT_MAX: usize = 5;
 
-/// A row: the clause, whose it is, and the cell that names its test or says why there is none.
+/// Each row has the clause, the party that it binds, and the test name or the reason why there is no test.
 fn rows(version: &str) -> Vec<(&'static str, &'static str, &'static str)> {
     let heading = format!("## MQTT {version}\n");
     let (_, section) = LIST
@@ -34,12 +34,12 @@ fn rows(version: &str) -> Vec<(&'static str, &'static str, &'static str)> {
     lines.map(cells).collect()
 }
 
-/// `MQTT-3.1.2-3` begins the names of its tests with `mqtt_3_1_2_3_`.
+/// The test name prefix of a clause: `MQTT-3.1.2-3` gives `mqtt_3_1_2_3_`.
 fn prefix(clause: &str) -> String {
     format!("{}_", clause.to_lowercase().replace(['.', '-'], "_"))
 }
 
-/// Whether the cell names a test of this version, or gives a reason that names only such tests.
+/// Asserts that the cell names the clause's test or gives a reason. Every test that it mentions must exist.
 fn check(clause: &str, cell: &str, tests: &BTreeSet<&str>) {
     let named: Vec<_> = cell
         .split('`')
@@ -50,7 +50,7 @@ fn check(clause: &str, cell: &str, tests: &BTreeSet<&str>) {
     for name in &named {
         assert!(
             tests.contains(name),
-            "{clause} names {name}, which is no test"
+            "{clause} names {name}, which is not a test"
         );
     }
     if let [name] = named.as_slice()
@@ -58,7 +58,7 @@ fn check(clause: &str, cell: &str, tests: &BTreeSet<&str>) {
     {
         assert!(
             name.starts_with(&prefix(clause)),
-            "{clause} has the test of another: {name}"
+            "{clause} names the test of another clause: {name}"
         );
         return;
     }
@@ -81,7 +81,7 @@ fn check_version(version: &str, count: usize, names: &[&'static str]) {
     assert_eq!(
         tests.len(),
         names.len(),
-        "two tests of {version} have one name"
+        "two tests of {version} have the same name"
     );
     for (clause, _, cell) in &rows {
         check(clause, cell, &tests);

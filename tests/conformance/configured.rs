@@ -1,5 +1,5 @@
-//! Clauses and rules about what a broker does not offer, and the keys of `[mqtt]` and `[session]` that say so: brokers
-//! that are configured to the limits, see [`Setting`](crate::target::Setting).
+//! Clauses and rules about limits and disabled features. These tests need brokers with non-default `[mqtt]` and `[session]` keys;
+//! see [`Setting`](crate::target::Setting).
 
 use flotte_tests::wire::prop;
 use flotte_tests::{Client, Launch, Version, connect, fresh, props};
@@ -28,9 +28,9 @@ pub mod limited_v311 {
         behaviour_publish_beyond_the_limits => limited::publish_beyond_the_limits_ends_the_connection,
         behaviour_topic_levels => limited::topics_have_a_limited_number_of_levels,
         behaviour_packet_size => limited::packet_size_is_limited,
-        behaviour_granted_qos => limited::subscribe_at_any_qos_is_granted_what_there_is,
+        behaviour_granted_qos => limited::granted_qos_is_capped_at_the_maximum,
         behaviour_keep_alive_stays => limited::keep_alive_of_3x_is_not_changed,
-        behaviour_session_expiry => limited::session_of_3x_ends_when_its_time_is_over,
+        behaviour_session_expiry => limited::session_of_3x_expires,
     }
 }
 
@@ -40,23 +40,23 @@ pub mod limited_v5 {
     use flotte_tests::Version;
 
     clauses! { Version::V5, Setting::Limited;
-        mqtt_3_1_2_21_server_keep_alive => limited::server_keep_alive_takes_the_place_of_the_clients,
+        mqtt_3_1_2_21_server_keep_alive => limited::server_keep_alive_overrides_the_clients,
         mqtt_3_1_3_8_refused_client_id => limited::refused_client_ids_get_0x85,
-        mqtt_3_2_2_9_maximum_qos => limited::capabilities_are_told,
-        mqtt_3_2_2_10_subscribe_at_any_qos => limited::subscribe_at_any_qos_is_granted_what_there_is,
+        mqtt_3_2_2_9_maximum_qos => limited::capabilities_are_announced,
+        mqtt_3_2_2_10_subscribe_at_any_qos => limited::granted_qos_is_capped_at_the_maximum,
         mqtt_3_2_2_11_publish_above_the_maximum_qos => limited::publish_above_the_maximum_qos_ends_the_connection,
         mqtt_3_2_2_12_will_above_the_maximum_qos => limited::will_above_the_maximum_qos_is_refused,
         mqtt_3_2_2_13_retained_will => limited::retained_will_is_refused,
         mqtt_3_2_2_14_retained_publish => limited::retained_publish_ends_the_connection,
-        mqtt_3_2_2_18_no_topic_alias => limited::alias_where_none_is_taken_ends_the_connection,
-        mqtt_3_2_2_21_server_keep_alive_counts => limited::server_keep_alive_takes_the_place_of_the_clients,
+        mqtt_3_2_2_18_no_topic_alias => limited::disabled_alias_ends_the_connection,
+        mqtt_3_2_2_21_server_keep_alive_counts => limited::server_keep_alive_overrides_the_clients,
         behaviour_no_wildcards => limited::wildcards_end_the_connection,
         behaviour_no_shared_subscriptions => limited::shared_subscriptions_end_the_connection,
         behaviour_no_identifiers => limited::subscription_identifiers_end_the_connection,
         behaviour_topic_levels => limited::topics_have_a_limited_number_of_levels,
         behaviour_packet_size => limited::packet_size_is_limited,
-        behaviour_session_expiry => limited::session_expiry_is_limited_and_told,
-        behaviour_response_information => limited::response_information_is_given_to_who_asks,
+        behaviour_session_expiry => limited::session_expiry_is_limited_and_announced,
+        behaviour_response_information => limited::response_information_is_sent_on_request,
     }
 }
 
@@ -67,10 +67,10 @@ pub mod loose_v311 {
 
     clauses! { Version::V311, Setting::Loose;
         behaviour_connect_timeout => loose::connection_without_connect_ends,
-        behaviour_dollar_topics => loose::dollar_topics_but_the_brokers_are_allowed,
-        behaviour_inflight_maximum => loose::few_messages_are_under_way,
+        behaviour_dollar_topics => loose::unreserved_dollar_topics_are_allowed,
+        behaviour_inflight_maximum => loose::messages_in_flight_are_limited,
         behaviour_queued_qos0 => loose::qos0_waits_for_its_session,
-        behaviour_full_queue => loose::full_queue_drops_what_comes_last,
+        behaviour_full_queue => loose::full_queue_drops_the_newest_messages,
     }
 }
 
@@ -81,19 +81,19 @@ pub mod loose_v5 {
 
     clauses! { Version::V5, Setting::Loose;
         behaviour_connect_timeout => loose::connection_without_connect_ends,
-        behaviour_dollar_topics => loose::dollar_topics_but_the_brokers_are_allowed,
-        behaviour_inflight_maximum => loose::few_messages_are_under_way,
+        behaviour_dollar_topics => loose::unreserved_dollar_topics_are_allowed,
+        behaviour_inflight_maximum => loose::messages_in_flight_are_limited,
         behaviour_queued_qos0 => loose::qos0_waits_for_its_session,
-        behaviour_full_queue => loose::full_queue_drops_what_comes_last,
-        behaviour_expired_room => loose::expired_messages_make_room,
-        behaviour_keep_alive_maximum => loose::keep_alive_is_shortened_and_told,
+        behaviour_full_queue => loose::full_queue_drops_the_newest_messages,
+        behaviour_expiry_frees_queue_space => loose::expired_messages_free_queue_space,
+        behaviour_keep_alive_maximum => loose::keep_alive_is_shortened_and_announced,
         behaviour_payload_format => loose::payload_format_is_not_checked,
     }
 }
 
-/// A node that leaves tells its 5.0 clients where else to go, where they take a packet of that size.
+/// A stopping node sends a Server Reference to its 5.0 clients, if their Maximum Packet Size allows it.
 #[test]
-fn clients_sent_away_are_told_of_other_servers() {
+fn shutdown_sends_clients_a_server_reference() {
     const OTHERS: &str = "one.example two.example:1884";
     let mut node = Launch::new("leaving")
         .env("FLOTTE_MQTT__SERVER_REFERENCE", OTHERS)

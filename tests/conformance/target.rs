@@ -21,11 +21,11 @@ pub enum Place {
 /// How the broker is configured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Setting {
-    /// Not at all.
+    /// The defaults.
     Usual,
     /// Every limit is low and every optional feature is off.
     Limited,
-    /// What may be allowed is; limits that cannot stand beside those of `Limited`.
+    /// Permissive settings, and the limits that conflict with those of `Limited`.
     Loose,
 }
 
@@ -70,16 +70,16 @@ impl Setting {
     }
 }
 
-/// What a test body gets: a broker's address and the version to speak.
+/// The input of a test body: the broker's address and the protocol version.
 #[derive(Clone, Debug)]
 pub struct Target {
     pub address: SocketAddr,
     /// Where other clients connect: in a cluster, another node.
     pub elsewhere: SocketAddr,
-    /// The same broker through WebSocket; where it is not ours, `FLOTTE_TEST_WS_ADDR` or none.
+    /// The broker's WebSocket address. For an external broker, it comes from `FLOTTE_TEST_WS_ADDR`.
     pub ws: Option<SocketAddr>,
     pub version: Version,
-    /// Whether it is this project's broker, of which more is demanded than the standard does.
+    /// Whether the broker is Flotte, from which the tests demand more than the standard does.
     pub is_ours: bool,
 }
 
@@ -124,8 +124,8 @@ impl Target {
         client
     }
 
-    /// Publishes once from a client of its own and waits for the end of the handshake: everyone who
-    /// is to get the message has it in the queue by then. QoS 0 is settled by a QoS 1 behind it.
+    /// Publishes from a new client and waits for the handshake to complete. By then the message is queued for every subscriber. A
+    /// QoS 0 message has no handshake, so a QoS 1 message follows it.
     pub async fn publish_from_elsewhere(&self, packet: flotte_tests::Publish) {
         let id = connect(fresh("p"));
         let mut publisher = Client::connect(self.elsewhere, self.version, id).await;
@@ -137,7 +137,7 @@ impl Target {
         publisher.leave().await;
     }
 
-    /// Waits until all that `publisher` sent so far was taken over: by a QoS 1 behind it that goes the same way.
+    /// Waits until all earlier messages of `publisher` are routed, by sending a QoS 1 message along the same path.
     pub async fn settle(&self, publisher: &mut Client) {
         let topic = fresh("settle/");
         let _watcher = if self.address == self.elsewhere {
@@ -200,12 +200,12 @@ fn own_target(place: Place, setting: Setting, version: Version) -> Target {
 }
 
 static SINGLES: [OnceLock<Option<Broker>>; 3] = [const { OnceLock::new() }; 3];
-/// Its nodes are configured alike: as usual. With the leader as the first test found it.
+/// A cluster with default settings, and the index of its leader at startup.
 static CLUSTER: OnceLock<Option<(Cluster, usize)>> = OnceLock::new();
-/// Its nodes are configured as the settings, in their order.
+/// A cluster with one node for each setting, in the order of `Setting::ALL`.
 static MIXED: OnceLock<Option<(Cluster, usize)>> = OnceLock::new();
 
-/// Starts it at the first use; when that fails, every later test fails at once.
+/// Starts the node on first use. If that fails, every later test fails at once.
 fn single(setting: Setting) -> &'static Broker {
     let start = || setting.apply(Launch::new("single")).start();
     let started = SINGLES[setting as usize].get_or_init(|| catch_unwind(start).ok());
@@ -214,8 +214,8 @@ fn single(setting: Setting) -> &'static Broker {
         .expect("the single node did not start: see the first failure")
 }
 
-/// A node of a cluster with this setting, and one that is configured as usual. Without a setting of its own it is a
-/// follower, and the other one the leader.
+/// Returns the addresses of a cluster node with `setting` and of another node with the defaults. For `Setting::Usual`, these are
+/// a follower and the leader.
 fn follower(setting: Setting) -> (SocketAddr, SocketAddr) {
     let (cluster, settings) = match setting {
         Setting::Usual => (&CLUSTER, [Setting::Usual; 3]),
@@ -225,8 +225,8 @@ fn follower(setting: Setting) -> (SocketAddr, SocketAddr) {
         let mut settings = settings.into_iter();
         let next = Mutex::new(|| settings.next().unwrap_or(Setting::Usual));
         let cluster = Cluster::start_with(|launch| {
-            let setting = (next.lock().expect("nobody panics with it"))();
-            // Clauses are not about nodes that go: a busy machine shall not take one down.
+            let setting = (next.lock().expect("the lock is not poisoned"))();
+            // These tests are not about node failures, so a busy host must not cause a node to be marked down.
             let launch = launch.down_after(STEADY_DOWN_AFTER);
             setting.apply(launch)
         });
@@ -259,7 +259,7 @@ fn print_logs(place: Place, setting: Setting) {
     nodes.iter().for_each(|node| eprintln!("{}", node.log()));
 }
 
-/// Those that were started.
+/// The nodes started so far for this place and setting.
 fn nodes(place: Place, setting: Setting) -> Vec<&'static Broker> {
     match place {
         Place::Single => {
@@ -278,8 +278,8 @@ fn nodes(place: Place, setting: Setting) -> Vec<&'static Broker> {
     }
 }
 
-/// Makes two tests of each line, `single::NAME` and `follower::NAME`, and the list `NAMES`. The broker is configured as
-/// the setting behind the version says.
+/// Generates two tests per line, `single::NAME` and `follower::NAME`, and the list `NAMES`. An optional setting after the version
+/// configures the broker.
 macro_rules! clauses {
     ($version:expr; $($name:ident => $body:path,)*) => {
         clauses! { $version, $crate::target::Setting::Usual; $($name => $body,)* }

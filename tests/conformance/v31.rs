@@ -1,4 +1,4 @@
-//! MQTT 3.1: its own name and level, and otherwise as 3.1.1. It has no numbered clauses.
+//! MQTT 3.1 has its own protocol name and level, and otherwise works like 3.1.1. It has no numbered clauses.
 
 use flotte_tests::Version;
 use flotte_tests::{Packet as _, connect, fresh, publish};
@@ -21,12 +21,12 @@ clauses! { Version::V31;
     silence_ends_the_connection => connecting::silence_beyond_the_keep_alive_ends_the_connection,
     long_client_ids => connecting::long_client_ids_are_accepted,
     empty_client_id => connecting::empty_id_of_3_1_is_refused,
-    goodbye => wills::goodbye_drops_the_will,
+    goodbye => wills::disconnect_drops_the_will,
     bridge => field::bridge_gets_messages_as_published_and_none_of_its_own,
     bytes_of_a_session_are_those_of_the_standard => literal_session,
 }
 
-/// Level 4 under the old name.
+/// Sends level 4 with the protocol name of 3.1.
 async fn other_level_is_refused(t: Target) {
     let mut client = t.dial().await;
     client.send(connect(fresh("c")).level(4)).await;

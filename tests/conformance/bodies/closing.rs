@@ -8,7 +8,7 @@ use flotte_tests::{
 
 use crate::target::Target;
 
-/// A refused CONNECT is answered by CONNACK or the end: DISCONNECT never comes before a success.
+/// A refused CONNECT gets a CONNACK or a closed connection, never a DISCONNECT.
 pub async fn no_disconnect_before_a_successful_connack(t: Target) {
     let wrong = [
         connect(fresh("c")).flip_flags(1),
@@ -24,7 +24,7 @@ pub async fn no_disconnect_before_a_successful_connack(t: Target) {
     }
 }
 
-/// Reasons that do not exist, and some that only a server may use: with these the client has said goodbye, too.
+/// Tests undefined and server-only reason codes. After a server-only code, the broker may close without giving a reason.
 pub async fn unknown_disconnect_reason_is_refused(t: Target) {
     for reason in [0x01, 0x42, 0x8e, 0x8b, 0xff] {
         let mut client = t.client().await;
@@ -42,7 +42,7 @@ pub async fn disconnect_of_the_server_has_no_session_expiry(t: Target) {
     assert_eq!(goodbye.prop(prop::SESSION_EXPIRY), [], "{goodbye:?}");
 }
 
-/// After its DISCONNECT the server sends nothing more: not even what was on its way.
+/// After its DISCONNECT the server sends nothing more, not even pending messages.
 pub async fn nothing_follows_a_disconnect(t: Target) {
     let (id, topic) = (fresh("c"), fresh("t"));
     let mut older = t.connect(connect(&id)).await;
@@ -55,8 +55,8 @@ pub async fn nothing_follows_a_disconnect(t: Target) {
     newer.fence().await;
 }
 
-/// The sender of DISCONNECT closes: the server does so after its own.
-pub async fn server_closes_behind_its_disconnect(t: Target) {
+/// The sender of DISCONNECT must close the connection.
+pub async fn server_closes_after_its_disconnect(t: Target) {
     let mut client = t.client().await;
     client.send(subscribe(1)).await;
     let goodbye = client.recv_kind(14).await;
@@ -79,7 +79,7 @@ async fn refused_reason(t: &Target, packet: impl flotte_tests::Packet) {
     client.expect_refused(&[0x81, 0x82]).await;
 }
 
-/// A message under way, so that only the reason is at fault.
+/// A message is in flight, so the reason code is the only error.
 pub async fn unknown_puback_reason_ends_the_connection(t: Target) {
     let topic = fresh("r");
     let mut client = t.subscriber(&topic, 1).await;
@@ -117,8 +117,8 @@ pub async fn unknown_pubcomp_reason_ends_the_connection(t: Target) {
     client.expect_refused(&[0x81, 0x82]).await;
 }
 
-/// Codes the server uses stand in their tables: with and without subscribers, unknown ids.
-pub async fn puback_codes_stand_in_the_table(t: Target) {
+/// The server uses only reason codes from the standard's table, here for an unmatched and a forbidden topic.
+pub async fn puback_uses_standard_codes(t: Target) {
     let mut client = t.client().await;
     for topic in [fresh("nobody"), "$SYS/forged".to_owned()] {
         client.send(publish(&topic).qos1(1)).await;
@@ -130,7 +130,7 @@ pub async fn puback_codes_stand_in_the_table(t: Target) {
     }
 }
 
-pub async fn pubrec_codes_stand_in_the_table(t: Target) {
+pub async fn pubrec_uses_standard_codes(t: Target) {
     let mut client = t.client().await;
     for (id, topic) in [(1, fresh("nobody")), (2, "$SYS/forged".to_owned())] {
         client.send(publish(&topic).qos2(id)).await;
@@ -142,7 +142,7 @@ pub async fn pubrec_codes_stand_in_the_table(t: Target) {
     }
 }
 
-pub async fn pubcomp_of_an_unknown_id_says_so(t: Target) {
+pub async fn pubcomp_reports_an_unknown_id(t: Target) {
     let mut client = t.client().await;
     client.send(pubrel(77)).await;
     let answer = client.recv_kind(7).await;
@@ -175,7 +175,7 @@ pub async fn unknown_authentication_method_is_refused(t: Target) {
     client.expect_refused(&[0x8c, 0x87]).await;
 }
 
-/// No method in CONNECT: none in CONNACK, no AUTH, and the first packet is the CONNACK.
+/// Without an authentication method in CONNECT, the broker names none in CONNACK and sends no AUTH.
 pub async fn no_authentication_unless_asked(t: Target) {
     let mut client = t.client().await;
     assert_eq!(client.connack().prop(prop::AUTH_METHOD), []);
@@ -218,8 +218,7 @@ pub async fn errors_with_a_code_end_the_connection(t: Target) {
     refused_reason(&t, [0xc0, 1, 0]).await;
 }
 
-/// What stands behind a goodbye is not looked at.
-pub async fn nothing_behind_a_goodbye_counts(t: Target) {
+pub async fn packets_after_disconnect_are_ignored(t: Target) {
     let topic = fresh("behind");
     let mut watcher = t.subscriber(&topic, 0).await;
     let mut client = t.client().await;
@@ -232,15 +231,14 @@ pub async fn nothing_behind_a_goodbye_counts(t: Target) {
     watcher.take("after").await;
 }
 
-/// A client that says goodbye and does not close: the broker does.
-pub async fn goodbye_is_answered_by_the_end(t: Target) {
+/// The broker closes the connection if the client leaves it open after DISCONNECT.
+pub async fn disconnect_closes_the_connection(t: Target) {
     let mut client = t.client().await;
     client.send(disconnect()).await;
     client.expect_closed().await;
 }
 
-/// Every refusal that says why is followed by the end.
-pub async fn refusing_connack_is_followed_by_the_end(t: Target) {
+pub async fn server_closes_after_a_refusing_connack(t: Target) {
     let (packet, code) = if t.is_v5() {
         let method = props().text(prop::AUTH_METHOD, "no-such-method");
         (connect(fresh("c")).props(method), 0x8c)
@@ -260,8 +258,8 @@ pub async fn re_authentication_without_a_method_ends_the_connection(t: Target) {
     refused_reason(&t, auth().reason(0x19).props(method)).await;
 }
 
-/// Behind a CONNECT with a method only AUTH and DISCONNECT may come: a message there goes nowhere.
-pub async fn nothing_but_auth_behind_a_method(t: Target) {
+/// Only AUTH and DISCONNECT may follow a CONNECT with an authentication method. A PUBLISH is not delivered.
+pub async fn publish_during_authentication_is_ignored(t: Target) {
     let topic = fresh("behind");
     let mut watcher = t.subscriber(&topic, 0).await;
     let method = props().text(prop::AUTH_METHOD, "no-such-method");

@@ -9,7 +9,7 @@ use flotte_tests::{
 
 use crate::target::Target;
 
-/// Sends a CONNECT that breaks a rule: 3.x closes in silence, 5.0 may say why in CONNACK.
+/// Sends an invalid CONNECT. In 3.x the broker just closes. In 5.0 it may give a reason in CONNACK.
 async fn refused(t: &Target, packet: Connect, reasons: &[u8]) {
     let mut client = t.dial().await;
     client.send(packet).await;
@@ -32,7 +32,7 @@ pub async fn second_connect_ends_the_connection(t: Target) {
     client.expect_refused(&[0x82]).await;
 }
 
-/// Another name may be another protocol with another way to refuse: what counts is that it ends.
+/// Another protocol may have its own way to refuse, so CONNACK is optional. The connection must close.
 pub async fn unknown_protocol_name_is_refused(t: Target) {
     for name in ["MQTTX", "mqtt", "HTTP", ""] {
         let mut client = t.dial().await;
@@ -93,7 +93,7 @@ pub async fn will_flag_without_will_is_refused(t: Target) {
     refused(&t, connect(fresh("c")).flip_flags(0x04), &[0x81]).await;
 }
 
-/// A will in the payload without the flag: bytes too many.
+/// A will in the payload without the will flag: the packet has trailing bytes.
 pub async fn will_without_flag_is_refused(t: Target) {
     refused(
         &t,
@@ -137,7 +137,7 @@ pub async fn password_without_username_is_refused(t: Target) {
     refused(&t, connect(fresh("c")).password("p"), &[0x81]).await;
 }
 
-/// 5.0 allows it: whatever the broker thinks of the password, the packet is well-formed.
+/// In 5.0 the packet is well-formed, whether or not the broker accepts the password.
 pub async fn password_without_username_is_well_formed(t: Target) {
     let mut client = t.dial().await;
     client.send(connect(fresh("c")).password("p")).await;
@@ -145,7 +145,7 @@ pub async fn password_without_username_is_well_formed(t: Target) {
     assert!(matches!(answer.reason(), 0 | 0x86 | 0x87), "{answer:?}");
 }
 
-/// Client id, will topic, will payload: the will that is published shows that they were read so.
+/// The published will shows that the broker read client id, will topic and will payload in this order.
 pub async fn payload_fields_are_read_in_order(t: Target) {
     let topic = fresh("order");
     let mut watcher = t.subscriber(&topic, 0).await;
@@ -215,7 +215,7 @@ pub async fn assigned_id_works_as_if_the_client_had_sent_it(t: Target) {
     assert_eq!(again.connack().bytes_prop(prop::ASSIGNED_CLIENT_ID), None);
 }
 
-/// A remaining length that cuts the payload short, and bytes behind the last field.
+/// Tests trailing bytes after the last field, and a remaining length that truncates the payload.
 pub async fn malformed_connect_gets_no_connack(t: Target) {
     refused(&t, connect(fresh("c")).tail(b"\0\x01x"), &[0x81]).await;
     let mut cut = connect(fresh("longer")).encode(t.version);
@@ -240,8 +240,8 @@ pub async fn accepted_connect_gets_code_0(t: Target) {
     }
 }
 
-/// What stands behind a refused CONNECT does nothing: here a PUBLISH that someone waits for.
-pub async fn packets_behind_a_refused_connect_are_ignored(t: Target) {
+/// A PUBLISH that follows a refused CONNECT does not reach its subscriber.
+pub async fn packets_after_a_refused_connect_are_ignored(t: Target) {
     let topic = fresh("behind");
     let mut watcher = t.subscriber(&topic, 0).await;
     let refused = if t.is_v5() {
@@ -266,7 +266,7 @@ pub async fn packets_behind_a_refused_connect_are_ignored(t: Target) {
     watcher.take("after").await;
 }
 
-/// SUBSCRIBE, sent at once behind CONNECT, is answered behind CONNACK.
+/// A SUBSCRIBE pipelined after CONNECT is answered after CONNACK.
 pub async fn nothing_precedes_the_connack(t: Target) {
     let mut bytes = connect(fresh("c")).encode(t.version);
     bytes.extend(subscribe(7).to(fresh("f"), 0).encode(t.version));
@@ -289,7 +289,7 @@ pub async fn one_connack_before_queued_messages(t: Target) {
     again.fence().await;
 }
 
-/// A stored session, and a CONNECT of that id which is refused: no session flag.
+/// A refusing CONNACK has Session Present 0, even if the client id has a stored session.
 pub async fn refusal_has_no_session_flag(t: Target) {
     let id = fresh("d");
     t.connect(t.durable(&id)).await.leave().await;
@@ -356,8 +356,8 @@ pub async fn older_connection_of_an_id_is_closed(t: Target) {
     newer.fence().await;
 }
 
-/// Each reason the broker gives for a refusal stands in the table of CONNACK.
-pub async fn refusals_use_codes_of_the_table(t: Target) {
+/// Every refusal uses a reason code from the standard's table for CONNACK.
+pub async fn refusals_use_standard_codes(t: Target) {
     const TABLE: [u8; 22] = [
         0x80, 0x81, 0x82, 0x83, 0x84, 0x85, 0x86, 0x87, 0x88, 0x89, 0x8a, 0x8c, 0x90, 0x95, 0x97,
         0x99, 0x9a, 0x9b, 0x9c, 0x9d, 0x9f, 0x00,
@@ -380,7 +380,7 @@ pub async fn no_response_information_unless_asked(t: Target) {
     }
 }
 
-/// Longer ids than the standards promise, in 3.1 too, up to the longest that there can be.
+/// The broker accepts longer ids than the standards require, up to 65,535 bytes, also in 3.1.
 pub async fn long_client_ids_are_accepted(t: Target) {
     for length in [24, 200, 65_535] {
         let id = format!("{:x<length$}", fresh("long"));
@@ -390,7 +390,7 @@ pub async fn long_client_ids_are_accepted(t: Target) {
     }
 }
 
-/// 3.1 knows no empty ids, clean session or not.
+/// 3.1 forbids empty ids, with or without a clean session.
 pub async fn empty_id_of_3_1_is_refused(t: Target) {
     for packet in [connect(""), connect("").resume()] {
         let mut client = t.dial().await;
@@ -400,8 +400,8 @@ pub async fn empty_id_of_3_1_is_refused(t: Target) {
     }
 }
 
-/// Ids are told apart byte by byte, and may hold any character.
-pub async fn any_character_may_stand_in_an_id(t: Target) {
+/// Ids are compared byte by byte and may contain any character.
+pub async fn client_id_may_contain_any_character(t: Target) {
     let name = fresh("i");
     for id in ["/#+$", "\u{e9}\u{1f600}", " ", "A", "a"] {
         let mut client = t.connect(t.durable(&format!("{name}{id}"))).await;
@@ -411,7 +411,7 @@ pub async fn any_character_may_stand_in_an_id(t: Target) {
     }
 }
 
-/// A half-open connection: the client is gone and nothing said so. It ends by its keep alive, and others are told.
+/// The client disappears without closing. The keep alive ends the connection, and the will is published.
 pub async fn half_open_connection_ends_by_keep_alive(t: Target) {
     let topic = fresh("half");
     let mut watcher = t.subscriber(&topic, 1).await;

@@ -1,11 +1,11 @@
-//! Acknowledgements and repeated packets in another order than the standard wants: a client that breaks such a rule harms
-//! nobody, and loses nothing.
+//! Acknowledgements and resent packets that arrive out of order. This breaks the standard but is harmless, so the broker accepts
+//! them and loses no message.
 
 use flotte_tests::{Client, fresh, puback, pubcomp, publish, pubrec, pubrel};
 
 use crate::target::Target;
 
-/// Five messages under way to a client, and their ids.
+/// Returns a subscriber with five messages in flight, and their packet ids.
 async fn under_way(t: &Target, qos: u8) -> (Client, Vec<u16>) {
     let topic = fresh("way");
     let mut subscriber = t.subscriber(&topic, qos).await;
@@ -22,8 +22,7 @@ async fn under_way(t: &Target, qos: u8) -> (Client, Vec<u16>) {
     (subscriber, ids)
 }
 
-/// A client that acknowledges in another order breaks a rule that harms nobody: each message is done.
-pub async fn pubacks_in_another_order_count(t: Target) {
+pub async fn reordered_pubacks_are_accepted(t: Target) {
     let (mut subscriber, ids) = under_way(&t, 1).await;
     for id in ids.iter().rev() {
         subscriber.send(puback(*id)).await;
@@ -31,7 +30,7 @@ pub async fn pubacks_in_another_order_count(t: Target) {
     subscriber.fence().await;
 }
 
-pub async fn pubrecs_in_another_order_count(t: Target) {
+pub async fn reordered_pubrecs_are_accepted(t: Target) {
     let (mut subscriber, ids) = under_way(&t, 2).await;
     for id in ids.iter().rev() {
         subscriber.send(pubrec(*id)).await;
@@ -43,7 +42,7 @@ pub async fn pubrecs_in_another_order_count(t: Target) {
     subscriber.fence().await;
 }
 
-pub async fn pubrels_in_another_order_count(t: Target) {
+pub async fn reordered_pubrels_are_accepted(t: Target) {
     let topic = fresh("rel");
     let mut subscriber = t.subscriber(&topic, 0).await;
     let mut publisher = t.client().await;
@@ -63,8 +62,8 @@ pub async fn pubrels_in_another_order_count(t: Target) {
     subscriber.fence().await;
 }
 
-/// What a client sends again after its return, in whatever order, is acknowledged; QoS 2 arrives once.
-pub async fn publishes_sent_again_in_another_order_count(t: Target) {
+/// Messages resent after a reconnect are acknowledged in any order. Each QoS 2 message is delivered once.
+pub async fn reordered_resends_are_accepted(t: Target) {
     let (id, topic) = (fresh("d"), fresh("again"));
     let mut subscriber = t.subscriber(&topic, 2).await;
     let mut publisher = t.connect(t.durable(&id)).await;

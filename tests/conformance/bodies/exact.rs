@@ -1,4 +1,4 @@
-//! Exchanges that suites compare byte by byte, and acknowledgements in every form and in the wrong place.
+//! Exchanges that other test suites compare byte by byte, and acknowledgements in every encoding or of the wrong type.
 
 use flotte_tests::{
     Client, connect, fresh, puback, pubcomp, publish, pubrec, pubrel, subscribe, unsubscribe,
@@ -6,7 +6,7 @@ use flotte_tests::{
 
 use crate::target::Target;
 
-/// A subscriber with one message under way to it, and the id of that.
+/// Returns a subscriber with one message in flight, and its packet id.
 async fn one_under_way(t: &Target, qos: u8) -> (Client, u16) {
     let topic = fresh("way");
     let mut subscriber = t.subscriber(&topic, qos).await;
@@ -37,7 +37,7 @@ pub async fn acknowledgement_of_another_kind_ends_the_connection(t: Target) {
     client.expect_refused(&[0x82]).await;
 }
 
-/// PUBREC that comes twice is answered twice: the client may not have had the first PUBREL.
+/// A repeated PUBREC is answered again, because the client may have missed the first PUBREL.
 pub async fn repeated_pubrec_gets_pubrel_again(t: Target) {
     let (mut client, id) = one_under_way(&t, 2).await;
     for _ in 0..3 {
@@ -48,7 +48,7 @@ pub async fn repeated_pubrec_gets_pubrel_again(t: Target) {
     client.fence().await;
 }
 
-/// The forms of an acknowledgement of success in 5.0: bare, with its reason, with empty properties, with some.
+/// The 5.0 encodings of a successful acknowledgement: bare, with a reason code, with empty properties, with a property.
 fn forms(first: u8, id: u16) -> [Vec<u8>; 4] {
     let [high, low] = id.to_be_bytes();
     let user = [0x26, 0, 1, b'k', 0, 1, b'v'];
@@ -60,7 +60,7 @@ fn forms(first: u8, id: u16) -> [Vec<u8>; 4] {
     ]
 }
 
-pub async fn every_form_of_an_acknowledgement_is_taken(t: Target) {
+pub async fn every_form_of_an_acknowledgement_is_accepted(t: Target) {
     for form in 0..4 {
         let (mut client, id) = one_under_way(&t, 1).await;
         client.send(forms(0x40, id)[form].clone()).await;
@@ -79,7 +79,7 @@ pub async fn every_form_of_an_acknowledgement_is_taken(t: Target) {
     }
 }
 
-/// A life in 5.0, written out: what is not needed is left out everywhere, and answers of success are as short as can be.
+/// A whole 5.0 session, byte by byte. The broker omits optional fields and uses the shortest encoding for success.
 pub async fn bytes_of_a_session(t: Target) {
     let topic = fresh("t");
     let mut client = t.connect(connect(fresh("c"))).await;
@@ -114,7 +114,7 @@ pub async fn bytes_of_a_session(t: Target) {
     client.recv([0xb0, 5, 0, 2, 0, 0, 0x11]).await;
     client.send([0xc0, 0]).await;
     client.recv([0xd0, 0]).await;
-    // SUBSCRIBE with the reserved bits of its options.
+    // SUBSCRIBE with the reserved option bits set.
     client.send([0x82, 7, 0, 1, 0, 0, 1, b'a', 0xc0]).await;
     let end = client.recv_kind(14).await;
     assert_eq!(end.bytes[..2], [0xe0, 1], "{end:?}");

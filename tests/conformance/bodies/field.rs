@@ -1,4 +1,4 @@
-//! What clients in the field and the suites of other brokers rely on, beyond single clauses.
+//! Behaviour that real clients and the test suites of other brokers rely on, beyond single clauses.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use flotte_tests::{connect, disconnect, fresh, props, publish, suback, subscribe
 
 use crate::target::Target;
 
-/// A will without payload is a message like others, and a retained one erases what was kept.
+/// A will without payload is published like any message. With RETAIN, it deletes the retained message.
 pub async fn empty_will_is_published_and_erases(t: Target) {
     let topic = fresh("will");
     t.publish_from_elsewhere(publish(&topic).qos1(1).retain().payload("kept"))
@@ -29,9 +29,9 @@ pub async fn empty_will_is_published_and_erases(t: Target) {
     t.subscriber(&topic, 1).await.fence().await;
 }
 
-/// Who takes over says nothing of the will of the connection that ends, clean session or not [MQTT-3.1.4-3]; a goodbye
-/// does, and is not forgotten when the session goes on.
-pub async fn will_is_that_of_its_connection(t: Target) {
+/// A takeover publishes the will of the old connection, with or without a clean session [MQTT-3.1.4-3]. DISCONNECT deletes the
+/// will, and resuming the session does not restore it.
+pub async fn will_belongs_to_its_connection(t: Target) {
     for (first_clean, second_clean) in [(true, true), (true, false), (false, true), (false, false)]
     {
         let (id, topic) = (fresh("d"), fresh("will"));
@@ -65,8 +65,8 @@ pub async fn clean_start_ends_the_delay_of_a_session_without_client(t: Target) {
     watcher.take("gone").await;
 }
 
-/// A connection without a will takes the place of one with a will that still waits.
-pub async fn return_without_a_will_leaves_none(t: Target) {
+/// A connection without a will cancels the delayed will of the previous connection.
+pub async fn reconnect_without_a_will_clears_the_will(t: Target) {
     let (id, topic) = (fresh("d"), fresh("will"));
     let mut watcher = t.subscriber(&topic, 0).await;
     let late = will(&topic, "never").props(props().u32(prop::WILL_DELAY, 1));
@@ -77,8 +77,8 @@ pub async fn return_without_a_will_leaves_none(t: Target) {
     watcher.fence().await;
 }
 
-/// DISCONNECT 0x04 asks for the will, and not for it to come at once.
-pub async fn goodbye_with_will_waits_for_its_delay(t: Target) {
+/// DISCONNECT 0x04 requests the will, but the will delay still applies.
+pub async fn disconnect_with_will_waits_for_its_delay(t: Target) {
     let topic = fresh("will");
     let mut watcher = t.subscriber(&topic, 0).await;
     let late = will(&topic, "gone").props(props().u32(prop::WILL_DELAY, 1));
@@ -89,14 +89,14 @@ pub async fn goodbye_with_will_waits_for_its_delay(t: Target) {
     watcher.take("gone").await;
 }
 
-/// A string of no bytes is a user name, and binary data of no bytes a password.
+/// An empty user name and an empty password are both valid.
 pub async fn empty_username_and_password_are_well_formed(t: Target) {
     let named = connect(fresh("c")).username("");
     t.connect(named.clone()).await.leave().await;
     t.connect(named.password("")).await.leave().await;
 }
 
-/// What a client retained comes back to its own subscription behind it, both in one piece.
+/// A client sends a retained PUBLISH and a SUBSCRIBE in one write, and receives its own message once.
 pub async fn own_retained_message_is_replayed(t: Target) {
     use flotte_tests::Packet as _;
     for qos in 0..3 {
@@ -133,7 +133,7 @@ pub async fn own_retained_message_is_replayed(t: Target) {
     }
 }
 
-/// Section 3.3.2.3.8: the same identifier stands there once for each subscription that has it.
+/// Section 3.3.2.3.8: the identifier appears once for each matching subscription that has it.
 pub async fn identifier_of_two_filters_is_named_for_each(t: Target) {
     let root = fresh("id");
     let mut client = t.client().await;
@@ -153,7 +153,7 @@ pub async fn identifier_of_two_filters_is_named_for_each(t: Target) {
     assert_eq!(named, 2, "{copies:?}");
 }
 
-/// A group whose only member is away is a session like others: what comes meanwhile waits.
+/// While the only member of a group is offline, its messages are queued as for any session.
 pub async fn messages_wait_for_the_only_member_of_a_share(t: Target) {
     let (id, topic) = (fresh("d"), fresh("s"));
     let filter = format!("$share/group/{topic}");
@@ -174,7 +174,7 @@ pub async fn messages_wait_for_the_only_member_of_a_share(t: Target) {
     member.leave().await;
 }
 
-/// The subscription of a share names its identifier as others do.
+/// Deliveries for a shared subscription carry the member's subscription identifier.
 pub async fn share_names_the_identifier_of_its_member(t: Target) {
     let topic = fresh("s");
     let mut members = Vec::new();
@@ -205,7 +205,7 @@ pub async fn share_names_the_identifier_of_its_member(t: Target) {
     assert_eq!(count, 8);
 }
 
-/// Bridges of 3.x add 0x80 to their level, as mosquitto's do: they get messages as they were published, and none of their own.
+/// 3.x bridges add 0x80 to the protocol level, as in mosquitto. This implies Retain As Published and No Local.
 pub async fn bridge_gets_messages_as_published_and_none_of_its_own(t: Target) {
     let root = fresh("bridge");
     let bridge = || connect(fresh("c")).level(0x80 | t.version.level());
@@ -223,7 +223,7 @@ pub async fn bridge_gets_messages_as_published_and_none_of_its_own(t: Target) {
         assert_eq!(client.take(text).await.retain(), retain);
         assert!(!other.take(text).await.retain());
     }
-    // A member of a share is one like others.
+    // In a shared subscription, a bridge is an ordinary member.
     let mut member = t.connect(bridge()).await;
     member.subscribe(format!("$share/g/{root}/#"), 1).await;
     client.publish(message("once")).await;

@@ -93,7 +93,7 @@ pub async fn packet_id_zero_ends_the_connection(t: Target) {
     }
 }
 
-/// At QoS 0 the payload follows the topic (and properties): no two bytes of id between.
+/// At QoS 0 the packet has no packet id after the topic.
 pub async fn qos0_has_no_packet_id(t: Target) {
     let topic = fresh("noid");
     let mut subscriber = t.subscriber(&topic, 2).await;
@@ -109,7 +109,7 @@ pub async fn qos0_has_no_packet_id(t: Target) {
 }
 
 /// Three messages in flight at once: three ids, none of them 0.
-pub async fn ids_of_the_server_are_free_ones(t: Target) {
+pub async fn server_picks_unused_packet_ids(t: Target) {
     let topic = fresh("ids");
     let mut subscriber = t.subscriber(&topic, 1).await;
     let mut publisher = t.client().await;

@@ -14,14 +14,14 @@ use crate::target::Target;
 const KEEP_ALIVE: Duration = Duration::from_secs(8);
 /// One byte more than `mqtt.max_client_id_bytes`.
 const LONG_ID_BYTES: usize = 41;
-/// `mqtt.session_expiry_max_s` and `mqtt.session_expiry_3x_s`, and what a timer may be late.
+/// `mqtt.session_expiry_max_s` and `mqtt.session_expiry_3x_s`, plus a margin for late timers.
 const EXPIRED: Duration = Duration::from_millis(4_000);
 
 fn long_id() -> String {
     format!("{:x<LONG_ID_BYTES$}", fresh("c"))
 }
 
-/// CONNECT is answered by this code and the end.
+/// Asserts that the broker answers CONNECT with `code` and closes.
 async fn refused(t: &Target, packet: Connect, code: u8) {
     let mut client = t.dial().await;
     client.send(packet).await;
@@ -34,7 +34,7 @@ async fn refused(t: &Target, packet: Connect, code: u8) {
     client.expect_closed().await;
 }
 
-/// A packet of an accepted client is answered by DISCONNECT in 5.0, and by the end.
+/// Asserts that `packet` ends an accepted connection. In 5.0, a DISCONNECT with `reason` comes first.
 async fn ends_with(t: &Target, packet: impl Packet, reason: u8) {
     let mut client = t.client().await;
     client.send(packet).await;
@@ -43,7 +43,7 @@ async fn ends_with(t: &Target, packet: impl Packet, reason: u8) {
 
 pub async fn long_client_id_gets_return_code_2(t: Target) {
     refused(&t, connect(long_id()), 2).await;
-    // The longest that is taken.
+    // The longest id that is accepted.
     t.connect(connect(&long_id()[..LONG_ID_BYTES - 1]))
         .await
         .fence()
@@ -60,7 +60,7 @@ pub async fn refused_client_ids_get_0x85(t: Target) {
     refused(&t, connect(""), 0x85).await;
 }
 
-/// The one with the wildcard is refused, the one beside it is not.
+/// Only the filters with wildcards are refused, not the plain filter in the same packet.
 pub async fn wildcards_are_refused_with_0x80(t: Target) {
     let topic = fresh("w");
     let mut client = t.client().await;
@@ -98,7 +98,7 @@ pub async fn subscription_identifiers_end_the_connection(t: Target) {
     ends_with(&t, subscribe(1).to("a", 0).props(number), 0xa1).await;
 }
 
-/// In 3.1.1 no return code says that: the connection is closed without CONNACK.
+/// 3.1.1 has no return code for this case, so the broker closes without CONNACK.
 pub async fn will_beyond_the_limits_is_refused_in_silence(t: Target) {
     for beyond in [will("w", "x").qos(2), will("w", "x").retain()] {
         let mut client = t.dial().await;
@@ -141,13 +141,13 @@ pub async fn retained_publish_ends_the_connection(t: Target) {
     watcher.fence().await;
 }
 
-pub async fn alias_where_none_is_taken_ends_the_connection(t: Target) {
+pub async fn disabled_alias_ends_the_connection(t: Target) {
     let alias = props().u16(prop::TOPIC_ALIAS, 1);
     ends_with(&t, publish("a").props(alias), 0x94).await;
 }
 
-/// Every limit that differs from what the standard assumes, and nothing that does not.
-pub async fn capabilities_are_told(t: Target) {
+/// CONNACK lists exactly the limits that differ from the standard's defaults.
+pub async fn capabilities_are_announced(t: Target) {
     let asked = props().u32(prop::SESSION_EXPIRY, 100);
     let client = t
         .connect(connect(fresh("c")).props(asked).keep_alive(60))
@@ -169,8 +169,8 @@ pub async fn capabilities_are_told(t: Target) {
     assert_eq!(told, wanted, "{:?}", client.connack());
 }
 
-/// Any QoS may be asked for; what is granted is what there is.
-pub async fn subscribe_at_any_qos_is_granted_what_there_is(t: Target) {
+/// A client may request any QoS. The broker grants at most its maximum.
+pub async fn granted_qos_is_capped_at_the_maximum(t: Target) {
     let topic = fresh("q");
     for (asked, granted) in [(0, 0), (1, 1), (2, 1)] {
         let mut client = t.client().await;
@@ -182,8 +182,8 @@ pub async fn subscribe_at_any_qos_is_granted_what_there_is(t: Target) {
     }
 }
 
-/// The client asks for none, or for more: it is told, and held to, the broker's.
-pub async fn server_keep_alive_takes_the_place_of_the_clients(t: Target) {
+/// The broker announces and enforces its own keep alive, whatever the client requests.
+pub async fn server_keep_alive_overrides_the_clients(t: Target) {
     let begin = Instant::now();
     let mut clients: Vec<Client> = Vec::new();
     for asked in [0, 600, 1] {
@@ -207,7 +207,7 @@ pub async fn server_keep_alive_takes_the_place_of_the_clients(t: Target) {
     }
 }
 
-/// 3.x has no word to tell it by: a client that asked for none may be silent.
+/// 3.x cannot announce a server keep alive, so a client without keep alive may stay silent.
 pub async fn keep_alive_of_3x_is_not_changed(t: Target) {
     let mut client = t.client().await;
     client
@@ -233,7 +233,7 @@ pub async fn topics_have_a_limited_number_of_levels(t: Target) {
     client.expect_refused(&[0x90]).await;
 }
 
-/// A packet of just the announced size is taken, one more byte is not.
+/// A packet of exactly the announced size is accepted. One more byte is refused.
 pub async fn packet_size_is_limited(t: Target) {
     let topic = fresh("size");
     let mut watcher = t.subscriber(&topic, 0).await;
@@ -248,8 +248,8 @@ pub async fn packet_size_is_limited(t: Target) {
     watcher.fence().await;
 }
 
-/// In CONNECT and in DISCONNECT: no more than the maximum.
-pub async fn session_expiry_is_limited_and_told(t: Target) {
+/// The maximum applies to the interval in both CONNECT and DISCONNECT.
+pub async fn session_expiry_is_limited_and_announced(t: Target) {
     let expiry = |id: &str, seconds| {
         let asked = props().u32(prop::SESSION_EXPIRY, seconds);
         connect(id).resume().props(asked)
@@ -272,7 +272,7 @@ pub async fn session_expiry_is_limited_and_told(t: Target) {
     }
 }
 
-pub async fn session_of_3x_ends_when_its_time_is_over(t: Target) {
+pub async fn session_of_3x_expires(t: Target) {
     let (id, soon) = (fresh("d"), fresh("d"));
     t.connect(t.durable(&soon)).await.leave().await;
     assert!(t.connect(t.durable(&soon)).await.session_present());
@@ -281,8 +281,8 @@ pub async fn session_of_3x_ends_when_its_time_is_over(t: Target) {
     assert!(!t.connect(t.durable(&id)).await.session_present());
 }
 
-/// `%c` stands for the client id; where that makes no topic there is none.
-pub async fn response_information_is_given_to_who_asks(t: Target) {
+/// `%c` stands for the client id. The property is omitted if the result is not a valid topic.
+pub async fn response_information_is_sent_on_request(t: Target) {
     let asked = || props().byte(prop::REQUEST_RESPONSE_INFO, 1);
     let id = fresh("c");
     let client = t.connect(connect(&id).props(asked())).await;

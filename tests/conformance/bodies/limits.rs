@@ -1,4 +1,4 @@
-//! Limits of 5.0: Maximum Packet Size, Receive Maximum, and what is left out of answers.
+//! Limits of 5.0: Maximum Packet Size, Receive Maximum, and the optional fields that responses omit.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use flotte_tests::{
 
 use crate::target::Target;
 
-/// A client that takes packets up to this size.
+/// A client with this Maximum Packet Size.
 async fn small(t: &Target, bytes_max: u32) -> Client {
     let limit = props().u32(prop::MAXIMUM_PACKET_SIZE, bytes_max);
     t.connect(connect(fresh("c")).props(limit)).await
@@ -28,7 +28,7 @@ pub async fn packets_beyond_the_maximum_are_not_sent(t: Target) {
     subscriber.fence().await;
 }
 
-/// The dropped message takes no place in the window: with one place the next one comes.
+/// A dropped message uses no slot in the window, so the next one arrives even with a Receive Maximum of 1.
 pub async fn message_too_big_counts_as_delivered(t: Target) {
     let topic = fresh("size");
     let limits = props()
@@ -50,7 +50,7 @@ pub async fn message_too_big_counts_as_delivered(t: Target) {
     subscriber.fence().await;
 }
 
-/// What the broker announced it takes, it enforces.
+/// The broker enforces the Maximum Packet Size that it announced.
 pub async fn packet_beyond_the_brokers_maximum_ends_the_connection(t: Target) {
     let mut client = t.client().await;
     let Some(limit) = client.connack().int_prop(prop::MAXIMUM_PACKET_SIZE) else {
@@ -62,7 +62,7 @@ pub async fn packet_beyond_the_brokers_maximum_ends_the_connection(t: Target) {
     client.expect_refused(&[0x95]).await;
 }
 
-/// Answers to a client that takes only small packets carry nothing optional that would not fit.
+/// Asserts that the responses stay within a small Maximum Packet Size.
 async fn answers_fit(t: &Target, packets: Vec<(Vec<u8>, u8)>) {
     const LIMIT: u32 = 20;
     let mut client = small(t, LIMIT).await;
@@ -106,7 +106,7 @@ pub async fn disconnect_fits_the_client(t: Target) {
     assert!(goodbye.bytes.len() <= 64, "{goodbye:?}");
 }
 
-/// A refusal to a client that takes hardly anything: short, or nothing at all.
+/// A client with a tiny Maximum Packet Size gets a short refusal or none.
 pub async fn connack_fits_the_client(t: Target) {
     let limit = props()
         .u32(prop::MAXIMUM_PACKET_SIZE, 20)
@@ -122,7 +122,7 @@ pub async fn connack_fits_the_client(t: Target) {
     }
 }
 
-/// Without Request Problem Information there is no text in answers.
+/// With Request Problem Information 0, responses have no reason string and no user properties.
 pub async fn no_problem_information_unless_asked(t: Target) {
     let quiet = props().byte(prop::REQUEST_PROBLEM_INFO, 0);
     let mut client = t.connect(connect(fresh("c")).props(quiet)).await;
@@ -138,7 +138,7 @@ pub async fn no_problem_information_unless_asked(t: Target) {
     }
 }
 
-/// A subscriber with a receive maximum, and this many messages on their way to it.
+/// A subscriber with a Receive Maximum and `count` pending messages.
 async fn with_backlog(t: &Target, receive_maximum: u16, count: u16) -> (Client, String) {
     let topic = fresh("rm");
     let limit = props().u16(prop::RECEIVE_MAXIMUM, receive_maximum);
@@ -157,7 +157,7 @@ async fn with_backlog(t: &Target, receive_maximum: u16, count: u16) -> (Client, 
     (subscriber, topic)
 }
 
-/// Never more unacknowledged than allowed; each acknowledgement lets one more through.
+/// Unacknowledged messages never exceed the limit. Each acknowledgement lets one more through.
 pub async fn broker_stays_within_the_receive_maximum(t: Target) {
     let (mut subscriber, _) = with_backlog(&t, 2, 6).await;
     let mut open = subscriber.collect_to_fence().await;
@@ -180,8 +180,8 @@ pub async fn broker_stays_within_the_receive_maximum(t: Target) {
     }
 }
 
-/// A failing PUBREC frees the place at once.
-pub async fn failing_pubrec_frees_its_place(t: Target) {
+/// A PUBREC with an error code frees its slot in the window at once.
+pub async fn failing_pubrec_frees_its_slot(t: Target) {
     let (mut subscriber, _) = with_backlog(&t, 1, 3).await;
     for number in 1..=3 {
         let message = subscriber.recv_publish().await;
@@ -196,7 +196,7 @@ pub async fn failing_pubrec_frees_its_place(t: Target) {
     subscriber.fence().await;
 }
 
-/// With the window full other packets are answered as promptly as ever, and QoS 0 needs no place.
+/// While the window is full, the broker still answers the client's packets.
 pub async fn full_window_holds_back_only_publishes(t: Target) {
     let (mut subscriber, topic) = with_backlog(&t, 1, 3).await;
     let open = subscriber.recv_publish().await;
@@ -210,14 +210,14 @@ pub async fn full_window_holds_back_only_publishes(t: Target) {
     assert!(!open.dup());
 }
 
-/// A quota of one: exactly one message under way from the first moment.
+/// With a quota of one, exactly one message is in flight from the start.
 pub async fn send_quota_begins_at_the_receive_maximum(t: Target) {
     let (mut subscriber, _) = with_backlog(&t, 1, 4).await;
     let open = subscriber.collect_to_fence().await;
     assert_eq!(open.len(), 1, "{open:?}");
 }
 
-/// A client that has more QoS 2 messages open than the broker announced is cut off.
+/// The broker disconnects a client that has more QoS 2 messages in flight than the announced limit.
 pub async fn client_beyond_the_receive_maximum_is_cut_off(t: Target) {
     let mut client = t.client().await;
     let limit = client.server_receive_maximum();
@@ -235,7 +235,7 @@ pub async fn client_beyond_the_receive_maximum_is_cut_off(t: Target) {
     client.expect_refused(&[0x93]).await;
 }
 
-/// The keep alive of 5.0 allows long silence where the interval is 0.
+/// A keep alive of 0 disables the timeout.
 pub async fn no_keep_alive_no_limit(t: Target) {
     let mut client = t.client().await;
     client.expect_silence(Duration::from_millis(1_500)).await;
@@ -251,7 +251,7 @@ pub async fn pubrel_fits_the_client(t: Target) {
     let id = client.recv_publish().await.packet_id();
     client.send(pubrec(id)).await;
     client.recv(pubrel(id)).await;
-    // One that answers an id it does not know.
+    // Also check the PUBREL for an unknown packet id.
     client.send(pubrec(id + 1)).await;
     client.recv(pubrel(id + 1).reason(0x92)).await;
 }
@@ -267,7 +267,7 @@ pub async fn answer_beyond_the_clients_maximum_is_not_sent(t: Target) {
     client.expect_refused(&[0x95]).await;
 }
 
-/// A client that takes no CONNACK of ours is refused in the shortest way, or in silence.
+/// If the normal CONNACK is too large, the broker sends the shortest refusal. If that is too large as well, it just closes.
 pub async fn connack_beyond_the_clients_maximum_is_not_sent(t: Target) {
     let limit = |bytes| connect(fresh("c")).props(props().u32(prop::MAXIMUM_PACKET_SIZE, bytes));
     let mut client = t.dial().await;
@@ -281,8 +281,8 @@ pub async fn connack_beyond_the_clients_maximum_is_not_sent(t: Target) {
     }
 }
 
-/// Retained messages that are too large for the new subscriber are passed over; the others come.
-pub async fn retained_message_too_big_is_passed_over(t: Target) {
+/// Retained messages that are too large for the new subscriber are skipped. The others are delivered.
+pub async fn oversized_retained_message_is_skipped(t: Target) {
     let root = fresh("size");
     for (name, payload) in [("a", "x".repeat(500)), ("b", "small".to_owned())] {
         let packet = publish(format!("{root}/{name}")).qos1(1).retain();
@@ -297,8 +297,8 @@ pub async fn retained_message_too_big_is_passed_over(t: Target) {
     subscriber.fence().await;
 }
 
-/// After a return the receive maximum of the new connection counts, for what is sent again, too.
-pub async fn receive_maximum_of_the_next_connection_counts(t: Target) {
+/// After a reconnect, the Receive Maximum of the new connection also applies to resent messages.
+pub async fn receive_maximum_of_the_new_connection_applies(t: Target) {
     let (id, topic) = (fresh("d"), fresh("rm"));
     let mut first = t.connect(t.durable(&id)).await;
     first.subscribe(&topic, 1).await;

@@ -1,4 +1,4 @@
-//! A broker that allows what it may, and the limits of queues.
+//! A broker with permissive settings and small queues.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::target::Target;
 /// `mqtt.connect_timeout_s` of this broker is one second.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_millis(3_500);
 
-/// Nothing, half a CONNECT, one byte after the other: none of it keeps a connection open.
+/// The connect timeout applies whether the client sends nothing, a partial CONNECT, or one byte at a time.
 pub async fn connection_without_connect_ends(t: Target) {
     let whole = connect(fresh("c")).encode(t.version);
     for begin in [&[][..], &whole[..1], &whole[..whole.len() - 1]] {
@@ -39,18 +39,18 @@ pub async fn connection_without_connect_ends(t: Target) {
         "{:?}",
         since.elapsed()
     );
-    // One that was answered stays.
+    // An accepted connection stays open.
     let mut client = t.client().await;
     client.expect_silence(Duration::from_millis(1_500)).await;
     client.fence().await;
 }
 
-/// `$anything` is an ordinary topic, which only filters that name it match; `$SYS` and `$share` stay the broker's.
-pub async fn dollar_topics_but_the_brokers_are_allowed(t: Target) {
+/// `$anything` is an ordinary topic, matched only by filters that name it. `$SYS` and `$share` stay reserved.
+pub async fn unreserved_dollar_topics_are_allowed(t: Target) {
     let name = fresh("x");
     let topic = format!("${name}/a");
     let mut subscriber = t.subscriber(&format!("${name}/#"), 0).await;
-    // Other nodes have settings of their own.
+    // Publish on this node, because the other nodes have different settings.
     let mut publisher = t.client().await;
     publisher.publish(publish(&topic).payload("x")).await;
     subscriber.recv(publish(&topic).payload("x")).await;
@@ -79,8 +79,8 @@ pub async fn dollar_topics_but_the_brokers_are_allowed(t: Target) {
     }
 }
 
-/// A client that names no receive maximum, or cannot, still has no more than the broker's own under way.
-pub async fn few_messages_are_under_way(t: Target) {
+/// The broker's in-flight limit also applies to a client that sets no Receive Maximum.
+pub async fn messages_in_flight_are_limited(t: Target) {
     let topic = fresh("f");
     let mut subscriber = t.subscriber(&topic, 1).await;
     let mut publisher = t.client().await;
@@ -110,7 +110,7 @@ pub async fn qos0_waits_for_its_session(t: Target) {
     again.fence().await;
 }
 
-pub async fn full_queue_drops_what_comes_last(t: Target) {
+pub async fn full_queue_drops_the_newest_messages(t: Target) {
     let (id, topic) = (fresh("d"), fresh("f"));
     let mut first = t.connect(t.durable(&id)).await;
     first.subscribe(&topic, 1).await;
@@ -128,8 +128,8 @@ pub async fn full_queue_drops_what_comes_last(t: Target) {
     again.fence().await;
 }
 
-/// What expired holds no place that a message could have [MQTT-3.3.2-5].
-pub async fn expired_messages_make_room(t: Target) {
+/// Expired messages do not count towards the queue limit [MQTT-3.3.2-5].
+pub async fn expired_messages_free_queue_space(t: Target) {
     let (id, topic) = (fresh("d"), fresh("f"));
     let mut first = t.connect(t.durable(&id)).await;
     first.subscribe(&topic, 1).await;
@@ -158,8 +158,8 @@ pub async fn expired_messages_make_room(t: Target) {
     again.fence().await;
 }
 
-/// Who asks for more than the maximum, or for none, gets the maximum; who asks for less, that.
-pub async fn keep_alive_is_shortened_and_told(t: Target) {
+/// A keep alive of 0 or above the maximum becomes the maximum. Other values stay unchanged.
+pub async fn keep_alive_is_shortened_and_announced(t: Target) {
     for (asked, told) in [
         (0, Some(8)),
         (60, Some(8)),
@@ -182,13 +182,13 @@ pub async fn keep_alive_is_shortened_and_told(t: Target) {
     );
 }
 
-/// Without `mqtt.strict` what is announced as text may be anything.
+/// Without `mqtt.strict`, a payload marked as UTF-8 is not validated.
 pub async fn payload_format_is_not_checked(t: Target) {
     let topic = fresh("text");
     let mut subscriber = t.subscriber(&topic, 0).await;
     let text = props().byte(prop::PAYLOAD_FORMAT, 1);
     let packet = publish(&topic).props(text.clone()).payload(b"\xff\xfe");
-    // Other nodes of its cluster do check it.
+    // Publish on this node, because the other nodes do validate the payload.
     t.client().await.publish(packet).await;
     let as_sent = publish(&topic).props(text).payload(b"\xff\xfe");
     subscriber.recv(as_sent).await;

@@ -4,7 +4,7 @@ use flotte_tests::{Client, fresh, publish, subscribe};
 
 use crate::target::Target;
 
-/// A filter that breaks the rules: refused in SUBACK, or by the end of the connection.
+/// Asserts that the broker refuses an invalid filter, in SUBACK or by closing the connection.
 pub async fn filter_is_refused(t: &Target, filter: &str) {
     let mut client = t.client().await;
     client.send(subscribe(1).to(filter, 0)).await;
@@ -42,7 +42,7 @@ async fn check(t: &Target, filter: &str, topic: &str, wanted: bool) {
     subscriber.fence().await;
 }
 
-pub async fn multi_level_wildcard_stands_last_and_alone(t: Target) {
+pub async fn multi_level_wildcard_is_last_and_alone(t: Target) {
     for filter in ["a#", "a/#/b", "#/a", "a/b#", "##"] {
         filter_is_refused(&t, filter).await;
     }
@@ -63,7 +63,7 @@ pub async fn single_level_wildcard_fills_its_level(t: Target) {
     check(&t, &format!("{root}/+"), &format!("{root}/a/b"), false).await;
 }
 
-/// A wildcard in a filter is one; in a topic name the packet is refused, at every QoS.
+/// A PUBLISH with a wildcard in its topic name is refused.
 pub async fn wildcards_belong_in_filters_only(t: Target) {
     let root = fresh("m");
     let mut subscriber = t.subscriber(&format!("{root}/#"), 0).await;
@@ -78,8 +78,8 @@ pub async fn wildcards_belong_in_filters_only(t: Target) {
     subscriber.fence().await;
 }
 
-/// `#` and `+` at the front see no `$` topic. Where clients may not publish to `$`, the broker's own
-/// `$SYS` topics are the test.
+/// A leading `#` or `+` matches no `$` topic. If clients may not publish to `$` topics, the test relies on the broker's own
+/// `$SYS` topics.
 pub async fn leading_wildcards_hide_dollar_topics(t: Target) {
     let mut all = t.subscriber("#", 0).await;
     let mut plus = t.subscriber("+/broker/#", 0).await;
@@ -96,7 +96,7 @@ pub async fn leading_wildcards_hide_dollar_topics(t: Target) {
     expect_only_plain(&mut plus, &format!("{mark}/broker/x")).await;
 }
 
-/// Other tests publish too: none of it may begin with `$`.
+/// Reads up to the topic `last`. Messages of other tests may arrive too, but no topic may begin with `$`.
 async fn expect_only_plain(client: &mut Client, last: &str) {
     loop {
         let topic = client.recv_publish().await.topic();
@@ -114,7 +114,7 @@ pub async fn empty_topics_and_filters_are_refused(t: Target) {
     filter_is_refused(&t, "").await;
 }
 
-/// The longest topic there can be is carried whole.
+/// The longest possible topic is delivered intact.
 pub async fn topic_of_65535_bytes_is_carried(t: Target) {
     let topic = format!("{:x<65535}", fresh("long"));
     let mut subscriber = t.subscriber(&topic, 1).await;
@@ -123,7 +123,7 @@ pub async fn topic_of_65535_bytes_is_carried(t: Target) {
     assert_eq!(subscriber.take("x").await.topic().len(), 65_535);
 }
 
-/// Case, empty levels, spaces, and two ways to write the same letter: all different.
+/// Topics are distinct if they differ in case, empty levels, spaces or Unicode normal form.
 pub async fn nothing_is_normalised(t: Target) {
     let root = fresh("n");
     let names = [

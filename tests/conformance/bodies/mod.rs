@@ -1,4 +1,4 @@
-//! What happens in the tests, by area; `v311` and `v5` say which clause each body is for.
+//! The test bodies, by area. `v311` and `v5` map the clauses to them.
 
 pub mod closing;
 pub mod connecting;

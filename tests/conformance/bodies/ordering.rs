@@ -16,8 +16,8 @@ pub async fn messages_keep_their_order(t: Target) {
                 .await;
         }
         if qos == 2 {
-            // A broker may deliver as late as at PUBREL. PUBCOMPs may come between PUBRECs: only
-            // each kind has its order.
+            // A broker may delay delivery until PUBREL. PUBCOMPs may arrive between PUBRECs, because order is guaranteed only
+            // within each packet type.
             let (mut received, mut completed) = (0, 0);
             while completed < 15 {
                 let ack = publisher.next().await;

@@ -1,11 +1,11 @@
-//! Clients that send on without waiting for answers.
+//! Clients that keep sending without waiting for responses.
 
 use flotte_tests::{Packet as _, connect, disconnect, fresh, puback, publish, subscribe};
 
 use crate::target::Target;
 
-/// CONNECT, a message and the goodbye in one piece: it is answered, and the message arrives.
-pub async fn whole_life_in_one_piece(t: Target) {
+/// The client sends CONNECT, PUBLISH and DISCONNECT in one write. It gets CONNACK, and the message is delivered.
+pub async fn whole_session_in_one_write(t: Target) {
     let topic = fresh("piece");
     let mut subscriber = t.subscriber(&topic, 0).await;
     let mut client = t.dial().await;
@@ -19,15 +19,15 @@ pub async fn whole_life_in_one_piece(t: Target) {
     subscriber.take("x").await;
 }
 
-/// A broken packet right behind a good CONNECT: that is answered before the end.
-pub async fn connect_is_answered_before_an_error_behind_it(t: Target) {
+/// A malformed packet follows a valid CONNECT. The broker sends CONNACK before it closes.
+pub async fn connect_is_answered_before_a_later_error(t: Target) {
     let mut client = t.dial().await;
     let mut bytes = connect(fresh("c")).encode(t.version);
     bytes.extend([0x00, 0x00]);
     client.send(bytes).await;
     let connack = client.recv_kind(2).await;
     assert_eq!(connack.reason(), 0, "{connack:?}");
-    if let Some(goodbye) = client.next_or_end().await.expect("a word or the end") {
+    if let Some(goodbye) = client.next_or_end().await.expect("a packet or a close") {
         assert!(t.is_v5(), "{goodbye:?}");
         assert_eq!(
             (goodbye.kind(), goodbye.reason()),
@@ -38,8 +38,8 @@ pub async fn connect_is_answered_before_an_error_behind_it(t: Target) {
     }
 }
 
-/// Many subscriptions at once, while more retained messages are on their way than go out unacknowledged: what waits for
-/// the client to take them must not keep the broker from reading that it did.
+/// The client sends many SUBSCRIBEs while a replay of retained messages has filled its window. The pending requests must not stop
+/// the broker from reading the acknowledgements that follow them.
 pub async fn requests_are_answered_during_a_slow_replay(t: Target) {
     const MESSAGES: usize = 1_300;
     const REQUESTS: u16 = 200;
@@ -49,7 +49,7 @@ pub async fn requests_are_answered_during_a_slow_replay(t: Target) {
         let id = u16::try_from(number).expect("a packet id");
         let packet = publish(format!("{root}/{number}")).qos1(id).retain();
         publisher.send(packet.payload("x")).await;
-        // In steps, within the receive maximum.
+        // Publish in batches to stay within the Receive Maximum.
         if number % 100 == 0 {
             for id in id - 99..=id {
                 publisher.recv_ack(4, id).await;
@@ -87,8 +87,8 @@ pub async fn requests_are_answered_during_a_slow_replay(t: Target) {
     }
 }
 
-/// Topics that belong to the broker: acknowledged as ever or the end, and passed on in no case.
-pub async fn message_to_a_topic_of_the_broker_goes_nowhere(t: Target) {
+/// The broker may acknowledge a PUBLISH to `$SYS` or close the connection, but must not forward the message.
+pub async fn publish_to_sys_is_not_forwarded(t: Target) {
     let topic = format!("$SYS/{}", fresh("forged"));
     let mut subscriber = t.subscriber(&topic, 1).await;
     let mut publisher = t.client().await;

@@ -1,4 +1,4 @@
-//! Properties of 5.0: what is forwarded, expiry, topic aliases.
+//! Properties of 5.0: forwarding, expiry and topic aliases.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use flotte_tests::{Packet as _, connect, fresh, props, puback, publish, pubrec, 
 
 use crate::target::Target;
 
-/// The properties arrive as they were sent, at QoS 0 and retained.
+/// Asserts that the properties of a QoS 0 message arrive unchanged.
 async fn forwarded(t: &Target, properties: Props) {
     let topic = fresh("p");
     let mut subscriber = t.subscriber(&topic, 0).await;
@@ -134,7 +134,7 @@ pub async fn sent_qos2_message_does_not_expire(t: Target) {
     assert_eq!((resent.packet_id(), resent.dup()), (sent.packet_id(), true));
 }
 
-/// Expiry between PUBREC and PUBREL: the handshake goes on.
+/// The handshake continues if the message expires between PUBREC and PUBREL.
 pub async fn expiry_does_not_interrupt_the_handshake(t: Target) {
     let topic = fresh("exp");
     let mut publisher = t.client().await;
@@ -148,7 +148,7 @@ pub async fn expiry_does_not_interrupt_the_handshake(t: Target) {
     publisher.recv(flotte_tests::pubcomp(1)).await;
 }
 
-/// What the broker accepts from this client, 0 where it accepts none.
+/// The broker's Topic Alias Maximum for this client. 0 means no aliases.
 fn alias_maximum(client: &flotte_tests::Client) -> u16 {
     let announced = client
         .connack()
@@ -157,7 +157,7 @@ fn alias_maximum(client: &flotte_tests::Client) -> u16 {
     u16::try_from(announced).expect("a two-byte property")
 }
 
-/// Every alias up to the announced maximum is taken and stands for its topic.
+/// Every alias up to the announced maximum is accepted and resolves to its topic.
 pub async fn every_announced_alias_is_accepted(t: Target) {
     let root = fresh("alias");
     let mut subscriber = t.subscriber(&format!("{root}/+"), 0).await;
@@ -192,7 +192,7 @@ pub async fn every_announced_alias_is_accepted(t: Target) {
     }
 }
 
-/// An alias may get another topic; the next connection knows none.
+/// A new connection starts without aliases.
 pub async fn aliases_end_with_the_connection(t: Target) {
     let topic = fresh("alias");
     let mut publisher = t.client().await;
@@ -274,7 +274,7 @@ pub async fn no_alias_where_none_is_allowed(t: Target) {
     }
 }
 
-/// Properties the standard forbids in this place, twice, unknown, or with a value out of range.
+/// Tests properties that are misplaced, repeated, unknown or out of range.
 pub async fn wrong_properties_end_the_connection(t: Target) {
     let connects = [
         props()
@@ -321,8 +321,8 @@ pub async fn property_length_beyond_the_packet_ends_the_connection(t: Target) {
     client.expect_refused(&[0x81]).await;
 }
 
-/// What is announced as UTF-8 text and is none: refused with a reason of its own, and delivered to nobody.
-pub async fn text_that_is_none_is_refused(t: Target) {
+/// An invalid payload marked as UTF-8 is refused with Payload Format Invalid and is not delivered.
+pub async fn invalid_utf8_payload_is_refused(t: Target) {
     let topic = fresh("text");
     let mut watcher = t.subscriber(&topic, 2).await;
     let text = || props().byte(prop::PAYLOAD_FORMAT, 1);
@@ -332,7 +332,7 @@ pub async fn text_that_is_none_is_refused(t: Target) {
     client.recv(puback(1).reason(0x99)).await;
     client.send(none().qos2(2)).await;
     client.recv(pubrec(2).reason(0x99)).await;
-    // Its id is free again.
+    // The packet id of the refused message is free again.
     client
         .publish(publish(&topic).qos2(2).props(text()).payload("\u{e9}"))
         .await;
@@ -350,7 +350,7 @@ pub async fn text_that_is_none_is_refused(t: Target) {
     client.expect_closed().await;
 }
 
-/// The first topics that are used get the aliases, each from its first message on, in the order of use.
+/// The broker assigns aliases in order of first use, starting with the first message of each topic.
 pub async fn first_topics_get_the_aliases(t: Target) {
     let root = fresh("alias");
     let allowed = props().u16(prop::TOPIC_ALIAS_MAXIMUM, 2);
@@ -383,7 +383,6 @@ pub async fn first_topics_get_the_aliases(t: Target) {
     }
 }
 
-/// A response topic that is none, and a subscription identifier beside it.
 pub async fn empty_response_topic_ends_the_connection(t: Target) {
     let mut client = t.client().await;
     let empty = props().text(prop::RESPONSE_TOPIC, "");
@@ -391,7 +390,7 @@ pub async fn empty_response_topic_ends_the_connection(t: Target) {
     client.expect_refused(&[0x81, 0x82, 0x90]).await;
 }
 
-/// A message expires while it waits behind a full window, and not only while its session is away.
+/// A message also expires while it waits for a full window, not only while the client is offline.
 pub async fn message_expires_behind_a_full_window(t: Target) {
     let topic = fresh("exp");
     let one = props().u16(prop::RECEIVE_MAXIMUM, 1);
@@ -423,7 +422,7 @@ pub async fn message_expires_behind_a_full_window(t: Target) {
     subscriber.fence().await;
 }
 
-/// All that goes on to subscribers, at every QoS, and the rest of the lifetime.
+/// At every QoS, subscribers receive all message properties and the remaining expiry interval.
 pub async fn every_property_of_a_message_is_forwarded(t: Target) {
     let topic = fresh("p");
     let mut subscriber = t.subscriber(&topic, 2).await;

@@ -6,7 +6,7 @@ use flotte_tests::{
 
 use crate::target::Target;
 
-/// The broker sends no such packet; received with DUP it is forwarded without, or refused.
+/// The broker never sets DUP at QoS 0. If it receives such a packet, it clears the flag or refuses the packet.
 pub async fn qos0_is_never_a_duplicate(t: Target) {
     let topic = fresh("dup");
     let mut subscriber = t.subscriber(&topic, 0).await;
@@ -103,7 +103,7 @@ pub async fn qos0_is_sent_at_qos0(t: Target) {
     subscriber.recv(publish(&topic).payload("x")).await;
 }
 
-/// A fresh id, QoS 1, no DUP; not sent again once acknowledged; the id stays taken until then.
+/// Each QoS 1 message gets an unused id and no DUP. Only unacknowledged messages are resent.
 pub async fn qos1_message_stays_open_until_puback(t: Target) {
     let (id, topic) = (fresh("d"), fresh("q1"));
     let mut subscriber = t.connect(t.durable(&id)).await;
@@ -147,7 +147,7 @@ pub async fn first_qos1_publish_has_an_id_and_no_dup(t: Target) {
 }
 
 /// The ids in flight towards a client are all different, however many there are.
-pub async fn qos1_ids_are_free_ones(t: Target) {
+pub async fn qos1_ids_in_flight_are_unique(t: Target) {
     let topic = fresh("q1");
     let mut subscriber = t.subscriber(&topic, 1).await;
     let mut publisher = t.client().await;
@@ -218,7 +218,7 @@ pub async fn first_qos2_publish_has_an_id_and_no_dup(t: Target) {
     assert_ne!(message.packet_id(), 0);
 }
 
-pub async fn qos2_ids_are_free_ones(t: Target) {
+pub async fn qos2_ids_in_flight_are_unique(t: Target) {
     let topic = fresh("q2");
     let mut subscriber = t.subscriber(&topic, 2).await;
     let mut publisher = t.client().await;
@@ -233,7 +233,7 @@ pub async fn qos2_ids_are_free_ones(t: Target) {
     }
 }
 
-/// Half way to PUBREC, half way to PUBCOMP: the resumed session goes on where it stood.
+/// The connection is lost before PUBREC, so the resumed session resends the PUBLISH.
 pub async fn qos2_publish_stays_open_until_pubrec(t: Target) {
     let (id, topic) = (fresh("d"), fresh("q2"));
     let mut subscriber = t.connect(t.durable(&id)).await;
@@ -367,7 +367,7 @@ pub async fn packets_out_of_place_end_the_connection(t: Target) {
     }
 }
 
-/// The fault of one client is none of another's.
+/// One client's protocol error does not affect other clients.
 pub async fn only_the_offending_connection_ends(t: Target) {
     let mut other = t.client().await;
     let id = fresh("c");
@@ -377,8 +377,8 @@ pub async fn only_the_offending_connection_ends(t: Target) {
     other.fence().await;
 }
 
-/// Packets in pieces of one byte, and many packets in one piece.
-pub async fn stream_boundaries_mean_nothing(t: Target) {
+/// Sends packets one byte at a time, then several packets in one write.
+pub async fn write_boundaries_do_not_matter(t: Target) {
     use flotte_tests::Packet as _;
     let topic = fresh("bytes");
     let mut client = t.dial().await;
@@ -389,7 +389,7 @@ pub async fn stream_boundaries_mean_nothing(t: Target) {
         client.send([byte]).await;
     }
     assert_eq!(client.recv_kind(2).await.reason(), 0);
-    // In which order a broker answers different requests is its own affair.
+    // A broker may answer different requests in any order.
     let mut kinds = [0; 3];
     for kind in &mut kinds {
         *kind = client.next().await.kind();
@@ -406,8 +406,8 @@ pub async fn stream_boundaries_mean_nothing(t: Target) {
     assert_eq!(kinds, [11, 13, 13]);
 }
 
-/// A message that reaches nobody: told in 5.0, as success all the same.
-pub async fn message_that_reaches_nobody_says_so(t: Target) {
+/// 5.0 reports No Matching Subscribers, which still counts as success.
+pub async fn ack_reports_no_matching_subscribers(t: Target) {
     let topic = fresh("nobody");
     let mut client = t.client().await;
     client.send(publish(&topic).qos1(1)).await;
@@ -428,7 +428,7 @@ pub async fn message_that_reaches_nobody_says_so(t: Target) {
     );
 }
 
-/// The topic stands first: what follows its two bytes of length is the name, whatever it looks like.
+/// The topic comes first. Its two-byte length delimits it, whatever characters it contains.
 pub async fn topic_is_the_first_field(t: Target) {
     let topic = format!("{}/\u{1}\u{2}0", fresh("first"));
     let mut subscriber = t.subscriber(&topic, 1).await;

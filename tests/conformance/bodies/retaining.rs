@@ -7,14 +7,14 @@ use flotte_tests::{
 
 use crate::target::Target;
 
-/// Subscribes and returns all that is replayed for it. A replay may come at any time behind SUBACK, so
-/// its end is marked by the retained message of a second subscription.
+/// Subscribes and returns the replayed messages. A replay may arrive at any time after SUBACK, so the retained message of a
+/// second subscription marks its end.
 async fn replay(t: &Target, client: &mut Client, filter: &str, options: u8) -> Vec<Received> {
     client.subscribe(filter, options).await;
     replay_so_far(t, client).await
 }
 
-/// What was still to be replayed to the client.
+/// Collects the rest of the client's replay.
 async fn replay_so_far(t: &Target, client: &mut Client) -> Vec<Received> {
     let mark = fresh("mark");
     t.publish_from_elsewhere(publish(&mark).qos1(1).retain().payload("mark"))
@@ -247,7 +247,7 @@ pub async fn replay_has_the_properties_of_the_message(t: Target) {
     assert_eq!(got.user_props(), [("k".to_owned(), "v".to_owned())]);
 }
 
-/// Replacing a subscription replays, and what is published meanwhile is not lost.
+/// Replacing a subscription replays the retained message and loses no message published meanwhile.
 pub async fn replacing_a_subscription_loses_nothing(t: Target) {
     let topic = fresh("live");
     t.publish_from_elsewhere(publish(&topic).qos1(1).retain().payload("kept"))
@@ -290,8 +290,8 @@ pub async fn replacing_a_subscription_loses_nothing(t: Target) {
     assert_eq!(replays, 1, "{got:?}");
 }
 
-/// [MQTT-3.3.1-6]: who subscribes again gets all that is retained again, also what came live since the first time.
-pub async fn what_came_live_is_replayed_to_who_subscribes_again(t: Target) {
+/// [MQTT-3.3.1-6]: a repeated subscription replays all retained messages, including those already delivered live.
+pub async fn resubscribe_replays_messages_delivered_live(t: Target) {
     let root = fresh("again");
     let kept = |name| publish(format!("{root}/{name}")).qos1(1).retain();
     t.publish_from_elsewhere(kept("a").payload("kept")).await;
@@ -323,7 +323,7 @@ async fn come_live_or_replayed(t: &Target, mut publisher: Client) {
                 .send(subscribe(1).to(format!("{root}/#"), 1))
                 .await;
         }
-        // With a payload: an empty one retains nothing.
+        // The payload is needed, because an empty message is not retained.
         let packet = publish(format!("{root}/{number}")).payload("kept");
         publisher.send(packet.qos1(number).retain()).await;
     }
@@ -331,7 +331,7 @@ async fn come_live_or_replayed(t: &Target, mut publisher: Client) {
         publisher.recv_ack(4, number).await;
     }
     let mut topics = std::collections::BTreeSet::new();
-    // Where the publisher is slow all of them may come before the SUBACK.
+    // All messages may arrive before the SUBACK.
     let mut is_granted = false;
     while topics.len() < usize::from(2 * HALF) || !is_granted {
         let packet = subscriber.next().await;

@@ -1,5 +1,5 @@
-//! What suites and clients in the field take for granted where the standard leaves the broker free: mostly that what a
-//! client sent first counts first.
+//! Behaviour that the standard leaves open, but that real clients and test suites assume. Mostly, a client's packets take effect
+//! in the order in which it sent them.
 
 use flotte_tests::{
     Client, Packet as _, connect, disconnect, fresh, pingreq, puback, pubcomp, publish, pubrec,
@@ -8,7 +8,7 @@ use flotte_tests::{
 
 use crate::target::Target;
 
-/// Many command-line clients publish, say goodbye and are gone: what they published goes on.
+/// Many command-line clients publish and disconnect at once. Their messages must still be delivered.
 pub async fn retained_message_of_a_client_that_leaves_at_once(t: Target) {
     const COUNT: usize = 100;
     let topic = fresh("leaving");
@@ -34,7 +34,7 @@ pub async fn retained_message_of_a_client_that_leaves_at_once(t: Target) {
     assert!(late.take((COUNT - 1).to_string()).await.retain());
 }
 
-/// The same at QoS 1, where nobody waits for the acknowledgement.
+/// The same at QoS 1. The client does not wait for PUBACK.
 pub async fn acknowledged_message_of_a_client_that_leaves_at_once(t: Target) {
     let topic = fresh("leaving");
     let mut subscriber = t.subscriber(&topic, 1).await;
@@ -53,7 +53,7 @@ pub async fn acknowledged_message_of_a_client_that_leaves_at_once(t: Target) {
     subscriber.fence().await;
 }
 
-/// A message that came before the subscription is no news to it: it is replayed as a retained one, behind SUBACK.
+/// A message sent before SUBSCRIBE is not delivered live. It is replayed as a retained message after SUBACK.
 pub async fn retained_message_ahead_of_a_subscribe(t: Target) {
     for round in 0..10u16 {
         let topic = fresh("ahead");
@@ -68,7 +68,7 @@ pub async fn retained_message_ahead_of_a_subscribe(t: Target) {
     }
 }
 
-/// A message that came before UNSUBSCRIBE still meets the subscription.
+/// A message sent before UNSUBSCRIBE still matches the subscription.
 pub async fn retained_message_ahead_of_an_unsubscribe(t: Target) {
     let topic = fresh("ahead");
     let mut client = t.subscriber(&topic, 0).await;
@@ -80,8 +80,8 @@ pub async fn retained_message_ahead_of_an_unsubscribe(t: Target) {
     client.fence().await;
 }
 
-/// Whoever hears the answer to a ping knows that what was sent before is done, also what has no acknowledgement.
-pub async fn ping_behind_a_retained_message(t: Target) {
+/// PINGRESP shows that all earlier packets have taken effect, including those without an acknowledgement.
+pub async fn ping_after_a_retained_message(t: Target) {
     for _ in 0..10 {
         let topic = fresh("pinged");
         let mut late = t.client().await;
@@ -95,9 +95,8 @@ pub async fn ping_behind_a_retained_message(t: Target) {
     }
 }
 
-/// PUBCOMP was lost with the connection: PUBREL that comes again is no error of the client (section 3.7.2.1: "not an
-/// error during recovery").
-pub async fn pubcomp_that_was_lost_comes_again(t: Target) {
+/// If PUBCOMP is lost with the connection, the client repeats PUBREL. This is "not an error during recovery" (section 3.7.2.1).
+pub async fn lost_pubcomp_is_sent_again(t: Target) {
     let id = fresh("recovering");
     let packet = || t.durable(&id);
     let mut client = t.connect(packet()).await;
@@ -111,8 +110,8 @@ pub async fn pubcomp_that_was_lost_comes_again(t: Target) {
     client.recv(pubcomp(7)).await;
 }
 
-/// A subscription that No Local keeps the message from is a subscription all the same.
-pub async fn hidden_by_no_local_is_not_unmatched(t: Target) {
+/// A subscription counts as a match even if No Local suppresses the delivery.
+pub async fn no_local_subscription_counts_as_a_match(t: Target) {
     let topic = fresh("own");
     let mut client = t.client().await;
     client.subscribe(&topic, 0x04 | 1).await;
@@ -123,7 +122,7 @@ pub async fn hidden_by_no_local_is_not_unmatched(t: Target) {
     client.send(pubrel(2)).await;
     client.recv(pubcomp(2)).await;
     client.fence().await;
-    // Nor does it last longer than the subscription.
+    // After UNSUBSCRIBE there is no match.
     client.send(unsubscribe(3).from(&topic)).await;
     client.recv_kind(11).await;
     client.send(publish(&topic).qos1(4)).await;

@@ -1,4 +1,4 @@
-//! Sessions: what is kept, what is thrown away, what is sent again.
+//! Sessions: resumption, expiry and redelivery.
 
 use std::time::Duration;
 
@@ -93,7 +93,7 @@ pub async fn stored_session_is_announced(t: Target) {
     );
 }
 
-pub async fn unknown_session_is_made_anew(t: Target) {
+pub async fn unknown_session_is_created(t: Target) {
     let mut client = t.dial().await;
     client.send(t.durable(&fresh("d"))).await;
     let answer = client.recv_kind(2).await;
@@ -119,7 +119,7 @@ pub async fn sessions_belong_to_client_ids(t: Target) {
     t.connect(t.durable(&one)).await.take("x").await;
 }
 
-/// The connection stays idle for a while and a takeover's end is not a session's end.
+/// The session survives while its connection is idle.
 pub async fn session_lives_as_long_as_its_connection(t: Target) {
     let topic = fresh("alive");
     let mut subscriber = t.subscriber(&topic, 1).await;
@@ -231,7 +231,7 @@ pub async fn refused_messages_are_not_sent_again(t: Target) {
     again.fence().await;
 }
 
-/// Everyone with a matching subscription has it: online or not, whatever the QoS asked for.
+/// Every matching session receives the message, online or offline, at any subscription QoS.
 pub async fn message_reaches_every_matching_session(t: Target) {
     let (id, topic) = (fresh("d"), fresh("all/x"));
     let mut offline = t.connect(t.durable(&id)).await;
@@ -292,7 +292,7 @@ pub async fn disconnect_may_change_the_expiry_interval(t: Target) {
     assert!(!again.session_present());
 }
 
-/// A QoS 2 exchange with the publisher outlives its connection: the repeated PUBLISH is the old one.
+/// A publisher's QoS 2 exchange outlives its connection, so the repeated PUBLISH is detected as a duplicate.
 pub async fn begun_qos2_of_a_publisher_survives(t: Target) {
     let (id, topic) = (fresh("d"), fresh("begun"));
     let mut watcher = t.subscriber(&topic, 2).await;
@@ -313,7 +313,7 @@ pub async fn begun_qos2_of_a_publisher_survives(t: Target) {
     watcher.fence().await;
 }
 
-/// The subscription itself is part of the session: SUBACK comes, the connection is cut, it is there.
+/// A subscription is part of the session. After SUBACK it survives a lost connection.
 pub async fn subscriptions_are_session_state(t: Target) {
     let (id, topic) = (fresh("d"), fresh("state"));
     let mut first = t.connect(t.durable(&id)).await;
@@ -326,8 +326,8 @@ pub async fn subscriptions_are_session_state(t: Target) {
     again.take("x").await;
 }
 
-/// A session that was to end with its connection cannot be kept by DISCONNECT.
-pub async fn disconnect_cannot_make_a_session_outlive(t: Target) {
+/// DISCONNECT cannot raise a Session Expiry Interval of 0.
+pub async fn disconnect_cannot_make_a_session_durable(t: Target) {
     let (id, topic) = (fresh("c"), fresh("will"));
     let mut watcher = t.subscriber(&topic, 0).await;
     let mut client = t.connect(connect(&id).will(will(&topic, "gone"))).await;
@@ -335,12 +335,12 @@ pub async fn disconnect_cannot_make_a_session_outlive(t: Target) {
         .send(disconnect().props(props().u32(prop::SESSION_EXPIRY, 60)))
         .await;
     client.expect_refused(&[0x82]).await;
-    // It was no goodbye.
+    // The DISCONNECT was invalid, so the will is published.
     watcher.take("gone").await;
     assert!(!t.connect(t.durable(&id)).await.session_present());
 }
 
-/// DISCONNECT may make it longer, too, and the interval begins with the end of the connection.
+/// DISCONNECT may also extend the interval, which starts when the connection ends.
 pub async fn disconnect_may_lengthen_the_expiry_interval(t: Target) {
     let (id, kept) = (fresh("d"), fresh("d"));
     let expiry = |id: &str, seconds| {
@@ -360,8 +360,8 @@ pub async fn disconnect_may_lengthen_the_expiry_interval(t: Target) {
     assert!(t.connect(expiry(&id, 0)).await.session_present());
 }
 
-/// What was begun and what waits comes in the order in which it was published, across two returns.
-pub async fn order_is_kept_over_returns(t: Target) {
+/// In-flight and queued messages arrive in publish order, across repeated reconnects.
+pub async fn order_is_kept_across_reconnects(t: Target) {
     let (id, topic) = (fresh("d"), fresh("order"));
     let mut first = t.connect(t.durable(&id)).await;
     first.subscribe(&topic, 1).await;

@@ -17,7 +17,7 @@ pub async fn shared_filter_has_a_name_and_a_filter(t: Target) {
         "$share/name/",
         "$share",
     ] {
-        // `$share` alone is an ordinary topic by its form; a broker may take it for one.
+        // `$share` alone is syntactically an ordinary filter, so a broker may accept it.
         if filter != "$share" {
             filter_is_refused(&t, filter).await;
         }
@@ -48,7 +48,7 @@ pub async fn no_local_on_a_shared_subscription_ends_the_connection(t: Target) {
     client.expect_refused(&[0x82]).await;
 }
 
-/// Members with different QoS: each delivery is at that of its member.
+/// Each delivery uses the QoS of the member that receives it.
 pub async fn delivery_is_at_the_members_qos(t: Target) {
     let topic = fresh("s");
     let filter = format!("$share/group/{topic}");
@@ -77,7 +77,7 @@ pub async fn delivery_is_at_the_members_qos(t: Target) {
     );
 }
 
-/// A durable member and one other; the message waits half delivered at the durable one.
+/// Cuts off a durable member before its PUBCOMP. Returns a second member and the packet id.
 async fn half_delivered(t: &Target, id: &str, topic: &str) -> (Client, u16) {
     let filter = format!("$share/group/{topic}");
     let mut chosen = t.connect(t.durable(id)).await;
@@ -175,7 +175,6 @@ pub async fn each_message_goes_to_one_member(t: Target) {
     assert_eq!(got, wanted);
 }
 
-/// A shared subscription again: no retained message is replayed for it.
 pub async fn retained_messages_are_not_replayed_to_shares(t: Target) {
     let topic = fresh("s");
     t.publish_from_elsewhere(publish(&topic).qos1(1).retain().payload("kept"))

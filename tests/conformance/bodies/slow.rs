@@ -10,7 +10,7 @@ use crate::target::Target;
 /// How long one answer may take: several stalls in a row.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A link with stalls of its own, the same in every run.
+/// A link whose stalls depend only on `seed`.
 async fn link(t: &Target, seed: u64) -> SlowLink {
     SlowLink::start(t.address, Quality::poor(), seed).await
 }
@@ -69,7 +69,7 @@ pub async fn messages_flow_both_ways(t: Target) {
     }
 }
 
-/// Pings that are under way when the keep alive ends count when they come: one and a half of it is enough.
+/// Pings arrive late on this link. The allowance of 1.5 times the keep alive must cover the delay.
 pub async fn keep_alive_holds(t: Target) {
     let link = link(&t, 21).await;
     let mut client = join(&t, &link, connect(fresh("ka")).keep_alive(3)).await;
@@ -83,11 +83,11 @@ pub async fn keep_alive_holds(t: Target) {
     for _ in 0..pings {
         client.recv_kind(13).await;
     }
-    // And silence is still noticed through it.
+    // The broker still detects a silent client.
     client.expect_refused(&[0x8d]).await;
 }
 
-/// A message of nearly a megabyte up and down, and small ones around it.
+/// Sends a message of nearly a megabyte over both links, between two small ones.
 pub async fn large_messages_flow(t: Target) {
     let topic = fresh("large");
     let (up, down) = (link(&t, 31).await, link(&t, 32).await);
@@ -112,7 +112,7 @@ pub async fn large_messages_flow(t: Target) {
     subscriber.take("behind").await;
 }
 
-/// The link is cut in the middle: what was not acknowledged comes again on the next one, and nothing is lost.
+/// The link is cut during delivery. Unacknowledged messages are resent on the next link, and none is lost.
 pub async fn session_is_resumed_over_another_link(t: Target) {
     let (id, topic) = (fresh("d"), fresh("cut"));
     let first_link = link(&t, 41).await;
@@ -129,7 +129,7 @@ pub async fn session_is_resumed_over_another_link(t: Target) {
     drop(first_link);
     let second_link = link(&t, 42).await;
     let mut second = join(&t, &second_link, t.durable(&id)).await;
-    // Whether the first two acknowledgements arrived nobody knows.
+    // The first two acknowledgements may or may not have arrived.
     let mut seen = Vec::new();
     while seen.last() != Some(&6) {
         let message = second.recv_publish().await;

@@ -8,7 +8,7 @@ use flotte_tests::{
 
 use crate::target::Target;
 
-/// Codes of UNSUBACK that say a filter was there, and that it was not.
+/// UNSUBACK codes for a subscription that existed and for one that did not.
 const REMOVED: u8 = 0;
 const NOT_THERE: u8 = 0x11;
 
@@ -63,7 +63,7 @@ pub async fn suback_has_the_id_of_its_subscribe(t: Target) {
     }
 }
 
-/// The same filter again replaces the subscription: the QoS is the new one and the copy is one.
+/// Repeating a filter replaces the subscription. The client gets one copy, at the new QoS.
 pub async fn same_filter_replaces_the_subscription(t: Target) {
     let topic = fresh("s");
     let mut client = t.client().await;
@@ -116,7 +116,7 @@ pub async fn many_filters_yield_one_suback(t: Target) {
     client.fence().await;
 }
 
-/// The same filter twice in one packet: handled in sequence, so the second stands.
+/// If a packet has the same filter twice, the second one wins.
 pub async fn filters_of_a_packet_are_handled_in_sequence(t: Target) {
     let topic = fresh("s");
     let mut client = t.client().await;
@@ -143,7 +143,7 @@ pub async fn suback_has_a_code_for_each_filter(t: Target) {
     }
 }
 
-/// A code is the QoS granted, and what was granted is what comes.
+/// The SUBACK code is the granted QoS, and deliveries use that QoS.
 pub async fn suback_code_is_the_granted_qos(t: Target) {
     let topic = fresh("s");
     for qos in 0..3 {
@@ -157,7 +157,7 @@ pub async fn suback_code_is_the_granted_qos(t: Target) {
     }
 }
 
-pub async fn codes_stand_in_the_order_of_the_filters(t: Target) {
+pub async fn suback_codes_follow_filter_order(t: Target) {
     let root = fresh("s");
     let mut client = t.client().await;
     let mut packet = subscribe(7);
@@ -169,8 +169,8 @@ pub async fn codes_stand_in_the_order_of_the_filters(t: Target) {
     client.recv(suback(7, &qos)).await;
 }
 
-/// Good filters and a bad one: each code is one of the table.
-pub async fn only_codes_of_the_table_stand_in_suback(t: Target) {
+/// For valid and invalid filters, every code comes from the standard's table.
+pub async fn suback_uses_standard_codes(t: Target) {
     let table: &[u8] = if t.is_v5() {
         &[
             0, 1, 2, 0x80, 0x83, 0x87, 0x8f, 0x91, 0x97, 0x9e, 0xa1, 0xa2,
@@ -200,7 +200,7 @@ pub async fn only_codes_of_the_table_stand_in_suback(t: Target) {
     }
 }
 
-/// The lower of both: every pair of publish QoS and granted QoS.
+/// Tests every pair of publish QoS and granted QoS.
 pub async fn delivery_is_at_the_lower_qos(t: Target) {
     let topic = fresh("s");
     for granted in 0..3 {
@@ -250,7 +250,7 @@ pub async fn nothing_new_comes_after_unsubscribe(t: Target) {
     client.fence().await;
 }
 
-/// QoS 1 and 2 deliveries under way when the subscription goes are finished.
+/// QoS 1 and 2 deliveries that are in flight at UNSUBSCRIBE are completed.
 pub async fn begun_deliveries_are_finished(t: Target) {
     let (id, topic) = (fresh("d"), fresh("u"));
     let mut client = t.connect(t.durable(&id)).await;
@@ -314,7 +314,7 @@ pub async fn many_filters_yield_one_unsuback(t: Target) {
     client.fence().await;
 }
 
-pub async fn unsuback_codes_stand_in_order(t: Target) {
+pub async fn unsuback_codes_follow_filter_order(t: Target) {
     let root = fresh("u");
     let mut client = t.client().await;
     client.subscribe(format!("{root}/b"), 0).await;
@@ -328,7 +328,7 @@ pub async fn unsuback_codes_stand_in_order(t: Target) {
     client.recv(unsuback(8, &[NOT_THERE, REMOVED])).await;
 }
 
-pub async fn only_codes_of_the_table_stand_in_unsuback(t: Target) {
+pub async fn unsuback_uses_standard_codes(t: Target) {
     let topic = fresh("u");
     let mut client = t.subscriber(&topic, 0).await;
     client
@@ -371,7 +371,7 @@ pub async fn every_ping_is_answered(t: Target) {
     client.fence().await;
 }
 
-/// One message, several filters with identifiers: all of them are named.
+/// A message carries the identifiers of all matching subscriptions.
 pub async fn identifiers_of_overlapping_filters_are_named(t: Target) {
     let root = fresh("id");
     let mut client = t.client().await;
@@ -439,7 +439,7 @@ pub async fn identifier_in_a_clients_publish_ends_the_connection(t: Target) {
     .await;
 }
 
-/// What is replayed names the subscription that it is replayed for.
+/// A replayed message carries the identifier of its subscription.
 pub async fn replay_names_the_identifier(t: Target) {
     let topic = fresh("id");
     t.publish_from_elsewhere(publish(&topic).qos1(1).retain().payload("kept"))
@@ -452,7 +452,7 @@ pub async fn replay_names_the_identifier(t: Target) {
     client.recv(suback(1, &[0])).await;
     let kept = publish(&topic).retain().props(number).payload("kept");
     client.recv(kept).await;
-    // Subscribed again without one, it has none.
+    // Subscribing again without an identifier removes it.
     client.send(subscribe(2).to(&topic, 0)).await;
     client.recv(suback(2, &[0])).await;
     client.recv(publish(&topic).retain().payload("kept")).await;

@@ -1,11 +1,11 @@
-//! MQTT in the frames of WebSocket.
+//! MQTT over WebSocket.
 
 use flotte_tests::websocket::{BINARY, CONTINUATION, FIN, FramePlan, Request, TEXT, WebSocket};
 use flotte_tests::{Packet as _, connect, fresh, pingreq, pingresp, publish};
 
 use crate::target::Target;
 
-/// A WebSocket on which nothing was sent yet; none, and a word about it, where the broker has no such listener.
+/// Opens a WebSocket. Prints a note and returns `None` if the broker has no WebSocket listener.
 async fn dial(target: &Target) -> Option<WebSocket> {
     let Some(address) = target.ws else {
         eprintln!("FLOTTE_TEST_WS_ADDR names no listener for WebSocket: nothing to do");
@@ -28,7 +28,7 @@ pub async fn text_frames_end_the_connection(target: Target) {
     socket.expect_close(1003).await;
 }
 
-pub async fn packets_are_cut_into_frames_at_will(target: Target) {
+pub async fn packets_need_not_align_with_frames(target: Target) {
     for payload in [1, 5, usize::MAX] {
         let Some(socket) = dial(&target).await else {
             return;
@@ -42,7 +42,7 @@ pub async fn packets_are_cut_into_frames_at_will(target: Target) {
         let mut client = client.accepted(connect(fresh("c"))).await;
         let topic = fresh("frames");
         client.subscribe(&topic, 0).await;
-        // Two packets and a half, as one piece of data.
+        // Send two and a half packets in one write.
         let message = publish(&topic)
             .payload("in one frame")
             .encode(target.version);
@@ -56,7 +56,7 @@ pub async fn packets_are_cut_into_frames_at_will(target: Target) {
         client.take("in one frame").await;
         client.leave().await;
     }
-    // Both of a packet's halves in frames of one message.
+    // Split one packet across two fragments of one WebSocket message.
     let Some(mut socket) = dial(&target).await else {
         return;
     };
@@ -68,7 +68,7 @@ pub async fn packets_are_cut_into_frames_at_will(target: Target) {
     assert_eq!(connack[0], 0x20);
 }
 
-pub async fn without_the_subprotocol_there_is_no_websocket(target: Target) {
+pub async fn upgrade_requires_the_subprotocol(target: Target) {
     let Some(address) = target.ws else { return };
     for offer in [None, Some("chat"), Some("MQTT")] {
         let request = Request::default().header("Sec-WebSocket-Protocol", offer);

@@ -19,7 +19,7 @@ pub async fn will_is_published_when_the_connection_is_lost(t: Target) {
     watcher.recv(publish(&topic).payload("gone")).await;
 }
 
-/// A protocol error of the client is no goodbye either.
+/// A protocol error is not a normal disconnect.
 pub async fn will_is_published_after_a_protocol_error(t: Target) {
     let (topic, id) = (fresh("will"), fresh("c"));
     let mut watcher = t.subscriber(&topic, 0).await;
@@ -64,12 +64,12 @@ pub async fn no_will_no_message(t: Target) {
     let mut watcher = t.subscriber("#", 0).await;
     let id = fresh("c");
     t.connect(connect(&id)).await.cut();
-    // The next connection of the id comes after all that the end of the last one did.
+    // The next connection with this id is accepted only after the previous one is fully cleaned up.
     t.connect(connect(&id)).await.leave().await;
     t.publish_from_elsewhere(publish(&topic).payload("after"))
         .await;
     loop {
-        // Other tests publish too: what counts is that nothing names this client.
+        // Skip the messages of other tests.
         let message = watcher.recv_publish().await;
         if message.topic() == topic {
             assert_eq!(message.payload(), b"after");
@@ -100,7 +100,7 @@ pub async fn will_with_retain_is_kept(t: Target) {
     assert!(late.take("gone").await.retain());
 }
 
-pub async fn goodbye_drops_the_will(t: Target) {
+pub async fn disconnect_drops_the_will(t: Target) {
     let topic = fresh("will");
     let mut watcher = t.subscriber(&topic, 0).await;
     t.connect(connect(fresh("c")).will(will(&topic, "never")))
@@ -113,7 +113,7 @@ pub async fn goodbye_drops_the_will(t: Target) {
 }
 
 /// DISCONNECT 0x04 asks for the will.
-pub async fn goodbye_with_will_publishes_it(t: Target) {
+pub async fn disconnect_with_will_publishes_it(t: Target) {
     let topic = fresh("will");
     let mut watcher = t.subscriber(&topic, 0).await;
     let mut client = t
@@ -143,7 +143,7 @@ pub async fn end_of_the_session_ends_the_delay(t: Target) {
     watcher.take("gone").await;
 }
 
-pub async fn return_within_the_delay_cancels_the_will(t: Target) {
+pub async fn reconnect_within_the_delay_cancels_the_will(t: Target) {
     let (topic, id) = (fresh("will"), fresh("d"));
     let mut watcher = t.subscriber(&topic, 0).await;
     let late = will(&topic, "never").props(props().u32(prop::WILL_DELAY, 1));
@@ -169,8 +169,7 @@ pub async fn user_properties_of_the_will_keep_their_order(t: Target) {
         .await;
 }
 
-/// The older connection of a client ends when a newer one comes, and so its will is due, unless it has a delay and the
-/// session goes on.
+/// A takeover ends the older connection and publishes its will, unless the will has a delay and the session continues.
 pub async fn takeover_publishes_the_will(t: Target) {
     let (id, topic) = (fresh("d"), fresh("will"));
     let mut watcher = t.subscriber(&topic, 0).await;
@@ -195,7 +194,7 @@ pub async fn takeover_within_the_delay_cancels_the_will(t: Target) {
     watcher.fence().await;
 }
 
-/// The session ends before the delay has passed: its end counts.
+/// If the session expires before the delay has passed, the will is published at that time.
 pub async fn session_expiry_ends_the_delay(t: Target) {
     let topic = fresh("will");
     let mut watcher = t.subscriber(&topic, 0).await;
@@ -207,7 +206,7 @@ pub async fn session_expiry_ends_the_delay(t: Target) {
     watcher.take("gone").await;
 }
 
-/// All but the delay, which is the broker's; the lifetime begins when the will is published.
+/// Only the will delay is not forwarded. The expiry interval starts when the will is published.
 pub async fn every_property_of_the_will_is_forwarded(t: Target) {
     let topic = fresh("will");
     let mut watcher = t.subscriber(&topic, 1).await;
@@ -239,7 +238,7 @@ pub async fn every_property_of_the_will_is_forwarded(t: Target) {
     assert_eq!(others, watcher.take("live").await.props());
 }
 
-/// A will whose time is over before its session's subscribers come is not delivered to them.
+/// A will that expires while its subscriber is offline is not delivered.
 pub async fn expired_will_is_not_delivered(t: Target) {
     let (id, topic) = (fresh("d"), fresh("will"));
     let mut away = t.connect(t.durable(&id)).await;

@@ -1,5 +1,5 @@
-//! Lengths and flags: each packet cut at each byte and stretched, each length off by one and far too
-//! long, each variable byte integer padded or endless, each value of the flags.
+//! Wrong lengths and flags: packets truncated at every byte or extended, lengths off by one or far too large, padded or overlong
+//! variable byte integers, and every value of the flags.
 
 use flotte_tests::Version;
 use flotte_tests::wire::varint;
@@ -17,7 +17,7 @@ pub fn cases() -> Vec<Case> {
     for version in VERSIONS {
         let count = templates::all(version).len();
         for which in 0..count {
-            // Made anew for each case: two CONNECTs with one client id would meet.
+            // Build a new model for each case, because two CONNECTs with the same client id would cause a takeover.
             let make = || templates::all(version).swap_remove(which);
             cases.push(make().case("as it is", make().row));
             cases.extend(cut(&make));
@@ -30,7 +30,7 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
-/// What a packet that is malformed in itself gets.
+/// The table row for a malformed packet of this type.
 fn malformed(model: &Model) -> &'static Row {
     if model.name == "AUTH" {
         &AUTH_SPOILED
@@ -39,7 +39,7 @@ fn malformed(model: &Model) -> &'static Row {
     }
 }
 
-/// The packet ends at each of its bytes.
+/// Truncates the packet at every byte.
 fn cut(make: &impl Fn() -> Model) -> Vec<Case> {
     (0..make().body().len())
         .map(|length| {
@@ -77,7 +77,7 @@ fn row_of_cut_in(model: &Model, field: &str, kind: Kind, at: usize) -> &'static 
     }
 }
 
-/// Bytes behind the last field.
+/// Appends bytes after the last field.
 fn stretched(make: &impl Fn() -> Model) -> Vec<Case> {
     let tails: [&[u8]; 3] = [&[0], &[0xff], &[0xff; 64]];
     let takes_more = make()
@@ -92,13 +92,13 @@ fn stretched(make: &impl Fn() -> Model) -> Vec<Case> {
         } else {
             malformed(&model)
         };
-        // In 5.0 an empty DISCONNECT could go on with a reason; the models have one already.
+        // In 5.0 an extra byte after an empty DISCONNECT would be a reason code, but the models already have one.
         model.case_of(format!("with {} bytes more", tail.len()), &body, row)
     };
     tails.iter().map(case).collect()
 }
 
-/// Strings, binary fields and property lists whose length is not theirs.
+/// Strings, binary fields and property lists with a wrong length prefix.
 fn field_lengths(make: &impl Fn() -> Model) -> Vec<Case> {
     let mut cases = Vec::new();
     let fields = make().fields;
@@ -130,7 +130,7 @@ fn field_lengths(make: &impl Fn() -> Model) -> Vec<Case> {
     cases
 }
 
-/// None where it is another packet, and a good one.
+/// Returns `None` if the wrong length yields a different but valid packet.
 fn row_of_length(model: &Model, field: &str, length: usize) -> Option<&'static Row> {
     let own = model.fields[model.at(field)].content.len();
     let is_topic = model.name.starts_with("PUBLISH") && field == "topic";
@@ -138,14 +138,14 @@ fn row_of_length(model: &Model, field: &str, length: usize) -> Option<&'static R
     Some(match (field, length) {
         ("protocol name", _) if length == own - 1 || length == own + 1 => &table::WRONG_NAME,
         ("protocol name", _) => &CUT_IN_VERSION,
-        // The payload or the packet id begins a byte earlier or later, and both take anything.
+        // The payload or the packet id begins a byte earlier or later, and both accept any bytes.
         _ if is_topic && is_plain && length == own - 1 => return None,
         _ if is_topic && is_plain && length == own + 1 => return None,
         _ => malformed(model),
     })
 }
 
-/// Variable byte integers that are longer than they must be, or than they may be.
+/// Variable byte integers that are longer than necessary or longer than allowed.
 fn integers(make: &impl Fn() -> Model) -> Vec<Case> {
     let mut cases = Vec::new();
     let whole = |model: &Model, length: &[u8]| {
@@ -191,7 +191,7 @@ fn integers(make: &impl Fn() -> Model) -> Vec<Case> {
     cases
 }
 
-/// The same number with a byte that adds nothing.
+/// Encodes the same number with one redundant byte.
 fn padded(integer: &[u8]) -> Vec<u8> {
     let (last, former) = integer.split_last().expect("an integer has a byte");
     [former, &[last | 0x80, 0]].concat()
@@ -210,12 +210,12 @@ fn flags(make: &impl Fn() -> Model) -> Vec<Case> {
         let row = match flags {
             _ if !is_publish && model.first >> 4 == 1 => &FLAGS_OF_CONNECT,
             _ if model.name == "AUTH" => &AUTH_SPOILED,
-            // It is a DISCONNECT all the same.
+            // 3.1 ignores the flags, but the DISCONNECT still closes the connection.
             _ if model.name == "DISCONNECT" && model.version == Version::V31 => &MALFORMED,
             _ if !is_publish => &FLAGS,
             _ if flags & 0x06 == 0x06 => &QOS_3,
             8 | 9 if model.name == "PUBLISH of QoS 0" => &DUP_QOS_0,
-            // Another QoS, hence other fields; RETAIN and DUP alone are right.
+            // A different QoS needs different fields. Changing only RETAIN or DUP is valid.
             _ if flags & 0x06 != own & 0x06 => continue,
             _ => model.row,
         };

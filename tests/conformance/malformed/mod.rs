@@ -1,6 +1,6 @@
-//! Bad packets: a generator that spoils each packet of each version in every way there is, and a check
-//! that each gets what its clause says. The packets come from a model of their own, the answers from
-//! a table written from the standards; `FLOTTE_TEST_CASES=text` runs the cases whose name holds it.
+//! Malformed packets. A generator corrupts every packet type of every version, and the tests check each response against its
+//! clause. The packets come from an independent model, and the expected responses from a table based on the standards.
+//! `FLOTTE_TEST_CASES=text` runs only the cases whose name contains `text`.
 
 mod framing;
 mod model;
@@ -49,22 +49,22 @@ macro_rules! tests {
             use super::Version;
 
             #[test]
-            fn spoiled_lengths_and_flags_get_what_the_standard_says() {
+            fn bad_lengths_and_flags_get_the_specified_response() {
                 super::check($version, super::framing::cases);
             }
 
             #[test]
-            fn spoiled_strings_get_what_the_standard_says() {
+            fn bad_strings_get_the_specified_response() {
                 super::check($version, super::strings::cases);
             }
 
             #[test]
-            fn spoiled_values_get_what_the_standard_says() {
+            fn bad_values_get_the_specified_response() {
                 super::check($version, super::values::cases);
             }
 
             #[test]
-            fn packets_out_of_place_get_what_the_standard_says() {
+            fn unexpected_packets_get_the_specified_response() {
                 super::check($version, super::states::cases);
             }
         })*
@@ -78,11 +78,11 @@ tests! {
 }
 
 #[test]
-fn spoiled_properties_get_what_the_standard_says() {
+fn bad_properties_get_the_specified_response() {
     check(Version::V5, properties::cases);
 }
 
-/// A generator that makes nothing would find nothing.
+/// The other tests would also pass if the generator produced no cases.
 #[test]
 fn generator_makes_thousands_of_cases_and_uses_every_row() {
     let cases = all();

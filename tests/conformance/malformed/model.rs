@@ -1,5 +1,5 @@
-//! A packet as a list of named fields, so that each can be cut, stretched or spoiled by itself. It
-//! knows how fields stand on the wire and nothing else; what an answer must be stands in `table`.
+//! A packet as a list of named fields, so that each field can be truncated, extended or corrupted separately. The model knows
+//! only the wire encoding. The expected responses are in `table`.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -17,7 +17,7 @@ pub enum Phase {
     Connected,
 }
 
-/// Bytes to send, and the row of the table that says what must come back.
+/// Bytes to send, and the table row with the expected response.
 #[derive(Clone, Debug)]
 pub struct Case {
     pub name: String,
@@ -27,10 +27,10 @@ pub struct Case {
     pub row: &'static Row,
 }
 
-/// How a field stands on the wire.
+/// How a field is encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// As it is.
+    /// Bytes without a length prefix.
     Raw,
     /// Two bytes of length, then UTF-8.
     Text,
@@ -38,7 +38,7 @@ pub enum Kind {
     Binary,
     /// A variable byte integer as length, then properties.
     Props,
-    /// As it is, whatever its length: a payload.
+    /// A payload: any bytes up to the end of the packet.
     Rest,
 }
 
@@ -51,14 +51,14 @@ pub struct Field {
     pub may_miss: bool,
 }
 
-/// A packet that may be spoiled.
+/// A packet to corrupt.
 #[derive(Clone, Debug)]
 pub struct Model {
     pub name: &'static str,
     pub version: Version,
     pub first: u8,
     pub fields: Vec<Field>,
-    /// What must come back when it is sent as it is.
+    /// The expected response to the unmodified packet.
     pub row: &'static Row,
 }
 
@@ -93,7 +93,7 @@ impl Model {
         self
     }
 
-    /// Properties, where the version has them.
+    /// Adds properties if the version has them.
     pub fn props(self, name: &'static str, content: impl AsRef<[u8]>) -> Self {
         if self.version.is_v5() {
             self.field(name, Kind::Props, content)
@@ -132,14 +132,14 @@ impl Model {
         self.fields.iter().flat_map(Field::encoded).collect()
     }
 
-    /// The body with other bytes in the place of one whole field.
+    /// The body with the field at index `at` replaced by `encoded`.
     pub fn body_with(&self, at: usize, encoded: &[u8]) -> Vec<u8> {
         let before = self.fields[..at].iter().flat_map(Field::encoded);
         let after = self.fields[at + 1..].iter().flat_map(Field::encoded);
         before.chain(encoded.iter().copied()).chain(after).collect()
     }
 
-    /// The case of the packet as it is.
+    /// A case that sends the packet with its current fields.
     pub fn case(&self, what: impl AsRef<str>, row: &'static Row) -> Case {
         self.case_of(what, &self.body(), row)
     }

@@ -1,5 +1,5 @@
-//! Each property in each packet: where it may stand and where not, twice, cut, and out of range; and
-//! identifiers that are none. The lists are those of section 2.2.2.2 and of the packets' own sections.
+//! Every property in every packet: valid, misplaced, repeated, truncated and out of range. Also unknown identifiers. The lists
+//! come from section 2.2.2.2 and from the section of each packet.
 
 use flotte_tests::Version;
 use flotte_tests::wire::{prop, text};
@@ -28,11 +28,11 @@ pub enum Form {
 pub struct Property {
     pub id: u8,
     pub form: Form,
-    /// The packets of a client in which it may stand.
+    /// The client packets that may contain the property.
     places: &'static [&'static str],
-    /// A good value.
+    /// A valid value.
     value: &'static [u8],
-    /// Values that are not good.
+    /// Invalid values, each with its expected response.
     bad: &'static [(&'static [u8], &'static Row)],
 }
 
@@ -81,7 +81,7 @@ const REASONED: &[&str] = &[
     "AUTH",
 ];
 
-/// Above what CONNACK of the node under test allows, which is `mqtt.topic_alias_maximum` = 64.
+/// One more than `mqtt.topic_alias_maximum` of the node under test, which is 64.
 const ALIAS_ABOVE_MAXIMUM: &[u8] = &[0, 65];
 
 #[rustfmt::skip]
@@ -118,7 +118,7 @@ pub static ALL: &[Property] = &[
     property(prop::SHARED_AVAILABLE, Form::Byte, &[], &[1], &[]),
 ];
 
-/// A packet in which properties stand.
+/// A property list within a packet.
 pub struct Place {
     pub name: &'static str,
     field: &'static str,
@@ -151,7 +151,7 @@ impl Place {
         model.with(self.field, list)
     }
 
-    /// What comes back, unless the connection ends in any case.
+    /// Returns `row`, except for AUTH, which always ends the connection.
     fn row(&self, row: &'static Row) -> &'static Row {
         if self.name == "AUTH" {
             &AUTH_SPOILED
@@ -211,7 +211,7 @@ fn allowed(place: &Place, property: &Property) -> Vec<Case> {
         let what = format!("property {id:#04x} cut after {length} bytes");
         cases.push(place.case(&one[..length], &what, &PROPERTY_CUT));
     }
-    // Behind a good one, too.
+    // A truncated property after a valid one.
     let behind = [&one[..], &[prop::USER, 0]].concat();
     let what = format!("property {id:#04x} and the begin of another");
     cases.push(place.case(&behind, &what, &PROPERTY_CUT));
@@ -227,7 +227,7 @@ fn allowed(place: &Place, property: &Property) -> Vec<Case> {
     cases
 }
 
-/// What a property where it may stand gets.
+/// The expected response to a valid property in a packet that allows it.
 fn row_of_good(place: &Place, id: u8) -> &'static Row {
     match (place.name, id) {
         ("CONNECT", prop::AUTH_METHOD) => &AUTH_METHOD,
@@ -257,7 +257,7 @@ fn unknown(place: &Place) -> Vec<Case> {
     let known = |id: &u8| ALL.iter().any(|property| property.id == *id);
     let mut cases = Vec::new();
     for id in (0..0x80).filter(|id| !known(id)) {
-        // Whatever type it were, its value would be whole.
+        // The value is long enough for a fixed-size type or a string.
         let list = [&[id][..], &text("xxxx")].concat();
         cases.push(place.case(&list, &format!("no property {id:#04x}"), &PROPERTY_UNKNOWN));
     }

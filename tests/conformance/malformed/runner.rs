@@ -1,5 +1,5 @@
-//! Sends the cases, many connections at once, each case on a connection of its own with a PINGREQ
-//! behind it, and compares what comes back with the row of the table.
+//! Runs the cases concurrently. Each case gets its own connection and is followed by a PINGREQ. The response is compared with the
+//! case's table row.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,9 +19,9 @@ use super::model::{Case, Phase};
 use super::table::Allow;
 use super::templates::{connect_with, flag};
 
-/// Connections at once.
+/// Concurrent connections.
 const LANES: usize = 48;
-/// How often a client asks to be let in.
+/// Connection attempts per case.
 const ATTEMPTS_MAX: usize = 8;
 /// Failures that are printed.
 const SHOWN_MAX: usize = 40;
@@ -30,30 +30,30 @@ const CONNACK: u8 = 2;
 const PINGRESP: u8 = 13;
 const DISCONNECT: u8 = 14;
 
-/// How a connection stands.
+/// The state of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
     #[default]
     Open,
-    /// The other end closed in order.
+    /// The broker closed the connection cleanly.
     Closed,
-    /// The other end threw away what it had not read, or what we had not.
+    /// The broker reset the connection, so unread data may be lost in either direction.
     Reset,
 }
 
-/// What came back for a case.
+/// The broker's response to a case.
 #[derive(Debug, Default)]
 struct Observed {
-    /// CONNACK with code 0, where the case is a CONNECT.
+    /// A CONNACK with code 0 arrived.
     accepted: bool,
-    /// PINGRESP: it goes on.
+    /// A PINGRESP arrived, so the connection survived the case.
     alive: bool,
     /// All other packets.
     packets: Vec<Received>,
     state: State,
 }
 
-/// Runs them all; panics with those that fail.
+/// Runs all cases. If any fail, prints them and panics.
 pub async fn run(address: SocketAddr, cases: Vec<Case>) {
     let mut bystanders = Bystanders::at(address).await;
     let count = cases.len();
@@ -71,7 +71,7 @@ pub async fn run(address: SocketAddr, cases: Vec<Case>) {
     }
     assert!(
         failures.is_empty(),
-        "{} of {count} cases were answered otherwise than the standard says",
+        "{} of {count} cases got a response that the standard does not allow",
         failures.len()
     );
 }
@@ -101,8 +101,8 @@ fn report(case: &Case, got: &str) -> String {
     format!("{name}\n{bytes}  expected {allowed:02x?} ({row}: {source})\n  got {got}\n")
 }
 
-/// A connection on which the case can be sent. A machine with much other work can keep a node from letting clients in for a
-/// while: that says nothing of the case, so it is tried again.
+/// Opens a connection for the case. On a busy host the node may refuse clients for a while. That is unrelated to the case, so the
+/// function retries.
 async fn open(address: SocketAddr, case: &Case) -> io::Result<(TcpStream, Line)> {
     let mut refused = None;
     for _ in 0..ATTEMPTS_MAX {
@@ -124,22 +124,22 @@ async fn open(address: SocketAddr, case: &Case) -> io::Result<(TcpStream, Line)>
         if line.observed.accepted {
             return Ok((stream, line));
         }
-        // To be seen where it happens often.
+        // Print each refusal, so that frequent ones are noticed.
         eprintln!("not let in: {:?}", line.observed);
         refused = Some(line.observed);
     }
     Err(io::Error::other(format!("not let in: {refused:?}")))
 }
 
-/// Sends the case and reads until it is settled.
+/// Sends the case and reads until the outcome is known.
 async fn observe(address: SocketAddr, case: Case) -> io::Result<Observed> {
     let (mut stream, mut line) = open(address, &case).await?;
-    // In one write: what is left unread at the end would turn it into a reset.
+    // Use one write, because unread data would turn the broker's close into a reset.
     let sent = stream
         .write_all(&[&case.bytes[..], &[0xc0, 0]].concat())
         .await;
     if let Err(e) = sent {
-        // It may have hung up in the middle of a large packet.
+        // The broker may have closed in the middle of a large packet.
         if !is_reset(&e) {
             return Err(e);
         }
@@ -163,7 +163,7 @@ struct Line {
 }
 
 impl Line {
-    /// Reads until `done`, the end, or the patience is over.
+    /// Reads until `done` holds, the connection ends, or the timeout expires.
     async fn read_until(
         &mut self,
         stream: &mut TcpStream,
@@ -197,7 +197,7 @@ impl Line {
     }
 }
 
-/// Whether what came is allowed; what it was, if not.
+/// Checks that the response is allowed. The error describes the actual response.
 fn judge(case: &Case, observed: &Observed) -> Result<(), String> {
     let allowed = case.row.allowed(case.version);
     assert!(!allowed.is_empty(), "{} has no row", case.name);
@@ -235,7 +235,7 @@ fn fits(phase: Phase, observed: &Observed, allow: Allow) -> bool {
                 && observed.state == State::Open
                 && matches!(packets, [packet] if is_it(packet))
         }
-        // The end must be an orderly one: the client is to read what came before it.
+        // The close must be clean, so that the client can read all earlier data.
         Allow::Silent => {
             is_over(observed)
                 && packets.is_empty()
@@ -259,7 +259,7 @@ fn code_of(packet: &Received) -> u8 {
     }
 }
 
-/// Clients that have nothing to do with it, and go on.
+/// Unrelated clients that must keep working.
 struct Bystanders {
     publisher: Client,
     subscriber: Client,

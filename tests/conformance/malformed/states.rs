@@ -1,5 +1,5 @@
-//! Each packet where it has no place: before CONNECT, after DISCONNECT, a second CONNECT, what only a
-//! server sends, types that are reserved, and packets that are larger than the limit.
+//! Unexpected packets: before CONNECT, after DISCONNECT, a second CONNECT, server-only packets, reserved types, and packets over
+//! the size limit.
 
 use flotte_tests::Version;
 use flotte_tests::wire::{frame, text, varint};
@@ -35,7 +35,7 @@ fn case(version: Version, phase: Phase, what: &str, bytes: Vec<u8>, row: &'stati
     }
 }
 
-/// What only a server sends, well formed.
+/// Well-formed packets that only a server may send.
 fn of_server(version: Version) -> Vec<(&'static str, Vec<u8>)> {
     let is_v5 = version.is_v5();
     let none: &[u8] = if is_v5 { &[0] } else { &[] };
@@ -78,7 +78,7 @@ fn server_only(version: Version) -> Vec<Case> {
     cases
 }
 
-/// A second packet behind the first.
+/// Packets that are invalid because of an earlier packet.
 fn after(version: Version) -> Vec<Case> {
     let case = |what: &str, bytes, row| case(version, Phase::Connected, what, bytes, row);
     let whole = |model: super::model::Model| frame(model.first, &model.body());
@@ -105,7 +105,7 @@ fn after(version: Version) -> Vec<Case> {
     ]
 }
 
-/// Just the largest packet, and one byte more.
+/// A packet of exactly the maximum size, and packets one byte larger.
 fn sizes(version: Version) -> Vec<Case> {
     let publish = |size: usize| {
         let begin = [&[0x30][..], &varint(size - 4), &text("t")].concat();

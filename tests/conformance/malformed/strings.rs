@@ -1,5 +1,4 @@
-//! Each string of each packet with each kind of bytes that are no UTF-8 of MQTT, and binary fields
-//! with the same bytes, which they take.
+//! Puts every kind of invalid MQTT UTF-8 into every string of every packet. Binary fields must accept the same bytes.
 
 use super::model::{Case, Kind, Model};
 use super::properties::{self, Form};
@@ -38,7 +37,7 @@ pub fn cases() -> Vec<Case> {
     for version in VERSIONS {
         for which in 0..templates::all(version).len() {
             let make = || templates::all(version).swap_remove(which);
-            // The plain CONNECT has no string that the full one has not.
+            // The full CONNECT contains every string of the plain one.
             for at in 0..make().fields.len() {
                 match make().fields[at].kind {
                     Kind::Text => cases.extend(text(&make, at)),
@@ -56,7 +55,7 @@ fn text(make: &impl Fn() -> Model, at: usize) -> Vec<Case> {
     let field = make().fields[at].name;
     let case = |what: &str, bytes: &[u8], row: &'static Row| {
         let model = make();
-        // Behind what makes a client id its own.
+        // Append the bytes, so that client ids stay unique.
         let content = [&model.fields[at].content, bytes].concat();
         let model = model.with(field, content);
         model.case(format!("{field} with {what}"), row)

@@ -1,22 +1,22 @@
-//! What the standards say must come back, one row for each rule, written from their text and never
-//! from what the broker does. Where a standard leaves a choice, the row lists all of it.
+//! The responses that the standards require, one row per rule. Rows come from the text of the standards, never from the broker's
+//! behaviour. If a standard leaves a choice, the row lists every option.
 //!
-//! A broker of 3.x has no way to say why it closes, but for the return codes of CONNACK. One of 5.0
-//! may say it, in CONNACK or DISCONNECT [MQTT-4.13.1-1]; this one promises to, so silence is listed
-//! only where it cannot know that it speaks to a client of 5.0.
+//! In 3.x, a broker can give a reason for closing only in CONNACK. In 5.0, it may give one in CONNACK or DISCONNECT
+//! [MQTT-4.13.1-1]. Flotte promises to do so. A silent close is therefore listed only if the broker cannot know that the client
+//! uses 5.0, or if the client sent DISCONNECT.
 
 use flotte_tests::Version;
 
-/// One thing that may happen.
+/// One allowed outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allow {
-    /// The connection ends without a word.
+    /// The connection closes without a response.
     Silent,
     /// The connection ends after this code: in CONNACK before it was accepted, else in DISCONNECT.
     Code(u8),
-    /// The connection goes on, whatever the packet is answered with.
+    /// The connection stays open, with any response.
     On,
-    /// The connection goes on, and the answer is one packet of this type with this code.
+    /// The connection stays open, and the response is one packet of this type with this code.
     Answer(u8, u8),
 }
 
@@ -25,7 +25,7 @@ use Allow::{Answer, Code, On, Silent};
 #[derive(Debug)]
 pub struct Row {
     pub name: &'static str,
-    /// Where the standards say it: clauses, or a section where no clause is numbered.
+    /// The clauses that state the rule, or the section if no clause is numbered.
     pub source: &'static str,
     pub v31: &'static [Allow],
     pub v311: &'static [Allow],
@@ -61,10 +61,10 @@ table! {
     VALID "nothing is wrong with it" [On], [On], [On];
     GOODBYE "[MQTT-3.14.4-1], 5.0 3.14.4: the server closes too" [Silent], [Silent], [Silent];
 
-    // --- what cannot be read ---
+    // --- undecodable packets ---
     MALFORMED "3.1.1 [MQTT-4.8.0-1], [MQTT-3.1.4-1]; 5.0 [MQTT-4.13.1-1], 1.2 Malformed Packet"
         [Silent], [Silent], [Code(0x81)];
-    /// The client has not said yet that it speaks 5.0.
+    /// The broker does not know yet that the client uses 5.0.
     UNREADABLE "[MQTT-3.1.4-1]: closed; the version is not known" [Silent], [Silent], [Silent, Code(0x81)];
     CUT_IN_VERSION "[MQTT-3.1.4-1], 5.0 3.1.2.2: the version is not readable"
         [Silent], [Silent], [Silent, Code(0x81), Code(0x84)];
@@ -86,7 +86,7 @@ table! {
         [On, Silent], [On, Silent], [On, Code(0x81)];
 
     // --- CONNECT ---
-    /// A level from 6 on is one of a later version, whose client may know either form.
+    /// Levels from 6 belong to future versions, whose clients may understand either form of refusal.
     LEVEL_ABOVE "3.1.1 [MQTT-3.1.2-2]; 5.0 [MQTT-3.1.2-2]"
         [Code(1), Code(0x84), Silent], [Code(1), Code(0x84), Silent], [Code(1), Code(0x84), Silent];
     LEVEL_BELOW "3.1 3.2, 3.1.1 [MQTT-3.1.2-2]: of no client of 5.0" [Code(1)], [Code(1)], [Code(1)];
@@ -103,7 +103,7 @@ table! {
         [Silent], [Silent], [Code(0x81), Code(0x82), Code(0x90)];
     AUTH_METHOD "5.0 [MQTT-4.12.0-1]" [Silent], [Silent], [Code(0x8c), Code(0x87)];
     AUTH_DATA_ALONE "5.0 3.1.2.11.10" [Silent], [Silent], [Code(0x82)];
-    /// In 3.1 the flags give way to the length of the packet.
+    /// In 3.1 the packet length takes precedence over the flags.
     NAMES_LEFT_OUT "3.1 3.1, User name and password flags; 3.1.1 [MQTT-3.1.2-19], [MQTT-3.1.2-21]; 5.0 [MQTT-3.1.2-17], [MQTT-3.1.2-19]"
         [On], [Silent], [Code(0x81)];
 

@@ -1,4 +1,4 @@
-//! The packets a client may send, each valid as it stands.
+//! A valid example of each packet that a client may send.
 
 use flotte_tests::Version;
 use flotte_tests::wire::prop;
@@ -59,7 +59,7 @@ fn allow_cut_in_31(model: Model) -> Model {
     }
 }
 
-/// A CONNECT with every field there is.
+/// A CONNECT with all optional fields.
 pub fn connect_full(version: Version) -> Model {
     let flags = flag::CLEAN | flag::WILL | 0x08 | flag::USER_NAME | flag::PASSWORD;
     connect_with(version, flags)
@@ -91,7 +91,7 @@ fn ack(name: &'static str, version: Version, first: u8, row: &'static Row) -> Mo
     model.props("properties", USER).may_miss()
 }
 
-/// PUBACK, PUBREC, PUBREL and PUBCOMP, for ids that nobody knows.
+/// PUBACK, PUBREC, PUBREL and PUBCOMP with an unknown packet id.
 pub fn acks(version: Version) -> [Model; 4] {
     [
         ack("PUBACK", version, 0x40, &PUBACK_UNKNOWN),
@@ -129,7 +129,7 @@ pub fn disconnect(version: Version) -> Model {
     model.props("properties", USER).may_miss()
 }
 
-/// AUTH, which nobody asked for: whatever it says, the connection ends.
+/// An unsolicited AUTH. It ends the connection, whatever it contains.
 pub fn auth() -> Model {
     let method = [&[prop::AUTH_METHOD][..], b"\0\x01m"].concat();
     Model::new("AUTH", Version::V5, 0xf0, &AUTH_UNASKED)

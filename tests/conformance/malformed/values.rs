@@ -1,5 +1,5 @@
-//! Fields that can be read and hold what they must not: connect flags, protocol levels, packet ids,
-//! topics, filters, subscription options and reason codes.
+//! Fields that can be decoded but hold forbidden values: connect flags, protocol levels, packet ids, topics, filters,
+//! subscription options and reason codes.
 
 use flotte_tests::Version;
 use flotte_tests::wire::prop;
@@ -33,7 +33,7 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
-/// All 256, each with the payload that it announces.
+/// All 256 values of the flags, each with the payload that it announces.
 fn connect_flags(version: Version) -> Vec<Case> {
     (0..=0xff)
         .map(|flags| {
@@ -46,10 +46,10 @@ fn connect_flags(version: Version) -> Vec<Case> {
 fn row_of_flags(flags: u8) -> &'static Row {
     let will_bits = flags & (flag::WILL_QOS | flag::WILL_RETAIN);
     if flags & flag::WILL_QOS == flag::WILL_QOS {
-        // 3.1 too: without a will its QoS is not used, but 3 is reserved.
+        // This also holds in 3.1: the will QoS is unused without a will, but 3 is reserved.
         &WILL_QOS_3
     } else if flags & flag::PASSWORD != 0 && flags & flag::USER_NAME == 0 {
-        // In 5.0 a password alone is right, and what else is wrong decides.
+        // 5.0 allows a password without a user name, so the other flags decide.
         row_of_password_alone(flags, will_bits)
     } else if flags & flag::WILL == 0 && will_bits != 0 {
         &WILL_FLAGS_ALONE
@@ -75,7 +75,7 @@ fn row_of_password_alone(flags: u8, will_bits: u8) -> &'static Row {
     }
 }
 
-/// Names and levels that are none, in the shape of each version.
+/// Invalid protocol names and levels, in the CONNECT layout of each version.
 fn protocols(version: Version) -> Vec<Case> {
     let make = || connect_with(version, flag::CLEAN);
     let mut cases = Vec::new();
@@ -90,7 +90,7 @@ fn protocols(version: Version) -> Vec<Case> {
     let known = |level: &u8| [3, 4, 5].contains(level) || bridge == Some(*level);
     let of_others = |level: &u8| version.is_v5() && [0x83, 0x84].contains(level);
     for level in (0..=0xff).filter(|level| !known(level) && !of_others(level)) {
-        // Bridges of 3.x mark their level with 0x80, which does not count.
+        // 3.x bridges add 0x80 to their level. That bit is ignored.
         let row = if level & 0x7f < 5 {
             &LEVEL_BELOW
         } else {
@@ -112,7 +112,7 @@ fn protocols(version: Version) -> Vec<Case> {
     cases
 }
 
-/// Bridges of 3.x mark their level, and get answers as others do.
+/// The level that a 3.x bridge sends. The broker accepts it like the plain level.
 fn bridge_level(version: Version) -> Option<u8> {
     (!version.is_v5()).then(|| 0x80 | version.level())
 }
@@ -191,7 +191,7 @@ fn filters(version: Version) -> Vec<Case> {
         let model = subscribe(version).with("filter", filter);
         cases.push(model.case(format!("filter {filter:?}"), &VALID));
     }
-    // A good one before a bad one does not help it.
+    // A valid filter followed by an invalid one.
     let mut model = subscribe(version);
     let again = model.fields[model.at("filter")..].to_vec();
     model.fields.extend(again);
@@ -223,7 +223,7 @@ fn spoil_last_filter(model: &Model) -> Vec<super::model::Field> {
     fields
 }
 
-/// All 256.
+/// All 256 values of the subscription options.
 fn options(version: Version) -> Vec<Case> {
     (0..=0xffu8)
         .map(|options| {
@@ -273,7 +273,7 @@ fn shares() -> Vec<Case> {
     cases
 }
 
-/// All 256 in each packet of 5.0 that has one, by the tables of its section.
+/// All 256 reason codes in each 5.0 packet that has one, checked against the table for that packet.
 fn reasons() -> Vec<Case> {
     const RECEIVED: &[u8] = &[0x00, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99];
     const RELEASED: &[u8] = &[0x00, 0x92];
