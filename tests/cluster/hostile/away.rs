@@ -1,4 +1,4 @@
-//! What clients leave behind in the cluster: wills and sessions that never expire.
+//! Memory used by offline clients whose wills and sessions never expire.
 
 use flotte_tests::wire::prop;
 use flotte_tests::{Client, Connect, Version, block_on, connect, fresh, props, will};
@@ -6,12 +6,12 @@ use flotte_tests::{Client, Connect, Version, block_on, connect, fresh, props, wi
 use super::impatient;
 use super::watch::Watch;
 
-/// Clients that leave as much as they can, and never return.
+/// Each client stores as much as it can and never reconnects.
 const CLIENTS: usize = 128;
-/// What the node may grow by for all of them: their wills once in the state and once in the log, and the room of an allocator.
+/// Allowed growth of the node: every will once in the state and once in the log, plus allocator overhead.
 const GROWTH_KIB_MAX: u64 = 48 * 1024;
 
-/// A will with so much payload and so many bytes of properties, of a session that never ends.
+/// A CONNECT for a session that never expires. The arguments give the sizes of its will, in bytes.
 fn large(payload: usize, properties: usize) -> Connect {
     let delay = props().u32(prop::WILL_DELAY, u32::MAX);
     let pairs = (0..properties / 10_000).map(|_| "x".repeat(10_000));
@@ -22,7 +22,7 @@ fn large(payload: usize, properties: usize) -> Connect {
 }
 
 #[test]
-fn wills_that_nobody_returns_for_stay_small() {
+fn wills_of_abandoned_sessions_use_bounded_memory() {
     block_on(async {
         let node = impatient().start();
         let watch = Watch::begin(&node).await;
@@ -36,7 +36,7 @@ fn wills_that_nobody_returns_for_stay_small() {
                 .await
                 .cut();
         }
-        watch.check_memory("wills of clients that are away", GROWTH_KIB_MAX);
+        watch.check_memory("wills of offline clients", GROWTH_KIB_MAX);
         watch.end().await;
     });
 }

@@ -1,5 +1,5 @@
-//! Pages of strangers in the browser of whoever runs the node: they reach the admin port and WebSocket listeners of this machine,
-//! and may use neither.
+//! Untrusted web pages in the operator's browser can reach the local admin port and WebSocket listeners. The node must refuse
+//! them on both.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,7 +12,7 @@ use flotte_tests::websocket::{Request, WebSocket};
 use flotte_tests::{Broker, Launch, block_on};
 use serde_json::Value;
 
-/// Status and body of the answer to a request, written as it is sent.
+/// Sends a raw HTTP request. Returns the status and body of the response.
 fn ask(address: SocketAddr, line: &str, headers: &[&str]) -> (u16, String) {
     let mut stream = TcpStream::connect(address).expect("it listens");
     stream.set_read_timeout(Some(patience())).expect("a limit");
@@ -39,7 +39,7 @@ const STATUS: &str = "GET /api/v1/status HTTP/1.1";
 const RELOAD: &str = "POST /api/v1/reload HTTP/1.1";
 
 #[test]
-fn a_name_that_only_leads_to_this_machine_gets_no_api() {
+fn api_refuses_unlisted_host_names() {
     let node = Launch::new("browsers")
         .env("FLOTTE_ADMIN__HOSTS", "flotte.example")
         .env("FLOTTE_CLUSTER__ADVERTISE", "localhost.lan:7883")
@@ -76,7 +76,7 @@ fn a_name_that_only_leads_to_this_machine_gets_no_api() {
 }
 
 #[test]
-fn odd_hosts_have_one_answer() {
+fn unusual_host_headers_get_the_expected_status() {
     let node = Launch::new("browsers").start();
     let local = "Host: localhost";
     let evil = "Host: evil.example";
@@ -102,7 +102,7 @@ fn odd_hosts_have_one_answer() {
 }
 
 #[test]
-fn a_page_of_another_place_changes_nothing() {
+fn cross_origin_posts_are_refused() {
     let node = Launch::new("browsers").start();
     let (admin, host) = (node.admin(), format!("Host: {}", node.admin()));
     for header in [
@@ -125,11 +125,11 @@ fn a_page_of_another_place_changes_nothing() {
 }
 
 #[test]
-fn programs_of_this_machine_go_on_as_ever() {
+fn local_programs_can_use_the_api() {
     let node = Launch::new("browsers").start();
     let mut socket = UnixStream::connect(node.data_dir().join("admin.sock")).expect("it is there");
     let (status, _) = exchange(&mut socket, STATUS, &["Host: whatever"]);
-    assert_eq!(status, 200, "the socket takes any name");
+    assert_eq!(status, 200, "the Unix socket accepts any host name");
     for url in ["http://localhost", "http://127.0.0.1", "http://127.1"] {
         let url = format!("{url}:{}", node.admin().port());
         let run = Command::new(binary())
@@ -149,7 +149,7 @@ async fn upgraded(node: &Broker, origin: Option<&str>) -> u16 {
 }
 
 #[test]
-fn pages_of_strangers_do_not_speak_mqtt_where_nobody_is_asked_who_he_is() {
+fn websocket_without_authentication_refuses_foreign_origins_by_default() {
     block_on(async {
         let launch = || Launch::new("browsers").bind("ws", ([127, 0, 0, 1], 0).into());
         let evil = Some("https://evil.example");

@@ -1,5 +1,5 @@
-//! Those that hold sockets and say nothing: they use up what the process may open, and neither journal nor links, monitoring nor
-//! honest clients may suffer from that.
+//! Peers that hold sockets open and send nothing use up the node's file descriptors. This must not affect the journal, cluster
+//! links, monitoring or well-behaved clients.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -17,15 +17,15 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::task::JoinSet;
 
-/// Of a message that fills the journal.
+/// Payload size of the messages that fill the journal.
 const PAYLOAD_BYTES: usize = 1_000_000;
-/// A segment of the journal has 16 MiB: this needs three of them.
+/// Enough messages to need three journal segments of 16 MiB.
 const MESSAGES: u16 = 50;
-/// How soon one comes again that had to go.
+/// Delay before a closed socket is opened again.
 const COME_AGAIN: Duration = Duration::from_millis(500);
-/// What the log says when there is no room for more clients.
+/// Logged when no file descriptors are left for more clients.
 const SHORT: &str = "no more clients can be accepted";
-/// What it says when the node itself cannot open a file.
+/// Logged when the node cannot open its own files.
 const WAITS: &str = "the node cannot open its own files, and waits";
 
 #[derive(Clone)]
@@ -34,8 +34,7 @@ enum Port {
     Unix(PathBuf),
 }
 
-/// Opens sockets at these ports, so many at each, and says nothing. Each that the node closes is opened again; all go with what is
-/// returned.
+/// Opens `sockets` silent connections to each port, and reopens any that the node closes. Dropping the result closes them all.
 fn silence(ports: &[Port], sockets: u64) -> JoinSet<()> {
     let mut lanes = JoinSet::new();
     for port in ports {
@@ -43,7 +42,7 @@ fn silence(ports: &[Port], sockets: u64) -> JoinSet<()> {
             let port = port.clone();
             lanes.spawn(async move {
                 loop {
-                    // Until the node closes it.
+                    // Wait until the node closes the socket.
                     let _ = match &port {
                         Port::Tcp(address) => match TcpStream::connect(address).await {
                             Ok(mut stream) => stream.read_u8().await,
@@ -62,7 +61,7 @@ fn silence(ports: &[Port], sockets: u64) -> JoinSet<()> {
     lanes
 }
 
-/// Has the journal go on to its next segments.
+/// Publishes enough to make the journal open new segments.
 async fn fill_journal(client: &mut Client) {
     client.patience = Duration::from_secs(60);
     for number in 1..=MESSAGES {
@@ -83,7 +82,7 @@ async fn says(node: &Broker, words: &str) {
     until(STOP_LIMIT, words, async || node.logged(words).then_some(())).await;
 }
 
-/// Connects as an honest client does, again and again until it is let in. Every refusal is told.
+/// Retries CONNECT until the node accepts it, as a well-behaved client does.
 async fn let_in(node: &Broker) -> Client {
     let begin = Instant::now();
     loop {
@@ -123,7 +122,7 @@ async fn silence_at_every_port(files_max: u64) {
     let unix = [path, node.data_dir().join("admin.sock")];
     let ports: Vec<Port> = tcp.map(Port::Tcp).into_iter().collect();
     let ports = [ports, unix.map(Port::Unix).into_iter().collect()].concat();
-    // Twice as many as it may have open, at all ports together.
+    // Across all ports, this is twice the node's limit of open files.
     let silence = silence(&ports, files_max / 3);
     says(&node, SHORT).await;
     fill_journal(&mut client).await;
@@ -135,7 +134,7 @@ async fn silence_at_every_port(files_max: u64) {
     assert_eq!(short, Some(1.0));
     assert!(!node.logged(WAITS), "{}", node.log());
     drop(silence);
-    until(STOP_LIMIT, "there is room", async || {
+    until(STOP_LIMIT, "free descriptors", async || {
         (admin::metric(node.admin(), "flotte_open_files_short") == Some(0.0)).then_some(())
     })
     .await;
@@ -143,17 +142,17 @@ async fn silence_at_every_port(files_max: u64) {
 }
 
 #[test]
-fn silent_sockets_at_every_port_leave_a_node_with_256_files_what_it_needs() {
+fn node_limited_to_256_files_survives_silent_sockets_on_every_port() {
     block_on(silence_at_every_port(256));
 }
 
 #[test]
-fn silent_sockets_at_every_port_leave_a_node_with_1024_files_what_it_needs() {
+fn node_limited_to_1024_files_survives_silent_sockets_on_every_port() {
     block_on(silence_at_every_port(1_024));
 }
 
 #[test]
-fn a_client_too_many_for_the_open_files_is_told_so_and_comes_in_when_there_is_room() {
+fn clients_are_refused_at_the_file_limit_until_one_disconnects() {
     block_on(async {
         let node = Launch::new("full").open_files_max(150).start();
         let mut clients = Vec::new();
@@ -168,14 +167,14 @@ fn a_client_too_many_for_the_open_files_is_told_so_and_comes_in_when_there_is_ro
         assert_eq!(refused, 0x97, "{}", node.log());
         assert!(clients.len() >= 50, "only {} clients fit", clients.len());
         assert!(node.logged(SHORT), "{}", node.log());
-        // Not even those that say nothing more take the place of a client.
+        // Silent sockets must not evict a connected client.
         let silence = silence(&[Port::Tcp(node.mqtt())], 100);
         fill_journal(&mut clients[0]).await;
         for client in &mut clients {
             client.fence().await;
         }
         drop(silence);
-        // The metric says so also while nobody tries to come in.
+        // The metric reports the shortage even while no client tries to connect.
         clients[0].expect_silence(Duration::from_secs(6)).await;
         let short = admin::metric(node.admin(), "flotte_open_files_short");
         assert_eq!(short, Some(1.0));
@@ -185,7 +184,7 @@ fn a_client_too_many_for_the_open_files_is_told_so_and_comes_in_when_there_is_ro
 }
 
 #[test]
-fn connections_that_are_over_leave_room_for_clients() {
+fn half_closed_connections_do_not_block_new_clients() {
     block_on(async {
         let node = Launch::new("over").open_files_max(150).start();
         let mut over = Vec::new();
@@ -193,7 +192,7 @@ fn connections_that_are_over_leave_room_for_clients() {
             let mut stream = TcpStream::connect(node.mqtt()).await.expect("it is open");
             // No packet of MQTT begins like this.
             let _ = stream.write_all(&[0, 0]).await;
-            // The node has closed its side, and this one stays open.
+            // The node closes its side, but the client's side stays open.
             let _ = stream.read_to_end(&mut Vec::new()).await;
             over.push(stream);
         }
@@ -202,7 +201,7 @@ fn connections_that_are_over_leave_room_for_clients() {
 }
 
 #[test]
-fn the_admin_port_takes_no_large_body() {
+fn admin_port_refuses_a_large_body() {
     let node = Launch::new("body").start();
     let body = "x".repeat(100 << 10).into();
     let answer = admin::post(node.admin(), "/api/v1/reload", &body);
@@ -236,16 +235,16 @@ fn check_silence_under(limit: &str) {
 }
 
 #[test]
-fn silent_sockets_do_not_keep_clients_out_where_their_number_is_limited() {
+fn silent_sockets_are_evicted_at_the_node_connection_limit() {
     check_silence_under("FLOTTE_LIMITS__MAX_CONNECTIONS");
 }
 
 #[test]
-fn silent_sockets_do_not_keep_clients_out_of_a_listener_with_a_limit_of_its_own() {
+fn silent_sockets_are_evicted_at_the_listener_connection_limit() {
     check_silence_under("FLOTTE_LISTENER__MQTT__MAX_CONNECTIONS");
 }
 
-/// Others come, one after another, and say nothing; the first ones have to go for the last ones.
+/// Opens silent connections one by one, so that the newest evict the oldest.
 async fn crowd(address: SocketAddr) {
     let mut silent = Vec::new();
     for _ in 0..10 {
@@ -255,7 +254,7 @@ async fn crowd(address: SocketAddr) {
     silent[0].expect_closed().await;
 }
 
-/// Leads one client to `to`. The answer to its first bytes takes as long as a crowd at the port `crowded`.
+/// Proxies one client to `to`. Holds back the node's first response while [`crowd`] runs against `crowded`.
 async fn long_way(to: SocketAddr, crowded: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("it is bound");
@@ -267,14 +266,14 @@ async fn long_way(to: SocketAddr, crowded: SocketAddr) -> SocketAddr {
         node.write_all(&first[..bytes]).await.expect("it is open");
         node.readable().await.expect("an answer");
         crowd(crowded).await;
-        // However it ends, the client sees it.
+        // The client sees any error, so it can be ignored here.
         let _ = tokio::io::copy_bidirectional(&mut client, &mut node).await;
     });
     address
 }
 
 #[test]
-fn clients_in_their_handshake_keep_their_place_while_silent_ones_come() {
+fn silent_sockets_do_not_evict_clients_during_a_handshake() {
     block_on(async {
         let authority = Authority::new();
         let path = |name: &str| authority.path(name).display().to_string();
@@ -295,16 +294,16 @@ fn clients_in_their_handshake_keep_their_place_while_silent_ones_come() {
 }
 
 #[test]
-fn one_that_had_to_make_room_does_not_come_in_as_well() {
+fn evicted_connection_is_not_also_accepted() {
     block_on(async {
         let node = Launch::new("one")
             .env("FLOTTE_LIMITS__MAX_CONNECTIONS", 1)
             .start();
         for _ in 0..20 {
             let mut clients = vec![Client::dial(node.mqtt(), Version::V5).await];
-            // Until it may have to go.
+            // Wait until the connection is old enough to be evicted.
             tokio::time::sleep(Duration::from_millis(60)).await;
-            // The node finds its CONNECT and the next client at the same time.
+            // The node sees the first client's CONNECT and the second connection at the same time.
             node.pause();
             clients.push(Client::dial(node.mqtt(), Version::V5).await);
             for client in &mut clients {
@@ -318,7 +317,7 @@ fn one_that_had_to_make_room_does_not_come_in_as_well() {
             }
             assert_eq!(accepted, 1, "{}", node.log());
             drop(clients);
-            until(STOP_LIMIT, "they are gone", async || {
+            until(STOP_LIMIT, "no connections", async || {
                 let series = "flotte_connections{listener=\"mqtt\"}";
                 (admin::metric(node.admin(), series) == Some(0.0)).then_some(())
             })
@@ -338,7 +337,7 @@ fn set_open_files(node: &Broker, (count, maximum): (u64, u64)) {
 }
 
 #[test]
-fn a_limit_that_is_lowered_under_way_is_waited_out() {
+fn node_survives_a_file_limit_lowered_at_runtime() {
     const FILES_MAX: u64 = 1_024;
     block_on(async {
         let node = Launch::new("lowered").open_files_max(FILES_MAX).start();
@@ -347,7 +346,7 @@ fn a_limit_that_is_lowered_under_way_is_waited_out() {
             clients.push(Client::connect(node.mqtt(), Version::V5, connect(fresh("c"))).await);
         }
         let mut client = clients.pop().expect("there are some");
-        // Fewer than there are: the node still has what it needs, and takes no more clients.
+        // The limit is now below the number of open files. The node can still open its own files, but refuses new clients.
         set_open_files(&node, (200, FILES_MAX));
         fill_journal(&mut client).await;
         let mut late = Client::dial(node.mqtt(), Version::V5).await;
@@ -363,7 +362,7 @@ fn a_limit_that_is_lowered_under_way_is_waited_out() {
         says(&node, WAITS).await;
         assert!(!filling.is_finished());
         set_open_files(&node, (FILES_MAX, FILES_MAX));
-        let mut client = filling.await.expect("the node goes on");
+        let mut client = filling.await.expect("the node continues");
         client.fence().await;
         clients[0].fence().await;
         let_in(&node).await.leave().await;
@@ -373,7 +372,7 @@ fn a_limit_that_is_lowered_under_way_is_waited_out() {
 }
 
 #[test]
-fn a_node_that_waits_for_descriptors_ends_when_it_is_told_to() {
+fn node_waiting_for_descriptors_exits_on_sigterm() {
     block_on(async {
         let mut node = Launch::new("waits").open_files_max(1_024).start();
         let mut client = Client::connect(node.mqtt(), Version::V5, connect(fresh("c"))).await;
@@ -381,12 +380,12 @@ fn a_node_that_waits_for_descriptors_ends_when_it_is_told_to() {
         let filling = tokio::spawn(async move { fill_journal(&mut client).await });
         says(&node, WAITS).await;
         assert_eq!(node.sigterm(), Some(0), "{}", node.log());
-        assert!(filling.await.is_err(), "its client was not sent away");
+        assert!(filling.await.is_err(), "the client was not disconnected");
     });
 }
 
 #[test]
-fn the_admin_port_answers_while_others_hold_it_and_ends_those_who_say_too_little() {
+fn admin_port_stays_responsive_and_closes_stalled_connections() {
     block_on(async {
         let node = Launch::new("held").start();
         let slow: [&[u8]; 3] = [
@@ -398,7 +397,7 @@ fn the_admin_port_answers_while_others_hold_it_and_ends_those_who_say_too_little
         let mut held = Vec::new();
         for number in 0..300 {
             let mut stream = TcpStream::connect(node.admin()).await.expect("it is open");
-            // One that had to make room already takes nothing.
+            // The write may fail if the connection was already evicted.
             let _ = stream.write_all(slow[number % slow.len()]).await;
             held.push(stream);
             if number % 50 == 0 {
@@ -406,7 +405,7 @@ fn the_admin_port_answers_while_others_hold_it_and_ends_those_who_say_too_little
             }
         }
         check_monitoring(&node);
-        // One that asks and never reads has to go as the others have.
+        // Add a client that sends requests and never reads the responses.
         let mut deaf = TcpStream::connect(node.admin()).await.expect("it is open");
         let asked = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".repeat(500);
         let _ = tokio::time::timeout(Duration::from_secs(1), deaf.write_all(&asked)).await;
@@ -414,7 +413,7 @@ fn the_admin_port_answers_while_others_hold_it_and_ends_those_who_say_too_little
             let mut rest = Vec::new();
             let end = stream.read_to_end(&mut rest);
             let end = tokio::time::timeout(Duration::from_secs(20), end).await;
-            assert!(end.is_ok(), "it is held for {:?}", begin.elapsed());
+            assert!(end.is_ok(), "still open after {:?}", begin.elapsed());
         }
         check_monitoring(&node);
         let ended = ["room", "silent"].map(|reason| {
@@ -426,14 +425,14 @@ fn the_admin_port_answers_while_others_hold_it_and_ends_those_who_say_too_little
 }
 
 #[test]
-fn nodes_find_each_other_while_strangers_hold_the_cluster_port() {
+fn nodes_reconnect_while_silent_sockets_fill_the_cluster_port() {
     block_on(async {
         let mut cluster = Cluster::start_with(|launch| launch.open_files_max(256));
         let attacked = cluster.follower();
         let other = (attacked + 1) % 3;
         let silence = silence(&[Port::Tcp(cluster.nodes[attacked].cluster())], 400);
         let series = "flotte_strangers_closed_total";
-        until(STOP_LIMIT, "strangers make room", async || {
+        until(STOP_LIMIT, "evictions of unknown peers", async || {
             let closed = admin::metric(cluster.nodes[attacked].admin(), series);
             (closed > Some(0.0)).then_some(())
         })

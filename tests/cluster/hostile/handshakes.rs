@@ -1,4 +1,4 @@
-//! Thousands of TLS handshakes that never end, while others connect and publish.
+//! Thousands of TLS handshakes that never complete, while other clients connect and publish.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use tokio::net::TcpStream;
 use super::watch::Watch;
 use super::{raise_open_files, wait_few_files};
 
-/// Of each kind; three kinds.
+/// Connections for each of the three handshake stages.
 const COUNT: usize = 1_667;
-/// Long enough that all are there at once on a slow machine, too.
+/// Long enough that all connections are open at the same time, even on a slow machine.
 const CONNECT_TIMEOUT_S: u64 = 8;
-/// What one that was accepted, or that sent three bytes, may cost.
+/// Memory allowed per connection that sent nothing or only three bytes.
 const SILENT_KIB_MAX: u64 = 8;
-/// What one may cost whose server has answered and waits for the rest.
+/// Memory allowed per connection after the server has answered its ClientHello.
 const ANSWERED_KIB_MAX: u64 = 16;
 
 fn node(authority: &Authority) -> Launch {
@@ -30,7 +30,6 @@ fn node(authority: &Authority) -> Launch {
         .env("FLOTTE_LISTENER__MQTTS__TLS__KEY", path("server.key"))
 }
 
-/// The first message of a client.
 fn client_hello(authority: &Authority) -> Vec<u8> {
     let config = Arc::new(authority.client_config(None));
     let name = "localhost".try_into().expect("a name");
@@ -42,7 +41,7 @@ fn client_hello(authority: &Authority) -> Vec<u8> {
     hello
 }
 
-/// Opens connections that send `bytes`, and waits until the node has answered where it does.
+/// Opens connections that send `bytes`. With `is_answered`, waits for the node's response on each.
 async fn half_open(node: &Broker, bytes: &[u8], is_answered: bool) -> Vec<TcpStream> {
     let mut streams = Vec::with_capacity(COUNT);
     for _ in 0..COUNT {
@@ -55,13 +54,13 @@ async fn half_open(node: &Broker, bytes: &[u8], is_answered: bool) -> Vec<TcpStr
         if is_answered {
             let mut kind = [0];
             stream.read_exact(&mut kind).await.expect("an answer");
-            assert_eq!(kind, [0x16], "a handshake goes on");
+            assert_eq!(kind, [0x16], "expected a handshake record");
         }
     }
     streams
 }
 
-/// Someone connects over TLS, publishes, and gets the message.
+/// Checks that a new TLS client can connect, subscribe and receive a message.
 async fn serve_another(node: &Broker, authority: &Authority) {
     let address = node.listener("mqtts");
     let client = authority.client_at(address, None, Version::V5).await;
@@ -105,12 +104,12 @@ fn five_thousand_half_open_handshakes_cost_little_and_end() {
             let mut end = Vec::new();
             let limit = Duration::from_secs(CONNECT_TIMEOUT_S + 20);
             let read = tokio::time::timeout(limit, stream.read_to_end(&mut end));
-            // It may be a reset: what the node said last is unread.
+            // The read may end with a reset, which also counts as closed.
             let _ = read.await.expect("the connect timeout ends it");
         }
         wait_few_files(&node).await;
         serve_another(&node, &authority).await;
-        // What was freed serves again, whether or not the allocator gave it back.
+        // Freed memory must be reused, whether or not the allocator returned it to the system.
         let again = half_open(&node, &hello, true).await;
         let grown = watch.grown_kib();
         assert!(

@@ -1,4 +1,4 @@
-//! Wrong passwords in crowds: each costs the node a while of work, and others log in all the same.
+//! Floods of wrong passwords. Each one costs the node CPU time, but other users must still be able to log in.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -12,16 +12,16 @@ use tokio::net::TcpSocket;
 use super::watch::Watch;
 use crate::tls::make_user;
 
-/// At once.
+/// Concurrent logins with a wrong password.
 const CROWD: usize = 500;
-/// A first login while they wait. Each verification takes some 30 ms of a core, and this machine may have other work.
+/// Limit for a user's first login during the flood. Each verification takes about 30 ms of CPU, and the host may be busy.
 const LOGIN_MAX: Duration = Duration::from_secs(1);
 
 fn address(last: u8) -> IpAddr {
     Ipv4Addr::new(127, 0, 0, last).into()
 }
 
-/// A client that comes from an address of this machine, and has said who it is.
+/// Connects from the local address `from` and sends CONNECT with these credentials.
 async fn log_in(node: &Broker, from: IpAddr, (name, password): (&str, &str)) -> Client {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind(SocketAddr::new(from, 0)).expect("an address");
@@ -44,7 +44,7 @@ fn waiting(node: &Broker) -> f64 {
 }
 
 #[test]
-fn a_crowd_with_wrong_passwords_holds_up_no_first_login() {
+fn flood_of_wrong_passwords_does_not_delay_a_first_login() {
     let users = fresh_dir("logins").join("users");
     for name in ["ann", "bob", "carl", "dora"] {
         make_user(&users, name, "right");
@@ -77,9 +77,9 @@ fn a_crowd_with_wrong_passwords_holds_up_no_first_login() {
                 line.map(|line| assert!(line.contains("address=127.0.0.1"), "{line}"))
             })
             .await;
-            // For those who give up nothing more is done.
+            // The node skips the verification for clients that have disconnected.
             drop(crowd);
-            until(STOP_LIMIT, "an end of the crowd", async || {
+            until(STOP_LIMIT, "an empty login queue", async || {
                 (waiting(&node) == 0.0).then_some(())
             })
             .await;
@@ -93,7 +93,7 @@ fn a_crowd_with_wrong_passwords_holds_up_no_first_login() {
 }
 
 #[test]
-fn who_waits_for_its_turn_holds_no_more_than_other_connects() {
+fn queued_logins_count_towards_pending_connect_bytes() {
     let users = fresh_dir("greedy").join("users");
     // Each verification takes a second or more.
     let hash = format!("$7$5000000$AAAAAAAAAAAAAAAA${}==", "A".repeat(86));
@@ -108,15 +108,15 @@ fn who_waits_for_its_turn_holds_no_more_than_other_connects() {
         for _ in 0..turns + 2 {
             clients.push(log_in(&node, address(1), ("ann", "wrong")).await);
         }
-        until(STOP_LIMIT, "some who wait", async || {
+        until(STOP_LIMIT, "queued logins", async || {
             (waiting(&node) >= 2.0).then_some(())
         })
         .await;
         for client in &mut clients {
-            // Behind its CONNECT.
+            // These bytes follow a CONNECT that is still pending.
             client.send_raw(&[0; 40_000]).await;
         }
-        until(STOP_LIMIT, "one that is closed for it", async || {
+        until(STOP_LIMIT, "a close over the byte limit", async || {
             let closed = "flotte_connects_total{result=\"pending_full\"}";
             admin::metric(node.admin(), closed).filter(|closed| *closed > 0.0)
         })

@@ -1,5 +1,5 @@
-//! Those that send much of what is allowed: aliases, subscriptions, long topics, user properties, connects with one id, and
-//! packets in which everything has length zero.
+//! Clients that take legal input to extremes: aliases, subscriptions, long topics, user properties, connects with one id, and
+//! packets in which every field is empty.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ fn aliases_out_of_range_or_never_set_are_refused() {
 
 /// 20,000 topics of up to 60,000 bytes for 64 aliases: the node keeps the last of each.
 #[test]
-fn aliases_bound_again_and_again_cost_no_more_than_their_maximum() {
+fn rebinding_aliases_uses_bounded_memory() {
     block_on(async {
         let node = impatient().start();
         let watch = Watch::begin(&node).await;
@@ -94,11 +94,11 @@ async fn bomb(client: &mut Client, count: usize, filter: impl Fn(usize) -> Strin
 }
 
 #[test]
-fn thousands_of_deep_wildcard_filters_are_bounded_and_given_back() {
+fn memory_of_deep_wildcard_filters_is_bounded_and_released() {
     let is_long = std::env::var("FLOTTE_LONG").is_ok_and(|long| long == "1");
     let count = if is_long { 10_000 } else { 2_000 };
     block_on(async {
-        // What the node frees is looked at, not what glibc keeps of it: by default that keeps more with each large block.
+        // Measure the memory that the node frees, not glibc's cache. By default that cache grows with each large block.
         let node = impatient()
             .env("MALLOC_MMAP_THRESHOLD_", 128 * 1024)
             .start();
@@ -106,7 +106,7 @@ fn thousands_of_deep_wildcard_filters_are_bounded_and_given_back() {
         for round in 0..2 {
             let mut attacker = client_of(&node, Version::V5).await;
             assert_eq!(bomb(&mut attacker, count, deep_filter).await, count);
-            // 14 KiB for each of them, in an empty node.
+            // Each filter costs 14 KiB on an empty node.
             watch.check_memory("filters of 128 levels", count as u64 * 32);
             let peak = watch.grown_kib();
             let mut publisher = client_of(&node, Version::V5).await;
@@ -157,7 +157,7 @@ fn filters_that_all_match_do_not_stop_the_node() {
     });
 }
 
-/// One packet with as many filters as fit, and one that takes them back.
+/// One SUBSCRIBE with 20,000 filters, then one UNSUBSCRIBE for all of them.
 #[test]
 fn one_packet_with_thousands_of_filters_is_answered_in_full() {
     const COUNT: usize = 20_000;
@@ -199,7 +199,7 @@ fn subscriptions_beyond_the_limit_are_refused_one_by_one() {
                 .to("limit/new", 0)
                 .to("limit/1", 2);
             client.send(packet).await;
-            // One that is there already may change.
+            // An existing subscription can still be changed.
             assert_eq!(client.recv_kind(9).await.codes(), [1, refusal, 2]);
             client.send(unsubscribe(10).from("limit/5")).await;
             client.recv_kind(11).await;
@@ -257,7 +257,7 @@ fn a_thousand_user_properties_are_carried_in_order() {
             let values = received.user_props().into_iter().map(|(_, value)| value);
             assert!(values.eq((0..1_000).map(|number| number.to_string())));
         }
-        // As tiny and as many as fit: in memory they are larger than on the wire.
+        // Fill the packet with empty properties, which are larger in memory than on the wire.
         let tiny = [prop::USER, 0, 0, 0, 0].repeat(200_000);
         let body = [&text("user")[..], &varint(tiny.len()), &tiny].concat();
         for _ in 0..5 {
@@ -271,9 +271,9 @@ fn a_thousand_user_properties_are_carried_in_order() {
     });
 }
 
-/// Payloads are replicated in parts, properties are not: no log entry takes so many.
+/// Payloads are replicated in parts, but properties are not. These properties do not fit into one log entry.
 #[test]
-fn properties_that_no_log_entry_takes_hold_up_nobody() {
+fn properties_too_large_for_a_log_entry_do_not_block_other_clients() {
     block_on(async {
         let node = impatient()
             .env("FLOTTE_MQTT__MAX_PACKET_SIZE", "16 MiB")
@@ -294,7 +294,7 @@ fn properties_that_no_log_entry_takes_hold_up_nobody() {
     });
 }
 
-/// More at once than the broker said it takes, none of them answered yet.
+/// The client has more messages in flight than the broker's Receive Maximum.
 #[test]
 fn receive_maximum_is_enforced() {
     block_on(async {
@@ -314,7 +314,7 @@ fn receive_maximum_is_enforced() {
     });
 }
 
-/// One id, again and again, each taking over from the one before.
+/// Each connection takes over from the previous one.
 #[test]
 fn connects_with_one_id_leave_one_connection() {
     const COUNT: usize = 1_000;
@@ -331,7 +331,7 @@ fn connects_with_one_id_leave_one_connection() {
                     let Ok(mut client) = Client::try_dial(address, version).await else {
                         continue;
                     };
-                    // It may be taken over before it was let in.
+                    // The connection may be taken over before it is accepted.
                     let _ = client.try_send(connect(&id)).await;
                     let _ = client.next_or_end().await;
                 }
@@ -346,7 +346,7 @@ fn connects_with_one_id_leave_one_connection() {
 }
 
 #[test]
-fn everything_of_length_zero_is_taken_where_it_may_be() {
+fn empty_fields_are_accepted_where_allowed() {
     block_on(async {
         let node = impatient().start();
         let watch = Watch::begin(&node).await;

@@ -1,4 +1,4 @@
-//! Callers of the cluster port that are no members, or say what no member says: whatever they send, the nodes go on, and start again.
+//! Non-members and invalid requests on the cluster port. The nodes must keep running and must be able to restart.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use super::Bystanders;
 
 /// Long enough for an answer on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Field 99 with nothing in it: a command that there is not.
+/// An empty field 99, which is not a known command.
 const UNKNOWN_COMMAND: &[u8] = &[0x9a, 0x06, 0x00];
 
 async fn dial(port: SocketAddr) -> NodeClient<Channel> {
@@ -33,13 +33,13 @@ async fn dial(port: SocketAddr) -> NodeClient<Channel> {
     )
 }
 
-/// What a node says of itself to everyone.
+/// The `Hello` that a node gives to any caller.
 async fn hello_of(port: SocketAddr) -> Hello {
     let answer = ask(port, stranger(&Hello::default()), Ask::Nothing).await;
     answer.hello.expect("a node")
 }
 
-/// A probe: no membership is needed for one.
+/// Sends a probe, which needs no membership.
 async fn ask(port: SocketAddr, hello: Hello, ask: Ask) -> ProbeResponse {
     let request = ProbeRequest {
         hello: Some(hello),
@@ -50,7 +50,7 @@ async fn ask(port: SocketAddr, hello: Hello, ask: Ask) -> ProbeResponse {
     answer.expect("an answer").into_inner()
 }
 
-/// A node that speaks as `node` does and belongs to nothing.
+/// The `Hello` of a caller that is compatible with `node` but belongs to no cluster.
 fn stranger(node: &Hello) -> Hello {
     Hello {
         cluster_id: 0,
@@ -72,11 +72,11 @@ struct Control {
 }
 
 impl Control {
-    /// Opens one; the error is why the node refuses it.
+    /// Opens a stream. The error is the node's reason for refusing it.
     async fn open(port: SocketAddr, hello: Hello) -> Result<Self, String> {
         let (requests, mut queue) = mpsc::channel(4);
         let first = frame(Body::Hello(hello.clone()));
-        requests.send(first).await.expect("there is room");
+        requests.send(first).await.expect("queue capacity");
         let frames = stream::poll_fn(move |cx| queue.poll_recv(cx));
         let opened = dial(port).await.control(frames).await;
         let mut control = Self {
@@ -91,7 +91,7 @@ impl Control {
         }
     }
 
-    /// The next answer; none where the stream ended.
+    /// The next answer, or `None` if the stream ended.
     async fn answer(&mut self) -> Option<Body> {
         let frame = tokio::time::timeout(PATIENCE, self.answers.message()).await;
         let frame = frame.expect("an answer or an end in time").ok()??;
@@ -125,14 +125,14 @@ fn frame(body: Body) -> ControlFrame {
     }
 }
 
-/// Why it is not let in.
+/// The node's reason for refusing a control stream to this caller.
 async fn refusal(port: SocketAddr, hello: Hello) -> String {
     let opened = Control::open(port, hello).await;
-    opened.err().expect("it has a control stream")
+    opened.err().expect("the control stream is refused")
 }
 
 #[test]
-fn who_is_no_member_gets_no_stream() {
+fn non_member_gets_no_control_stream() {
     block_on(async {
         let mut node = Launch::new("port").start();
         let mut bystanders = Bystanders::at(&node).await;
@@ -159,9 +159,9 @@ fn who_is_no_member_gets_no_stream() {
     });
 }
 
-/// The grants of founding mean nothing to a node that has its cluster. Its disk is out of order here, so that it ends where it writes one.
+/// A cluster member ignores founding grants. The test moves its state away, so writing a grant would stop the node.
 #[test]
-fn no_probe_has_a_member_write_to_its_disk() {
+fn founding_probes_do_not_make_a_member_write_to_disk() {
     block_on(async {
         let mut node = Launch::new("release").start();
         let mut bystanders = Bystanders::at(&node).await;
@@ -181,15 +181,15 @@ fn no_probe_has_a_member_write_to_its_disk() {
     });
 }
 
-/// A node that comes in the place of a member has that refused for ever. So it has to be there, and not only to be said to be.
+/// A replaced member is refused for ever. So the replacement must really answer at the address that it advertises.
 #[test]
-fn nobody_takes_the_place_of_a_member_that_restarts_by_a_probe() {
+fn forged_probe_cannot_replace_a_restarting_member() {
     block_on(async {
         let mut cluster = Cluster::start_steady();
         let member = hello_of(cluster.nodes[2].cluster()).await;
         cluster.nodes[2].sigterm();
         let others = [cluster.nodes[0].cluster(), cluster.nodes[1].cluster()];
-        // Nobody is there, or another node.
+        // Advertise an address where nothing listens, then the address of another node.
         for advertise in ["127.0.0.1:1".to_owned(), others[0].to_string()] {
             let newcomer = Hello {
                 name: member.name.clone(),
@@ -207,13 +207,13 @@ fn nobody_takes_the_place_of_a_member_that_restarts_by_a_probe() {
     });
 }
 
-/// Members know the feature level of each other: a command that there is not is a fault or a trick.
+/// Members know each other's feature level, so an unknown command is a bug or an attack.
 #[test]
-fn what_no_node_can_apply_is_refused_by_the_leader() {
+fn leader_refuses_an_unknown_command() {
     block_on(async {
         let mut cluster = Cluster::start_steady();
         let mut bystanders = Bystanders::at(&cluster.nodes[0]).await;
-        // It passes for the second node, whose own stream ends with that and comes again.
+        // Impersonate the second node. This ends that node's own stream, which then reconnects.
         let member = hello_of(cluster.nodes[1].cluster()).await;
         let others = [&cluster.nodes[0], &cluster.nodes[2]];
         let mut refused = 0;
@@ -236,12 +236,12 @@ fn what_no_node_can_apply_is_refused_by_the_leader() {
     });
 }
 
-/// Proposes what there is not to a node; says whether it leads the group.
+/// Proposes an unknown command. Returns true if the node refuses it as leader, false if it does not lead the group.
 async fn is_refused(node: &Broker, member: &Hello, group: u32) -> bool {
     let response = loop {
-        // The member's own stream takes the place again: then it is tried once more.
+        // Retry if the real member reconnects and replaces this stream.
         let control = Control::open(node.cluster(), member.clone()).await;
-        let mut control = control.expect("it passes for a member");
+        let mut control = control.expect("the caller is accepted as a member");
         match control.propose(4_711, group, UNKNOWN_COMMAND).await {
             Some(Body::Error(why)) => assert!(why.contains("speaks for itself alone"), "{why}"),
             Some(other) => panic!("{other:?}"),
@@ -269,9 +269,9 @@ async fn is_refused(node: &Broker, member: &Hello, group: u32) -> bool {
     }
 }
 
-/// More connections than the port holds, which speak HTTP/2, answer its pings, and ask for nothing.
+/// Opens more connections than the port allows. They speak HTTP/2 and answer pings, but send no request.
 #[test]
-fn those_who_only_knock_keep_no_member_out() {
+fn idle_http2_connections_do_not_lock_out_members() {
     const COUNT: usize = 1_500;
     block_on(async {
         let mut cluster = Cluster::start_steady();
@@ -286,7 +286,7 @@ fn those_who_only_knock_keep_no_member_out() {
         hello_of(cluster.nodes[0].cluster()).await;
         bystanders.check().await;
         let limit = Duration::from_secs(30);
-        until(limit, "those who knock are sent away", || async {
+        until(limit, "idle connections are closed", || async {
             (open_files(&cluster.nodes[0]) < before + 20).then_some(())
         })
         .await;

@@ -1,4 +1,4 @@
-//! Those that are slow on purpose: a byte now and then, in CONNECT or later, and CONNECTs that grow and never end.
+//! Clients that are slow on purpose: they send one byte at a time, or large CONNECTs that never complete.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use flotte_tests::{Client, Packet as _, Version, block_on, connect, fresh, publi
 use super::impatient;
 use super::watch::Watch;
 
-/// A byte of each packet in each pause, until the node hangs up.
+/// The pause between two bytes.
 const DRIP: Duration = Duration::from_millis(250);
 
 /// Sends byte after byte; true if the node hung up before the last one.
@@ -16,7 +16,7 @@ async fn drip(client: &mut Client, bytes: &[u8]) -> bool {
     let usual = std::mem::replace(&mut client.patience, DRIP);
     for byte in bytes {
         let sent = client.try_send_raw(&[*byte]).await;
-        // Either nothing comes within the pause, or the end.
+        // Within the pause, the node either sends nothing or closes the connection.
         if sent.is_err() || matches!(client.next_or_end().await, Ok(None)) {
             client.patience = usual;
             return true;
@@ -37,7 +37,7 @@ fn connects_of_a_byte_at_a_time_end_with_the_connect_timeout() {
             tokio::spawn(async move {
                 let mut client = Client::dial(address, Version::V5).await;
                 let bytes = connect(fresh("drip").repeat(8)).encode(Version::V5);
-                assert!(bytes.len() > 40, "more bytes than the timeout has pauses");
+                assert!(bytes.len() > 40, "sending must outlast the timeout");
                 drip(&mut client, &bytes).await
             })
         });
@@ -51,7 +51,7 @@ fn connects_of_a_byte_at_a_time_end_with_the_connect_timeout() {
     });
 }
 
-/// What keeps a connection alive is packets, not bytes: 1 s of keep alive, a byte every quarter of one.
+/// Single bytes do not reset the keep alive timer. The keep alive is 1 s, and a byte arrives every 250 ms.
 #[test]
 fn publish_of_a_byte_at_a_time_ends_with_the_keep_alive() {
     block_on(async {
@@ -74,7 +74,7 @@ fn publish_of_a_byte_at_a_time_ends_with_the_keep_alive() {
     });
 }
 
-/// A large packet on a slow link is alive as long as it goes on: it takes longer than its keep alive.
+/// A large packet may take longer than the keep alive, as long as it makes progress.
 #[test]
 fn large_publish_on_a_slow_link_is_not_cut_by_its_keep_alive() {
     block_on(async {
@@ -90,7 +90,7 @@ fn large_publish_on_a_slow_link_is_not_cut_by_its_keep_alive() {
     });
 }
 
-/// The longest CONNECT of 3.x there is, but for its last byte.
+/// The longest possible 3.x CONNECT, without its last byte.
 fn huge_connect() -> Vec<u8> {
     let long = "x".repeat(65_535);
     let head = [text("MQTT"), vec![4, 0xc6, 0, 0]].concat();
@@ -100,10 +100,10 @@ fn huge_connect() -> Vec<u8> {
     bytes
 }
 
-/// 500 clients hold back the last byte of a CONNECT of 320 KiB: 160 MiB, of which the node holds a part only, and for the
-/// others only as long as the connect timeout lasts.
+/// 500 clients hold back the last byte of a 320 KiB CONNECT, 160 MiB in total. The node buffers only a part of this, and only
+/// until the connect timeout.
 #[test]
-fn huge_connects_that_never_end_hold_a_bounded_part() {
+fn incomplete_huge_connects_use_bounded_memory() {
     const COUNT: usize = 500;
     block_on(async {
         let node = impatient()
@@ -119,7 +119,7 @@ fn huge_connects_that_never_end_hold_a_bounded_part() {
             held.push(client);
         }
         watch.check_memory("500 CONNECTs without an end", 64 * 1024);
-        // Someone of usual size is let in all the while.
+        // A CONNECT of normal size is still accepted.
         let one = Client::connect(node.mqtt(), Version::V5, connect(fresh("usual"))).await;
         one.leave().await;
         for client in &mut held {
@@ -131,7 +131,7 @@ fn huge_connects_that_never_end_hold_a_bounded_part() {
     });
 }
 
-/// Beyond `mqtt.max_connect_size` a CONNECT is refused at its header; up to it, it is taken.
+/// A CONNECT up to `mqtt.max_connect_size` is accepted. A larger one is refused as soon as its header arrives.
 #[test]
 fn connect_has_a_limit_of_its_own() {
     block_on(async {
@@ -150,13 +150,13 @@ fn connect_has_a_limit_of_its_own() {
     });
 }
 
-/// Several hundred clients that never answer QoS 2 to the end.
+/// Clients publish at QoS 2 and never send PUBREL.
 #[test]
 fn qos_2_ids_that_are_never_released_are_bounded() {
     block_on(async {
         let node = impatient().start();
         let watch = Watch::begin(&node).await;
-        // 5.0: the receive maximum ends it [MQTT-3.3.4-7].
+        // 5.0: exceeding the Receive Maximum ends the connection [MQTT-3.3.4-7].
         let mut client = Client::connect(node.mqtt(), Version::V5, connect(fresh("q2"))).await;
         let max = client.server_receive_maximum();
         for id in 1..=max {
@@ -167,7 +167,7 @@ fn qos_2_ids_that_are_never_released_are_bounded() {
         }
         client.send(publish("never").qos2(max + 1)).await;
         client.expect_refused(&[0x93]).await;
-        // 3.1.1 knows no such limit: all ids, and one of them again.
+        // 3.1.1 has no such limit. Use every packet id, then repeat one.
         let mut client = Client::connect(node.mqtt(), Version::V311, connect(fresh("q2"))).await;
         for window in (1..=u16::MAX).collect::<Vec<_>>().chunks(500) {
             let packets = window.iter().map(|id| publish("never").qos2(*id));
@@ -185,9 +185,9 @@ fn qos_2_ids_that_are_never_released_are_bounded() {
     });
 }
 
-/// The node gives a connection's room back when it goes.
+/// The node frees a connection's buffer when the connection closes.
 #[test]
-fn a_thousand_half_packets_leave_nothing_behind() {
+fn a_thousand_partial_packets_leak_no_memory() {
     block_on(async {
         let node = impatient().start();
         let watch = Watch::begin(&node).await;
@@ -196,7 +196,7 @@ fn a_thousand_half_packets_leave_nothing_behind() {
             for _ in 0..500 {
                 let hello = connect(fresh("half"));
                 let mut client = Client::connect(node.mqtt(), Version::V5, hello).await;
-                // 1 MiB is announced, 8 KiB come.
+                // Announce 1 MiB, but send only 8 KiB.
                 let mut bytes = vec![0x30, 0xf0, 0xff, 0x3f];
                 bytes.extend(text("half"));
                 bytes.resize(8 * 1024, 0);

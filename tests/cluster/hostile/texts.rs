@@ -1,4 +1,4 @@
-//! Names that are orders to a terminal, or lines of a log: they are shown as what they are.
+//! Names that contain terminal control sequences or forged log lines must be shown escaped.
 
 use std::process::{Command, Output};
 
@@ -6,9 +6,9 @@ use flotte_tests::broker::binary;
 use flotte_tests::{Broker, Client, Launch, Version, admin, block_on, connect, fresh, publish};
 use serde_json::Value;
 
-/// Clears the screen in two ways, begins lines in four, and turns the direction of writing.
+/// Two ways to clear the screen, four kinds of line break, and a right-to-left override.
 const EVIL: &str = "\u{1b}[2J\u{9b}2J\r\n\u{85}\u{2028}2031-01-01T00:00:00Z ERROR forged \u{202e}";
-/// How it begins where it is shown.
+/// The escaped form of `EVIL`.
 const SHOWN: &str =
     r"\u{1b}[2J\u{9b}2J\r\n\u{85}\u{2028}2031-01-01T00:00:00Z ERROR forged \u{202e}";
 
@@ -19,7 +19,7 @@ fn ctl(node: &Broker, arguments: &[&str]) -> Output {
     command.output().expect("it runs")
 }
 
-/// Nothing but lines of printable characters.
+/// Asserts that `text` has only printable characters and no forged log line.
 fn assert_plain(text: &str) {
     let odd = |one: char| {
         (one.is_control() && one != '\n') || "\u{85}\u{2028}\u{202e}\u{9b}".contains(one)
@@ -30,7 +30,7 @@ fn assert_plain(text: &str) {
 }
 
 #[test]
-fn what_clients_chose_is_shown_on_its_line() {
+fn client_supplied_names_are_escaped_in_admin_output() {
     block_on(async {
         let node = Launch::new("texts").start();
         let (id, topic) = (format!("{}{EVIL}", fresh("c")), format!("t/{EVIL}"));
@@ -64,7 +64,7 @@ fn what_clients_chose_is_shown_on_its_line() {
         let text = String::from_utf8(run.stdout).expect("text");
         assert_plain(&text);
         let listed: Value = serde_json::from_str(&text).expect("JSON");
-        assert_eq!(listed["items"][0]["topic"], topic, "exactly as it is");
+        assert_eq!(listed["items"][0]["topic"], topic, "JSON keeps the topic");
         let (_, text) = admin::get(node.admin(), "/api/v1/clients").expect("an answer");
         assert_plain(&text);
         let listed: Value = serde_json::from_str(&text).expect("JSON");
@@ -73,7 +73,7 @@ fn what_clients_chose_is_shown_on_its_line() {
 }
 
 #[test]
-fn no_client_writes_a_line_of_the_log() {
+fn clients_cannot_forge_log_lines() {
     block_on(async {
         for format in ["text", "json"] {
             let node = Launch::new("texts")
@@ -87,7 +87,7 @@ fn no_client_writes_a_line_of_the_log() {
             client
                 .publish(publish(format!("t/{EVIL}")).payload(EVIL).qos1(1))
                 .await;
-            // A second one takes it over, and says what no client may.
+            // A second client takes over the session and sends a forbidden packet.
             let mut second = Client::connect(node.mqtt(), Version::V5, connect(&id)).await;
             let _ = second.try_send(b"\xF0\x00".to_vec()).await;
             second.expect_refused(&[0x81, 0x82]).await;
@@ -133,7 +133,7 @@ async fn subscribed(node: &Broker, payload: &[u8], on_terminal: bool) -> Vec<u8>
 }
 
 #[test]
-fn a_program_gets_the_bytes_and_a_terminal_text() {
+fn sub_writes_raw_bytes_to_a_pipe_and_escapes_on_a_terminal() {
     block_on(async {
         let node = Launch::new("texts").start();
         let payload = b"{\n\t\"a\": 1 }\x1b]0;title\x07\xff\x00";

@@ -1,4 +1,4 @@
-//! TLS peers that do what no honest client does, and ends of connections that are not in order.
+//! Misbehaving TLS peers and unclean connection shutdowns.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -20,7 +20,7 @@ use super::Bystanders;
 const ALERT: u8 = 0x15;
 const HANDSHAKE: u8 = 0x16;
 const PROTOCOL_VERSION: u8 = 70;
-/// Within it every answer must come.
+/// Timeout for every response.
 const ANSWER: Duration = Duration::from_secs(10);
 
 fn node(authority: &Authority, client_cert: &str) -> Launch {
@@ -43,7 +43,7 @@ async fn client(node: &Broker, authority: &Authority) -> Client {
     authority.client_at(address, None, Version::V5).await
 }
 
-/// A client hello by hand: this version, ECDHE with ECDSA and AES-GCM, and what else is put there.
+/// Builds a ClientHello with this version and an optional server name. It offers ECDHE with ECDSA and AES-GCM.
 fn hello(version: [u8; 2], server_name: Option<&[u8]>) -> Vec<u8> {
     let extension = |kind: u16, body: &[u8]| {
         let kind = kind.to_be_bytes();
@@ -73,7 +73,7 @@ fn hello(version: [u8; 2], server_name: Option<&[u8]>) -> Vec<u8> {
     [&[HANDSHAKE, 3, 1][..], &text(&message)].concat()
 }
 
-/// What the node answers until it closes, or until a first flight is there.
+/// Sends `bytes` and returns the first bytes of the response. The result is empty if the node just closes.
 async fn answer(node: &Broker, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(node.listener("mqtts"))
         .await
@@ -113,7 +113,7 @@ fn every_server_name_is_answered() {
             (b"LOCALHOST", HANDSHAKE),
             (b"nobody.example", HANDSHAKE),
             (b"my_broker", HANDSHAKE),
-            // No name, but many clients send it.
+            // An IP address is not a valid server name, but many clients send one.
             (b"127.0.0.1", HANDSHAKE),
             (b"", ALERT),
             (b"a..b", ALERT),
@@ -130,7 +130,7 @@ fn every_server_name_is_answered() {
 }
 
 #[test]
-fn a_protocol_is_agreed_on_or_the_handshake_fails() {
+fn alpn_selects_a_protocol_or_the_handshake_fails() {
     block_on(async {
         let authority = Authority::new();
         let node = node(&authority, "none").start();
@@ -151,13 +151,13 @@ fn a_protocol_is_agreed_on_or_the_handshake_fails() {
             });
             assert_eq!(agreed, selected.map(str::as_bytes), "{offered:?}");
         }
-        // Who offers none is let in.
+        // A client that offers no protocol is accepted.
         let client = client(&node, &authority).await;
         client.accepted(connect(fresh("a"))).await.leave().await;
     });
 }
 
-/// Whether a client with this chain is let in; TLS 1.3 tells it only after its own handshake.
+/// Whether a client with this chain is accepted. In TLS 1.3 the client learns this only after its side of the handshake.
 async fn is_let_in(
     node: &Broker,
     authority: &Authority,
@@ -180,7 +180,7 @@ async fn is_let_in(
 }
 
 #[test]
-fn chains_without_end_and_certificates_out_of_time_stay_outside() {
+fn oversized_chains_and_invalid_certificates_are_refused() {
     block_on(async {
         let authority = Authority::new();
         let node = node(&authority, "required").start();
@@ -190,7 +190,7 @@ fn chains_without_end_and_certificates_out_of_time_stay_outside() {
         assert!(is_let_in(&node, &authority, chain(1), &good).await);
         let before = node.resident_kib();
         for _ in 0..20 {
-            // A message of more than 64 KiB is none; one below may hold what nobody needs.
+            // A handshake message over 64 KiB is refused. A smaller one may contain unneeded certificates.
             assert!(!is_let_in(&node, &authority, chain(1_000), &good).await);
             is_let_in(&node, &authority, chain(100), &good).await;
         }
@@ -201,7 +201,7 @@ fn chains_without_end_and_certificates_out_of_time_stay_outside() {
             let let_in = is_let_in(&node, &authority, vec![other.cert.clone()], &other).await;
             assert!(!let_in, "a certificate of the {what}");
         }
-        // The certificate of another with a key of one's own.
+        // Present another client's certificate without its key.
         let thief = authority.client("thief", 2);
         assert!(!is_let_in(&node, &authority, chain(1), &thief).await);
         assert!(is_let_in(&node, &authority, chain(1), &good).await);
@@ -210,7 +210,7 @@ fn chains_without_end_and_certificates_out_of_time_stay_outside() {
 }
 
 #[test]
-fn a_will_goes_out_however_the_connection_is_cut() {
+fn will_is_published_however_the_tls_connection_is_cut() {
     block_on(async {
         let authority = Authority::new();
         let node = node(&authority, "none").start();
@@ -229,7 +229,7 @@ fn a_will_goes_out_however_the_connection_is_cut() {
             stream.read_exact(&mut first).await.expect("CONNACK");
             assert_eq!(first, [0x20]);
             match ending {
-                // Its own side only: the node has to close the other.
+                // Close only the client's side. The node must close its own.
                 "close_notify" => {
                     stream.shutdown().await.expect("open");
                     let mut rest = Vec::new();
@@ -249,7 +249,7 @@ fn a_will_goes_out_however_the_connection_is_cut() {
 }
 
 #[test]
-fn what_came_before_a_close_notify_counts() {
+fn packets_before_close_notify_are_processed() {
     block_on(async {
         let authority = Authority::new();
         let node = node(&authority, "none").start();
@@ -271,7 +271,7 @@ fn what_came_before_a_close_notify_counts() {
 }
 
 #[test]
-fn records_of_one_byte_are_put_together() {
+fn one_byte_records_are_reassembled() {
     block_on(async {
         let authority = Authority::new();
         let node = node(&authority, "none").start();
@@ -296,9 +296,9 @@ fn records_of_one_byte_are_put_together() {
     });
 }
 
-/// Of OpenSSL, which asks for a new handshake when it reads "R".
+/// Uses `openssl s_client`, which starts a renegotiation when it reads "R".
 #[test]
-fn a_renegotiation_is_refused_and_the_node_goes_on() {
+fn renegotiation_is_refused_and_the_node_keeps_running() {
     if Command::new("openssl").arg("version").output().is_err() {
         skip!("there is no openssl here");
     }

@@ -1,5 +1,5 @@
-//! Everything at once, for as long as it takes: silent sockets at every port, wrong passwords, wills that nobody returns for, deep
-//! filters, and web pages that ask for the API.
+//! All attacks at once: silent sockets on every port, wrong passwords, wills of abandoned sessions, deep filters, and web pages
+//! that call the API.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -13,14 +13,14 @@ use tokio::task::JoinSet;
 use super::watch::Watch;
 use crate::tls::make_user;
 
-/// How long it goes on.
+/// Duration of the attack.
 const TIME: Duration = Duration::from_secs(15);
-/// Those who do the same at the same time.
+/// Concurrent tasks for each kind of attack.
 const LANES: usize = 10;
 const SILENT: usize = 100;
-/// Between two steps of one of them.
+/// Pause between two steps of a task.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Of 100 messages of an honest client 99 take no longer.
+/// Limit for the 99th percentile of a well-behaved client's message latency.
 const P99_MAX: Duration = Duration::from_millis(100);
 
 async fn wrong_password(node: SocketAddr) {
@@ -97,7 +97,7 @@ async fn repeat<F: Future<Output = ()>>(step: impl Fn() -> F) {
 }
 
 #[test]
-fn honest_clients_hardly_notice_all_of_it_at_once() {
+fn combined_attacks_barely_delay_other_clients() {
     let users = fresh_dir("together").join("users");
     make_user(&users, "ann", "right");
     let users = users.display().to_string();

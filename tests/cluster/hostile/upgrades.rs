@@ -1,4 +1,4 @@
-//! Requests for a WebSocket as no browser writes them, and peers that are strange after it.
+//! Unusual WebSocket upgrade requests, and peers that misbehave after the upgrade.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn node() -> Broker {
         .start()
 }
 
-/// A request with one more header; others of its name stay.
+/// The default request plus one header. Existing headers of the same name stay.
 fn with(name: &str, value: &str) -> Request {
     let mut request = Request::default();
     request.headers.push((name.to_owned(), value.to_owned()));
@@ -67,7 +67,7 @@ fn odd_requests_get_their_status() {
         ];
         for (request, status) in cases {
             if status == 0 {
-                // No HTTP at all: nothing is answered.
+                // This is not HTTP, so the node sends no response.
                 assert_eq!(raw(&node, &request.bytes()).await, b"", "{request:?}");
                 continue;
             }
@@ -78,7 +78,7 @@ fn odd_requests_get_their_status() {
     });
 }
 
-/// All that is answered to `bytes`.
+/// Sends `bytes` and returns everything that the node sends before it closes.
 async fn raw(node: &Broker, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(node.listener("ws"))
         .await
@@ -92,7 +92,7 @@ async fn raw(node: &Broker, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn frames_may_follow_the_request_at_once_and_nothing_else() {
+fn only_frames_may_be_pipelined_after_the_upgrade_request() {
     block_on(async {
         let node = node();
         let request = Request::default().bytes();
@@ -121,7 +121,7 @@ fn frames_may_follow_the_request_at_once_and_nothing_else() {
 }
 
 #[test]
-fn no_extension_is_agreed_on() {
+fn no_extension_is_negotiated() {
     block_on(async {
         let node = node();
         let request = with(
@@ -131,7 +131,7 @@ fn no_extension_is_agreed_on() {
         let mut socket = WebSocket::ask(node.listener("ws"), &request).await;
         socket.assert_granted();
         assert_eq!(socket.response.header("Sec-WebSocket-Extensions"), None);
-        // Who compresses all the same sets the bit that says so.
+        // RSV1 marks a compressed frame, although compression was not negotiated.
         socket.send(FIN | 0x40 | BINARY, CONNECT).await;
         socket.expect_close(1002).await;
     });
@@ -162,7 +162,7 @@ fn the_subprotocol_is_found_in_one_header_or_in_several() {
 }
 
 #[test]
-fn browsers_come_from_listed_origins_only_however_they_say_it() {
+fn unlisted_origins_are_refused_in_any_form() {
     block_on(async {
         let node = Launch::new("origins")
             .bind("ws", ([127, 0, 0, 1], 0).into())
@@ -184,7 +184,7 @@ fn browsers_come_from_listed_origins_only_however_they_say_it() {
     });
 }
 
-/// A WebSocket on which a client of 3.1.1 was let in.
+/// A WebSocket with an accepted 3.1.1 connection.
 async fn accepted(node: &Broker) -> WebSocket {
     let mut socket = WebSocket::dial(node.listener("ws")).await;
     socket.send(FIN | BINARY, CONNECT).await;
@@ -194,7 +194,7 @@ async fn accepted(node: &Broker) -> WebSocket {
 }
 
 #[test]
-fn codes_of_a_close_are_answered_or_refused() {
+fn close_codes_are_echoed_or_refused() {
     block_on(async {
         let node = node();
         for (code, answered) in [
@@ -228,7 +228,7 @@ fn codes_of_a_close_are_answered_or_refused() {
 }
 
 #[test]
-fn a_ping_has_125_bytes_at_most_and_comes_back_whole() {
+fn pings_are_echoed_up_to_125_bytes() {
     block_on(async {
         let node = node();
         let mut socket = accepted(&node).await;
@@ -237,7 +237,7 @@ fn a_ping_has_125_bytes_at_most_and_comes_back_whole() {
             socket.send(FIN | PING, &payload).await;
             assert_eq!(socket.next().await, Some((FIN | PONG, payload)));
         }
-        // One that nobody asked for is no fault.
+        // An unsolicited pong is not an error.
         socket.send(FIN | PONG, b"by itself").await;
         socket.send(FIN | BINARY, b"\xC0\x00").await;
         let pingresp = b"\xD0\x00".to_vec();

@@ -1,4 +1,4 @@
-//! What an attack does to everyone else: a pair of clients that exchange messages all the while, and the memory of the node.
+//! Measures the effect of an attack on the node's memory and on two bystanders, clients that keep exchanging messages.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,31 +10,30 @@ use tokio::task::JoinHandle;
 
 use super::Bystanders;
 
-/// The most that the node may work while one message of others is under way, on one core: a debug build in which a client
-/// holds up everyone takes longer. Not the time that passes: this machine may have other work.
+/// The most CPU time that the node may use while one bystander message is in flight. A debug build exceeds it if one client
+/// blocks all others. Wall-clock time is not used, because the host may be busy.
 pub const STALL_MAX: Duration = Duration::from_secs(3);
-/// When bystanders give up.
+/// Timeout of the bystanders.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Clock ticks of /proc in a second.
 const TICKS: u64 = 100;
 /// A pause between two messages.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A message of others.
+/// The timing of one bystander message.
 #[derive(Debug, Clone, Copy)]
 struct Message {
     took: Duration,
-    /// What the node worked meanwhile.
+    /// CPU time that the node used meanwhile.
     worked: Duration,
 }
 
-/// What the messages of others took.
+/// Latency statistics of the bystander messages.
 pub struct Waits {
     count: usize,
-    /// Of 100 messages one took longer.
     p99: Duration,
     slowest: Duration,
-    /// What the node worked during one message: as above.
+    /// The node's CPU time per message: 99th percentile and maximum.
     worked_p99: Duration,
     worked_most: Duration,
 }
@@ -58,13 +57,13 @@ impl Waits {
         }
     }
 
-    /// So long at most does the node work during 99 of 100 messages: on a machine without other work they take no longer.
+    /// Checks the 99th percentile of the node's CPU time per message. On an idle host, this bounds the latency.
     pub fn check_p99(&self, most: Duration) {
         assert!(self.worked_p99 <= most, "others waited: {self}");
     }
 }
 
-/// What the node has worked since it was started, on all cores.
+/// CPU time that the node has used since it started, on all cores.
 fn worked(pid: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the node runs");
     let (_, fields) = stat.rsplit_once(") ").expect("a name in parentheses");
@@ -79,13 +78,13 @@ impl fmt::Display for Waits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} messages took {:?} at most, 99 of 100 {:?}; the node worked {:?} and {:?} meanwhile",
+            "{} messages: latency max {:?}, p99 {:?}; node CPU time max {:?}, p99 {:?}",
             self.count, self.slowest, self.p99, self.worked_most, self.worked_p99
         )
     }
 }
 
-/// An attack under way.
+/// The measurements of a running attack.
 pub struct Watch<'a> {
     node: &'a Broker,
     before_kib: u64,
@@ -126,12 +125,12 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// What the node has grown by.
+    /// Growth of the node's resident memory since `begin`.
     pub fn grown_kib(&self) -> u64 {
         self.node.resident_kib().saturating_sub(self.before_kib)
     }
 
-    /// The node has not grown by more than this.
+    /// Asserts that the node has grown by at most `kib_max`.
     pub fn check_memory(&self, what: &str, kib_max: u64) {
         let grown = self.grown_kib();
         eprintln!("{what}: {grown} KiB");
@@ -141,7 +140,7 @@ impl<'a> Watch<'a> {
         );
     }
 
-    /// The node has given back all but this.
+    /// Waits until the growth has fallen to `kib_max` or less.
     pub async fn wait_released(&self, what: &str, kib_max: u64) {
         let limit = Duration::from_secs(60);
         until(limit, what, || async {
@@ -151,13 +150,13 @@ impl<'a> Watch<'a> {
         eprintln!("{what}: {} KiB left", self.grown_kib());
     }
 
-    /// The attack is over: nobody else had to wait for long.
+    /// Stops measuring and asserts that the bystanders were never stalled.
     pub async fn end(self) -> Waits {
         self.over.store(true, Ordering::Release);
         let worked = worked(self.node.pid()).saturating_sub(self.worked);
         let messages = self.prober.await.expect("the bystanders were served");
         let waits = Waits::of(&messages);
-        eprintln!("the node worked {worked:?}; messages of others: {waits}");
+        eprintln!("node CPU time {worked:?}; bystanders: {waits}");
         assert!(waits.worked_most < STALL_MAX, "others waited: {waits}");
         waits
     }

@@ -1,4 +1,4 @@
-//! Large messages for sessions that the cluster keeps: they go into the log in parts, between those of others, and wait there whole.
+//! Large messages for durable sessions. They enter the log in parts, between other entries, and are queued whole.
 
 use std::sync::Arc;
 use std::thread;
@@ -11,14 +11,14 @@ use super::wire::{Raw, noise};
 use super::{MIB, OTHERS_P99_MAX, Pair, forget_peak, is_long, memory, with_large_packets};
 use crate::common::{durable, reconnect};
 
-/// What a node may need beside the message: the log on its way, and those of others.
+/// Memory allowed in addition to the message, for log entries in flight and for other clients' messages.
 const BESIDE: usize = 96 * MIB;
 
-/// One group for all, so that none is held up less than others.
+/// Puts all sessions into one group, so that the large message delays them all equally.
 fn in_one_group(launch: Launch) -> Launch {
     with_large_packets(launch)
         .env("FLOTTE_CLUSTER__SESSION_GROUPS", 1)
-        // Else a small message behind a larger one takes its place.
+        // Otherwise the next small message would evict the large one from the queue.
         .env("FLOTTE_SESSION__QUEUE_MAX_BYTES", "512 MiB")
 }
 
@@ -26,13 +26,13 @@ fn open(cluster: &Cluster, node: usize, id: &str) -> (Raw, bool) {
     Raw::open(cluster.mqtt(node), &durable(Version::V311, id))
 }
 
-/// A publisher and a subscriber whose session is kept.
+/// A publisher, and a subscriber with a durable session.
 fn pair(cluster: &Cluster) -> Pair {
     let (subscriber, _) = open(cluster, 2, &fresh("pair"));
     Pair::of(Raw::connect(cluster.mqtt(1)), subscriber)
 }
 
-/// Waits until parts of so many messages have come into the group.
+/// Waits until the group holds `count` partly replicated messages.
 fn wait_coming(cluster: &Cluster, count: f64) {
     until_blocking(Duration::from_secs(60), "parts of messages", || {
         let nodes = cluster.nodes.iter();
@@ -43,7 +43,7 @@ fn wait_coming(cluster: &Cluster, count: f64) {
 }
 
 #[test]
-fn a_large_message_waits_for_a_client_that_is_away_while_others_go_on() {
+fn large_message_is_queued_for_an_offline_client_without_blocking_others() {
     let bytes = if is_long() { 200 * MIB } else { 20 * MIB };
     let mut cluster = Cluster::start_with(in_one_group);
     let (id, topic, payload) = (fresh("d"), fresh("large"), noise(bytes, 1));
@@ -62,7 +62,7 @@ fn a_large_message_waits_for_a_client_that_is_away_while_others_go_on() {
     publisher.recv_puback(1);
     eprintln!("{bytes} bytes are kept after {:?}", begin.elapsed());
     publisher.recv_puback(2);
-    // Each of theirs is committed, too, and a part before it takes a while.
+    // The other clients' messages are committed too, and each may have to wait for a part of the large one.
     let max = (at_rest * 4).max(OTHERS_P99_MAX);
     others.stop_within((90, max), at_rest, "beside a large message that is kept");
     for (node, before) in cluster.nodes.iter().zip(before) {
@@ -84,9 +84,9 @@ fn a_large_message_waits_for_a_client_that_is_away_while_others_go_on() {
     subscriber.leave();
 }
 
-/// What it had begun is nowhere in the way, and the client sends it again elsewhere.
+/// The incomplete message is discarded, and the client sends it again through another node.
 #[test]
-fn a_node_that_dies_amid_a_large_message_leaves_nothing_behind() {
+fn partial_message_is_discarded_when_its_node_crashes() {
     let mut cluster = Cluster::start_with(in_one_group);
     let (id, topic, payload) = (fresh("d"), fresh("large"), noise(40 * MIB, 2));
     let (mut subscriber, _) = open(&cluster, 1, &id);
@@ -111,7 +111,7 @@ fn a_node_that_dies_amid_a_large_message_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_large_publish_at_qos_2_is_kept_before_it_goes_on() {
+fn large_qos_2_publish_survives_a_crash_of_its_node() {
     block_on(async {
         let mut cluster = Cluster::start_with(in_one_group);
         let (topic, payload) = (fresh("t"), noise(3 * MIB, 3));

@@ -1,4 +1,4 @@
-//! Large retained messages: they go into the log in parts, between those of others; all nodes have all of one or nothing.
+//! Large retained messages enter the log in parts, between other entries. A node retains a whole message or nothing.
 
 use std::sync::Arc;
 use std::thread;
@@ -13,12 +13,12 @@ use flotte_tests::{
 use super::wire::{Raw, noise};
 use super::{MIB, Pair, forget_peak, is_long, memory, with_large_packets};
 
-/// For what takes as long as the machine takes.
+/// Timeout for steps that depend on the speed of the host.
 const LIMIT: Duration = Duration::from_secs(60);
-/// What a node may need beside the message: the log on its way.
+/// Memory allowed in addition to the message, for log entries in flight.
 const BESIDE: usize = 16 * MIB;
 
-/// More than the log may have grown before a snapshot is written: that is due when a part of it has come.
+/// The message size. It exceeds the snapshot threshold of the log, so a snapshot is due while the message is incomplete.
 fn bytes() -> usize {
     if is_long() { 200 * MIB } else { 48 * MIB }
 }
@@ -27,14 +27,14 @@ fn gauge(node: &Broker, name: &str) -> Option<f64> {
     admin::metric(node.admin(), name)
 }
 
-/// Waits until a node knows of so many messages of which parts have come.
+/// Waits until the node holds `count` partly replicated messages.
 fn wait_coming(node: &Broker, count: f64) {
     until_blocking(LIMIT, "parts of retained messages", || {
         (gauge(node, "flotte_retained_coming_messages")? == count).then_some(())
     });
 }
 
-/// A late subscriber at each node gets exactly this.
+/// Asserts that a new subscriber on each node receives `payload`.
 fn is_retained_everywhere(cluster: &Cluster, topic: &str, payload: &[u8]) {
     for place in 0..3 {
         let mut late = Raw::connect(cluster.mqtt(place));
@@ -44,7 +44,7 @@ fn is_retained_everywhere(cluster: &Cluster, topic: &str, payload: &[u8]) {
 }
 
 #[test]
-fn a_large_retained_message_is_kept_by_all_while_others_go_on_and_memory_is_bounded() {
+fn large_retained_message_is_replicated_in_bounded_memory_without_blocking_others() {
     let mut cluster = Cluster::start_with(with_large_packets);
     let (topic, payload) = (fresh("retained"), noise(bytes(), 6));
     let mut publisher = Raw::connect(cluster.mqtt(0));
@@ -84,9 +84,9 @@ fn a_large_retained_message_is_kept_by_all_while_others_go_on_and_memory_is_boun
     is_retained_everywhere(&cluster, &topic, &payload);
 }
 
-/// The publisher's node dies when the others have a part of it.
+/// The publisher's node crashes when the other nodes have only a part of the message.
 #[test]
-fn half_of_a_large_retained_message_is_nothing() {
+fn partial_retained_message_is_discarded() {
     let mut cluster =
         Cluster::start_with(|launch| with_large_packets(launch).down_after(NODE_DOWN_AFTER));
     let (topic, payload) = (fresh("half"), noise(64 * MIB, 7));
@@ -101,7 +101,7 @@ fn half_of_a_large_retained_message_is_nothing() {
     let (sent, sent_topic) = (Arc::clone(&payload), topic.clone());
     let sending = thread::spawn(move || publisher.retain(&sent_topic, 1, &sent));
     wait_coming(&cluster.nodes[1], 1.0);
-    until_blocking(LIMIT, "much of it", || {
+    until_blocking(LIMIT, "many parts on the other nodes", || {
         let mut grown = others.iter().zip(before);
         let has_much = |(place, before): (&usize, usize)| {
             memory(&cluster.nodes[*place], "VmRSS:") > before + 2 * BESIDE
@@ -111,15 +111,15 @@ fn half_of_a_large_retained_message_is_nothing() {
     assert_eq!(
         gauge(&cluster.nodes[1], "flotte_retained_coming_messages"),
         Some(1.0),
-        "it is under way"
+        "the message is still incomplete"
     );
     cluster.nodes[0].kill9();
-    let _ = sending.join().expect("it wrote, or could not");
+    let _ = sending.join().expect("the sender does not panic");
     cluster.wait_state(1, 0, "down");
     for (place, before) in others.into_iter().zip(before) {
         let node = &cluster.nodes[place];
         wait_coming(node, 0.0);
-        until_blocking(LIMIT, "memory that is given back", || {
+        until_blocking(LIMIT, "memory to be released", || {
             (memory(node, "VmRSS:") < before + BESIDE).then_some(())
         });
         let mut late = Raw::connect(node.mqtt());
@@ -135,9 +135,9 @@ fn half_of_a_large_retained_message_is_nothing() {
     );
 }
 
-/// Whatever goes in parts and whatever does not.
+/// The order holds between messages that are split into parts and messages that are not.
 #[test]
-fn the_last_of_one_publisher_is_what_stays() {
+fn last_message_of_a_publisher_is_retained() {
     let cluster = Cluster::start_with(with_large_packets);
     let large = noise(3 * MIB, 8);
     for payloads in [[&large[..], b"small"], [b"small", &large[..]]] {
@@ -158,9 +158,9 @@ fn the_last_of_one_publisher_is_what_stays() {
     }
 }
 
-/// As small ones are: with the same word, and before any of it goes into the log.
+/// The reason code is the same as for a small message, and no part enters the log.
 #[test]
-fn a_large_retained_message_for_which_there_is_no_room_is_refused_at_once() {
+fn large_retained_message_over_the_quota_is_refused_at_once() {
     let launch = Launch::new("full").env("FLOTTE_RETAINED__MAX_BYTES", 5 * MIB);
     let node = with_large_packets(launch).start();
     let committed = || gauge(&node, "flotte_raft_commit_index{group=\"0\"}").expect("a metric");
@@ -173,7 +173,7 @@ fn a_large_retained_message_for_which_there_is_no_room_is_refused_at_once() {
         let answer = publisher.recv_kind(4).await;
         assert_eq!(answer.reason(), 0x97, "{answer:?}");
         assert!(committed() < before + 3.0, "parts of it were sent");
-        // In place of the former there is room, and where that is gone.
+        // The message fits if it replaces the previous one, or after that one is deleted.
         publisher.publish(large("a").qos1(3)).await;
         publisher.publish(publish("a").qos1(4).retain()).await;
         publisher.publish(large("b").qos1(5)).await;

@@ -1,5 +1,5 @@
-//! What large messages need and the kit's client is too careful for: a blocking client that compares as it reads, and a
-//! proxy between nodes that can be cut.
+//! Tools for messages that are too large for the kit's client: a blocking client that compares payloads as it reads, and a proxy
+//! between nodes that can be cut.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use flotte_tests::packets::{Connect, Packet};
 use flotte_tests::run::until_blocking;
 use flotte_tests::{Version, connect, fresh, puback, subscribe};
 
-/// Longest that one read or write may take.
+/// Timeout for one read or write.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Bytes that do not repeat, the same for the same seed.
@@ -35,14 +35,14 @@ pub struct Raw {
 }
 
 impl Raw {
-    /// Connects anew until the node accepts: a group may still be without a leader.
+    /// Retries until the node accepts, because a group may still have no leader.
     pub fn connect(address: SocketAddr) -> Raw {
         let (raw, is_present) = Raw::open(address, &connect(fresh("raw")));
-        assert!(!is_present, "a session that nobody had");
+        assert!(!is_present, "a new client id has a session");
         raw
     }
 
-    /// The same for a client of its own. Says whether its session was present, too.
+    /// As [`Raw::connect`], with the given CONNECT. Also returns the Session Present flag.
     pub fn open(address: SocketAddr, packet: &Connect) -> (Raw, bool) {
         until_blocking(PATIENCE, "a CONNACK of success", || {
             let stream = TcpStream::connect(address).ok()?;
@@ -57,7 +57,7 @@ impl Raw {
         })
     }
 
-    /// For what takes as long as the machine takes.
+    /// Extends the read timeout, for steps that depend on the speed of the host.
     pub fn patient(self) -> Raw {
         let patience = Some(5 * PATIENCE);
         self.stream
@@ -77,7 +77,7 @@ impl Raw {
             .expect("the node reads");
     }
 
-    /// As [`Raw::publish`]. An error = the node went meanwhile.
+    /// As [`Raw::publish`], but returns an error if the node stops meanwhile.
     pub fn try_publish(
         mut self,
         topic: &str,
@@ -88,7 +88,7 @@ impl Raw {
         self.write_publish(qos << 1, topic, packet_id, payload)
     }
 
-    /// Writes a PUBLISH that is to be retained, at QoS 1. An error = the node went meanwhile.
+    /// Writes a retained PUBLISH at QoS 1. Returns an error if the node stops meanwhile.
     pub fn retain(&mut self, topic: &str, packet_id: u16, payload: &[u8]) -> io::Result<()> {
         self.write_publish(0b11, topic, packet_id, payload)
     }
@@ -121,11 +121,11 @@ impl Raw {
         self.stream.write_all(payload)
     }
 
-    /// Says goodbye, and waits until the node has closed the connection.
+    /// Sends DISCONNECT and waits until the node has closed the connection.
     pub fn leave(mut self) {
         self.send(&[0xE0, 0]);
         let rest = self.stream.read(&mut [0]).expect("the node closes");
-        assert_eq!(rest, 0, "more came");
+        assert_eq!(rest, 0, "data after DISCONNECT");
     }
 
     pub fn recv_puback(&mut self, packet_id: u16) {
@@ -133,7 +133,7 @@ impl Raw {
         assert_eq!(self.read::<4>(), [0x40, 2, high, low], "PUBACK");
     }
 
-    /// Sends a PINGREQ. An error = the node has closed the connection.
+    /// Sends a PINGREQ. Returns an error if the node has closed the connection.
     pub fn ping(&mut self) -> io::Result<()> {
         self.stream.write_all(&[0xC0, 0])
     }
@@ -149,7 +149,7 @@ impl Raw {
         self.take_slowly(payload, |_| ())
     }
 
-    /// As [`Raw::take`]; `pause` is told of the bytes read so far before each read.
+    /// As [`Raw::take`], but calls `pause` before each read with the number of bytes read so far.
     pub fn take_slowly(&mut self, payload: &[u8], mut pause: impl FnMut(usize)) -> bool {
         let (flags, bytes) = self.head();
         let topic_bytes = usize::from(u16::from_be_bytes(self.read()));
@@ -167,7 +167,7 @@ impl Raw {
             self.fill(&mut buffer[..want]);
             assert!(
                 buffer[..want] == payload[done..done + want],
-                "the payload differs behind {done} bytes"
+                "the payload differs after {done} bytes"
             );
             done += want;
         }
@@ -177,7 +177,7 @@ impl Raw {
         flags & 0x08 != 0
     }
 
-    /// Reads the first byte and the length of a packet, a PUBLISH.
+    /// Reads the fixed header of a PUBLISH. Returns its flags and remaining length.
     fn head(&mut self) -> (u8, usize) {
         let [first] = self.read();
         assert_eq!(first >> 4, 3, "wanted a PUBLISH");
@@ -242,7 +242,7 @@ impl Proxy {
     pub fn cut(&self) {
         let streams = std::mem::take(&mut *self.shared.streams.lock().expect("no test panicked"));
         for stream in streams {
-            // One that has ended already cannot be shut down.
+            // This fails if the connection has already ended.
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
@@ -251,7 +251,7 @@ impl Proxy {
         self.shared.bytes.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many bytes more have gone to the node.
+    /// Waits until `more` further bytes were forwarded to the node.
     pub fn wait_bytes(&self, more: u64) {
         let begin = self.bytes();
         until_blocking(PATIENCE, "bytes to the node", || {
@@ -276,7 +276,7 @@ impl ProxyShared {
     }
 }
 
-/// Until either side ends.
+/// Copies until either side closes.
 fn copy(mut from: TcpStream, mut to: TcpStream, count: &AtomicU64) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(bytes @ 1..) = from.read(&mut buffer) {
@@ -289,11 +289,10 @@ fn copy(mut from: TcpStream, mut to: TcpStream, count: &AtomicU64) {
     let _ = to.shutdown(Shutdown::Both);
 }
 
-/// How long one thing took, many times; at least once.
+/// Duration samples. There must be at least one.
 pub struct Times(pub Vec<Duration>);
 
 impl Times {
-    /// The time that so many of a hundred stay below.
     pub fn percentile(&self, percent: usize) -> Duration {
         let mut sorted = self.0.clone();
         sorted.sort();
