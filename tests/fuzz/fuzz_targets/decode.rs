@@ -1,5 +1,5 @@
-//! Any bytes, in any split: the decoder never panics, fails alike however the bytes arrive, and
-//! what it has read can be written and read again.
+//! Feeds arbitrary bytes to the decoder. It must not panic, and its result must not depend on how the input is split. Every
+//! decoded packet must survive a round trip through the encoder.
 #![no_main]
 
 use bytes::BytesMut;
@@ -53,7 +53,7 @@ fn decode_all<'a>(
 }
 
 fn check_round_trip(mode: u8, packets: Vec<Packet>) {
-    // A client's decoder was told the version, a server's has it from its first packet.
+    // A client's decoder is given the version. A server's decoder learns it from the first packet.
     let told = Version::from_level(mode);
     let mut named = None;
     for packet in packets {
@@ -62,7 +62,7 @@ fn check_round_trip(mode: u8, packets: Vec<Packet>) {
             _ => told.or(named).expect("CONNECT came first"),
         };
         let mut written = BytesMut::new();
-        encode(&packet, version, &mut written).expect("what was read can be written");
+        encode(&packet, version, &mut written).expect("a decoded packet can be encoded");
         assert_eq!(written.len(), encoded_len(&packet, version));
         let mut decoder = Decoder::new(usize::MAX);
         decoder.set_version(version);

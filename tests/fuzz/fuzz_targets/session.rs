@@ -1,6 +1,6 @@
-//! Both halves of a session against a client that answers whatever it likes: nothing panics, the
-//! invariants and the accounting law hold after every step, and what goes out is valid, within the
-//! client's limits, and never published again once it was released.
+//! Runs both halves of a session against a client that answers arbitrarily. Nothing may panic, and the invariants and message
+//! counts must hold after every step. Outgoing packets must be valid and within the client's limits. No message may be published
+//! again after its PUBREL.
 #![no_main]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
 use flotte_mqtt::{PacketId, QoS, Version};
 use libfuzzer_sys::fuzz_target;
 
-/// What marks a copy of the one shared subscription there is.
+/// Marks a copy that belongs to the only shared subscription.
 #[derive(Debug)]
 struct Tag(SubscriptionFilter);
 
@@ -106,17 +106,17 @@ fuzz_target!(|input: (Limits, Vec<Step>)| {
 struct World {
     outbound: Outbound,
     inbound: Inbound,
-    /// None while the client is away.
+    /// `None` while the client is offline.
     peer: Option<Peer>,
     inflight_max: usize,
     dst: BytesMut,
     now_ms: u64,
     total: Tally,
-    /// Shared copies that went elsewhere.
+    /// Shared copies that were removed for delivery to another member.
     moved: i64,
-    /// What the client was sent on this connection and has not answered to the end.
+    /// Ids sent on this connection that the client has not fully acknowledged.
     unanswered: BTreeSet<PacketId>,
-    /// Ids of PUBRELs whose PUBCOMP has not come, over connections.
+    /// Ids of PUBRELs that still wait for PUBCOMP, across connections.
     released: BTreeSet<PacketId>,
     aliases: BTreeMap<u16, String>,
     routing: Vec<Ticket>,
@@ -228,7 +228,7 @@ impl World {
         }
     }
 
-    /// What the client says of what it was sent.
+    /// Applies an acknowledgement from the client.
     fn acknowledge(&mut self, step: Step) -> Tally {
         match step {
             Step::PubAck(id, refused) => {
@@ -261,7 +261,7 @@ impl World {
         }
     }
 
-    /// What the client publishes.
+    /// Applies a step in which the client is the publisher.
     fn receive(&mut self, step: Step) -> Tally {
         if self.peer.is_none() {
             return Tally::default();
@@ -348,10 +348,10 @@ impl World {
         }
     }
 
-    /// What the session wrote, as a client reads it.
+    /// Decodes and checks the session's output, as a client would.
     fn read(&mut self) {
         let Some(peer) = self.peer.clone() else {
-            // Whoever writes to nobody throws it away.
+            // Without a connection, the output is discarded.
             return self.dst.clear();
         };
         let mut decoder = Decoder::new(usize::MAX);
@@ -362,7 +362,7 @@ impl World {
             let bytes = before - self.dst.len();
             match packet.expect("a whole packet") {
                 Packet::Publish(publish) => self.published(&peer, &publish, bytes),
-                // The answer to a PUBREC for nothing releases nothing.
+                // A PUBREL that answers a PUBREC with an unknown id releases no message.
                 Packet::PubRel(release) if !self.unanswered.contains(&release.packet_id) => {}
                 Packet::PubRel(release) => {
                     self.released.insert(release.packet_id);
@@ -395,7 +395,7 @@ impl World {
 }
 
 fn packet_id(number: u8) -> PacketId {
-    // Those of shared copies begin above the middle.
+    // Shared copies use the upper half of the id range.
     let number = match number {
         0 => 1,
         number if number > 127 => 32_640 + u16::from(number),

@@ -1,5 +1,5 @@
-//! Any bytes as text on its way to a terminal, a log or a page, and as the host that a browser names: nothing of it is obeyed, and
-//! what is taken for this machine is this machine.
+//! Treats arbitrary bytes as text for a terminal, a log or a web page, and as a host name from a browser. Control characters must
+//! be escaped, and only local hosts may count as local.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -21,11 +21,11 @@ fuzz_target!(|input: &[u8]| {
     };
     let shown = Visible(text).to_string();
     assert!(!shown.contains(char::is_control), "{shown:?}");
-    assert_eq!(Visible(&shown).to_string(), shown, "once is enough");
+    assert_eq!(Visible(&shown).to_string(), shown, "escaped twice");
     check_host(text);
 });
 
-/// Lines and tabs are left of what a terminal obeys.
+/// Line breaks and tabs are the only control characters that may remain.
 fn check_payload(bytes: &[u8]) {
     let shown = visible::payload(bytes);
     let is_obeyed = |char: char| char.is_control() && !['\n', '\r', '\t'].contains(&char);

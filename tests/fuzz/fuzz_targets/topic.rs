@@ -1,5 +1,5 @@
-//! Filters and names come and go in both trees; what they find is compared with a plain reading of
-//! section 4.7 over a list, and so is what is taken for a filter, a share and a name at all.
+//! Inserts and removes filters and names in both trees, and compares the matches with a naive implementation of section 4.7. The
+//! validation of filters, shared filters and names is compared in the same way.
 #![no_main]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +8,7 @@ use arbitrary::{Arbitrary, Result, Unstructured};
 use flotte_mqtt::topic::{NameTree, Named, SubscriptionFilter, TopicFilter, TopicName, TopicTree};
 use libfuzzer_sys::fuzz_target;
 
-/// Few and short, so that filters meet; the long one does not fit into a node.
+/// The levels are few and short, so that filters overlap. The long one does not fit inline in a tree node.
 const LEVELS: [&str; 12] = [
     "",
     "a",
@@ -56,7 +56,7 @@ struct World {
     kept: BTreeMap<String, usize>,
 }
 
-/// A number under a name.
+/// A value stored under a topic name.
 #[derive(Debug)]
 struct Kept(String, usize);
 
@@ -189,7 +189,7 @@ fn is_name(text: &str) -> bool {
     !text.is_empty() && !text.contains(['+', '#'])
 }
 
-/// A wildcard has its level for itself; `#` is the last (4.7.1).
+/// A wildcard must fill a whole level, and `#` must come last (4.7.1).
 fn is_filter(text: &str) -> bool {
     let levels: Vec<_> = text.split('/').collect();
     let (last, former) = levels.split_last().expect("a split has a part");
@@ -197,7 +197,7 @@ fn is_filter(text: &str) -> bool {
     !text.is_empty() && former.iter().all(is_plain) && (*last == "#" || is_plain(last))
 }
 
-/// Section 4.7 read word by word, of a filter and a name that are valid.
+/// A literal implementation of section 4.7. The filter and the name must be valid.
 fn matches(filter: &str, name: &str) -> bool {
     // [MQTT-4.7.2-1]
     if name.starts_with('$') && filter.starts_with(['+', '#']) {
@@ -211,7 +211,7 @@ fn matches(filter: &str, name: &str) -> bool {
 fn levels_match(filter: &[&str], name: &[&str]) -> bool {
     match (filter, name) {
         ([], []) => true,
-        // It stands for its parent too, and for any number of levels.
+        // `#` matches the parent level and any number of child levels.
         (["#"], _) => true,
         ([wanted, filter @ ..], [level, name @ ..]) => {
             (*wanted == "+" || wanted == level) && levels_match(filter, name)

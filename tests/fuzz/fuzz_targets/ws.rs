@@ -1,11 +1,11 @@
-//! Any bytes as frames of WebSocket, in any split: the decoder never panics, ends alike however the bytes arrive, and
-//! makes no more of them than came. What one side writes the other reads.
+//! Feeds arbitrary bytes to the WebSocket decoder. It must not panic or output more data than it read, and its result must not
+//! depend on how the input is split. Each side must decode the frames that the other side writes.
 #![no_main]
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 
-// The broker as a whole would take minutes to build; the codec needs nothing of it.
+// Include only the codec. It does not depend on the broker, which would take minutes to build.
 #[path = "../../../broker/src/transport/ws/frame.rs"]
 #[allow(dead_code, reason = "a part of it is for the broker")]
 mod frame;
@@ -13,7 +13,7 @@ mod frame;
 use frame::{Closed, Decoder, Opcode, Side, put_frame};
 
 const FRAME_BYTES_MAX: u64 = 1 << 20;
-/// What the decoder may answer: see `ANSWER_BYTES_MAX`, and a pong and a close frame beyond.
+/// Limit for the decoder's replies: the codec's own `ANSWER_BYTES_MAX`, plus one pong and one close frame.
 const ANSWER_BYTES_MAX: usize = (4 << 10) + 256;
 
 fuzz_target!(|input: &[u8]| {
@@ -25,7 +25,7 @@ fuzz_target!(|input: &[u8]| {
     let in_steps = decode_all(side, bytes.chunks(usize::from(*step).max(1)));
     assert!(whole.0.len() <= bytes.len());
     assert_eq!((&whole.0, &whole.2), (&in_steps.0, &in_steps.2));
-    // Pongs may be dropped at other places; masks of a client's answers are random anyway.
+    // Replies are not compared: the split decides which pongs are dropped, and a client's masks are random.
     assert!(whole.1.len().max(in_steps.1.len()) <= ANSWER_BYTES_MAX);
     check_round_trip(bytes);
 });
