@@ -1,4 +1,4 @@
-//! The admin port: readiness, status and metrics. Blocking, with a limit on every request.
+//! A blocking client for the admin port: readiness, status and metrics. Every request has a timeout.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 const REQUEST_LIMIT: Duration = Duration::from_secs(2);
-/// For what waits until a cluster has done it.
+/// Timeout for requests that wait until the cluster has executed a command.
 const ORDER_LIMIT: Duration = Duration::from_secs(20);
 
 /// Status code and body of a GET; `None` when the node does not answer.
@@ -68,7 +68,7 @@ pub fn metric(address: SocketAddr, series: &str) -> Option<f64> {
     sum_of(&body, series)
 }
 
-/// Several of these at one moment; those that are not there are 0.
+/// Several metrics from one scrape. A missing metric is 0.
 pub fn metrics<const N: usize>(address: SocketAddr, series: [&str; N]) -> Option<[f64; N]> {
     let (_, body) = get(address, "/metrics")?;
     Some(series.map(|series| sum_of(&body, series).unwrap_or_default()))

@@ -1,6 +1,5 @@
-//! Real `flotte` processes: started on free ports with a data directory of their own, their log kept,
-//! killed, paused and started again at will. Blocking on purpose: a broker may be shared by tests of
-//! different runtimes.
+//! Runs real `flotte` processes on free ports, each with its own data directory and log. A test can kill, pause and restart them.
+//! The API is blocking because tests with different runtimes may share one broker.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -40,17 +39,17 @@ pub fn binary() -> PathBuf {
     beside
 }
 
-/// How a node is to be started.
+/// The start options of a node.
 #[derive(Clone, Debug)]
 pub struct Launch {
     name: String,
-    /// Another program than the binary under test: another version, or a stand-in.
+    /// Replaces the binary under test with another version or a stub.
     program: Option<PathBuf>,
     args: Vec<String>,
     env: BTreeMap<String, String>,
     data_dir: Option<PathBuf>,
     namespace: Option<String>,
-    /// Addresses by listener name: mqtt, cluster, admin. Port 0 until the first start told it.
+    /// Addresses by listener name: mqtt, cluster, admin. Port 0 is replaced by the real port after the first start.
     binds: BTreeMap<String, SocketAddr>,
 }
 
@@ -76,7 +75,7 @@ impl Launch {
         self
     }
 
-    /// Starts it with this limit of open files, hard and soft, as `LimitNOFILE` of a service does.
+    /// Sets the hard and soft limit of open files, like systemd's `LimitNOFILE`.
     pub fn open_files_max(self, count: u64) -> Self {
         use std::os::unix::fs::PermissionsExt as _;
         let program = self.program.clone().unwrap_or_else(binary);
@@ -137,7 +136,7 @@ impl Launch {
     /// Starts the node and returns at once.
     pub fn spawn(mut self) -> Broker {
         if self.is_alone() && !self.env.contains_key(DOWN_AFTER_KEY) {
-            // Nobody waits for its end: it keeps its lease whatever a busy machine does to it.
+            // A single node needs no fast failover. A long T lets it keep its lease on a busy machine.
             self = self.down_after(STEADY_DOWN_AFTER);
         }
         let data_dir = self
@@ -155,7 +154,7 @@ impl Launch {
         }
     }
 
-    /// Whether no other node knows its address or is known to it.
+    /// Whether the node has no peers: it joins no cluster, and its cluster port is not known in advance.
     fn is_alone(&self) -> bool {
         let knows_others = self.args.iter().any(|arg| arg == "--join");
         self.binds["cluster"].port() == 0 && !knows_others
@@ -213,7 +212,7 @@ impl Launch {
     }
 }
 
-/// A directory that goes away with this test process.
+/// A directory that is removed when this test process ends.
 pub fn fresh_dir(name: &str) -> PathBuf {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let path = reaper::root().join(format!("{name}-{}", NEXT.fetch_add(1, Ordering::Relaxed)));
@@ -224,7 +223,7 @@ pub fn fresh_dir(name: &str) -> PathBuf {
 /// A node that was started.
 pub struct Broker {
     launch: Launch,
-    /// Listeners beyond those of flags, as the ready line named them.
+    /// Listeners that have no command-line flag, with their addresses from the ready line.
     learned: BTreeMap<String, SocketAddr>,
     child: Option<Child>,
     log: Arc<Log>,
@@ -278,14 +277,14 @@ impl Broker {
         self.wait_ready_within(START_LIMIT);
     }
 
-    /// As [`Broker::wait_ready`], for one that has much to get first.
+    /// As [`Broker::wait_ready`] with a custom timeout, for a node that must catch up first.
     pub fn wait_ready_within(&mut self, limit: Duration) {
         let begin = Instant::now();
         loop {
             let found = self.log.find(Duration::from_millis(50), parse_ready);
             if let Some(addresses) = found {
                 for (name, address) in addresses {
-                    // The next start takes the same ports; listeners of the file have no flag.
+                    // A restart reuses the ports. Listeners from the configuration file have no flag for that.
                     if let Some(bind) = self.launch.binds.get_mut(&name) {
                         *bind = address;
                     } else {
@@ -313,19 +312,19 @@ impl Broker {
         }
     }
 
-    /// Ends the process on the spot, and waits until it is gone.
+    /// Sends SIGKILL and waits until the process is gone.
     pub fn kill9(&mut self) {
         self.signal(Signal::KILL);
         self.wait_end(STOP_LIMIT);
     }
 
-    /// Asks the process to end and returns its exit code.
+    /// Sends SIGTERM, waits, and returns the exit code.
     pub fn sigterm(&mut self) -> Option<i32> {
         self.signal(Signal::TERM);
         self.wait_end(STOP_LIMIT).code()
     }
 
-    /// Asks the process to end, and does not wait for that.
+    /// Sends SIGTERM without waiting.
     pub fn ask_to_end(&self) {
         self.signal(Signal::TERM);
     }
@@ -334,7 +333,7 @@ impl Broker {
         self.signal(Signal::HUP);
     }
 
-    /// Stops the process where it is; its sockets stay open.
+    /// Sends SIGSTOP. The node's sockets stay open.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
     }
@@ -343,7 +342,7 @@ impl Broker {
         self.signal(Signal::CONT);
     }
 
-    /// `ip netns exec` becomes the node itself, so its process is the node's in every case.
+    /// Also works in a namespace: `ip netns exec` execs the node, so the PID is the node's.
     fn signal(&self, signal: Signal) {
         let number = i32::try_from(self.pid()).expect("a process number");
         let pid = Pid::from_raw(number).expect("not zero");
@@ -362,7 +361,7 @@ impl Broker {
         status
     }
 
-    /// Waits until the process ends, or logs `needle` in this start; it is killed then. Returns the exit code of one that ended by itself.
+    /// Waits until the process exits, and returns its exit code. If it logs `needle` first, kills it and returns `None`.
     pub fn wait_end_or_line(&mut self, needle: &str, limit: Duration) -> Option<i32> {
         let child = self.child.as_mut().expect("the node was started");
         until_blocking(limit, needle, || {
@@ -374,19 +373,19 @@ impl Broker {
         self.wait_end(limit).code()
     }
 
-    /// Starts it again with the same data directory and the same ports, and returns at once.
+    /// Restarts the node with the same data directory and ports, and returns at once.
     pub fn respawn(&mut self) {
         assert!(self.child.is_none(), "{} still runs", self.name());
         self.child = Some(self.launch.spawn_process(&self.log));
     }
 
-    /// Starts it again and waits for the ready line.
+    /// Restarts the node and waits for the ready line.
     pub fn restart(&mut self) {
         self.respawn();
         self.wait_ready();
     }
 
-    /// Starts it again under its name and on its ports, with nothing on its disk, and waits for the ready line.
+    /// Restarts the node with the same name and ports but an empty data directory, and waits for the ready line.
     pub fn restart_empty(&mut self) {
         let path = &self.data_dir;
         std::fs::remove_dir_all(path).expect("the directory is there");
@@ -394,12 +393,12 @@ impl Broker {
         self.restart();
     }
 
-    /// The next start is one of the binary under test, whatever ran before.
+    /// Uses the binary under test from the next start on.
     pub fn take_binary_under_test(&mut self) {
         self.launch.program = None;
     }
 
-    /// The next start is one of this program.
+    /// Uses this program from the next start on.
     pub fn take_program(&mut self, path: &Path) {
         self.launch.program = Some(path.to_owned());
     }
@@ -419,7 +418,7 @@ impl Broker {
         self.log.whole()
     }
 
-    /// Whether any line of any start holds `needle`.
+    /// Whether the log of any start contains `needle`.
     pub fn logged(&self, needle: &str) -> bool {
         self.log.contains(needle)
     }
@@ -467,9 +466,9 @@ fn parse_ready(line: &str) -> Option<BTreeMap<String, SocketAddr>> {
         let (name, address) = word.split_once('=')?;
         Some((name.to_owned(), address.parse().ok()?))
     };
-    // A unix socket has a path that the test knows.
+    // Skip unix sockets: the test already knows their paths.
     let is_path = |word: &&str| word.contains("=unix:");
-    // A cluster port that is advertised by a name stays where it was bound.
+    // Skip a cluster address that is advertised as a host name: the bind address stays valid.
     let is_name = |word: &&str| {
         let port = word.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
         word.starts_with("cluster=") && pair(word).is_none() && matches!(port, Some(Ok(_)))
@@ -495,7 +494,7 @@ mod tests {
         assert!(parse_ready("INFO not ready yet").is_none());
     }
 
-    /// A node that says it is ready on the ports it was given, and ends on SIGTERM with code 0.
+    /// A stub node: prints a ready line with its MQTT address, and exits with code 0 on SIGTERM.
     fn stand_in() -> Launch {
         use std::os::unix::fs::PermissionsExt as _;
         let script = fresh_dir("stand-in").join("flotte");
@@ -529,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn node_that_ends_by_itself_gives_its_code() {
+    fn run_to_end_returns_the_exit_code() {
         let (code, log) = Launch::new("gone")
             .program(Path::new("/bin/false"))
             .run_to_end(STOP_LIMIT);

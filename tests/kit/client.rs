@@ -20,13 +20,13 @@ use crate::wire::{Version, hexdump, prop};
 
 /// How many packets the transcript of a failed test shows.
 const TRANSCRIPT_PACKETS_MAX: usize = 40;
-/// How long a node may be unavailable, and when a client looks again.
+/// How long a node may be unavailable, and the interval between connection attempts.
 const UNAVAILABLE_MAX: Duration = Duration::from_secs(30);
 const COME_AGAIN: Duration = Duration::from_millis(100);
-/// A client never waits for more than this to be read: the broker sends no such packet to it.
+/// Limit of the read buffer. No valid packet is this large.
 const BUFFER_BYTES_MAX: usize = 300 * 1024 * 1024;
 
-/// What a client may speak through: a socket, TLS, a WebSocket.
+/// A client's transport: a socket, TLS or a WebSocket.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
@@ -38,11 +38,11 @@ pub struct Client {
     /// The CONNACK of a client made by [`Client::connect`].
     pub connack: Option<Received>,
     pub patience: Duration,
-    /// Whether a 5.0 broker has to say by DISCONNECT why it ends an accepted connection, where the standard leaves it free to.
+    /// Requires a 5.0 broker to send DISCONNECT before it closes an accepted connection, even where that is optional.
     pub wants_reasons: bool,
     stream: Box<dyn Stream>,
     buffer: Vec<u8>,
-    /// Messages that came while something else was awaited; they are received next.
+    /// Messages that arrived while the client waited for another packet. They are returned next.
     early: VecDeque<Received>,
     next_packet_id: u16,
     transcript: VecDeque<String>,
@@ -69,7 +69,7 @@ impl Client {
         Self::over(stream, version)
     }
 
-    /// A client that speaks through what is open already, and has sent nothing.
+    /// Wraps an open stream and sends nothing.
     pub fn over(stream: impl Stream + 'static, version: Version) -> Self {
         Self {
             name: "unnamed".to_owned(),
@@ -85,8 +85,8 @@ impl Client {
         }
     }
 
-    /// Connects and demands to be accepted. A busy machine can leave a node without its lease for a moment: it says that it is
-    /// unavailable, and the client connects again, as a real one would. Who wants to see that answer uses [`Client::dial`].
+    /// Connects and expects to be accepted. Retries on "server unavailable", as a real client would, because a node on a busy
+    /// machine can lose its lease for a moment. Use [`Client::dial`] to see that answer.
     pub async fn connect(address: SocketAddr, version: Version, packet: Connect) -> Self {
         let begin = Instant::now();
         loop {
@@ -99,7 +99,7 @@ impl Client {
         }
     }
 
-    /// Connects on an open connection and demands to be accepted.
+    /// Sends CONNECT on an open connection and expects to be accepted.
     pub async fn accepted(mut self, packet: Connect) -> Self {
         let connack = self.ask(packet).await;
         self.admitted(connack)
@@ -133,7 +133,7 @@ impl Client {
             .expect("this client was made by `connect`")
     }
 
-    /// What the broker takes from this client at once; 65,535 where CONNACK does not say.
+    /// The broker's Receive Maximum; 65,535 if CONNACK has none.
     pub fn server_receive_maximum(&self) -> u16 {
         let announced = self
             .connack()
@@ -170,7 +170,7 @@ impl Client {
         self.note("->", bytes);
         let sent = async {
             self.stream.write_all(bytes).await?;
-            // TLS may hold back what the socket did not take at once.
+            // TLS may buffer bytes that the socket did not accept at once.
             self.stream.flush().await
         };
         tokio::time::timeout(self.patience, sent).await?
@@ -214,18 +214,18 @@ impl Client {
         }
     }
 
-    /// Reads what is there; false at the end of the connection, by FIN or RST.
+    /// Reads the available bytes. Returns false when the connection is closed, by FIN or RST.
     async fn read_more(&mut self, deadline: Instant) -> Result<bool, String> {
         assert!(
             self.buffer.len() < BUFFER_BYTES_MAX,
-            "{}: a packet without end",
+            "{}: packet is too large",
             self.name
         );
         let read = self.stream.read_buf(&mut self.buffer);
         match tokio::time::timeout_at(deadline.into(), read).await {
             Ok(Ok(0)) => Ok(false),
             Ok(Ok(_)) => Ok(true),
-            // The second: TLS without its last word, as of a process that was killed.
+            // UnexpectedEof: TLS ended without close_notify, for example because the process was killed.
             Ok(Err(e))
                 if [io::ErrorKind::ConnectionReset, io::ErrorKind::UnexpectedEof]
                     .contains(&e.kind()) =>
@@ -260,20 +260,20 @@ impl Client {
         packet
     }
 
-    /// The connection ends, and nothing comes before.
+    /// Expects the connection to close without another packet.
     pub async fn expect_closed(&mut self) {
         match self.next_or_end().await {
             Ok(None) => {}
-            Ok(Some(packet)) => panic!("{}: wanted the end, got {packet:?}", self.name),
-            Err(late) => panic!("{}: {late}, wanted the end", self.name),
+            Ok(Some(packet)) => panic!("{}: wanted a close, got {packet:?}", self.name),
+            Err(late) => panic!("{}: {late}, wanted a close", self.name),
         }
     }
 
-    /// The connection ends for a fault of the client: a 5.0 broker may first say why, with one of
-    /// `reasons`, by DISCONNECT (or CONNACK where none came yet), and has to once this client
-    /// [`wants_reasons`](Self::wants_reasons); 3.x has no way to say it.
+    /// Expects a close because of a client error. A 5.0 broker may first send one of `reasons` in DISCONNECT, or in CONNACK if it
+    /// has sent none yet. The DISCONNECT is required if [`wants_reasons`](Self::wants_reasons) is set. 3.x cannot report a
+    /// reason.
     pub async fn expect_refused(&mut self, reasons: &[u8]) {
-        let wanted = format!("the end, or a reason of {reasons:02x?}");
+        let wanted = format!("a close, or a reason in {reasons:02x?}");
         match self.next_or_end().await {
             Ok(None) => {
                 let silent =
@@ -292,24 +292,24 @@ impl Client {
         self.expect_closed().await;
     }
 
-    /// Nothing comes for a while. A fence is better wherever one can be had.
+    /// Expects no packet for `time`. Prefer a fence where possible.
     pub async fn expect_silence(&mut self, time: Duration) {
         let usual = std::mem::replace(&mut self.patience, time);
         match self.next_or_end().await {
             Err(_) => {}
             Ok(Some(packet)) => panic!("{}: wanted silence, got {packet:?}", self.name),
-            Ok(None) => panic!("{}: wanted silence, got the end", self.name),
+            Ok(None) => panic!("{}: wanted silence, got a close", self.name),
         }
         self.patience = usual;
     }
 
-    /// Shows that the broker has sent nothing up to now: PINGREQ, and PINGRESP comes next.
+    /// Checks that no packet is pending: sends PINGREQ and expects PINGRESP next.
     pub async fn fence(&mut self) {
         self.send(pingreq()).await;
         self.recv(pingresp()).await;
     }
 
-    /// As [`Client::fence`], where messages may come before: they stay unread and unacknowledged.
+    /// As [`Client::fence`], but allows messages before the PINGRESP. They stay unread and unacknowledged.
     pub async fn fence_past_messages(&mut self) {
         self.send(pingreq()).await;
         let answer = self.next_but_messages().await;
@@ -334,8 +334,8 @@ impl Client {
         }
     }
 
-    /// Subscribes to one filter and demands the QoS asked for; `options` is the options byte. The
-    /// standard lets messages come before SUBACK: they are kept and received next.
+    /// Subscribes to one filter and expects the requested QoS. `options` is the options byte. The standard allows messages before
+    /// SUBACK; they are buffered and returned next.
     pub async fn subscribe(&mut self, filter: impl AsRef<[u8]>, options: u8) {
         let id = self.fresh_id();
         self.send(subscribe(id).to(filter, options)).await;
@@ -366,20 +366,19 @@ impl Client {
         }
     }
 
-    /// An acknowledgement of success of this type for this id.
+    /// Expects a successful acknowledgement with this packet type and id.
     pub async fn recv_ack(&mut self, kind: u8, packet_id: u16) {
         let answer = self.recv_kind(kind).await;
         assert_eq!(
             answer.packet_id(),
             packet_id,
-            "{}: the id of another: {answer:?}",
+            "{}: wrong packet id: {answer:?}",
             self.name
         );
         assert!(answer.reason() < 0x80, "{}: refused: {answer:?}", self.name);
     }
 
-    /// Completes the handshake of a PUBLISH that came. Messages between PUBREC and PUBREL are kept and
-    /// received next.
+    /// Completes the handshake of a received PUBLISH. Messages between PUBREC and PUBREL are buffered and returned next.
     pub async fn acknowledge(&mut self, packet: &Received) {
         let qos = packet.qos();
         if qos == 1 {
@@ -398,7 +397,7 @@ impl Client {
         }
     }
 
-    /// The next packet that is no PUBLISH; those before it are received next.
+    /// The next packet that is not a PUBLISH. Messages before it are buffered and returned next.
     async fn next_but_messages(&mut self) -> Received {
         let mut early = VecDeque::new();
         let mut packet = self.next().await;
@@ -410,32 +409,32 @@ impl Client {
         packet
     }
 
-    /// Receives a PUBLISH, completes its handshake, and demands this payload.
+    /// Expects a PUBLISH with this payload and completes its handshake.
     pub async fn take(&mut self, payload: impl AsRef<[u8]>) -> Received {
         let packet = self.recv_publish().await;
         let wanted = payload.as_ref();
         assert_eq!(
             packet.payload(),
             wanted,
-            "{}: another payload: {packet:?}",
+            "{}: wrong payload: {packet:?}",
             self.name
         );
         self.acknowledge(&packet).await;
         packet
     }
 
-    /// Says goodbye and waits until the broker has closed.
+    /// Sends DISCONNECT and waits until the broker closes the connection.
     pub async fn leave(mut self) {
         self.send(disconnect()).await;
         self.expect_closed().await;
     }
 
-    /// Ends the connection without goodbye.
+    /// Closes the connection without DISCONNECT.
     pub fn cut(self) {
         drop(self);
     }
 
-    /// An accepted answer without any property, for clients of 3.x.
+    /// Expects a successful CONNACK without properties, as 3.x clients get.
     pub async fn recv_plain_connack(&mut self, session_present: bool) {
         self.recv(connack(session_present, 0)).await;
     }

@@ -12,10 +12,10 @@ use crate::ports::free_address;
 use crate::run::{fresh, until_blocking};
 use crate::{Client, Version};
 
-/// `cluster.node_down_after_ms` of the clusters of the kit: the default.
+/// The default of `cluster.node_down_after_ms`, which the kit's clusters use.
 pub const NODE_DOWN_AFTER: Duration = Duration::from_millis(2_000);
 
-/// The same where no node is to go: longer than anything that a busy machine, or a short pause, does to one.
+/// The value for tests in which no node may be declared Down. It outlasts a short pause or a stall of a busy machine.
 pub const STEADY_DOWN_AFTER: Duration = Duration::from_millis(10_000);
 
 /// A cluster of three on loopback.
@@ -29,7 +29,7 @@ impl Cluster {
         Self::start_with(|launch| launch)
     }
 
-    /// As [`Cluster::start`], for tests in which no node is declared Down: a pause of one is short.
+    /// As [`Cluster::start`], for tests in which no node may be declared Down. Short pauses are tolerated.
     pub fn start_steady() -> Self {
         Self::start_with(steady)
     }
@@ -64,14 +64,14 @@ impl Cluster {
         Client::connect(self.mqtt(node), version, connect(fresh("c"))).await
     }
 
-    /// The position of the meta group's leader, once every started node names the same.
+    /// Waits until all started nodes agree on the meta group's leader, and returns its index.
     pub fn leader(&self) -> usize {
         until_blocking(START_LIMIT, "one leader known to all nodes", || {
             self.leader_now()
         })
     }
 
-    /// The leader that all nodes in `observers` agree on now.
+    /// The index of the leader, if all started nodes agree on it now.
     fn leader_now(&self) -> Option<usize> {
         let mut agreed = None;
         for node in self.nodes.iter().filter(|node| node.is_started()) {
@@ -106,7 +106,7 @@ impl Cluster {
     }
 }
 
-/// A node of such a cluster.
+/// Configures a node for [`Cluster::start_steady`].
 pub fn steady(launch: Launch) -> Launch {
     launch.down_after(STEADY_DOWN_AFTER)
 }

@@ -1,5 +1,5 @@
-//! A small DNS server: A, AAAA and SRV records from a table that a test changes while it runs. It answers over UDP, one question
-//! at a time, and says of every record that it holds for a second.
+//! A small DNS server for A, AAAA and SRV records. A test can change the records at any time. The server answers over UDP, one
+//! query at a time, with a TTL of one second.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -9,14 +9,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 const TTL_S: u32 = 1;
-/// How often the server looks whether it is to end.
+/// How often the server checks for shutdown.
 const LOOK: Duration = Duration::from_millis(100);
 /// QTYPE numbers of RFC 1035, 3596 and 2782.
 const A: u16 = 1;
 const AAAA: u16 = 28;
 const SRV: u16 = 33;
 
-/// What stands behind a name.
+/// A resource record.
 #[derive(Clone, Debug)]
 pub enum Record {
     Address(IpAddr),
@@ -47,7 +47,7 @@ impl Record {
     }
 }
 
-/// A running server; it ends with this.
+/// A running server. It stops on drop.
 pub struct Dns {
     shared: Arc<Shared>,
     address: SocketAddr,
@@ -92,7 +92,7 @@ impl Dns {
         self.shared.asked.load(Ordering::Relaxed)
     }
 
-    /// From now on these records stand behind a name; none: the name exists.
+    /// Replaces the records of a name. The name exists even if the list is empty.
     pub fn set(&self, name: &str, records: impl IntoIterator<Item = Record>) {
         let records = records.into_iter().collect();
         self.shared.table().insert(name.to_owned(), records);
@@ -125,7 +125,7 @@ fn serve(socket: &UdpSocket, shared: &Shared) {
     }
 }
 
-/// The answer to one question; none where it is not one.
+/// The response to a query; `None` if the query is malformed.
 fn answer(message: &[u8], table: &BTreeMap<String, Vec<Record>>) -> Option<Vec<u8>> {
     const HEADER: usize = 12;
     let (name, end) = decoded(message, HEADER)?;
@@ -158,7 +158,7 @@ fn answer(message: &[u8], table: &BTreeMap<String, Vec<Record>>) -> Option<Vec<u
     Some(answer)
 }
 
-/// The name at this place, lower case and without its last dot, and where it ends.
+/// Decodes the name at offset `at`. Returns it in lower case without the trailing dot, and its end offset.
 fn decoded(message: &[u8], mut at: usize) -> Option<(String, usize)> {
     let mut labels = Vec::new();
     loop {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_answered_as_the_table_has_them_now() {
+    fn answers_follow_changes_of_the_table() {
         let server = Dns::start();
         assert_eq!(ask(&server, "n.example", A)[3] & 0xF, 3, "no such name");
         server.set_addresses("n.example", [Ipv4Addr::new(127, 0, 0, 9).into()]);

@@ -1,7 +1,7 @@
 //! The test kit: starts real `flotte` processes and speaks MQTT to them byte by byte.
 //!
-//! It never uses `flotte-mqtt`: what a test expects is built by the kit's own small encoder, so that
-//! a fault of the codec cannot hide in the expectation.
+//! The kit never uses `flotte-mqtt`. Its own small encoder builds the expected packets, so a codec bug cannot appear on both
+//! sides of a comparison.
 
 pub mod admin;
 pub mod broker;

@@ -1,11 +1,11 @@
-//! What a node wrote, over all its starts: bounded, searchable, and printed when a test fails.
+//! A node's output across restarts: bounded, searchable, and printed when a test fails.
 
 use std::collections::VecDeque;
 use std::io::{BufRead as _, BufReader, Read};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Lines kept for each node; older ones go.
+/// Lines kept for each node. Older lines are dropped.
 const LINES_MAX: usize = 20_000;
 /// Begins the line that marks a start of the process.
 const MARK: &str = "--- ";
@@ -19,11 +19,11 @@ pub struct Log {
 #[derive(Default)]
 struct Lines {
     kept: VecDeque<String>,
-    /// How many lines went before the first one kept.
+    /// How many old lines were dropped.
     gone: usize,
     /// The number of the line that marks the newest start.
     newest_start: usize,
-    /// Outputs that have not ended.
+    /// How many output streams are still open.
     followed: usize,
 }
 
@@ -59,8 +59,8 @@ impl Log {
         });
     }
 
-    /// Waits until all outputs have ended and every line of them is here: a process may be gone before its last words
-    /// were read. Not beyond `limit`: a child of it may hold them open.
+    /// Waits until all output streams are read to the end, because a process may exit before its last lines are read. Gives up
+    /// after `limit`, because a child of the process may hold the streams open.
     pub fn wait_complete(&self, limit: Duration) {
         let waited = self
             .grown
@@ -68,7 +68,7 @@ impl Log {
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Waits until `pick` finds something in what the newest start wrote, or time is up.
+    /// Waits up to `limit` until `pick` matches a line written since the latest start.
     pub fn find<T>(&self, limit: Duration, pick: impl Fn(&str) -> Option<T>) -> Option<T> {
         let deadline = Instant::now() + limit;
         let mut lines = self.lock();
@@ -88,12 +88,12 @@ impl Log {
         }
     }
 
-    /// Whether any line of any start holds `needle`.
+    /// Whether the log of any start contains `needle`.
     pub fn contains(&self, needle: &str) -> bool {
         self.lock().kept.iter().any(|line| line.contains(needle))
     }
 
-    /// The last lines, `name` above them.
+    /// The last lines, under a heading with `name`.
     pub fn tail(&self, name: &str) -> String {
         const SHOWN_LINES: usize = 120;
         let lines = self.lock();
@@ -103,7 +103,7 @@ impl Log {
         format!("{MARK}log of {name}, {total} lines\n{}\n", shown.join("\n"))
     }
 
-    /// All that is kept.
+    /// All stored lines.
     pub fn whole(&self) -> String {
         self.lock()
             .kept
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn last_words_are_waited_for() {
+    fn wait_complete_waits_for_the_last_line() {
         let log = Arc::new(Log::default());
         let (words, mut mouth) = std::io::pipe().expect("a pipe");
         log.follow(words);

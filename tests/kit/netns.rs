@@ -14,10 +14,10 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 /// Ports inside the namespaces, where each node has an address of its own.
 pub const MQTT: u16 = 1883;
 pub const CLUSTER: u16 = 7883;
-/// Where a node has its admin port, on its own loopback: to be asked from [`Netns::inside`].
+/// A node's admin address, on the loopback of its namespace. Reach it with [`Netns::inside`].
 pub const ADMIN_INSIDE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
 
-/// A bridge of the host with one namespace for each node; all goes away on drop.
+/// A bridge on the host and one namespace for each node. All are removed on drop.
 pub struct Netns {
     tag: String,
     subnet: u8,
@@ -26,7 +26,7 @@ pub struct Netns {
     _claim: UnixDatagram,
 }
 
-/// Why there can be no namespaces here, or `None`.
+/// The reason why namespaces are unavailable, or `None` if they work.
 pub fn missing() -> Option<String> {
     for tool in ["ip", "nft"] {
         let found = Command::new(tool)
@@ -111,7 +111,7 @@ impl Netns {
         (self.address(node), port).into()
     }
 
-    /// A node that looks for the first `founders` ones, by their addresses.
+    /// Start options for a node that joins the first `founders` nodes by address.
     pub fn launch(&self, node: u8, founders: u8) -> Launch {
         let mut launch = Launch::new(&format!("n{node}"))
             .namespace(&self.name(node))
@@ -149,7 +149,7 @@ impl Netns {
         self.drop_by(deaf, &rules);
     }
 
-    /// Drops what `caller` sends to a port of `callee`: its connections there end and it opens none. Those that `callee` opened stay.
+    /// Blocks old and new connections from `caller` to a port of `callee`. Connections that `callee` opened still work.
     pub fn bar(&self, callee: u8, caller: u8, port: u16) {
         let peer = self.address(caller);
         let rules = format!(
@@ -226,7 +226,7 @@ impl Drop for Netns {
     }
 }
 
-/// A subnet that no interface has. The claim is the name of an abstract socket, which is free again however its process ends.
+/// Claims an unused subnet. The lock is an abstract socket name, which the kernel frees even if the process crashes.
 fn claim_subnet() -> (u8, UnixDatagram) {
     let claim = |subnet: u8| {
         let name = net::SocketAddr::from_abstract_name(format!("flotte-tests-subnet-{subnet}"));
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_parts_two_nodes_and_no_others() {
+    fn cut_separates_only_the_two_nodes() {
         if let Some(reason) = missing() {
             crate::skip!(reason);
         }
@@ -306,11 +306,11 @@ mod tests {
         netns.cut(1, 2);
         assert!(
             !reaches(&netns, 1, 2) && !reaches(&netns, 2, 1),
-            "the cut does not cut"
+            "the cut has no effect"
         );
         assert!(
             reaches(&netns, 1, 3) && reaches(&netns, 3, 2),
-            "the cut cuts too much"
+            "the cut affects other links"
         );
         netns.heal(1);
         assert!(
@@ -319,7 +319,7 @@ mod tests {
         );
         assert!(
             TcpStream::connect(netns.socket(3, PORT)).is_ok(),
-            "the host is off the bridge"
+            "the host cannot reach a node"
         );
     }
 }

@@ -6,8 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use rand::RngExt as _;
 
-/// Below the range from which the kernel takes ports for outgoing connections: a port of a node that
-/// is down for a moment cannot be taken by a client meanwhile.
+/// Below the kernel's ephemeral port range, so a client cannot take the port of a node that is restarting.
 const CANDIDATES: std::ops::Range<u16> = 12_000..32_000;
 
 static TAKEN: Mutex<Option<HashSet<u16>>> = Mutex::new(None);

@@ -1,6 +1,6 @@
-//! Cleans up behind a test process however it ends: a small shell waits for the end of its input and
-//! then kills the brokers that still run and removes the process's temporary directory, namespaces and
-//! bridges. Statics are never dropped in Rust, so a broker shared by all tests of a binary needs this.
+//! Cleans up after a test process, even if it crashes. A shell waits for EOF on its input, kills the remaining brokers, and
+//! removes the temporary directory, namespaces and bridges. Rust never drops statics, so a broker that is shared by all tests of
+//! a binary needs this.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -52,7 +52,7 @@ fn reaper() -> &'static Reaper {
     })
 }
 
-/// The directory that goes away with this process.
+/// The temporary directory that is removed when this process ends.
 pub fn root() -> &'static Path {
     &reaper().root
 }
@@ -62,7 +62,7 @@ pub fn watch(pid: u32) {
     tell("+", &pid.to_string());
 }
 
-/// The process has ended and was waited for; its number may be someone else's from now on.
+/// Call this after waiting for the process, because its PID may be reused.
 pub fn forget(pid: u32) {
     tell("-", &pid.to_string());
 }

@@ -1,5 +1,4 @@
-//! A packet that came from the broker, with readers for its fields. Anything ill-formed panics with a
-//! dump: the broker must not send it.
+//! A packet from the broker, with accessors for its fields. A malformed packet causes a panic with a hex dump.
 
 use std::fmt;
 
@@ -21,7 +20,7 @@ pub enum Value {
     Pair(Vec<u8>, Vec<u8>),
 }
 
-/// Cuts the packet at the head of `buffer` off, or returns `None` while bytes are missing.
+/// Removes the first packet from `buffer`, or returns `None` if it is incomplete.
 pub fn split_packet(buffer: &mut Vec<u8>, version: Version) -> Option<Received> {
     let mut cursor = Cursor {
         bytes: buffer,
@@ -141,7 +140,7 @@ impl Received {
         body.get(at).copied().unwrap_or(0)
     }
 
-    /// Whether a CONNACK says that the server is unavailable, as a node without a lease is.
+    /// Whether this is a CONNACK with "server unavailable", which a node without a lease sends.
     pub fn is_unavailable(&self) -> bool {
         self.kind() == 2 && matches!(self.reason(), 3 | 0x88)
     }
@@ -179,7 +178,7 @@ impl Received {
             .collect()
     }
 
-    /// The number in a property that stands at most once.
+    /// The value of an integer property that occurs at most once.
     pub fn int_prop(&self, id: u8) -> Option<u32> {
         match self.prop(id).as_slice() {
             [] => None,
@@ -188,7 +187,7 @@ impl Received {
         }
     }
 
-    /// The bytes in a property that stands at most once.
+    /// The value of a string or binary property that occurs at most once.
     pub fn bytes_prop(&self, id: u8) -> Option<Vec<u8>> {
         match self.prop(id).as_slice() {
             [] => None,
@@ -235,7 +234,7 @@ impl Received {
     }
 }
 
-/// Reads fields one behind the other.
+/// Reads fields in sequence.
 struct Cursor<'a> {
     bytes: &'a [u8],
     at: usize,

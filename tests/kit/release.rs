@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Its commit.
+/// The commit of the first release.
 pub const FIRST_RELEASE: &str = "820ec6a";
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// The binary of the first release: `FLOTTE_FIRST_RELEASE`, or one that is built from the history and kept for the next run. None
-/// where the history is not there, as in a shallow clone.
+/// The binary of the first release: `FLOTTE_FIRST_RELEASE`, or a cached build from the git history. `None` if the commit is
+/// missing, as in a shallow clone.
 pub fn first_release() -> Option<PathBuf> {
     if let Some(path) = std::env::var_os("FLOTTE_FIRST_RELEASE") {
         return Some(path.into());
@@ -21,7 +21,7 @@ pub fn first_release() -> Option<PathBuf> {
     if !known.is_ok_and(|status| status.success()) {
         return None;
     }
-    // `target/debug/deps/TEST` is where this runs.
+    // The test executable is `target/debug/deps/TEST`.
     let test = std::env::current_exe().expect("the test knows its own path");
     let target = test.ancestors().nth(3).expect("the target directory");
     let room = target.join("releases").join(FIRST_RELEASE);

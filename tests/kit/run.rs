@@ -4,17 +4,17 @@ use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// How often a condition is looked at that nothing announces.
+/// The polling interval for conditions.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// Runs a test body on two threads, so that a body may block while its clients go on.
+/// Runs a test body with two worker threads, so its clients continue while the body blocks.
 pub fn block_on<F: Future>(body: F) -> F::Output {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(2).enable_all();
     builder.build().expect("a runtime starts").block_on(body)
 }
 
-/// Waits until `condition` gives a value, and panics naming `what` when it does not within `limit`.
+/// Polls `condition` until it returns a value. After `limit`, panics with `what` in the message.
 pub async fn until<T, F, Fut>(limit: Duration, what: &str, mut condition: F) -> T
 where
     F: FnMut() -> Fut,
@@ -53,7 +53,7 @@ pub fn fresh(prefix: &str) -> String {
     format!("{prefix}{:x}x{number}", std::process::id())
 }
 
-/// The patience of the kit: how long an expected thing may take. `FLOTTE_TEST_PATIENCE_S` sets it.
+/// The default timeout for an expected event. `FLOTTE_TEST_PATIENCE_S` overrides it.
 pub fn patience() -> Duration {
     let seconds = std::env::var("FLOTTE_TEST_PATIENCE_S")
         .ok()

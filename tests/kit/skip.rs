@@ -19,7 +19,7 @@ pub fn record(test: &str, reason: &str) {
     );
 }
 
-/// Leaves the test, noting why: `skip!("needs root")`.
+/// Records a skip and returns from the test: `skip!("needs root")`.
 #[macro_export]
 macro_rules! skip {
     ($reason:expr) => {{

@@ -1,5 +1,5 @@
-//! A link like that of a device far away: every byte takes its time, and now and then one is lost, which TCP shows as a
-//! stall of all behind it. It forwards to one address and never changes what is sent.
+//! A proxy that simulates a slow link to one address. It delays all data and adds random stalls, which is how TCP shows packet
+//! loss. It never changes the data.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,19 +15,19 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
-/// What is under way in one direction at most, in pieces.
+/// Maximum number of pieces in flight in one direction.
 const PIECES_MAX: usize = 128;
-/// Bytes of a piece: about what one window of segments holds.
+/// Maximum size of a piece: about one TCP window.
 const PIECE_BYTES_MAX: usize = 16 << 10;
 
-/// How bad a link is.
+/// The delay and stalls of a link.
 #[derive(Clone, Debug)]
 pub struct Quality {
-    /// How long a byte takes, one way.
+    /// One-way delay.
     pub delay: Duration,
-    /// How many of a hundred pieces are held up.
+    /// Percentage of pieces that stall.
     pub stalls_per_cent: u32,
-    /// For how many milliseconds.
+    /// Duration of a stall.
     pub stall_ms: RangeInclusive<u64>,
 }
 
@@ -42,7 +42,7 @@ impl Quality {
     }
 }
 
-/// A proxy that is such a link; it ends when it is dropped, and all its connections with it.
+/// A running proxy. Dropping it closes all its connections.
 pub struct SlowLink {
     address: SocketAddr,
     accepting: JoinHandle<()>,
@@ -71,7 +71,7 @@ impl Drop for SlowLink {
 }
 
 async fn accept(listener: TcpListener, to: SocketAddr, quality: Quality, mut random: StdRng) {
-    // Aborts its tasks when it goes with this future.
+    // Dropping this future drops the set, which aborts its tasks.
     let mut connections = JoinSet::new();
     while let Ok((near, _)) = listener.accept().await {
         let Ok(far) = TcpStream::connect(to).await else {
@@ -96,14 +96,14 @@ async fn accept(listener: TcpListener, to: SocketAddr, quality: Quality, mut ran
 struct Direction {
     quality: Quality,
     random: StdRng,
-    /// When the last piece arrives: none behind it comes earlier.
+    /// Arrival time of the latest piece. Later pieces must not overtake it.
     due: Instant,
 }
 
 impl Direction {
     async fn run(mut self, from: OwnedReadHalf, to: OwnedWriteHalf) {
         let (pieces, arriving) = mpsc::channel(PIECES_MAX);
-        // Together, so that both end when the link does.
+        // Both halves run in one task, so both end when the link is dropped.
         let (_, _) = tokio::join!(self.read(from, pieces), write(arriving, to));
     }
 
@@ -111,7 +111,7 @@ impl Direction {
         loop {
             let mut piece = Vec::with_capacity(PIECE_BYTES_MAX);
             let read = from.read_buf(&mut piece).await;
-            // The end takes as long as everything else.
+            // EOF is delayed like data.
             let is_end = !matches!(read, Ok(bytes) if bytes > 0);
             let due = self.arrival();
             if pieces.send((due, piece)).await.is_err() || is_end {
@@ -131,7 +131,7 @@ impl Direction {
     }
 }
 
-/// Writes each piece when it is due; at the end the other side reads an end, too.
+/// Writes each piece when it is due, then forwards EOF.
 async fn write(
     mut arriving: mpsc::Receiver<(Instant, Vec<u8>)>,
     mut to: OwnedWriteHalf,
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
     use crate::run::block_on;
 
-    /// An address that sends back whatever comes.
+    /// Starts an echo server and returns its address.
     async fn echo() -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_come_late_and_in_order_and_so_does_the_end() {
+    fn data_and_eof_arrive_delayed_and_in_order() {
         block_on(async {
             let quality = Quality {
                 delay: Duration::from_millis(40),

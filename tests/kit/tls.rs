@@ -1,4 +1,4 @@
-//! Certificates made for one test, and TLS clients that use them. What a broker shows and takes is checked by rustls.
+//! Certificates for one test, and TLS clients that use them. rustls verifies the broker's side of the handshake.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,18 +24,18 @@ use crate::broker::fresh_dir;
 use crate::client::Client;
 use crate::wire::Version;
 
-/// An authority with a directory for its files.
+/// A certificate authority (CA) with a directory for its files.
 pub struct Authority {
     dir: PathBuf,
     issuer: CertifiedIssuer<'static, KeyPair>,
-    /// What is to be shown behind a certificate of its, where the authority is known by another's word.
+    /// The chain to present after a certificate from this CA. Empty for a root CA.
     chain: Vec<CertificateDer<'static>>,
 }
 
 /// A certificate with its key.
 pub struct Identity {
     pub cert: CertificateDer<'static>,
-    /// Of the authorities between it and the one that is trusted.
+    /// The intermediate certificates between `cert` and the root CA.
     pub chain: Vec<CertificateDer<'static>>,
     pub cert_pem: String,
     pub key: PrivateKeyDer<'static>,
@@ -61,7 +61,7 @@ impl Authority {
         Self::with(issuer, Vec::new())
     }
 
-    /// An authority that this one vouches for, with a directory of its own.
+    /// An intermediate CA signed by this CA, with its own directory.
     pub fn subordinate(&self, name: &str) -> Self {
         let (params, key) = authority_params(name);
         let issuer = CertifiedIssuer::signed_by(params, key, &self.issuer).expect("a certificate");
@@ -84,7 +84,7 @@ impl Authority {
         authority
     }
 
-    /// Writes a file that a broker may be pointed at.
+    /// Writes a file into the CA's directory, for use in a broker's configuration.
     pub fn write(&self, name: &str, text: &str) {
         std::fs::write(self.path(name), text).expect("the directory is ours");
     }
@@ -113,7 +113,7 @@ impl Authority {
         self.sign(client_params(name, serial))
     }
 
-    /// One that is good in this year only.
+    /// A client certificate that is valid only in `year`.
     pub fn client_of(&self, year: i32, name: &str, serial: u64) -> Identity {
         let mut params = client_params(name, serial);
         params.not_before = rcgen::date_time_ymd(year, 1, 1);
@@ -121,7 +121,7 @@ impl Authority {
         self.sign(params)
     }
 
-    /// One that is good until then.
+    /// A client certificate that expires at `end`.
     pub fn client_until(&self, name: &str, serial: u64, end: SystemTime) -> Identity {
         let mut params = client_params(name, serial);
         let since_1970 = end.duration_since(SystemTime::UNIX_EPOCH);
@@ -130,7 +130,7 @@ impl Authority {
         self.sign(params)
     }
 
-    /// The same that holds from the begin of one year to that of another.
+    /// A client certificate that is valid from the start of `from_year` to the start of `to_year`.
     pub fn client_between(&self, name: &str, from_year: i32, to_year: i32) -> Identity {
         let mut params = CertificateParams::new([format!("{name}.example")]).expect("a name");
         params.distinguished_name.push(DnType::CommonName, name);
@@ -152,7 +152,7 @@ impl Authority {
         }
     }
 
-    /// Writes `crl.pem`, which takes back the certificates with these numbers.
+    /// Writes `crl.pem`, which revokes the certificates with these serial numbers.
     pub fn revoke(&self, serials: &[u64]) {
         let revoked = |serial: &u64| RevokedCertParams {
             serial_number: SerialNumber::from(*serial),
@@ -172,7 +172,7 @@ impl Authority {
         self.write("crl.pem", &list.pem().expect("a list"));
     }
 
-    /// What a client needs that trusts this authority, and shows a certificate if it has one.
+    /// A client configuration that trusts this CA and presents `identity`, if given.
     pub fn client_config(&self, identity: Option<&Identity>) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots.add(self.issuer.der().clone()).expect("an authority");
@@ -186,12 +186,12 @@ impl Authority {
                 let certs = [&[identity.cert.clone()][..], &identity.chain].concat();
                 builder
                     .with_client_auth_cert(certs, identity.key.clone_key())
-                    .expect("they belong together")
+                    .expect("the key fits the cert")
             }
         }
     }
 
-    /// The same for a client whose certificate changes, while it resumes sessions of before.
+    /// A client configuration whose certificate can be replaced while earlier TLS sessions stay resumable.
     pub fn client_with(
         &self,
         wallet: &Arc<Wallet>,
@@ -227,7 +227,7 @@ impl Authority {
     }
 }
 
-/// What a client shows; it may get another certificate.
+/// Holds a client certificate that the test can replace.
 #[derive(Debug)]
 pub struct Wallet(Mutex<Arc<CertifiedKey>>);
 
@@ -255,7 +255,7 @@ fn certified(identity: &Identity) -> Arc<CertifiedKey> {
     let certs = [&[identity.cert.clone()][..], &identity.chain].concat();
     let provider = aws_lc_rs::default_provider();
     let certified = CertifiedKey::from_der(certs, identity.key.clone_key(), &provider);
-    Arc::new(certified.expect("they belong together"))
+    Arc::new(certified.expect("the key fits the cert"))
 }
 
 impl Default for Authority {

@@ -1,4 +1,4 @@
-//! `flotte verify`, which records while a test kills nodes.
+//! Runs `flotte verify`, which checks delivery while a test kills nodes.
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -13,21 +13,21 @@ use crate::log::Log;
 use crate::reaper;
 use crate::run::until_blocking;
 
-/// How long it may take until all its clients are there.
+/// Timeout for all clients of the command to connect.
 const START_LIMIT: Duration = Duration::from_secs(30);
-/// How long it waits for what is missing.
+/// How long the command waits for missing messages.
 const PATIENCE_S: u64 = 20;
-/// How long it may take to its end after that was begun.
+/// Timeout for the command to exit.
 const END_LIMIT: Duration = Duration::from_secs(90);
 
-/// A running one.
+/// A running `flotte verify` process.
 pub struct Verify {
     child: Child,
     log: Arc<Log>,
 }
 
 impl Verify {
-    /// Starts it with these addresses, and waits until it publishes.
+    /// Starts the command with these addresses, and waits until it publishes.
     pub fn start(addresses: &[SocketAddr], arguments: &[&str]) -> Self {
         let mut command = Command::new(binary());
         command
@@ -48,14 +48,14 @@ impl Verify {
         verify
     }
 
-    /// Lets it publish nothing more; it waits for what is under way.
+    /// Sends SIGINT: the command stops publishing and waits for messages in flight.
     pub fn settle(&self) {
         let number = i32::try_from(self.child.id()).expect("a process number");
         let pid = Pid::from_raw(number).expect("not zero");
         kill_process(pid, Signal::INT).expect("it runs");
     }
 
-    /// Waits for its exit code and its result.
+    /// Waits for the exit code and the JSON result.
     pub fn result(mut self) -> (Option<i32>, Value) {
         let child = &mut self.child;
         let status = until_blocking(END_LIMIT, "the end of flotte verify", || {

@@ -1,4 +1,4 @@
-//! A small file system in memory for the data of one node, which a test can fill to the last byte, or cut the power of.
+//! A small in-memory file system for one node's data. A test can fill it or simulate a power cut.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -10,15 +10,15 @@ use rustix::fs::{FallocateFlags, fallocate};
 use crate::broker::fresh_dir;
 use crate::reaper;
 
-/// It goes away on drop.
+/// A mounted file system. It is removed on drop.
 pub struct Volume {
     path: PathBuf,
-    /// Holds the image, where this one is on a loop device.
+    /// The volume that holds the image, if this volume is on a loop device.
     backing: Option<Box<Volume>>,
 }
 
 impl Volume {
-    /// None where nothing may be mounted.
+    /// Mounts a tmpfs. Returns `None` if mounting is not permitted.
     pub fn mount(mib: u32) -> Option<Self> {
         let volume = Self::unmounted(None);
         let size = format!("size={mib}m");
@@ -31,9 +31,9 @@ impl Volume {
         Some(volume)
     }
 
-    /// An ext4 on a loop device, whose power can be cut. The error says why this machine cannot do that.
+    /// Mounts ext4 on a loop device, which supports power cuts. The error says why that is not possible.
     pub fn mount_ext4(mib: u32) -> Result<Self, String> {
-        let backing = Self::mount(mib + 1).ok_or("nothing may be mounted")?;
+        let backing = Self::mount(mib + 1).ok_or("mounting is not permitted")?;
         let volume = Self::unmounted(Some(Box::new(backing)));
         run("truncate", &["-s", &format!("{mib}M")], &volume.image())?;
         run("mkfs.ext4", &["-q", "-m", "0"], &volume.image())?;
@@ -53,12 +53,12 @@ impl Volume {
         self.backing.is_some()
     }
 
-    /// Shuts the file system down without a flush of its log: what was not synced is lost. ext4 has the ioctl of XFS for that.
+    /// Shuts the file system down without flushing its journal, so unsynced data is lost. ext4 supports this XFS ioctl.
     pub fn power_off(&self) -> Result<(), String> {
         run("xfs_io", &["-x", "-c", "shutdown"], &self.path)
     }
 
-    /// Mounts what is left after [`Volume::power_off`]. No file of it may be open.
+    /// Remounts the volume after [`Volume::power_off`]. All its files must be closed.
     pub fn power_on(&self) -> Result<(), String> {
         self.detach()?;
         std::fs::create_dir(&self.path).map_err(|e| e.to_string())?;
@@ -70,15 +70,15 @@ impl Volume {
         self.path.join("data")
     }
 
-    /// Leaves not a byte, and gives none back meanwhile where it was full before.
+    /// Uses up all free space. A repeated call only appends, so it never frees space in between.
     pub fn fill(&self) {
         let file = OpenOptions::new()
             .append(true)
             .create(true)
             .open(self.filler());
-        let mut file = file.expect("a file without a byte takes no room");
+        let mut file = file.expect("an empty file needs no space");
         if self.backing.is_some() {
-            // Far cheaper than writing. It fails, and ext4 keeps what it has allocated until then.
+            // Much cheaper than writing. The call fails, but ext4 keeps the blocks allocated so far.
             let _ = fallocate(&file, FallocateFlags::empty(), 0, 1 << 34);
         }
         for size in [1 << 20, 4 << 10] {
@@ -102,7 +102,7 @@ impl Volume {
         backing.path.join("image")
     }
 
-    /// With a long commit interval, so that the file system does not make up for a sync that a node forgot.
+    /// Mounts with a long commit interval, so the file system does not hide a missing sync in the node.
     fn attach(&self) -> Result<(), String> {
         let image = self.image().display().to_string();
         let options = "loop,commit=300,noauto_da_alloc";

@@ -1,4 +1,4 @@
-//! WebSocket frame by frame: able to send what RFC 6455 forbids. Written independently of the broker's.
+//! A frame-level WebSocket client that can violate RFC 6455. It shares no code with the broker.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,11 +22,11 @@ pub const PING: u8 = 0x09;
 pub const PONG: u8 = 0x0A;
 pub const FIN: u8 = 0x80;
 
-/// What a tunnel holds of either direction.
+/// Buffer size of a tunnel, for each direction.
 const TUNNEL_BYTES: usize = 64 * 1024;
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 
-/// A request for a WebSocket, header by header.
+/// An HTTP upgrade request.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub line: String,
@@ -75,7 +75,7 @@ impl Request {
     }
 }
 
-/// The head of an answer in HTTP.
+/// The status and headers of an HTTP response.
 #[derive(Clone, Debug)]
 pub struct Response {
     pub status: u16,
@@ -92,23 +92,23 @@ impl Response {
     }
 }
 
-/// A connection that was asked to become a WebSocket.
+/// A connection after an upgrade request, whether accepted or refused.
 pub struct WebSocket {
     stream: Box<dyn Stream>,
-    /// Read and not taken.
+    /// Bytes that were read but not yet parsed.
     buffer: Vec<u8>,
     pub response: Response,
 }
 
 impl WebSocket {
-    /// One that must be granted, as MQTT has it.
+    /// Sends the standard upgrade request for MQTT and expects success.
     pub async fn dial(address: SocketAddr) -> Self {
         let socket = Self::ask(address, &Request::default()).await;
         socket.assert_granted();
         socket
     }
 
-    /// Asks, and takes the answer as it is.
+    /// Sends an upgrade request and accepts any response.
     pub async fn ask(address: SocketAddr, request: &Request) -> Self {
         let stream = TcpStream::connect(address).await;
         let stream = stream.unwrap_or_else(|e| panic!("cannot reach {address}: {e}"));
@@ -116,12 +116,12 @@ impl WebSocket {
         Self::ask_over(stream, request).await
     }
 
-    /// Asks on an open connection.
+    /// Sends an upgrade request on an open connection.
     pub async fn ask_over(stream: impl Stream + 'static, request: &Request) -> Self {
         Self::ask_raw(stream, &request.bytes()).await
     }
 
-    /// Asks with these bytes, which may be more than a request.
+    /// Sends raw bytes as the upgrade request. They may include data after the request.
     pub async fn ask_raw(stream: impl Stream + 'static, request: &[u8]) -> Self {
         let mut stream: Box<dyn Stream> = Box::new(stream);
         stream.write_all(request).await.expect("it is open");
@@ -153,7 +153,7 @@ impl WebSocket {
         }
     }
 
-    /// The answer is the one that the standards ask for.
+    /// Checks for status 101 and the correct `Sec-WebSocket-Accept`.
     pub fn assert_granted(&self) {
         let response = &self.response;
         assert_eq!(response.status, 101, "{response:?}");
@@ -191,13 +191,13 @@ impl WebSocket {
             match tokio::time::timeout(patience(), read).await {
                 Ok(Ok(0)) => return None,
                 Ok(Ok(_)) => {}
-                Ok(Err(e)) => panic!("no orderly end: {e}"),
+                Ok(Err(e)) => panic!("unclean close: {e}"),
                 Err(_) => panic!("nothing within {:?}", patience()),
             }
         }
     }
 
-    /// A close frame with this code comes next, and then the end.
+    /// Expects a close frame with this code, then EOF.
     pub async fn expect_close(&mut self, code: u16) {
         let (first, payload) = self.next().await.expect("a close frame before the end");
         assert_eq!(
@@ -209,7 +209,7 @@ impl WebSocket {
         assert_eq!(self.next().await, None);
     }
 
-    /// A client that speaks MQTT through it, each packet in a frame of its own.
+    /// An MQTT client over this WebSocket, with one frame for each packet.
     pub fn into_client(self, version: Version) -> Client {
         self.into_client_with(version, FramePlan::default())
     }
@@ -225,7 +225,7 @@ impl WebSocket {
 /// How data is cut into frames.
 #[derive(Clone, Copy, Debug)]
 pub struct FramePlan {
-    /// Payload of a frame at most.
+    /// Maximum payload size of a frame.
     pub payload: usize,
     /// Bytes written to the socket at once.
     pub piece: usize,
@@ -310,7 +310,7 @@ pub fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The begin of a masked frame, up to the mask.
+/// The header of a masked frame, without the masking key.
 pub fn head(first: u8, length: u64) -> Vec<u8> {
     let mut out = vec![first];
     match length {
@@ -327,13 +327,13 @@ pub fn head(first: u8, length: u64) -> Vec<u8> {
     out
 }
 
-/// Cuts a frame of the broker off, once it is all there.
+/// Removes the first server frame from `buffer`, or returns `None` if it is incomplete.
 fn split_frame(buffer: &mut Vec<u8>) -> Option<(u8, Vec<u8>)> {
     let [first, second, rest @ ..] = &buffer[..] else {
         return None;
     };
-    assert!(second & 0x80 == 0, "a server masks no frames");
-    assert!(first & 0x70 == 0, "nothing was agreed on");
+    assert!(second & 0x80 == 0, "a server must not mask frames");
+    assert!(first & 0x70 == 0, "reserved bits are set");
     let (head, length) = match (second, rest) {
         (126, [a, b, ..]) => (4, u64::from(u16::from_be_bytes([*a, *b]))),
         (127, [a, b, c, d, e, f, g, h, ..]) => {

@@ -139,7 +139,7 @@ impl Props {
         self.0.is_empty()
     }
 
-    /// Property length and properties, as they stand in a packet.
+    /// The property length and the properties, in wire format.
     pub fn encoded(&self) -> Vec<u8> {
         let mut out = varint(self.0.len());
         out.extend_from_slice(&self.0);

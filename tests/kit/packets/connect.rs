@@ -135,7 +135,7 @@ impl Connect {
         self
     }
 
-    /// Bytes behind the last field, within the packet.
+    /// Appends extra bytes after the last field, inside the packet.
     pub fn tail(mut self, bytes: &[u8]) -> Self {
         self.tail = bytes.to_vec();
         self

@@ -1,5 +1,5 @@
-//! Builders of every packet of 3.1, 3.1.1 and 5.0. They know no rules: whatever a test asks for is
-//! written. A packet takes its version from the connection that sends or expects it.
+//! Builders for every packet of 3.1, 3.1.1 and 5.0. They do not validate, so tests can build illegal packets. A packet takes its
+//! version from the connection that sends or expects it.
 
 mod connect;
 mod publish;
@@ -52,7 +52,7 @@ pub fn pingresp() -> [u8; 2] {
     [0xd0, 0]
 }
 
-/// DISCONNECT or AUTH: a reason and properties, both left out where they say nothing.
+/// DISCONNECT or AUTH. Reason 0 and empty properties are omitted where possible.
 #[derive(Clone, Debug)]
 pub struct Bare {
     first: u8,

@@ -34,7 +34,7 @@ impl Publish {
         self.qos_bits(2, packet_id)
     }
 
-    /// Any QoS: 0 takes no packet id; 3 is forbidden and possible.
+    /// Sets any QoS, including the illegal value 3. QoS 0 ignores `packet_id`.
     pub fn qos_bits(mut self, qos: u8, packet_id: u16) -> Self {
         self.flags = self.flags & !0x06 | qos << 1;
         self.packet_id = (qos > 0).then_some(packet_id);
@@ -153,7 +153,7 @@ impl Ack {
 impl Packet for Ack {
     fn encode(&self, version: Version) -> Vec<u8> {
         let mut body = self.packet_id.to_be_bytes().to_vec();
-        // 5.0 may leave out reason 0 and, from it on, empty properties: the short form is sent.
+        // Use the short form: 5.0 may omit empty properties, and then also reason 0.
         if version.is_v5() && (self.reason != 0 || !self.props.is_empty()) {
             body.push(self.reason);
             if !self.props.is_empty() {
