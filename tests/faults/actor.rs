@@ -1,5 +1,5 @@
-//! One client: a task that connects, does what its role says, notes all it sends and receives, and connects again,
-//! elsewhere where its node is gone. No message is ever sent twice, so that each has one fate.
+//! One client task. It connects, acts in its role, records all it sends and receives, and reconnects, to another node if needed.
+//! It never resends a message, so each message has one outcome.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,43 +21,43 @@ use crate::load::{
     until,
 };
 
-/// How long a connection may be silent, pings unanswered, before its client gives it up.
+/// How long a client waits on a silent connection, with pings unanswered, before it gives up.
 const PATIENCE: Duration = Duration::from_secs(12);
-/// The same for those whose work cannot wait: a paused node keeps its sockets open.
+/// A shorter timeout for clients that generate load, because a paused node keeps its sockets open.
 const SHORT_PATIENCE: Duration = Duration::from_secs(4);
-/// Messages that a publisher has under way at most.
+/// Maximum number of messages in flight for each publisher.
 const UNDER_WAY_MAX: usize = 20;
 /// Three clients with such messages fill the journal to its limit in a minute.
 const HEAVY_BYTES: usize = 100_000;
 const TICK: Duration = Duration::from_millis(150);
-/// A client comes back no sooner.
+/// Minimum delay before a reconnect.
 const BACKOFF: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Hears everything but what others subscribe to at once.
+    /// Subscribes to `load/#`, `kept/#`, `wills/#` and `state/#`.
     Listener,
-    /// Subscribes to a new topic at every turn; a publisher publishes there as soon as SUBACK came.
+    /// Keeps subscribing to new topics. A publisher publishes to each topic right after the SUBACK.
     Churner,
     Publisher,
-    /// Has a will, and leaves with or without goodbye.
+    /// Has a will, and leaves with or without DISCONNECT.
     Mortal,
     /// Shares its client id with another client at another node.
     Twin,
-    /// Shares a subscription with all others of its kind, and stays.
+    /// A member of the shared subscription that stays connected.
     Member,
-    /// The same, and leaves at times, with or without goodbye.
+    /// A member that sometimes leaves, with or without DISCONNECT.
     Casual,
     /// Sets large retained messages only.
     Heavy,
-    /// Says on one retained topic whether it is there: "online" after each connect, and "offline" by its will.
+    /// Reports its presence on one retained topic: "online" after each connect, and "offline" by its will.
     Device,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Roams {
     Everywhere,
-    /// It waits for its home.
+    /// The client connects only to its home node.
     Nowhere,
 }
 
@@ -67,14 +67,14 @@ pub struct Actor {
     pub name: String,
     pub role: Role,
     pub version: Version,
-    /// The node it connects to first, from 0.
+    /// The zero-based index of the node that the client tries first.
     pub home: usize,
-    /// Where it goes when its home does not take it.
+    /// Whether the client tries other nodes when its home node does not accept it.
     pub roams: Roams,
     pub rng: StdRng,
     /// Counts its ticks over all connections.
     pub turn: u64,
-    /// The former connection of a device that came back without closing it.
+    /// The previous connection of a device that reconnected without closing it.
     pub left_open: Option<Client>,
 }
 
@@ -82,19 +82,19 @@ pub struct Actor {
 struct Link {
     client: Client,
     number: u32,
-    /// Its messages under way, by packet id.
+    /// Messages in flight, by packet id.
     under_way: BTreeMap<u16, u64>,
-    /// Its SUBSCRIBEs under way.
+    /// Filters of the SUBSCRIBEs in flight, by packet id.
     asked: BTreeMap<u16, String>,
     heard: Instant,
     pinged: Instant,
 }
 
-/// The connection is over, and it is noted.
+/// The connection has ended, and the end is recorded.
 struct Gone;
 
 impl Actor {
-    /// Connects again and again until all is over.
+    /// Reconnects until the run is over.
     pub async fn run(mut self) {
         let mut place = self.home;
         while self.world.mode() != Mode::Over {
@@ -118,7 +118,7 @@ impl Actor {
         }
     }
 
-    /// Twins would drive each other out without end: each waits a while, and none comes back once it is quiet.
+    /// Twins would take over from each other endlessly. So each waits before it reconnects, and stops after the load phase.
     async fn wait_to_strike_back(&mut self) {
         self.home = self.rng.random_range(0..self.world.addresses.len());
         let pause = Duration::from_millis(self.rng.random_range(500..3_000));
@@ -129,7 +129,7 @@ impl Actor {
         }
     }
 
-    /// Connects to a node, and says whether that was accepted.
+    /// Connects to a node. Returns `None` unless the connection is accepted.
     async fn open(&mut self, place: usize) -> Option<Link> {
         let address = self.world.addresses[place];
         let mut client = Client::try_dial(address, self.version).await.ok()?;
@@ -196,7 +196,7 @@ impl Actor {
         false
     }
 
-    /// Lives on a connection until it is over.
+    /// Runs one connection until it ends.
     async fn live(&mut self, link: &mut Link) -> Result<(), Gone> {
         self.greet(link).await?;
         let (world, wanted_here) = (Arc::clone(&self.world), self.role == Role::Publisher);
@@ -237,7 +237,7 @@ impl Actor {
         Ok(())
     }
 
-    /// One turn.
+    /// Handles one tick.
     async fn act(&mut self, link: &mut Link) -> Result<(), Gone> {
         self.turn += 1;
         let patience = match self.role {
@@ -281,7 +281,7 @@ impl Actor {
         }
     }
 
-    /// Retained messages and work for members now and then, else something for the listeners.
+    /// Publishes the next message: a retained one, a job for the shared subscription, or a plain one for the listeners.
     async fn publish_next(&mut self, link: &mut Link) -> Result<(), Gone> {
         match self.turn % 10 {
             0 | 5 => {
@@ -309,7 +309,7 @@ impl Actor {
         }
     }
 
-    /// About once in four seconds: with a goodbye, or without.
+    /// Leaves about once in four seconds, with or without DISCONNECT.
     async fn perhaps_die(&mut self, link: &mut Link) -> Result<(), Gone> {
         match self.rng.random_range(0..14) {
             0 => self.say_goodbye(link).await,
@@ -318,7 +318,7 @@ impl Actor {
         }
     }
 
-    /// DISCONNECT, and whatever comes until the broker closes.
+    /// Sends DISCONNECT and records incoming packets until the broker closes the connection.
     async fn say_goodbye(&mut self, link: &mut Link) -> Result<(), Gone> {
         self.world.note(link.number, What::Leaving);
         self.send(link, disconnect()).await?;
@@ -395,10 +395,10 @@ impl Actor {
         }
     }
 
-    /// Notes what came.
+    /// Records a received packet.
     fn receive(&mut self, link: &mut Link, packet: &Received) {
         let what = match packet.kind() {
-            // A delete says no number.
+            // A retained delete carries no message number.
             3 if packet.payload().is_empty() => return,
             3 => What::Delivered {
                 message: number(packet),
@@ -456,13 +456,13 @@ impl Actor {
     }
 }
 
-/// An acknowledgement; the last one of a message frees its packet id.
+/// Builds the event for an acknowledgement. A message's final acknowledgement frees its packet id.
 fn acked(link: &mut Link, packet: &Received, ack: Ack) -> What {
     let (id, reason) = (packet.packet_id(), packet.reason());
     let message = *link
         .under_way
         .get(&id)
-        .expect("an acknowledgement of a message under way");
+        .expect("an acknowledgement of a message in flight");
     if ack != Ack::Pubrec || reason >= 0x80 {
         link.under_way.remove(&id);
     }

@@ -1,5 +1,5 @@
-//! Three real nodes or one, a fourth that is there at times, and the faults that can be done to them; where namespaces are
-//! permitted, each has an address of its own and can be cut off. Clients come from the host and reach every node at all times.
+//! Injects faults into one or three real nodes and a temporary fourth node, the guest. If namespaces are permitted, each node has
+//! its own address and can be partitioned. Clients run on the host, so partitions never block them.
 
 mod members;
 mod outages;
@@ -19,46 +19,46 @@ use crate::history::{Kind, NOBODY, Phase, Recorder, What};
 use crate::schedule::{GUEST, MINORITY_GRACE_MS, NODE_DOWN_AFTER_MS, Possible, Step};
 use crate::upset::{Upset, Upsets};
 
-/// How long a healed cluster may take to be whole again, on a busy machine.
+/// How long a healed cluster may take to become ready, on a busy machine.
 const READY_LIMIT: Duration = Duration::from_secs(60);
 
-/// How long a node may take to end that drains first.
+/// How long a node may take to drain and exit.
 const ENDED_LIMIT: Duration = Duration::from_secs(60);
 
-/// How long a node may take to come to rest.
+/// How long a node's counters may take to balance.
 const REST_LIMIT: Duration = Duration::from_secs(10);
-/// How far a clock is set, in seconds.
+/// The size of a clock jump, in seconds.
 const HOUR: i64 = 3_600;
-/// The disk of a node: room for a journal at its longest, and for what a node keeps free.
+/// A node's disk size: enough for the largest journal plus the node's free-space reserve.
 const VOLUME_MIB: u32 = 1_024;
-/// What a slow disk adds to each sync.
+/// The delay that a slow disk adds to each sync.
 const SYNC_TAKES: Duration = Duration::from_millis(150);
 
-/// Where nodes keep their data. What this machine does not permit is replaced by the kind before it.
+/// Where nodes store their data. A variant that the host does not permit falls back to the previous variant.
 #[derive(Clone, Copy, Debug)]
 pub enum Disks {
     Shared,
-    /// Each has a file system that can be filled.
+    /// Each node has a file system that can be filled.
     Own,
-    /// Its power can be cut, too.
+    /// As `Own`, and also supports power cuts.
     Ext4,
 }
 
 pub struct Arena {
     /// n1 to n3.
     nodes: Vec<Broker>,
-    /// How the fourth is started: each time with an empty disk.
+    /// Start options of the guest. It gets an empty disk at each start.
     invitation: Launch,
     guest: Option<Broker>,
     guest_mqtt: SocketAddr,
     netns: Option<Netns>,
     upsets: Upsets,
-    /// The disks of n1 to n3, or none where nothing may be mounted.
+    /// The disks of n1 to n3. Empty if the disk is shared or mounting is not permitted.
     volumes: Vec<Volume>,
 }
 
 impl Arena {
-    /// Starts so many nodes, each changed by `adjust` first, and waits until they are ready.
+    /// Starts `count` nodes, each changed by `adjust` first, and waits until they are ready.
     pub fn start(count: u8, disks: Disks, adjust: impl Fn(u8, Launch) -> Launch) -> Self {
         let upsets = Upsets::new();
         let netns = netns::missing().is_none().then(|| Netns::new(GUEST));
@@ -94,25 +94,25 @@ impl Arena {
         let metric = |address| admin::metric(address, "flotte_disk_full");
         Possible {
             cuts: self.netns.is_some(),
-            // Versions that do not say it end on a full disk.
+            // Versions without this metric exit on a full disk.
             full_disks: !self.volumes.is_empty() && self.ask(1, metric).is_some(),
         }
     }
 
-    /// What all members understand.
+    /// The feature level that all members support.
     pub fn feature_level(&self) -> u64 {
         let status = self.ask(1, |address| admin::json(address, "/api/v1/status"));
         let level = status.and_then(|status| status["feature_level"].as_u64());
-        level.expect("a ready node says it")
+        level.expect("a ready node reports its feature level")
     }
 
-    /// Where the nodes take clients, the fourth one included.
+    /// The MQTT addresses of all nodes, including the guest.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         let guest = std::iter::once(self.guest_mqtt);
         self.nodes.iter().map(Broker::mqtt).chain(guest).collect()
     }
 
-    /// Does one fault, from its begin until the node is ready again.
+    /// Injects one fault, holds it, and waits for recovery.
     pub async fn suffer(&mut self, step: Step, recorder: &Recorder) {
         let note = |phase| {
             let (node, kind) = (step.node, step.kind);
@@ -127,7 +127,7 @@ impl Arena {
         note(Phase::Over);
     }
 
-    /// Takes a fault back, and waits until the cluster is as it was.
+    /// Reverts a fault, and waits until the cluster has recovered.
     pub fn recover(&mut self, step: Step) {
         self.end(step);
         self.wait_all_ready();
@@ -141,7 +141,7 @@ impl Arena {
         (1..).take(self.nodes.len()).collect()
     }
 
-    /// The metrics page of each node; none where one does not answer.
+    /// The metrics page of each node; `None` if any node does not answer.
     pub fn metrics(&self) -> Option<Vec<String>> {
         let page = |node| Some(self.ask(node, |address| admin::get(address, "/metrics"))?.1);
         self.numbers().into_iter().map(page).collect()
@@ -210,7 +210,7 @@ impl Arena {
         &mut self.nodes[usize::from(node - 1)]
     }
 
-    /// Waits for the end of the process, which must be a good one.
+    /// Waits for the process to exit, and expects code 0.
     fn wait_end(&mut self, node: u8) {
         let broker = self.node(node);
         let code = broker.wait_end(ENDED_LIMIT).code();
@@ -223,10 +223,10 @@ impl Arena {
 
     pub fn netns(&self) -> &Netns {
         let netns = self.netns.as_ref();
-        netns.expect("links are cut only where they can be")
+        netns.expect("link faults are scheduled only with namespaces")
     }
 
-    /// Notes what each node accounts for, once it is at rest or has had its time.
+    /// Records each node's copy counters, once they balance or `REST_LIMIT` has passed.
     pub async fn account(&self, recorder: &Recorder) {
         for (node, broker) in (1..).zip(&self.nodes) {
             let begin = Instant::now();
@@ -250,8 +250,8 @@ impl Arena {
         }
     }
 
-    /// Waits until all nodes say that they are ready, several times in a row: one that was declared Down says so until it
-    /// learns of it.
+    /// Waits until all nodes report ready several times in a row. One check is not enough: a node that was declared Down reports
+    /// ready until it learns of that.
     pub fn wait_all_ready(&self) {
         const LOOKS: u32 = 4;
         const LOOK_AGAIN: Duration = Duration::from_millis(150);
@@ -298,7 +298,7 @@ impl Arena {
     }
 }
 
-/// The logs of a failed run are kept whole: what went before may lie long before the end.
+/// Saves the complete logs of a failed run, because the cause may be much earlier than the failure.
 impl Drop for Arena {
     fn drop(&mut self) {
         if !std::thread::panicking() {
@@ -314,13 +314,13 @@ impl Drop for Arena {
             });
             match kept {
                 Ok((_, path)) => eprintln!("--- whole log of {}: {}", node.name(), path.display()),
-                Err(why) => eprintln!("--- the log of {} is not kept: {why}", node.name()),
+                Err(why) => eprintln!("--- cannot save the log of {}: {why}", node.name()),
             }
         }
     }
 }
 
-/// A disk for each node; none where nothing may be mounted.
+/// Mounts a disk for each node. The result is empty if mounting is not permitted.
 fn mount_volumes(count: u8, disks: Disks) -> Vec<Volume> {
     let mount = |_| match disks {
         Disks::Shared => None,
@@ -333,7 +333,7 @@ fn mount_volumes(count: u8, disks: Disks) -> Vec<Volume> {
     volumes.unwrap_or_default()
 }
 
-/// Copies accepted, and copies that are somewhere.
+/// The copies accepted, and the sum of copies delivered, queued, expired and dropped.
 fn accounts(admin_address: SocketAddr) -> Option<[u64; 2]> {
     let series = [
         "flotte_copies_accepted_total",
@@ -346,7 +346,7 @@ fn accounts(admin_address: SocketAddr) -> Option<[u64; 2]> {
     Some([accepted, rest.iter().sum()])
 }
 
-/// The node behind this one, in a ring.
+/// The next node in the ring n1, n2, n3.
 fn next(node: u8) -> u8 {
     node % 3 + 1
 }
@@ -360,7 +360,7 @@ fn timed(launch: Launch) -> Launch {
     launch.env("FLOTTE_CLUSTER__MINORITY_GRACE_MS", MINORITY_GRACE_MS)
 }
 
-/// Launches of the founders and of the guest, and where that one takes clients.
+/// The start options of the founders and the guest, and the guest's MQTT address.
 fn launches(count: u8) -> (Vec<Launch>, Launch, SocketAddr) {
     let founders = cluster::launches(count.into());
     let (mqtt, mut guest) = (free_address(), Launch::new(&name(GUEST)));
@@ -376,7 +376,7 @@ fn launches(count: u8) -> (Vec<Launch>, Launch, SocketAddr) {
     (founders, guest, mqtt)
 }
 
-/// The same in namespaces.
+/// As `launches`, with each node in its own namespace.
 fn launches_in(netns: &Netns, count: u8) -> (Vec<Launch>, Launch, SocketAddr) {
     let founder = |node| {
         netns

@@ -1,5 +1,5 @@
-//! What happened in a run: what each client sent and received, and which faults there were, with monotonic times. It is
-//! kept in memory for the checker and written as JSON lines for people. It judges nothing.
+//! The history of a run: the packets of each client and the faults, with monotonic times. It is kept in memory for the checker
+//! and written as JSON lines for debugging. This module checks nothing.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -10,13 +10,13 @@ use std::time::Instant;
 use serde::Serialize;
 use tempfile::NamedTempFile;
 
-/// The connection number of what no client did.
+/// The connection number of events that belong to no client.
 pub const NOBODY: u32 = 0;
 
-/// Something that happened.
+/// One entry of the history.
 #[derive(Clone, Debug, Serialize)]
 pub struct Event {
-    /// Microseconds since the run began. What is sent is noted before it is sent, what is received after it came.
+    /// Microseconds since the run began. Outgoing packets are recorded before sending, incoming packets after arrival.
     pub at: u64,
     /// The number of the connection, unique in the run, or [`NOBODY`].
     pub conn: u32,
@@ -28,17 +28,17 @@ pub struct Event {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum What {
-    /// CONNECT is sent; the will's message and topic.
+    /// The client sends CONNECT. `will` holds the message number and the topic.
     Connecting {
         client: String,
         node: u8,
         will: Option<(u64, String)>,
     },
-    /// CONNACK of success came.
+    /// A CONNACK accepted the connection.
     Connected {
         session_present: bool,
     },
-    /// CONNACK of another kind came.
+    /// A CONNACK refused the connection.
     Refused {
         reason: u8,
     },
@@ -70,9 +70,9 @@ pub enum What {
         dup: bool,
         retain: bool,
     },
-    /// DISCONNECT is sent.
+    /// The client sends DISCONNECT.
     Leaving,
-    /// DISCONNECT came.
+    /// The broker sent DISCONNECT.
     SentAway {
         reason: u8,
     },
@@ -85,33 +85,33 @@ pub enum What {
         kind: Kind,
         phase: Phase,
     },
-    /// What a fresh subscriber at this node read as the retained message of this topic, or that there was none.
+    /// The retained message of this topic, if any, as a new subscriber read it at this node.
     Kept {
         node: u8,
         topic: String,
         message: Option<u64>,
     },
-    /// What a node says at rest, of the start that it is in: copies accepted, and copies delivered, queued, expired or dropped.
+    /// An idle node's counters since its last start: copies accepted, and copies delivered, queued, expired or dropped.
     Accounted {
         node: u8,
         accepted: u64,
         accounted: u64,
     },
-    /// All faults were taken back, and all nodes are ready.
+    /// All faults are reverted, and all nodes are ready.
     Healed,
-    /// Everything that had to arrive had its time.
+    /// The wait for outstanding deliveries has ended.
     Settled,
 }
 
-/// What a message holds.
+/// The payload of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Body {
     /// The message's number.
     Number,
-    /// The same, for [`BRIEF_S`] seconds.
+    /// The message's number. The message expires after [`BRIEF_S`] seconds.
     Brief,
-    /// Nothing: it deletes a retained message, and where it comes nobody can tell which of them it is.
+    /// Empty, which deletes a retained message. Subscribers cannot tell such messages apart.
     Nothing,
 }
 
@@ -163,7 +163,7 @@ pub enum Kind {
     ClockBehind,
     /// Every sync takes long.
     SlowDisk,
-    /// Not a byte is free on the disk.
+    /// The disk is completely full.
     FullDisk,
     /// A fourth node joins with an empty disk, serves, and leaves.
     Guest,
@@ -176,12 +176,12 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Whether the node is parted from the majority while its clients still reach it.
+    /// Whether the node is partitioned from the majority while its clients still reach it.
     pub fn parts(self) -> bool {
         matches!(self, Self::Cut | Self::Deaf | Self::Mute)
     }
 
-    /// Whether the process dies without a word.
+    /// Whether the process is killed with SIGKILL.
     pub fn kills(self) -> bool {
         matches!(
             self,
@@ -194,7 +194,7 @@ impl Kind {
         matches!(self, Self::Guest | Self::Leave | Self::Expel | Self::Wipe)
     }
 
-    /// Whether the node sends its clients on to others.
+    /// Whether the node disconnects its clients so that they move to other nodes.
     pub fn drains(self) -> bool {
         matches!(
             self,
@@ -207,17 +207,17 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// Before anything is done.
+    /// Just before the fault is injected.
     Begins,
-    /// It is in force.
+    /// The fault is active.
     Holds,
-    /// Before it is taken back.
+    /// Just before the fault is reverted.
     Ends,
     /// The node is ready again.
     Over,
 }
 
-/// Takes down what happens, from many tasks.
+/// Records events from many tasks.
 pub struct Recorder {
     began: Instant,
     connections: AtomicU32,
@@ -232,7 +232,7 @@ struct Log {
 }
 
 impl Recorder {
-    /// A record whose file goes away with it, unless [`Recorder::keep`] is called.
+    /// The recorder's file is deleted on drop, unless [`Recorder::keep`] is called.
     pub fn new(seed: u64) -> Self {
         let prefix = format!("flotte-faults-{seed}-");
         let mut builder = tempfile::Builder::new();
@@ -270,7 +270,7 @@ impl Recorder {
         self.lock().events.clone()
     }
 
-    /// Writes the record, keeps its file beyond this process, and says where it is.
+    /// Writes the history to a file that outlives this process, and returns the path.
     pub fn keep(&self) -> PathBuf {
         let mut log = self.lock();
         if let Some(path) = &log.kept {

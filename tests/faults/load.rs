@@ -18,20 +18,20 @@ use crate::history::{NOBODY, Recorder, What};
 pub const KEPT_TOPICS: u64 = 4;
 /// Topics of retained messages that expire.
 pub const BRIEF_TOPICS: u64 = 2;
-/// Where a device says whether it is there.
+/// The prefix of the devices' presence topics.
 const STATE_ROOT: &str = "state/";
-/// What members share.
+/// The shared subscription of the members.
 pub const SHARE: &str = "$share/crew/jobs/#";
-/// The last topics in order: retained once all else is, so that a reader knows that it has read everything.
+/// End markers. They sort last and are retained last, so a reader that gets them has read everything.
 const LAST_TOPICS: [&str; 3] = ["brief/last", "kept/last", "state/last"];
-/// How long the clients of the test's own may be refused.
+/// How long the clients that write the markers and read retained messages keep retrying.
 const TRIES_LIMIT: Duration = Duration::from_secs(60);
-/// How long a reader waits for retained messages behind those that should be the last.
+/// How long a reader waits for more retained messages after the end markers.
 const STRAGGLERS_LIMIT: Duration = Duration::from_millis(500);
-/// Topics that wait for a publisher at most.
+/// Maximum number of topics that wait for a publisher.
 const WANTED_MAX: usize = 64;
 
-/// Who is served by the fourth node, while it is there, besides those who come to it by chance.
+/// The roles of the clients that connect only to the fourth node. Other clients may reach it by chance.
 const GUESTS: [Role; 5] = [
     Role::Listener,
     Role::Churner,
@@ -40,22 +40,22 @@ const GUESTS: [Role; 5] = [
     Role::Member,
 ];
 
-/// Who is there.
+/// The set of clients in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crowd {
     Many,
-    /// Hardly any: most groups are quiet, while large retained messages make the journal long, so that snapshots take the place of
-    /// what the quiet ones have in it.
+    /// Most groups stay idle while large retained messages grow the journal. Snapshots must then replace the journal entries of
+    /// the idle groups.
     Few,
 }
 
-/// What all clients are to do.
+/// The phase of the run, which all clients follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mode {
     Load,
-    /// Nothing new: no message, no subscription, nobody leaves; what is under way arrives.
+    /// No new messages, subscriptions or disconnects. Messages in flight still arrive.
     Quiet,
-    /// Say goodbye and end.
+    /// Clients send DISCONNECT and stop.
     Over,
 }
 
@@ -66,7 +66,7 @@ pub struct World {
     pub mode: watch::Sender<Mode>,
     /// Topics that were subscribed to just now.
     wanted: Mutex<VecDeque<String>>,
-    /// Rung for each of them.
+    /// Notified for each topic that is added to `wanted`.
     pub wants: Notify,
 }
 
@@ -77,7 +77,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts a crowd, with so many devices at each node.
+    /// Starts the clients. `devices` counts for each node with `Crowd::Many`, and in total with `Crowd::Few`.
     pub fn start(
         recorder: Recorder,
         addresses: Vec<SocketAddr>,
@@ -137,7 +137,7 @@ impl Load {
             let home = (place + place / 2) % 3;
             add(Role::Twin, home, format!("twin{}", place / 2));
         }
-        // They wait for the fourth node.
+        // These clients wait for the fourth node.
         for role in GUESTS {
             add(role, 3, format!("guest{role:?}"));
         }
@@ -148,7 +148,7 @@ impl Load {
         self.world.mode.send_replace(mode);
     }
 
-    /// Lets all clients say goodbye; a client that failed fails the test.
+    /// Disconnects all clients. A client that panicked fails the test.
     pub async fn end(mut self) {
         self.set(Mode::Over);
         for client in std::mem::take(&mut self.clients) {
@@ -175,7 +175,7 @@ impl World {
         self.recorder.note(conn, what);
     }
 
-    /// Asks any publisher to publish there.
+    /// Asks any publisher to publish to `topic`.
     pub fn want(&self, topic: String) {
         let mut wanted = self.wanted.lock().unwrap_or_else(PoisonError::into_inner);
         if wanted.len() < WANTED_MAX {
@@ -191,7 +191,7 @@ impl World {
             .pop_front()
     }
 
-    /// Sets the retained messages that say that there are no others.
+    /// Publishes the retained end markers.
     pub async fn mark_last(&self) {
         flotte_tests::until(TRIES_LIMIT, "the last retained messages", || {
             self.try_mark_last()
@@ -212,7 +212,7 @@ impl World {
         Some(())
     }
 
-    /// Reads the retained messages at a node with a fresh subscriber; again where the connection does not last.
+    /// Reads the retained messages at a node with a new subscriber. Retries if the connection fails.
     pub async fn read_kept(&self, node: u8) {
         let what = format!("retained messages read at n{node}");
         let found = flotte_tests::until(TRIES_LIMIT, &what, || self.try_read_kept(node)).await;
@@ -244,7 +244,7 @@ impl World {
                     found.insert(packet.topic(), number(&packet));
                 }
                 Ok(Some(_)) => {}
-                // What has not come by now is not there.
+                // A timeout after the end markers means that no other retained message exists.
                 Err(_) if LAST_TOPICS.iter().all(|last| found.contains_key(*last)) => {
                     return Some(found);
                 }
@@ -279,7 +279,7 @@ pub fn state_topic(device: &str) -> String {
     format!("{STATE_ROOT}{device}")
 }
 
-/// Whether a device speaks there.
+/// Whether this is a device's presence topic.
 pub fn is_state(topic: &str) -> bool {
     topic.starts_with(STATE_ROOT) && !LAST_TOPICS.contains(&topic)
 }

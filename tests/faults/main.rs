@@ -1,10 +1,10 @@
-//! Faults: real nodes are killed, paused, restarted and cut off by a seeded schedule while clients go on; then all is healed
-//! and the recorded history is checked. A failure prints the seed, the steps so far, each violation with the events around
-//! it, and where the whole history is. `flotte verify` runs beside them: its clients have durable sessions and change nodes.
-//! A second kind of run, in `durable`, breaks several nodes at once and judges durable sessions.
+//! Fault tests. A seeded schedule kills, pauses, restarts and partitions real nodes under client load. Then the cluster is healed
+//! and the recorded history is checked. A failure prints the seed, the steps so far, violations with their events, and the path
+//! of the history. `flotte verify` runs in parallel; its clients have durable sessions and change nodes. A second kind of run, in
+//! `durable`, breaks several nodes at once and checks durable sessions.
 //!
-//! `FLOTTE_FAULTS_SEED` sets the first seed; `FLOTTE_FAULTS_MINUTES` says how long the ignored test goes on, in which
-//! members come and go, too. `FLOTTE_FAULTS_RUN` keeps that test to one kind of run.
+//! `FLOTTE_FAULTS_SEED` sets the first seed. `FLOTTE_FAULTS_MINUTES` sets the duration of the ignored long test, which also
+//! changes the membership. `FLOTTE_FAULTS_RUN` restricts that test to one kind of run.
 
 mod actor;
 mod arena;
@@ -30,20 +30,20 @@ use history::{Ack, Event, NOBODY, Phase, Recorder, What};
 use load::{Crowd, Load, Mode, World};
 use schedule::{Length, Schedule, Step};
 
-/// How long faults go on in a short run.
+/// The duration of the fault phase in a short run.
 const SHORT: Duration = Duration::from_secs(25);
-/// The same for each seed of a long one.
+/// The duration of the fault phase for each seed of a long run.
 const LONG: Duration = Duration::from_secs(150);
-/// How long what is under way may take to arrive once all is healed.
+/// How long messages in flight may take to arrive after the cluster is healed.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(20);
-/// How long after the load brief messages have to be gone.
+/// Brief messages must have expired this long after the load stops.
 const BRIEF_OVER: Duration = Duration::from_secs(4);
 /// How many devices there are at each node, to begin with.
 const DEVICES: usize = 2;
 const SHOWN_OF_EACH: usize = 3;
-/// The feature level from which on durable sessions outlive their nodes.
+/// The first feature level at which durable sessions outlive their nodes.
 const KEPT_SESSIONS: u64 = 4;
-/// The kinds of long runs, which take turns by the seed.
+/// The kinds of long runs. The seed selects one.
 const RUNS: [&str; 5] = ["durable", "live", "single", "mixed", "upgraded"];
 
 /// Prints what is needed to understand a failed run, however it failed.
@@ -86,7 +86,7 @@ async fn run(seed: u64, length: Length, old: Option<&Path>) {
         _ => Crowd::Many,
     };
     let devices = match arena.feature_level() {
-        // Their wills and what they publish have no order yet.
+        // Level 1 does not order a device's will before its later messages.
         1 => 0,
         _ => DEVICES,
     };
@@ -127,7 +127,7 @@ async fn run(seed: u64, length: Length, old: Option<&Path>) {
     assert!(violations.is_empty(), "{}", explain(&violations, &events));
 }
 
-/// Lets everything arrive that has to, then reads the retained messages. What is missing at its end is for the checker.
+/// Waits for outstanding deliveries, then reads the retained messages. The checker reports anything still missing.
 async fn settle(load: &Load) {
     let world = &load.world;
     load.set(Mode::Quiet);
@@ -141,7 +141,7 @@ async fn settle(load: &Load) {
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    // Time alone ends what is brief.
+    // Wait for the brief messages to expire.
     tokio::time::sleep(BRIEF_OVER.saturating_sub(begin.elapsed())).await;
     world.mark_last().await;
     for node in 1..=3 {
@@ -150,7 +150,7 @@ async fn settle(load: &Load) {
     world.recorder.note(NOBODY, What::Settled);
 }
 
-/// Whether a message of a living connection waits for its acknowledgement.
+/// Whether a message on an open connection waits for its acknowledgement.
 fn is_under_way(events: &[Event]) -> bool {
     let view = checker::View::new(events);
     let waits = |message: &checker::view::Message| {
@@ -163,7 +163,7 @@ fn is_under_way(events: &[Event]) -> bool {
     view.messages.values().any(waits)
 }
 
-/// What happened, and how much of it the checker had to judge: a run that demands nothing proves nothing.
+/// Summarizes the run and how much was checked. Panics if no delivery was required, because such a run proves nothing.
 fn summary(events: &[Event], faults: usize, violations: usize) -> String {
     let count = |pick: fn(&What) -> bool| events.iter().filter(|event| pick(&event.what)).count();
     let view = checker::View::new(events);
@@ -171,7 +171,7 @@ fn summary(events: &[Event], faults: usize, violations: usize) -> String {
     let shared = checker::shared::judged(&view);
     let [wills, goodbyes] = checker::wills::judged(&view);
     let devices = checker::presence::judged(&view);
-    assert!(lasting + ended > 0, "nothing had to arrive");
+    assert!(lasting + ended > 0, "no delivery was required");
     let kinds = by_kind(events);
     format!(
         "{faults} faults ({kinds}), {} connections, {} messages, {} acknowledged, {} deliveries; had to arrive: {lasting} copies \
@@ -255,7 +255,7 @@ fn durable_sessions_outlive_faults_of_a_cluster_of_one() {
     block_on(durable::run(first_seed(), Length::Short, Setting::Single));
 }
 
-/// Seed after seed until the time is over.
+/// Runs consecutive seeds until the time is up.
 #[test]
 #[ignore = "tests/run --long --minutes N runs it"]
 fn promises_hold_through_the_faults_of_many_seeds() {
@@ -273,7 +273,7 @@ fn promises_hold_through_the_faults_of_many_seeds() {
         let durable = |setting| block_on(durable::run(seed, Length::Long, setting));
         match (kind, old.as_deref()) {
             ("live", _) => block_on(run(seed, Length::Long, None)),
-            // Members stay: without the old one the feature level would rise.
+            // A short run changes no members. Removing the old node would raise the feature level.
             ("mixed", old) => block_on(run(seed, Length::Short, old)),
             ("single", _) => durable(Setting::Single),
             ("upgraded", Some(old)) => durable(Setting::UpgradedFrom(old)),
@@ -286,7 +286,7 @@ fn promises_hold_through_the_faults_of_many_seeds() {
     }
 }
 
-/// Counts what the runs above leave out where links cannot be cut.
+/// Records a skip if the runs above must omit link faults.
 #[test]
 fn links_can_be_cut_and_slowed_here() {
     if let Some(reason) = netns::missing() {

@@ -1,5 +1,4 @@
-//! The plan of faults: from one seed, the same steps every time. Steps follow each other and each is over before the next,
-//! so never more than one node is broken.
+//! The fault schedule. The same seed gives the same steps. Steps do not overlap, so at most one node is broken at a time.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -26,23 +25,23 @@ const PROCESS_FAULTS: [Kind; 6] = [
 ];
 const MACHINE_FAULTS: [Kind; 3] = [Kind::ClockAhead, Kind::ClockBehind, Kind::SlowDisk];
 const LINK_FAULTS: [Kind; 4] = [Kind::Cut, Kind::Deaf, Kind::Mute, Kind::Split];
-/// Where a node has a file system of its own.
+/// These faults need a separate file system for each node.
 const DISK_FAULTS: [Kind; 1] = [Kind::FullDisk];
-/// They take long: each moves the replicas of all groups.
+/// These faults are slow, because each moves the replicas of all groups.
 const MEMBER_FAULTS: [Kind; 4] = [Kind::Guest, Kind::Leave, Kind::Expel, Kind::Wipe];
 
-/// The node that is a member only as a guest.
+/// The number of the node that joins only temporarily.
 pub const GUEST: u8 = 4;
 
-/// What a run has time for.
+/// The length of a run, which decides the kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Length {
     Short,
-    /// Members come and go, too.
+    /// Includes membership changes.
     Long,
 }
 
-/// What this machine lets be done to nodes.
+/// The optional faults that the host supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Possible {
     pub cuts: bool,
@@ -53,11 +52,11 @@ pub struct Possible {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
     pub kind: Kind,
-    /// From 1.
+    /// The node number, starting at 1.
     pub node: u8,
-    /// How long it is in force.
+    /// How long the fault is active.
     pub hold: Duration,
-    /// How long all is well after it.
+    /// The fault-free time before the fault.
     pub rest: Duration,
 }
 
@@ -73,11 +72,11 @@ impl fmt::Display for Step {
     }
 }
 
-/// Steps without end.
+/// An endless sequence of steps.
 pub struct Schedule {
     rng: StdRng,
     kinds: Vec<Kind>,
-    /// Kinds still to come before any comes again: short runs see as many as they can.
+    /// The kinds left in this round. No kind repeats within a round, so short runs cover as many as possible.
     deck: Vec<Kind>,
 }
 
@@ -135,9 +134,9 @@ fn hold_ms(kind: Kind) -> RangeInclusive<u64> {
         Kind::Guest => T..=3 * T,
         Kind::PauseShort => 100..=T * 3 / 4,
         Kind::PauseLong | Kind::ClockAhead | Kind::ClockBehind | Kind::SlowDisk => T + 500..=3 * T,
-        // Up to beyond the time after which a full node sends its clients on.
+        // May exceed the time after which a node with a full disk disconnects its clients.
         Kind::FullDisk => T..=5 * T,
-        // Up to beyond the grace after which the node sends its clients away.
+        // May exceed the grace period after which the node disconnects its clients.
         Kind::Cut | Kind::Deaf | Kind::Mute | Kind::Split => {
             T + 500..=T + MINORITY_GRACE_MS + 3_000
         }
@@ -165,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_comes_before_any_comes_again() {
+    fn every_kind_occurs_before_any_repeats() {
         let all = [
             &PROCESS_FAULTS[..],
             &MACHINE_FAULTS,
@@ -181,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_cut_where_they_can_be_and_members_go_in_long_runs_only() {
+    fn link_faults_need_namespaces_and_member_faults_need_a_long_run() {
         let never = |schedule: Schedule, kinds: &[Kind]| {
             schedule.take(50).all(|step| !kinds.contains(&step.kind))
         };

@@ -1,7 +1,7 @@
-/* What a machine does to a node, for one process: a wall clock that is set, a disk that is slow or fails. Loaded with
- * LD_PRELOAD; UPSET_FILE names a file of three 64-bit numbers, which may change at any time: nanoseconds that the wall clock is
- * off, microseconds that each sync takes longer, and whether it fails.
- * The monotonic clock is left alone, as it is when somebody sets a clock. */
+/* Injects machine faults into one process: a wall clock that jumps, and a disk that is slow or fails. Loaded with LD_PRELOAD.
+ * UPSET_FILE names a file of three 64-bit numbers that may change at any time: the wall clock offset in nanoseconds, the delay
+ * of each sync in microseconds, and whether syncs fail.
+ * The monotonic clock is unchanged, as it is when a real clock is set. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>

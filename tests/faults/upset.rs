@@ -1,4 +1,4 @@
-//! What a machine does to a node: a wall clock that is set, a disk that is slow or fails. `upset.c` does it inside the process.
+//! Machine faults: a wall clock that jumps, and a disk that is slow or fails. `upset.c` injects them inside the process.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use flotte_tests::Launch;
 use tempfile::TempDir;
 
-/// What a node is told; the layout is that of `UPSET_FILE`.
+/// The fault settings of one node, in the layout of `UPSET_FILE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Upset {
     clock_off_ns: i64,
@@ -31,7 +31,7 @@ impl Upset {
         ..Self::NONE
     };
 
-    /// The wall clock is off by so many seconds.
+    /// Shifts the wall clock by `seconds`.
     pub fn clock(seconds: i64) -> Self {
         Self {
             clock_off_ns: seconds * 1_000_000_000,
@@ -39,7 +39,7 @@ impl Upset {
         }
     }
 
-    /// Each sync takes so much longer.
+    /// Delays each sync by `takes`.
     pub fn slow_disk(takes: Duration) -> Self {
         Self {
             sync_takes_us: i64::try_from(takes.as_micros()).expect("not that slow"),
@@ -56,7 +56,7 @@ impl Upset {
     }
 }
 
-/// The library, and what each node is told.
+/// The preload library and the settings file of each node.
 pub struct Upsets {
     dir: TempDir,
     library: PathBuf,
@@ -82,7 +82,7 @@ impl Upsets {
         Self { dir, library }
     }
 
-    /// Has a node listen to what it is told.
+    /// Makes a node preload the library, with no fault active.
     pub fn load(&self, node: u8, launch: Launch) -> Launch {
         let mut file = File::create(self.file(node)).expect("a file");
         file.write_all(&Upset::NONE.bytes()).expect("written");
@@ -91,7 +91,7 @@ impl Upsets {
             .env("UPSET_FILE", self.file(node).display())
     }
 
-    /// Tells a node, at once.
+    /// Changes a node's fault settings, with immediate effect.
     pub fn set(&self, node: u8, upset: Upset) {
         let file = File::options().write(true).open(self.file(node));
         let written = file.and_then(|file| file.write_all_at(&upset.bytes(), 0));
@@ -107,7 +107,7 @@ impl Upsets {
 mod tests {
     use super::*;
 
-    /// What `date` says, in seconds since the epoch.
+    /// The output of `date`, in seconds since the epoch.
     fn date(upsets: &Upsets) -> i64 {
         let output = Command::new("date")
             .arg("+%s")
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_told_the_wrong_time() {
+    fn clock_offset_shifts_the_time_of_a_process() {
         let upsets = Upsets::new();
         let _ = upsets.load(1, Launch::new("n1"));
         let right = date(&upsets);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_takes_its_time() {
+    fn slow_disk_delays_a_sync() {
         let upsets = Upsets::new();
         let _ = upsets.load(1, Launch::new("n1"));
         upsets.set(1, Upset::slow_disk(Duration::from_millis(300)));

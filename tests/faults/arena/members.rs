@@ -1,5 +1,5 @@
-//! Members that come and go, as an operator would have it: joining, leaving, draining, removal by force; and waiting until
-//! all that follows from it has come true.
+//! Membership changes as an operator makes them: join, leave, drain and forced removal. Also waits until the cluster has
+//! converged afterwards.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::schedule::GUEST;
 const GROUPS: usize = 9;
 /// How long replicas may take to move, on a busy machine.
 const WHOLE_LIMIT: Duration = Duration::from_secs(120);
-/// How long an order may be refused for want of an answer.
+/// How long an admin request is retried.
 const ORDER_LIMIT: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(150);
 
@@ -33,7 +33,7 @@ impl Arena {
         }
     }
 
-    /// The fourth node is told to leave, and ends by itself.
+    /// Asks the cluster to remove the guest, and waits for it to exit.
     pub(super) fn see_off(&mut self) {
         let body = json!({ "node": name(GUEST) });
         self.order(1, "/api/v1/cluster/leave", body, 202);
@@ -42,24 +42,24 @@ impl Arena {
         assert_eq!(code, Some(0), "the guest ends\n{}", guest.log());
         let words = "has left the cluster";
         if !guest.logged(words) {
-            eprintln!("the guest could not say that it leaves\n{}", guest.log());
+            eprintln!("the guest did not log that it has left\n{}", guest.log());
         }
     }
 
-    /// Another node is told that this one leaves, which ends by itself.
+    /// Asks another node to remove `node`, and waits for `node` to exit.
     pub(super) fn leave(&mut self, node: u8) {
         let body = json!({ "node": name(node) });
         self.order(next(node), "/api/v1/cluster/leave", body, 202);
         self.wait_end(node);
     }
 
-    /// Another node is told that this one, which is dead, is gone for good.
+    /// Asks another node to remove the dead `node` by force.
     pub(super) fn expel(&self, node: u8) {
         let body = json!({ "node": name(node), "force": true });
         self.order(next(node), "/api/v1/cluster/leave", body, 200);
     }
 
-    /// A node comes back under its name, with nothing on its disk.
+    /// Restarts a node with the same name and an empty disk.
     pub(super) fn return_anew(&mut self, node: u8) {
         self.node(node).restart_empty();
     }
@@ -68,20 +68,20 @@ impl Arena {
         self.order(node, "/api/v1/drain", json!({}), 202);
     }
 
-    /// A node that drains is told to end when it has.
+    /// Asks a draining node to exit after the drain, and waits for that.
     pub(super) fn stop_drained(&mut self, node: u8) {
         self.order(node, "/api/v1/drain", json!({ "stop": true }), 202);
         self.wait_end(node);
     }
 
-    /// Every node reads its files again.
+    /// Makes every node reload its files.
     pub fn reload(&self) {
         for node in self.numbers() {
             self.order(node, "/api/v1/reload", json!({}), 200);
         }
     }
 
-    /// Asks until it is done. Who did not hear the first answer may find that it has been done.
+    /// Retries an admin request until it succeeds. 404 on a retry is a success: the first response may have been lost.
     fn order(&self, at: u8, path: &'static str, body: Value, wanted: u16) {
         let begin = Instant::now();
         let mut asked_before = false;
@@ -115,7 +115,7 @@ impl Arena {
             }
             assert!(
                 begin.elapsed() < WHOLE_LIMIT,
-                "the cluster is not whole: {seen:#?}\n{}",
+                "the cluster has not converged: {seen:#?}\n{}",
                 self.logs()
             );
             std::thread::sleep(LOOK_AGAIN);

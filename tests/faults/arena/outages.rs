@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{Arena, ENDED_LIMIT, READY_LIMIT};
 use crate::upset::Upset;
 
-/// What each sync takes before a power cut, so that the cut finds writes that are not synced.
+/// The sync delay before a power cut. It ensures that unsynced writes exist at the cut.
 const SYNC_TAKES: Duration = Duration::from_millis(100);
 /// The exit code of a node whose disk has failed.
 const DISK_FAILED: i32 = 74;
@@ -15,9 +15,9 @@ const DISK_FAILED: i32 = 74;
 pub enum Cause {
     Kill,
     Term,
-    /// What was not synced is lost.
+    /// Unsynced data is lost.
     PowerCut,
-    /// A sync fails, and what it was to write is lost. The node has to end by itself.
+    /// A sync fails and its data is lost. The node must exit by itself.
     FailedSync,
 }
 
@@ -32,7 +32,7 @@ impl Arena {
         }
         for &node in nodes {
             match cause {
-                // All stand still first, so that none sees the end of another one.
+                // Pause all victims first, so that none sees another one die.
                 Cause::Kill | Cause::PowerCut => self.node(node).pause(),
                 Cause::Term => self.node(node).ask_to_end(),
                 Cause::FailedSync => self.upsets.set(node, Upset::FAILING_DISK),

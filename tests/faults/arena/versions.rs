@@ -1,4 +1,4 @@
-//! Nodes that change their version: the upgrade of all, and one that goes back when it is too late for that.
+//! Version changes: a rolling upgrade, and an attempted downgrade after the feature level has risen.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use crate::KEPT_SESSIONS;
 const UNUSABLE: i32 = 73;
 
 impl Arena {
-    /// One node after the other is killed and comes back as the binary under test. Waits until all keep durable sessions.
+    /// Kills each node in turn and restarts it as the binary under test. Waits until all support durable sessions.
     pub fn upgrade(&mut self) {
         for node in self.numbers() {
             self.stop(&[node], Cause::Kill);
@@ -28,8 +28,8 @@ impl Arena {
         }
     }
 
-    /// Starts an old version in place of a node that is down. It ends where it finds data of a later level; else the others refuse
-    /// it. Either way it has to leave the data as this version needs them.
+    /// Starts an old version in place of a stopped node. It exits if it finds data of a newer feature level; otherwise the other
+    /// nodes refuse it. In both cases the data must stay usable for the current version.
     pub fn try_downgrade(&mut self, node: u8, old: &Path) {
         let broker = self.node(node);
         broker.take_program(old);

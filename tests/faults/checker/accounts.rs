@@ -1,5 +1,5 @@
-//! P8, of live sessions: at rest a node has delivered, queues, or has dropped for a reason every copy that it accepted. Its
-//! counters begin with its process.
+//! P8 for live sessions: an idle node accounts for every accepted copy as delivered, queued, expired or dropped. The counters
+//! start at 0 with each process.
 
 use super::{View, Violation};
 use crate::history::What;
@@ -28,7 +28,7 @@ mod tests {
     use super::check;
 
     #[test]
-    fn what_was_accepted_is_accounted_for() {
+    fn balanced_counters_are_fine() {
         assert_eq!(count(&Script::default().accounts(1, 7, 7), check), 0);
     }
 

@@ -1,9 +1,9 @@
-//! P1 (live part) and P3: what was acknowledged reaches every live subscriber whose SUBACK came before it was sent.
+//! P1 (live part) and P3: an acknowledged message reaches every live subscriber that had its SUBACK before the publish.
 //!
-//! PUBACK says that the message is in the outbound queue of each matched live session, and that queue is in order. So a
-//! subscriber whose connection lives to the end gets it; and one whose connection ends earlier, which excuses what was
-//! still queued, got it before anything that was sent after the acknowledgement. Of messages without a number (deletes of
-//! retained ones) nobody can tell which came, and brief ones may expire on their way: neither is demanded.
+//! PUBACK means that the message is in the ordered outbound queue of each matching live session. So a subscriber that stays
+//! connected must get it. A subscriber that disconnects may lose queued messages, but must get this message before any that was
+//! sent after the acknowledgement. Two kinds are exempt: retained deletes have no number to identify them, and brief messages may
+//! expire in transit.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ pub fn check(view: &View<'_>) -> Vec<Violation> {
     demanded.filter_map(Demand::violation).collect()
 }
 
-/// How many pairs of a message and a subscriber were judged by P1, and by P3.
+/// How many (message, subscriber) pairs were checked for P1 and for P3.
 pub fn judged(view: &View<'_>) -> [usize; 2] {
     let demanded: Vec<_> = view
         .connections
@@ -34,7 +34,7 @@ pub fn judged(view: &View<'_>) -> [usize; 2] {
     })
 }
 
-/// A message that has to come to a subscriber.
+/// A message that must reach a subscriber.
 struct Demand<'a> {
     promise: &'static str,
     message: &'a Message,
@@ -85,7 +85,7 @@ impl Demand<'_> {
         } = self;
         let how = match promise {
             "P1" => "whose connection lives",
-            _ => "which got what was sent after the acknowledgement",
+            _ => "which got a message sent after the acknowledgement",
         };
         let what = format!(
             "message {} on {} of #{} was acknowledged and never came to #{} of {} at n{}, {how}",
@@ -106,7 +106,7 @@ impl Demand<'_> {
     }
 }
 
-/// When the newest message was sent that came to this connection live, in a queue with others of QoS 1 and 2.
+/// The send time of the newest QoS 1 or 2 message that this connection received, without retained replays.
 fn newest_sent(view: &View<'_>, subscriber: &Connection) -> Micros {
     let live = subscriber
         .deliveries
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_and_came_is_fine() {
+    fn acknowledged_and_delivered_message_is_fine() {
         let script = pair()
             .sends(20, 2, 1)
             .gets(30, 1, 1)
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_acknowledged_or_was_refused_may_be_lost() {
+    fn unacknowledged_or_refused_message_may_be_lost() {
         let script = pair()
             .sends(20, 2, 1)
             .sends(21, 2, 2)
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sent_before_suback_or_matches_no_filter_may_be_missed() {
+    fn message_before_suback_or_without_matching_filter_may_be_missed() {
         let script = Script::default()
             .connects(0, 1, 1)
             .connects(0, 2, 2)
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_still_queued_when_the_connection_ended_is_excused() {
+    fn message_still_queued_at_disconnect_may_be_lost() {
         let script = pair()
             .sends(20, 2, 1)
             .acked(30, 2, 1)
@@ -175,13 +175,13 @@ mod tests {
     }
 
     #[test]
-    fn acknowledged_message_that_never_came_to_a_living_connection_is_a_violation() {
+    fn acknowledged_message_missing_on_an_open_connection_is_a_violation() {
         let script = pair().sends(20, 2, 1).acked(30, 2, 1).settled(99);
         assert_eq!(count(&script, check), 1);
     }
 
     #[test]
-    fn each_subscriber_counts_for_itself() {
+    fn each_subscriber_is_checked_separately() {
         let script = pair()
             .connects(10, 3, 3)
             .subscribed(11, 3, "+")

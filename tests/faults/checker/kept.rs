@@ -1,7 +1,6 @@
-//! P6: after the faults all nodes give the same retained message for a topic, or none, and what they give is what was
-//! published there last: not older than something that was acknowledged. A delete is such a last word, too: then there is
-//! none. A brief message is gone once its time is over; until then each node may or may not have it. Topics on which devices say
-//! whether they are there are judged by [`presence`](super::presence).
+//! P6: after the faults, all nodes return the same retained message for a topic, or all return none. The result must not be older
+//! than an acknowledged publish or delete. A brief message must be gone after its expiry; until then each node may or may not
+//! have it. [`presence`](super::presence) checks the presence topics of devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,10 +9,10 @@ use super::{MARGIN_MS, View, Violation};
 use crate::history::{BRIEF_S, Body, What};
 use crate::load::is_state;
 
-/// The state time by which messages expire may be slower than time itself, by a tenth.
+/// The longest lifetime of a brief message. Expiry uses state time, which may run a tenth slower than real time.
 const BRIEF_MAX: Micros = BRIEF_S as Micros * 1_000_000 * 10 / 9 + MARGIN_MS * 1_000;
 
-/// What a node gave, and when.
+/// The retained message that a node returned, and when.
 struct Answer {
     at: Micros,
     node: u8,
@@ -52,7 +51,7 @@ fn judge(view: &View<'_>, topic: &str, answers: &[Answer]) -> Vec<Violation> {
     }
     let distinct: BTreeSet<_> = answers.iter().map(|answer| answer.message).collect();
     let mut found = Vec::new();
-    // Where nothing was acknowledged, a message may be on its way.
+    // If nothing was acknowledged, a message may still be in flight.
     if distinct.len() > 1 && published.iter().any(|message| message.acked.is_some()) {
         let answers: Vec<_> = answers.iter().map(|one| (one.node, one.message)).collect();
         let what = format!("nodes differ on {topic}: {answers:?}");
@@ -65,7 +64,7 @@ fn judge(view: &View<'_>, topic: &str, answers: &[Answer]) -> Vec<Violation> {
     found
 }
 
-/// A message that was never published retained on this topic, or that an acknowledged one surely replaced.
+/// Reports a message that was never retained on this topic, or that an acknowledged message has certainly replaced.
 fn wrong(published: &[&Message], topic: &str, number: u64) -> Option<Violation> {
     let given = published.iter().find(|message| message.number == number);
     let Some(given) = given.filter(|message| message.body == Body::Number) else {
@@ -80,7 +79,7 @@ fn wrong(published: &[&Message], topic: &str, number: u64) -> Option<Violation> 
     Some(violation(what, Some(newer.number)))
 }
 
-/// No message, though one was acknowledged, and no delete may have come behind it.
+/// Reports an empty topic if a message was acknowledged and no delete can have followed it.
 fn missing(view: &View<'_>, published: &[&Message], topic: &str) -> Option<Violation> {
     let acked = published.iter().find(|message| message.acked.is_some())?;
     let mut deletes = published
@@ -93,15 +92,15 @@ fn missing(view: &View<'_>, published: &[&Message], topic: &str) -> Option<Viola
     Some(violation(what, Some(acked.number)))
 }
 
-/// The acknowledged message that surely replaced this one: it was sent after this one was acknowledged. One without
-/// acknowledgement is concurrent with all that follows it.
+/// Finds an acknowledged message that was sent after `given` was acknowledged, and so has certainly replaced it. An
+/// unacknowledged message is concurrent with all later messages.
 fn replaced<'a>(published: &[&'a Message], given: &Message) -> Option<&'a Message> {
     let acked = given.acked?;
     let replaces = |message: &&&Message| message.acked.is_some() && message.sent > acked;
     published.iter().find(replaces).copied()
 }
 
-/// A brief message that was never published, or that is there though its time is over.
+/// Reports a brief message that was never published, or that is still retained after its expiry.
 fn outlived(view: &View<'_>, topic: &str, answer: &Answer) -> Option<Violation> {
     let number = answer.message?;
     let given = view.messages.get(&number);
@@ -202,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn message_that_found_the_disk_full_may_have_deleted_the_one_before_it() {
+    fn publish_on_a_full_disk_may_delete_the_previous_message() {
         let full = |phase| move |script: Script, at| script.fault(at, 1, Kind::FullDisk, phase);
         let script = full(Phase::Begins)(two(), 20).sends_retained(30, 1, 3);
         let script = full(Phase::Over)(script.acked(31, 1, 3), 40);
@@ -212,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn delete_without_acknowledgement_may_have_come_or_not() {
+    fn unacknowledged_delete_may_or_may_not_apply() {
         for answer in [None, Some(2)] {
             let script = two().deletes_retained(20, 1, 3);
             let script = script.kept(50, 1, answer).kept(51, 2, answer);
@@ -231,21 +230,21 @@ mod tests {
     }
 
     #[test]
-    fn deleted_message_that_is_there_is_a_violation() {
+    fn deleted_message_still_retained_is_a_violation() {
         assert_eq!(count(&deleted().kept(50, 1, 2).kept(51, 2, 2), check), 1);
-        // And the nodes differ.
+        // The second violation is that the nodes differ.
         let script = deleted().kept(50, 1, None).kept(51, 2, 2);
         assert_eq!(count(&script, check), 2);
     }
 
     #[test]
-    fn message_behind_a_delete_that_is_missing_is_a_violation() {
+    fn losing_a_message_published_after_a_delete_is_a_violation() {
         let script = deleted().sends_retained(30, 1, 4).acked(31, 1, 4);
         assert_eq!(count(&script.kept(50, 1, None), check), 1);
     }
 
     #[test]
-    fn number_of_a_delete_is_no_answer() {
+    fn delete_returned_as_a_message_is_a_violation() {
         assert_eq!(count(&deleted().kept(50, 1, 3), check), 1);
     }
 
@@ -255,13 +254,13 @@ mod tests {
     }
 
     #[test]
-    fn brief_message_may_be_there_or_not_while_its_time_runs() {
+    fn brief_message_is_optional_before_its_expiry() {
         let script = brief().kept(2_000, 1, 1).kept(2_100, 2, None);
         assert_eq!(count(&script.kept(3_700, 3, 1), check), 0);
     }
 
     #[test]
-    fn brief_message_that_outlives_its_time_is_a_violation() {
+    fn brief_message_after_its_expiry_is_a_violation() {
         let script = brief().kept(3_800, 1, None).kept(3_800, 2, 1);
         assert_eq!(count(&script, check), 1);
         assert_eq!(count(&brief().kept(100, 1, 9), check), 1);

@@ -1,5 +1,5 @@
-//! P7: a node that is parted from the others acknowledges nothing that was sent after its lease: that ends at the latest
-//! 0.75 T after the cut, as it counts from when its renewal was sent. After the grace its clients are sent away.
+//! P7: a partitioned node acknowledges nothing that was sent after its lease ended. The lease ends at most 0.75 T after the cut,
+//! because it counts from the sending of the renewal. After the grace period the node disconnects its clients.
 
 use super::view::{Connection, Fault, Micros};
 use super::{MARGIN_MS, View, Violation};
@@ -23,7 +23,7 @@ pub fn check(view: &View<'_>) -> Vec<Violation> {
     found
 }
 
-/// Acknowledgements between the end of the lease and the end of the cut, of what was sent in that time.
+/// Reports requests that were sent and acknowledged between the end of the lease and the end of the cut.
 fn lies(view: &View<'_>, fault: &Fault, lease_over: Micros, ends: Micros) -> Vec<Violation> {
     let mut found = Vec::new();
     let within = view
@@ -80,7 +80,7 @@ fn asked_at(view: &View<'_>, conn: u32, filter: &str) -> Micros {
     asked.next_back().map_or(0, |event| event.at)
 }
 
-/// Clients that were connected before the cut and still are when the grace is over.
+/// Reports clients that connected before the cut and are still connected after the grace period.
 fn stays(view: &View<'_>, fault: &Fault, holds: Micros, limit: Micros) -> Vec<Violation> {
     let mut found = Vec::new();
     for connection in view
@@ -91,7 +91,7 @@ fn stays(view: &View<'_>, fault: &Fault, holds: Micros, limit: Micros) -> Vec<Vi
         let connected = connection.connected.is_some_and(|at| at < holds);
         if connected && connection.lives_until(limit) {
             let what = format!(
-                "n{} without a quorum never sent #{} away",
+                "n{} without a quorum never disconnected #{}",
                 fault.node, connection.number
             );
             found.push(violation(what, connection, None));
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn majority_goes_on() {
+    fn majority_may_keep_acknowledging() {
         let script = cut()
             .sends(4_000, 2, 1)
             .acked(4_010, 2, 1)

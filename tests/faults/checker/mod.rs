@@ -1,5 +1,5 @@
-//! Judges a history: one module for each promise, each a pure function from a [`View`] to violations. An excuse stands
-//! only where the design gives one.
+//! Checks a history. Each promise has a module with a pure function from a [`View`] to violations. The checks allow only the
+//! exceptions that the design allows.
 
 pub mod accounts;
 pub mod acked;
@@ -20,7 +20,7 @@ pub use view::View;
 
 use crate::history::{Event, What};
 
-/// Longest delay allowed between what happened at a socket and its note in the history: the machine may be busy.
+/// The longest allowed delay between a socket event and its entry in the history, on a busy machine.
 pub const MARGIN_MS: u64 = 1_500;
 
 /// A promise that was not kept.
@@ -29,7 +29,7 @@ pub struct Violation {
     /// P1 to P9.
     pub promise: &'static str,
     pub what: String,
-    /// Whose events explain it.
+    /// The connections whose events explain the violation.
     pub conns: Vec<u32>,
     pub message: Option<u64>,
 }
@@ -55,7 +55,7 @@ pub fn check(events: &[Event]) -> Vec<Violation> {
     found
 }
 
-/// What is still to arrive once faults are healed: not yet a violation while time is given to it.
+/// The deliveries that are still missing after the faults are healed. They become violations only after the wait for them.
 pub fn outstanding(events: &[Event]) -> Vec<Violation> {
     let mut settled = events.to_vec();
     let at = events.last().map_or(0, |event| event.at);
@@ -71,7 +71,7 @@ pub fn outstanding(events: &[Event]) -> Vec<Violation> {
     found
 }
 
-/// The events that explain a violation: faults, the message, and all but the other messages of its connections.
+/// The events that explain a violation: faults, events of its message, and non-message events of its connections.
 pub fn around(violation: &Violation, events: &[Event]) -> Vec<String> {
     const LINES_MAX: usize = 120;
     let tells = |event: &&Event| {

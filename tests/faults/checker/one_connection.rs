@@ -1,6 +1,6 @@
-//! P4: of two connections of one client id the older is closed. A former owner that cannot be reached may serve it until
-//! its lease ends, which is before T; later the older connection must get nothing, and it ends. Of two whose CONNECTs were
-//! under way together nobody can tell which is the older: one of them is closed.
+//! P4: if two connections have the same client id, the older one is closed. An unreachable previous owner may serve it until the
+//! lease ends, which is within T. After that, the older connection must get nothing and must close. Concurrent CONNECTs have no
+//! known order, so either connection may be the one that is closed.
 
 use std::collections::BTreeMap;
 
@@ -99,7 +99,7 @@ mod tests {
         assert_eq!(count(&script.settled(9_000), check), 0);
     }
 
-    /// #1 and #2 of the same client, of which #1 heard first that it is accepted.
+    /// Concurrent connections #1 and #2 of one client. #1 gets its CONNACK first.
     fn at_the_same_time() -> Script {
         let connecting = || What::Connecting {
             client: "twin".to_owned(),
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn either_of_two_that_connect_at_the_same_time_may_be_the_older() {
+    fn either_concurrent_connection_may_be_closed() {
         for (closed, served) in [(1, 2), (2, 1)] {
             let script = at_the_same_time().ended(1_002, closed, Side::Broker);
             let script = script.gets(6_000, served, 7);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn both_of_two_that_connect_at_the_same_time_being_served_is_a_violation() {
+    fn serving_both_concurrent_connections_is_a_violation() {
         let script = at_the_same_time().gets(6_000, 1, 7).gets(6_000, 2, 8);
         let script = script
             .ended(6_001, 1, Side::Broker)

@@ -1,7 +1,6 @@
-//! P9: at each subscriber's connection, the messages of one publishing connection, topic and QoS come in the order in which
-//! they were sent; and QoS 2 comes once. Replays of retained messages stand outside of that order, and so does what came to a
-//! member of a shared subscription when it may have been with another first: what that one held comes behind what came
-//! meanwhile.
+//! P9: messages with the same publishing connection, topic and QoS reach each subscriber connection in send order, and QoS 2
+//! arrives once. Retained replays are exempt. So is a message of a shared subscription that another member may have held first,
+//! because it is reassigned after newer messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +45,7 @@ fn out_of_order(view: &View<'_>, subscriber: &Connection) -> Vec<Violation> {
             continue;
         }
         let stream = (message.conn, message.topic.as_str(), message.qos);
-        // Numbers of one connection rise in the order of sending.
+        // Message numbers of one connection increase in send order.
         let before = newest.entry(stream).or_insert(message.number);
         let is_late = *before > message.number;
         let excused = || {
@@ -56,7 +55,7 @@ fn out_of_order(view: &View<'_>, subscriber: &Connection) -> Vec<Violation> {
         if is_late && !excused() {
             let Connection { number, node, .. } = subscriber;
             report(format!(
-                "message {} came to #{number} at n{node} behind {before}, which was sent later",
+                "message {} came to #{number} at n{node} after {before}, which was sent later",
                 message.number
             ));
         }
@@ -65,7 +64,7 @@ fn out_of_order(view: &View<'_>, subscriber: &Connection) -> Vec<Violation> {
     found
 }
 
-/// Whether the topic comes to this connection as a member of a group.
+/// Whether this connection receives the topic through a shared subscription.
 fn is_shared(subscriber: &Connection, topic: &str) -> bool {
     let mut asked = subscriber.asked.iter();
     asked.any(|(_, asked)| shared_filter(asked).is_some_and(|filter| matches(filter, topic)))
@@ -153,7 +152,7 @@ mod tests {
     fn later_message_first_is_a_violation_at_a_member_too() {
         let script = shared().gets(9_010, 1, 2).gets(9_030, 1, 1);
         assert_eq!(count(&script, check), 1);
-        // Whatever happened long before.
+        // A member that left long before is no excuse.
         let script = Script::default().connects(0, 1, 1).connects(0, 2, 2);
         let script = script.subscribed(10, 1, "$share/g/+");
         let script = script.subscribed(10, 2, "$share/g/+").connects(20, 3, 3);
@@ -164,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn end_of_a_member_excuses_nobody_else() {
+    fn member_disconnect_does_not_excuse_reordering_at_plain_subscribers() {
         let script = three_sent()
             .connects(23, 4, 4)
             .subscribed(24, 4, "$share/g/+");

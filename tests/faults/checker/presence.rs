@@ -1,6 +1,6 @@
-//! P5 and P6 for devices, which say on one retained topic whether they are there: "online" after each connect, "offline" by
-//! their wills. The will of a connection comes before anything that a later one publishes, at each subscriber; and one that came
-//! back, and whose "online" was acknowledged, is "online" in the end: at every node, and for every subscriber that lives.
+//! P5 and P6 for devices that report presence on a retained topic: "online" after each connect, "offline" by will. Each
+//! subscriber gets a connection's will before any message of a later connection. If a device has reconnected and its "online" was
+//! acknowledged, its final state is "online" at every node and every connected subscriber.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::load::{is_state, state_topic};
 
 const MARGIN: Micros = MARGIN_MS * 1_000;
 
-/// What a device said, and on which of its connections.
+/// A presence message, and the device connection that it belongs to.
 struct Word<'a> {
     device: &'a Connection,
     is_online: bool,
@@ -35,14 +35,14 @@ pub fn check(view: &View<'_>) -> Vec<Violation> {
             continue;
         };
         if *message != Some(online) {
-            let what = format!("n{node} has {message:?}, not its last word {online}, on {topic}");
+            let what = format!("n{node} has {message:?}, not the last state {online}, on {topic}");
             found.push(violation(what, device, online));
         }
     }
     found
 }
 
-/// How many devices were there in the end, as each node was asked.
+/// How many (node, online device) pairs were checked at the end.
 pub fn judged(view: &View<'_>) -> usize {
     let words = words(view);
     let is_judged = |what: &What, at| match what {
@@ -77,10 +77,10 @@ fn words<'a>(view: &'a View<'_>) -> BTreeMap<u64, Word<'a>> {
     wills.chain(said).collect()
 }
 
-/// Wills that came to a subscriber behind what a later connection of the same device had published.
+/// Reports wills that reached a subscriber after a message from a later connection of the same device.
 fn overtaken(words: &BTreeMap<u64, Word<'_>>, subscriber: &Connection) -> Vec<Violation> {
     let mut found = Vec::new();
-    // The newest connection of each device that has said something.
+    // For each device, the newest connection whose "online" has arrived.
     let mut newest = BTreeMap::new();
     for delivery in &subscriber.deliveries {
         let Some(word) = words.get(&delivery.message) else {
@@ -92,7 +92,7 @@ fn overtaken(words: &BTreeMap<u64, Word<'_>>, subscriber: &Connection) -> Vec<Vi
             *newest = (*newest).max(*number);
         } else if let Some(newer) = newest.get(client).filter(|newer| *newer > number) {
             let what = format!(
-                "will {} of #{number} of {client} came to #{} at n{} behind a message of #{newer}",
+                "will {} of #{number} of {client} came to #{} at n{} after a message of #{newer}",
                 delivery.message, subscriber.number, subscriber.node
             );
             found.push(violation(what, word.device, delivery.message));
@@ -101,7 +101,7 @@ fn overtaken(words: &BTreeMap<u64, Word<'_>>, subscriber: &Connection) -> Vec<Vi
     found
 }
 
-/// Subscribers whose last word of a device is not the one that is retained.
+/// Reports subscribers whose last message from an online device is not its latest "online".
 fn heard_last(view: &View<'_>, words: &BTreeMap<u64, Word<'_>>) -> Vec<Violation> {
     let Some(settled) = view.settled else {
         return Vec::new();
@@ -137,7 +137,7 @@ fn heard_last(view: &View<'_>, words: &BTreeMap<u64, Word<'_>>) -> Vec<Violation
     found
 }
 
-/// The "online" of the device of this topic, where that was there at `time`, and had been for a while.
+/// The "online" message and connection of this topic's device, if it has been online for more than `MARGIN` at `time`.
 fn there<'a>(
     view: &'a View<'_>,
     words: &BTreeMap<u64, Word<'a>>,
@@ -199,7 +199,7 @@ mod tests {
         script.add(at, conn, online).add(at, conn, acked)
     }
 
-    /// Subscriber #1, and a device that was lost and came back.
+    /// Subscriber #1, and a device that lost its connection and reconnected.
     fn back() -> Script {
         let script = Script::default().connects(0, 1, 1);
         let script = device(script.subscribed(10, 1, "state/#"), 1_000, 2);
@@ -218,19 +218,19 @@ mod tests {
     }
 
     #[test]
-    fn will_before_the_return_is_fine_and_the_last_word_stays() {
+    fn will_before_the_next_online_is_fine() {
         let script = back().gets(3_001, 1, 20).gets(3_002, 1, 31);
         assert_eq!(count(&kept(script, 9_000, Some(31)), check), 0);
     }
 
     #[test]
-    fn will_behind_a_later_online_is_a_violation() {
+    fn will_after_a_later_online_is_a_violation() {
         let script = back().gets(3_001, 1, 31).gets(3_002, 1, 20);
         assert_eq!(count(&script, check), 1);
     }
 
     #[test]
-    fn subscriber_that_lives_and_has_not_heard_the_last_word_is_a_violation() {
+    fn connected_subscriber_missing_the_latest_state_is_a_violation() {
         let script = back().gets(3_001, 1, 20);
         assert_eq!(count(&script.settled(9_000), check), 1);
         let script = back().gets(3_001, 1, 20).gets(3_002, 1, 31);
@@ -240,13 +240,13 @@ mod tests {
     }
 
     #[test]
-    fn device_that_is_there_and_ends_offline_is_a_violation() {
+    fn connected_device_retained_as_offline_is_a_violation() {
         assert_eq!(count(&kept(back(), 9_000, Some(20)), check), 1);
         assert_eq!(count(&kept(back(), 9_000, None), check), 1);
     }
 
     #[test]
-    fn device_that_went_again_or_came_just_now_may_be_offline() {
+    fn disconnected_or_just_connected_device_may_be_offline() {
         let gone = back().ended(8_000, 3, Side::Client);
         assert_eq!(count(&kept(gone, 9_000, Some(30)), check), 0);
         assert_eq!(count(&kept(back(), 3_100, Some(20)), check), 0);

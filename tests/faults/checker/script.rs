@@ -1,4 +1,4 @@
-//! Histories for the tests of the checker, written by hand: times in milliseconds, in the order in which they are given.
+//! Builds histories for the checker's own tests. Times are in milliseconds, and events must be added in time order.
 
 use crate::history::{Ack, Body, Event, Kind, NOBODY, Phase, Side, What};
 
@@ -18,7 +18,7 @@ impl Script {
         self
     }
 
-    /// A connection that is accepted at once, its client named after it.
+    /// A connection that is accepted at once. Its client id is `c{conn}`.
     pub fn connects(self, at: u64, conn: u32, node: u8) -> Self {
         self.connects_as(at, conn, node, &format!("c{conn}"))
     }
@@ -61,7 +61,7 @@ impl Script {
         self.add(at, conn, What::Subscribing { filter, qos: 2 })
     }
 
-    /// Asked for and granted at once.
+    /// A subscription that is granted at once.
     pub fn subscribed(self, at: u64, conn: u32, filter: &str) -> Self {
         let script = self.asks(at, conn, filter);
         let filter = filter.to_owned();
@@ -73,7 +73,7 @@ impl Script {
         self.publishes(at, conn, message, "t", 2)
     }
 
-    /// A message of QoS 1 to those who share `t`.
+    /// A QoS 1 message for the shared subscription to `t`.
     pub fn sends_shared(self, at: u64, conn: u32, message: u64) -> Self {
         self.publishes(at, conn, message, "t", 1)
     }
@@ -129,7 +129,7 @@ impl Script {
         )
     }
 
-    /// On topic `t` at QoS 2.
+    /// A delivery on topic `t` at QoS 2.
     pub fn gets(self, at: u64, conn: u32, message: u64) -> Self {
         let topic = "t".to_owned();
         self.add(
@@ -157,7 +157,7 @@ impl Script {
         self.add(at, NOBODY, What::Fault { node, kind, phase })
     }
 
-    /// At the end of all.
+    /// A node's counters at the end of the run.
     pub fn accounts(self, node: u8, accepted: u64, accounted: u64) -> Self {
         let what = What::Accounted {
             node,

@@ -1,12 +1,12 @@
-//! P1 of shared subscriptions: a message that was acknowledged to its publisher comes to a member of the group at least
-//! once, as long as one stays; and to one only, as long as nothing happens.
+//! P1 for shared subscriptions: an acknowledged message reaches a member at least once, if one member stays connected. Without
+//! faults or disconnects, it reaches only one member.
 //!
-//! The node of the publisher, its *keeper*, chooses a member and keeps the message until that one has acknowledged it; when
-//! the member or its node goes, another gets it. So a message is *under way* until a member that was well has had the time
-//! to take it: faults, and members that go, prolong that. What is demanded, and excused by name:
-//! - *a member stays*: one was subscribed before the message was sent and is connected until it is under way no more;
-//! - *the keeper stays*: its node suffers nothing and closes no clients while the message is under way. A keeper that is
-//!   gone leaves the message with the one member that it chose, whose own end then excuses the loss.
+//! The publisher's node, the *keeper*, chooses a member and holds the message until that member acknowledges it. If the member or
+//! its node fails, another member gets it. A message is *in flight* until a healthy member has had time to receive it; faults and
+//! disconnects extend that time. Delivery is required if both conditions hold:
+//! - *a member stays*: it subscribed before the message was sent, and stays connected while the message is in flight;
+//! - *the keeper stays*: it has no fault and disconnects no clients while the message is in flight. A keeper that is
+//!   gone leaves the message with the one member that it chose, so the message may be lost if that member disconnects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,14 +40,14 @@ pub fn check(view: &View<'_>) -> Vec<Violation> {
     found
 }
 
-/// How many messages had to come.
+/// How many messages had to be delivered.
 pub fn judged(view: &View<'_>) -> usize {
     let members = members(view);
     let must = |message: &&Message| must_come(view, message, &members);
     shared(view, &members).filter(must).count()
 }
 
-/// Whether a message that was sent at `from` may have been with a member before it came to another at `to`.
+/// Whether a message sent at `from` and delivered at `to` may have been reassigned from another member.
 pub fn may_be_handed_over(view: &View<'_>, from: Micros, to: Micros) -> bool {
     let from = from.saturating_sub(TOLD_MAX);
     let goes = |member: &Member<'_>| {
@@ -63,11 +63,11 @@ pub fn shared_filter(filter: &str) -> Option<&str> {
     Some(filter.strip_prefix("$share/")?.split_once('/')?.1)
 }
 
-/// A connection that shares a subscription, or asked to.
+/// A connection that has requested a shared subscription.
 struct Member<'a> {
     connection: &'a Connection,
     filter: &'a str,
-    /// When it was granted.
+    /// When the subscription was granted.
     since: Option<Micros>,
 }
 
@@ -98,10 +98,10 @@ fn shared<'a>(view: &'a View<'_>, members: &'a [Member<'_>]) -> impl Iterator<It
     view.messages.values().filter(is_shared)
 }
 
-/// When a message came first to a connection.
+/// The time at which a message first reached a connection, and that connection.
 type Came<'a> = (Micros, &'a Connection);
 
-/// Each connection to which a message came, by the number of the message, in order of time.
+/// The receivers of each message in time order, by message number.
 fn came<'a>(view: &'a View<'_>) -> BTreeMap<u64, Vec<Came<'a>>> {
     let mut all: BTreeMap<u64, Vec<Came<'a>>> = BTreeMap::new();
     for connection in view.connections.values() {
@@ -136,7 +136,7 @@ fn must_come(view: &View<'_>, message: &Message, members: &[Member<'_>]) -> bool
     members.iter().any(stays) && is_well(view, keeper.node, message.sent, until)
 }
 
-/// Until when a message may be on its way to a member.
+/// The latest time at which a message may still be in flight to a member.
 fn under_way(view: &View<'_>, sent: Micros, acked: Micros, members: &[Member<'_>]) -> Micros {
     let mut until = acked + MARGIN;
     loop {
@@ -156,7 +156,7 @@ fn under_way(view: &View<'_>, sent: Micros, acked: Micros, members: &[Member<'_>
     }
 }
 
-/// Whether a node suffers nothing, and closes nobody.
+/// Whether a node has no fault and disconnects no client in this period.
 fn is_well(view: &View<'_>, node: u8, from: Micros, to: Micros) -> bool {
     let split = |fault: &Fault| {
         let overlaps = fault.begins <= to && fault.over.is_none_or(|over| over >= from);
@@ -167,8 +167,8 @@ fn is_well(view: &View<'_>, node: u8, from: Micros, to: Micros) -> bool {
         && !view.lost_clients(node, from, to)
 }
 
-/// Whether there was no reason to give the message to both of two members: both stay, on nodes that are well, and so does
-/// the keeper. Their order does not count: their clients note what comes when they are at it.
+/// Whether a second delivery had no reason: both members stay connected, and their nodes and the keeper are healthy. The order of
+/// the two deliveries is ignored, because clients may record them late.
 fn one_was_enough(
     view: &View<'_>,
     message: &Message,
@@ -236,14 +236,14 @@ mod tests {
     }
 
     #[test]
-    fn member_may_get_a_message_before_it_hears_that_it_is_one() {
+    fn member_may_get_a_message_before_its_suback() {
         let script = acked().connects(1_020, 4, 2).asks(1_030, 4, SHARE);
         let script = script.gets(1_040, 4, 7).ended(1_050, 4, Side::Broker);
         assert_eq!(count(&script.settled(20_000), check), 0);
     }
 
     #[test]
-    fn end_of_one_that_only_asked_while_another_stays_is_no_excuse() {
+    fn disconnect_before_suback_is_no_excuse_while_another_member_stays() {
         let script = acked().connects(1_020, 4, 2).asks(1_030, 4, SHARE);
         let script = script.ended(1_050, 4, Side::Client);
         assert_eq!(count(&script.settled(20_000), check), 1);
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn member_that_came_later_is_no_member_that_stays() {
+    fn member_that_subscribed_after_the_publish_may_miss_it() {
         let script = Script::default().connects(0, 1, 1).connects(0, 3, 3);
         let script = script.sends_shared(1_000, 3, 7).subscribed(1_005, 1, SHARE);
         let script = script.acked(1_010, 3, 7);
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn death_of_the_keeper_while_it_is_under_way_is_an_excuse() {
+    fn keeper_death_excuses_a_message_in_flight() {
         let script = acked()
             .fault(1_020, 3, Kind::Kill, Phase::Begins)
             .ended(1_021, 3, Side::Broker)
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn keeper_that_closes_its_clients_while_it_is_under_way_is_an_excuse() {
+    fn keeper_closing_its_clients_excuses_a_message_in_flight() {
         let script = acked().ended(1_020, 3, Side::Broker);
         assert_eq!(count(&script.settled(20_000), check), 0);
     }
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn message_of_a_member_that_goes_may_be_noted_by_another_first() {
+    fn reassigned_message_may_be_recorded_by_the_second_member_first() {
         let script = acked().gets(1_011, 2, 7).gets(1_012, 1, 7);
         let script = script.ended(1_013, 1, Side::Broker);
         assert_eq!(count(&script.settled(20_000), check), 0);

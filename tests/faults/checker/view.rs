@@ -1,4 +1,4 @@
-//! A history arranged for questions: connections, messages, faults. It judges nothing.
+//! A history indexed by connection, message and fault. This module checks nothing.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ pub struct View<'a> {
     pub connections: BTreeMap<u32, Connection>,
     pub messages: BTreeMap<u64, Message>,
     pub faults: Vec<Fault>,
-    /// When everything that had to arrive had its time.
+    /// When the wait for outstanding deliveries ended.
     pub settled: Option<Micros>,
 }
 
@@ -31,9 +31,9 @@ pub struct Connection {
     pub asked: Vec<(Micros, String)>,
     /// Granted filters: when SUBACK came, the filter, the granted QoS.
     pub subscriptions: Vec<(Micros, String, u8)>,
-    /// In the order in which they came.
+    /// In arrival order.
     pub deliveries: Vec<Delivery>,
-    /// When broker's acknowledgements of any kind came.
+    /// Arrival times of the broker's acknowledgements, including SUBACK.
     pub acks: Vec<Micros>,
 }
 
@@ -45,7 +45,7 @@ pub struct Delivery {
     pub retain: bool,
 }
 
-/// A message that a client published; wills are none of these.
+/// A message that a client published. Wills are not included.
 #[derive(Debug)]
 pub struct Message {
     pub number: u64,
@@ -55,11 +55,11 @@ pub struct Message {
     pub retain: bool,
     pub body: Body,
     pub sent: Micros,
-    /// When its PUBACK or PUBREC of success came.
+    /// When a successful PUBACK or PUBREC arrived.
     pub acked: Option<Micros>,
 }
 
-/// A fault of a node. What has not happened yet is `None`.
+/// A fault of a node. A phase that has not been reached is `None`.
 #[derive(Debug)]
 pub struct Fault {
     pub node: u8,
@@ -71,7 +71,7 @@ pub struct Fault {
 }
 
 impl Connection {
-    /// Whether it was up from its CONNACK until `time` at least.
+    /// Whether the connection had neither ended nor sent DISCONNECT by `time`.
     pub fn lives_until(&self, time: Micros) -> bool {
         let open = self.ended.is_none_or(|(at, _)| at > time);
         open && self.leaving.is_none_or(|at| at > time)
@@ -118,8 +118,8 @@ impl<'a> View<'a> {
             .any(|fault| fault.node == node && overlaps(fault))
     }
 
-    /// Whether a retained message may have been refused for want of room on the disk of its publisher's node. Clients of 3.x are not
-    /// told: what the topic had is deleted then.
+    /// Whether the publisher's node may have refused a retained message because its disk was full. A 3.x client is not notified,
+    /// and the topic's previous message is deleted.
     pub fn may_lack_room(&self, message: &Message) -> bool {
         let node = self.connections.get(&message.conn).map(|conn| conn.node);
         let until = message.acked.unwrap_or(Micros::MAX);
@@ -131,8 +131,8 @@ impl<'a> View<'a> {
         })
     }
 
-    /// Whether the broker ended a connection at `node` from `from` to `to` that neither its client nor a takeover asked to
-    /// end: a node that is declared Down closes all its clients, scheduled fault or not.
+    /// Whether `node` closed a connection in this period without a client DISCONNECT or a takeover. A node that is declared Down
+    /// closes all its connections, even if no fault was scheduled.
     pub fn lost_clients(&self, node: u8, from: Micros, to: Micros) -> bool {
         let dropped = |one: &Connection| {
             let lost = one
@@ -143,7 +143,7 @@ impl<'a> View<'a> {
         self.connections.values().any(dropped)
     }
 
-    /// Whether the end of a connection may come from a newer one of the same client.
+    /// Whether a newer connection of the same client may have caused the end of `older`.
     pub fn taken_over(&self, older: &Connection) -> bool {
         let mut newer = self
             .connections

@@ -1,9 +1,9 @@
 //! P5: a will comes to each live subscriber of its topic once when the connection was lost, never twice to one connection,
 //! never after a clean DISCONNECT, and never while the connection is served.
 //!
-//! It must come where the client or the node went without a word. Where the broker ended the connection (a drain fires
-//! none, a takeover or a node without a quorum does) it may. A DISCONNECT counts only where its node was well from T before
-//! it to T after the end: a node that is declared Down meanwhile may not have told the others.
+//! The will is required if the client or its node vanished. It is optional if the broker closed the connection: a drain publishes
+//! no will, but a takeover or a loss of quorum does. A DISCONNECT counts only if the node was healthy from T before it until T
+//! after the close, because a node that is declared Down may not have notified the others.
 
 use super::view::{Connection, Micros};
 use super::{MARGIN_MS, View, Violation};
@@ -42,7 +42,7 @@ pub fn check(view: &View<'_>) -> Vec<Violation> {
     found
 }
 
-/// How many wills had to come, and how many must not.
+/// How many wills were required, and how many were forbidden.
 pub fn judged(view: &View<'_>) -> [usize; 2] {
     let owners = || {
         view.connections
@@ -55,7 +55,7 @@ pub fn judged(view: &View<'_>) -> [usize; 2] {
     ]
 }
 
-/// The connection stood, and client or node went without a word.
+/// Whether the connection was accepted, and then the client vanished without DISCONNECT or the node was killed.
 fn must_come(view: &View<'_>, owner: &Connection) -> bool {
     let (Some(connected), Some((ended, by))) = (owner.connected, owner.ended) else {
         return false;
@@ -79,7 +79,7 @@ fn must_come(view: &View<'_>, owner: &Connection) -> bool {
     view.faults.iter().any(died) || (by == Side::Client && !view.faults.iter().any(drained))
 }
 
-/// The client said goodbye to a node that was well, and the node closed.
+/// Whether the client sent DISCONNECT to a healthy node, which then closed the connection.
 fn must_not_come(view: &View<'_>, owner: &Connection) -> bool {
     let (Some(leaving), Some((ended, Side::Broker))) = (owner.leaving, owner.ended) else {
         return false;
@@ -89,7 +89,7 @@ fn must_not_come(view: &View<'_>, owner: &Connection) -> bool {
     owner.connected.is_some() && !excused && !view.faulty(owner.node, from, to)
 }
 
-/// A subscriber that heard of nothing but the end of the will's client.
+/// Whether the subscriber subscribed before the will's owner connected, and stayed until the end of the run.
 fn waits_for(view: &View<'_>, subscriber: &Connection, owner: &Connection, topic: &str) -> bool {
     let before = subscriber
         .subscribed(topic)
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn goodbye_that_the_node_did_not_live_to_tell_excuses_the_will() {
+    fn will_is_allowed_if_the_node_dies_right_after_disconnect() {
         let script = mortal().leaves(5_000, 2).ended(5_010, 2, Side::Broker);
         let script = script
             .fault(5_100, 2, Kind::Kill, Phase::Begins)
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn goodbye_to_a_node_that_drops_its_clients_excuses_the_will() {
+    fn will_is_allowed_if_the_node_drops_its_clients_after_disconnect() {
         let script = mortal()
             .connects(2_000, 3, 2)
             .leaves(5_000, 2)
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn return_right_after_the_goodbye_to_whichever_node_does_not_excuse_the_will() {
+    fn quick_reconnect_to_any_node_does_not_excuse_a_will_after_disconnect() {
         for node in [2, 3] {
             let script = mortal().leaves(5_000, 2).ended(5_010, 2, Side::Broker);
             let client = "c2";

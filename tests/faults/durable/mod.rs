@@ -1,5 +1,5 @@
-//! Runs that judge durable sessions. These outlive any fault that leaves a majority of the disks, so several nodes may fail at once,
-//! and the end of a connection excuses no loss.
+//! Fault runs for durable sessions. These sessions survive any fault that leaves a majority of the disks intact. So several nodes
+//! may fail at once, and a disconnect does not excuse a lost message.
 
 mod judge;
 mod plan;
@@ -30,7 +30,7 @@ use record::{Message, Record, Role};
 use roamer::{Roamer, Session};
 use world::World;
 
-/// Those whose names begin with `far` are behind slow links.
+/// Clients whose names begin with `far` connect through slow links.
 const RECEIVERS: [(&str, Role, Version); 8] = [
     ("subscriber", Role::Subscriber, V5),
     ("far-subscriber", Role::Subscriber, V311),
@@ -60,9 +60,9 @@ const FAR: Quality = Quality {
     stalls_per_cent: 1,
     stall_ms: 100..=600,
 };
-/// How long a whole cluster may make no progress before what is missing counts as lost.
+/// How long a healthy cluster may make no progress before missing messages count as lost.
 const STANDSTILL_MAX: Duration = Duration::from_secs(30);
-/// How long anything may take in a whole cluster, on a busy machine.
+/// Timeout for any wait in a healthy cluster, on a busy machine.
 const WAIT_MAX: Duration = Duration::from_secs(180);
 
 /// The cluster of a run.
@@ -70,7 +70,7 @@ const WAIT_MAX: Duration = Duration::from_secs(180);
 pub enum Setting<'a> {
     Three,
     Single,
-    /// Three that were founded by this binary.
+    /// Three nodes that start with this older binary and are then upgraded.
     UpgradedFrom(&'a Path),
 }
 
@@ -83,7 +83,7 @@ impl Setting<'_> {
 struct Run<'a> {
     seed: u64,
     setting: Setting<'a>,
-    /// When the clock of the record began, to find its times in the logs of the nodes.
+    /// Wall-clock time at the start of the record, for matching its times with the node logs.
     began: SystemTime,
     clients: JoinSet<()>,
     far_links: Vec<SlowLink>,
@@ -94,7 +94,7 @@ struct Run<'a> {
     turns: Vec<Turn>,
 }
 
-/// One run: the faults of the plan under load, then rest, then the judge.
+/// One run: injects the planned faults under load, lets the cluster settle, and checks the record.
 pub async fn run(seed: u64, length: Length, setting: Setting<'_>) {
     let mut run = Run::start(seed, length, setting).await;
     let mut rng = StdRng::seed_from_u64(seed);
@@ -197,7 +197,7 @@ impl<'a> Run<'a> {
         .await;
     }
 
-    /// Does one fault, and takes it back.
+    /// Injects one fault and reverts it.
     async fn suffer(&mut self, turn: &Turn) {
         let (first, hold) = (turn.nodes[0], turn.hold);
         match turn.fault {
@@ -223,7 +223,7 @@ impl<'a> Run<'a> {
                 self.arena.revive(&[first]);
                 self.arena.revive(&turn.nodes[1..2]);
             }
-            // Another test counts the skip where the kernel cannot do it.
+            // If the kernel cannot throttle, another test records the skip.
             Fault::SlowLink(kbit_per_s) => {
                 if self.arena.netns().throttle(first, kbit_per_s).is_ok() {
                     sleep(hold).await;
@@ -255,7 +255,7 @@ impl<'a> Run<'a> {
         self.world.record().deaths.extend(deaths);
     }
 
-    /// Secrets pile up while the guarded subscriber is away. They are forbidden until it has come back and got past them.
+    /// Queues secrets for the offline guarded subscriber. Then denies them until it has reconnected and got a later message.
     async fn forbid_secrets(&self) {
         self.world.order(|orders| orders.guarded_is_away = true);
         let left = self.world.record().messages.len();
@@ -271,7 +271,7 @@ impl<'a> Run<'a> {
         let since = self.world.now();
         self.world.order(|orders| orders.guarded_is_away = false);
         self.wait(
-            "the guarded subscriber gets what came behind the secrets",
+            "the guarded subscriber gets a message newer than the secrets",
             |record| {
                 record
                     .deliveries_to(GUARDED)
@@ -291,7 +291,7 @@ impl<'a> Run<'a> {
         self.arena.reload();
     }
 
-    /// Judges until nothing is wrong, or until nothing has arrived for long.
+    /// Repeats the checks until they pass, deliveries stall, or `WAIT_MAX` has passed.
     async fn settle(&self) -> Vec<String> {
         let (began, mut moved, mut arrived) = (Instant::now(), Instant::now(), 0);
         loop {
@@ -310,7 +310,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Asks the nodes for their counters and retained messages, and judges these with the record.
+    /// Reads the counters and retained messages of the nodes, and checks them together with the record.
     async fn judge_with_nodes(&self) -> Vec<String> {
         let copies = copies(&self.world.record());
         let mut violations =
@@ -320,7 +320,7 @@ impl<'a> Run<'a> {
         for (address, count) in self.arena.addresses().into_iter().zip(counts) {
             retained.push(read_retained(address, count).await.unwrap_or_default());
         }
-        // The record is taken last: the queues were empty before, so nothing that came twice is still under way.
+        // Copy the record last. The queues were already empty, so no duplicate is still in flight.
         let record = Record {
             retained,
             ..self.world.record().clone()
@@ -346,12 +346,12 @@ impl Drop for Run<'_> {
         let text = format!("began at {:?}\n{}", self.began, self.world.record().text());
         match std::fs::write(&path, text) {
             Ok(()) => eprintln!("--- record: {}", path.display()),
-            Err(why) => eprintln!("--- the record is not kept: {why}"),
+            Err(why) => eprintln!("--- cannot save the record: {why}"),
         }
     }
 }
 
-/// What a new subscriber gets from a node that retains so many messages; none if the connection fails.
+/// Reads `count` retained messages from a node with a new subscriber; `None` if the connection fails.
 async fn read_retained(address: SocketAddr, count: usize) -> Option<BTreeMap<String, usize>> {
     let mut client = Client::connect(address, V5, connect(fresh("reader"))).await;
     client.try_send(subscribe(1).to("#", 1)).await.ok()?;
@@ -366,7 +366,7 @@ async fn read_retained(address: SocketAddr, count: usize) -> Option<BTreeMap<Str
     Some(retained)
 }
 
-/// How many copies the groups have accepted at least. A job is one copy for all members; a replay may pass by the queue.
+/// A lower bound of the copies that the groups accepted. A job is one copy for all members; a replay may bypass the queue.
 fn copies(record: &Record) -> u64 {
     let copies = record.deliveries.iter().filter_map(|delivery| {
         let client = record.connections[delivery.connection].client;
@@ -379,7 +379,7 @@ fn copies(record: &Record) -> u64 {
     copies.collect::<BTreeSet<_>>().len() as u64
 }
 
-/// How much the judge had to look at: a run that demands nothing proves nothing.
+/// Summarizes how much was checked. Panics if no job had to be delivered, because such a run proves nothing.
 fn summary(record: &Record) -> String {
     let count = |pick: &dyn Fn(&Message) -> bool| {
         record
@@ -391,7 +391,7 @@ fn summary(record: &Record) -> String {
     let wills =
         |is_due| count(&|will| will.is_will && judge::is_will_due(record, will) == Some(is_due));
     let jobs = count(&|message| message.is_acked() && message.is_job());
-    assert!(jobs > 0, "nothing had to arrive");
+    assert!(jobs > 0, "no job was acknowledged");
     format!(
         "{} faults, {} connections, {} acknowledged ({jobs} for members), {} sent again, {} deliveries, {} wills due and {} not",
         record.faults.len(),

@@ -1,4 +1,4 @@
-//! The faults of a run with durable sessions: from one seed, the same ones in the same order.
+//! The fault plan of a run with durable sessions. The same seed gives the same faults in the same order.
 
 use std::time::Duration;
 
@@ -15,31 +15,31 @@ use crate::schedule::{Length, NODE_DOWN_AFTER_MS, Possible, Schedule, Step};
 pub enum Fault {
     /// A fault of one node, as in the runs with live sessions.
     One(Step),
-    /// So many nodes end at the same moment. A majority comes back first, and has to do without the rest.
+    /// This many nodes stop at once. A majority returns first and must become ready without the remaining node.
     Outage(Cause, usize),
-    /// One node is killed; when it starts again, another one is. Only the third has what came between.
+    /// One node is killed, and a second one just before the first restarts. Only the third can supply the missed writes.
     KillsInTurn,
-    /// A node sends no more than so many kbit/s.
+    /// Limits a node's outgoing traffic to this many kbit/s.
     SlowLink(u32),
-    /// A subscriber loses the right to some of what waits for it, and gets it back later.
+    /// A subscriber temporarily loses the permission for some of its queued messages.
     Rules,
     /// A node is started as the first release, although the feature level has risen.
     Downgrade,
 }
 
-/// A fault with what the seed chose for it.
+/// A fault with its random parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Turn {
     pub fault: Fault,
     /// All nodes, the victims first.
     pub nodes: Vec<u8>,
     pub hold: Duration,
-    /// How long all is well before it.
+    /// The fault-free time before the fault.
     pub rest: Duration,
 }
 
 impl Fault {
-    /// Whether a client may be sent away without knowing it. Its will is not published then.
+    /// Whether the broker may disconnect a client without the client seeing the reason. Its will is then not published.
     pub fn may_send_away(self) -> bool {
         match self {
             Self::One(step) => step.kind.drains(),

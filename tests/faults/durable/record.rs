@@ -1,5 +1,5 @@
-//! What the clients with durable sessions did and saw. It judges nothing. Times are milliseconds since the run began; messages and
-//! connections are numbered by their places in the lists.
+//! The record of a run with durable sessions. This module checks nothing. Times are milliseconds since the run began. The number
+//! of a message or connection is its index in the list.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -12,19 +12,19 @@ use super::plan::Fault;
 pub enum Role {
     /// Publishes at QoS 1 and 2: plain, retained, and for the members.
     Publisher,
-    /// The same at QoS 1, with a session that ends with its connection. It, too, sends again what was not acknowledged.
+    /// Publishes at QoS 1 with a clean session. It also resends unacknowledged messages.
     CleanPublisher,
-    /// Gets everything but the work of the members.
+    /// Subscribes to everything except the members' jobs.
     Subscriber,
-    /// A subscriber that at times may not have the topics that end in `secret`.
+    /// A subscriber that is sometimes denied the topics that end in `secret`.
     Guarded,
     /// Subscribes to the retained topics, at this QoS, in the middle of the run.
     Latecomer(u8),
-    /// Shares a subscription with the others of its kind.
+    /// A member of the shared subscription.
     Member,
     /// Publishes to the topic of its will after each connect, both at this QoS.
     Mortal(u8),
-    /// The same with retained messages.
+    /// As `Mortal`, with retained messages.
     Device(u8),
 }
 
@@ -33,17 +33,17 @@ pub struct Record {
     pub roles: BTreeMap<&'static str, Role>,
     pub connections: Vec<Connection>,
     pub messages: Vec<Message>,
-    /// In the order of their arrival. A QoS 2 message that comes again before its PUBREL is no delivery.
+    /// In arrival order. A QoS 2 message that is repeated before its PUBREL counts only once.
     pub deliveries: Vec<Delivery>,
-    /// Each fault, from its begin until the cluster was whole again.
+    /// Each fault, with the time from its start until the cluster had recovered.
     pub faults: Vec<(Fault, RangeInclusive<u64>)>,
     /// Nodes that were killed, and a time at which they were dead.
     pub deaths: Vec<(u8, u64)>,
     /// When all nodes had the rules that forbid the secrets.
     pub forbidden: Vec<RangeInclusive<u64>>,
-    /// For each client, what it waits for now; nothing if it is at rest.
+    /// Describes what each client is waiting for. Idle clients have no entry.
     pub waiting: BTreeMap<&'static str, String>,
-    /// Packets that were wrong in themselves.
+    /// Invalid or unexpected packets.
     pub complaints: Vec<String>,
     /// The retained message of each topic, as each node gave it at the end.
     pub retained: Vec<BTreeMap<String, usize>>,
@@ -81,7 +81,7 @@ pub struct Message {
     pub qos: u8,
     pub retain: bool,
     pub is_will: bool,
-    /// Bytes of the payload behind the number.
+    /// Payload bytes after the message number.
     pub padding: usize,
     pub began: u64,
     /// The connections on which it was sent.
@@ -126,14 +126,14 @@ pub fn number(payload: &[u8]) -> Option<usize> {
 }
 
 impl Record {
-    /// What came to a client, in order.
+    /// The deliveries to a client, in order.
     pub fn deliveries_to(&self, client: &str) -> impl Iterator<Item = &Delivery> {
         self.deliveries
             .iter()
             .filter(move |delivery| self.connections[delivery.connection].client == client)
     }
 
-    /// When the client of a connection was accepted the next time.
+    /// When the next connection of the same client was accepted.
     pub fn succeeded(&self, connection: usize) -> Option<u64> {
         let client = self.connections[connection].client;
         let later = self.connections[connection + 1..].iter();
@@ -142,14 +142,14 @@ impl Record {
             .find_map(|next| next.accepted)
     }
 
-    /// Whether such a fault was in force at some moment of a time.
+    /// Whether a fault that matches `pick` was active at any moment of `time`.
     pub fn suffered(&self, time: RangeInclusive<u64>, pick: impl Fn(Fault) -> bool) -> bool {
         self.faults.iter().any(|(fault, span)| {
             pick(*fault) && span.start() <= time.end() && time.start() <= span.end()
         })
     }
 
-    /// Everything, a line for each item.
+    /// The record as text, one line for each item.
     pub fn text(&self) -> String {
         fn lines(name: &str, items: &[impl Debug]) -> String {
             let line = |(number, item)| format!("{name} {number}: {item:?}\n");

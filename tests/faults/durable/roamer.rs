@@ -1,5 +1,5 @@
-//! A client that keeps its half of a session, as real ones do: it changes nodes, sends again what was not acknowledged, and
-//! remembers the QoS 2 messages that are not released.
+//! A client that keeps session state, as real clients do. It changes nodes, resends unacknowledged messages, and remembers the
+//! QoS 2 messages that wait for PUBREL.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,16 +21,16 @@ use super::world::World;
 use crate::schedule::{Length, NODE_DOWN_AFTER_MS};
 
 const TICK: Duration = Duration::from_millis(100);
-/// How long a client waits for a node that says nothing. Under load most change nodes before that.
+/// How long a client waits for a silent node. Under load, most clients change nodes earlier.
 const PATIENCE: Duration = Duration::from_secs(8);
-/// The same for CONNACK under load.
+/// The CONNACK timeout under load.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
 const FOR_EVER: Duration = Duration::from_secs(86_400);
-/// Messages under way at most, in each direction.
+/// Maximum number of messages in flight in each direction.
 const WINDOW: u16 = 30;
-/// After so many messages a publisher takes new topics. So a run has many last values, and they fall into its faults.
+/// A publisher moves to new topics after this many messages. So a run has many last values, some written during faults.
 const TOPICS_LAST: usize = 40;
-/// More than fits into one log entry. They also bring the groups to take snapshots.
+/// Larger than one log entry. Such messages also make the groups take snapshots.
 const LARGE_BYTES: usize = 600_000;
 
 pub struct Roamer {
@@ -38,13 +38,13 @@ pub struct Roamer {
     pub name: &'static str,
     pub role: Role,
     pub version: Version,
-    /// Where it reaches the nodes.
+    /// The MQTT addresses of the nodes, or of the slow links to them.
     pub addresses: Vec<SocketAddr>,
     pub rng: StdRng,
     pub session: Session,
 }
 
-/// What outlives a connection.
+/// The client state that outlives a connection.
 #[derive(Debug, Default)]
 pub struct Session {
     is_subscribed: bool,
@@ -55,7 +55,7 @@ pub struct Session {
     unreleased: BTreeMap<u16, usize>,
 }
 
-/// A message under way to the broker.
+/// A message in flight to the broker.
 #[derive(Clone, Copy, Debug)]
 struct Flight {
     id: u16,
@@ -130,7 +130,7 @@ impl Roamer {
         })
     }
 
-    /// One connection. Its end is an error unless the client chose it.
+    /// Runs one connection. Returns `Ok` if the client chose to end it.
     async fn live(&mut self, link: &mut Link) -> Result<End, End> {
         self.open(link).await?;
         for flight in &self.session.flights {
@@ -150,7 +150,7 @@ impl Roamer {
                 packet = link.client.next_or_end() => {
                     let packet = packet.ok().flatten().ok_or(End::Closed)?;
                     let answer = self.take(link.number, &packet)?;
-                    // At times it goes between a packet and its answer.
+                    // Sometimes disconnect between a packet and its acknowledgement.
                     if self.rng.random_ratio(1, 1_000) && self.world.orders().load {
                         return Ok(End::Cut);
                     }
@@ -198,7 +198,7 @@ impl Roamer {
         }
         let mut packet = connect(self.name).resume();
         if self.version.is_v5() {
-            // Less than the hour by which clocks are set.
+            // Shorter than the clock jumps of one hour.
             let lasting = props().u32(prop::SESSION_EXPIRY, 1_800);
             packet = packet.props(lasting.u16(prop::RECEIVE_MAXIMUM, WINDOW));
         }
@@ -214,7 +214,7 @@ impl Roamer {
         packet.will(if state.retain { last.retain() } else { last })
     }
 
-    /// What a client with a will publishes when it comes, and by its will.
+    /// The message that this client publishes after each connect and uses as its will, if it has a will.
     fn state(&self) -> Option<Message> {
         let (Role::Mortal(qos) | Role::Device(qos)) = self.role else {
             return None;
@@ -236,7 +236,7 @@ impl Roamer {
         }
     }
 
-    /// One tick.
+    /// Handles one tick.
     async fn act(&mut self, link: &mut Link) -> Result<(), End> {
         let heard = self.world.record().connections[link.number].heard;
         let silence = Duration::from_millis(self.world.now() - heard);
@@ -297,11 +297,11 @@ impl Roamer {
         }
     }
 
-    /// Takes the lowest packet id that is free: an id that the broker keeps for too long soon swallows a message.
+    /// Uses the lowest free packet id. If the broker holds an id for too long, the quick reuse shows up as a lost message.
     async fn publish(&mut self, link: &mut Link, message: Message) -> Result<(), End> {
         let is_free = |id: &u16| self.session.flights.iter().all(|flight| flight.id != *id);
         let flight = Flight {
-            id: (1..=u16::MAX).find(is_free).expect("few are under way"),
+            id: (1..=u16::MAX).find(is_free).expect("few are in flight"),
             message: self.world.add(message),
             is_received: false,
         };
@@ -328,7 +328,7 @@ impl Roamer {
         link.send(packet).await
     }
 
-    /// Notes a packet, and gives the answer to it.
+    /// Records a packet and returns its acknowledgement, if it needs one.
     fn take(&mut self, connection: usize, packet: &Received) -> Result<Option<Ack>, End> {
         self.world.record().connections[connection].heard = self.world.now();
         match packet.kind() {
@@ -338,7 +338,7 @@ impl Roamer {
                 self.session.unreleased.remove(&packet.packet_id());
                 return Ok(Some(pubcomp(packet.packet_id())));
             }
-            // One that was refused is asked for again on the next connection.
+            // A refused subscription is retried on the next connection.
             9 if packet.codes().iter().any(|code| *code >= 0x80) => return Err(End::Cut),
             9 => self.session.is_subscribed = true,
             13 => {}
@@ -419,8 +419,8 @@ impl Roamer {
     }
 }
 
-/// Reads a connection that its client has left, and answers nothing. P4: the broker closes it, and sends it nothing that was published
-/// long after the client was accepted elsewhere.
+/// Reads an abandoned connection without answering. P4: the broker must close it, and must not send it messages that were
+/// published long after the client's next connection was accepted.
 async fn wait_closed(world: Arc<World>, mut link: Link, end: End) {
     link.client.patience = FOR_EVER;
     while let Ok(Some(packet)) = link.client.next_or_end().await {
@@ -436,7 +436,7 @@ async fn wait_closed(world: Arc<World>, mut link: Link, end: End) {
         if succeeded.is_some_and(|at| began > at + 2 * NODE_DOWN_AFTER_MS) {
             world.complain(
                 link.number,
-                format!("P4: it was taken over, and gets message {message}"),
+                format!("P4: got message {message} after the takeover"),
             );
         }
     }

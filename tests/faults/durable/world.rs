@@ -1,4 +1,4 @@
-//! What the clients of a run share: the clock, the record, and what they are to do now.
+//! The state that the clients of a run share: the clock, the record and the current orders.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -13,10 +13,10 @@ pub struct World {
     orders: Mutex<Orders>,
 }
 
-/// The run changes them, and clients look at them at each tick.
+/// Flags that the run sets and the clients read at each tick.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Orders {
-    /// Clients publish and change nodes. Otherwise they only finish what is under way.
+    /// If set, clients publish and change nodes. Otherwise they only complete messages in flight.
     pub load: bool,
     /// The latecomers subscribe.
     pub is_late: bool,
@@ -50,7 +50,7 @@ impl World {
         change(&mut self.orders.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Notes a new message, and gives its number.
+    /// Records a new message and returns its number.
     pub fn add(&self, message: Message) -> usize {
         let messages = &mut self.record().messages;
         messages.push(Message {

@@ -1,5 +1,5 @@
-//! P8, of durable sessions: the counters of the session groups, at rest. They are replicated, so they cover the whole run, whatever
-//! was restarted.
+//! P8 for durable sessions: checks the counters of the idle session groups. The counters are replicated, so they survive restarts
+//! and cover the whole run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,11 +11,11 @@ struct Account {
     accepted: u64,
     /// Delivered, queued, expired or dropped.
     accounted: u64,
-    /// The nodes that export it.
+    /// The nodes that export these counters.
     nodes: BTreeSet<u8>,
 }
 
-/// Judges the metrics pages of all nodes. Clients have received `copies` different copies from the queues.
+/// Checks the metrics pages of all nodes. `copies` is the number of distinct copies that clients received from the queues.
 pub fn check(pages: &[String], copies: u64) -> Vec<String> {
     let (mut found, mut accounts) = (Vec::new(), BTreeMap::<String, Account>::new());
     let mut replicated = 0;
@@ -79,9 +79,9 @@ mod tests {
     #[test]
     fn only_a_balanced_account_at_one_node_passes() {
         assert_eq!(check(&[page(7, 7, 0)], 7).len(), 0);
-        assert_eq!(check(&[page(7, 6, 0)], 7).len(), 1, "one is nowhere");
+        assert_eq!(check(&[page(7, 6, 0)], 7).len(), 1, "one is missing");
         assert_eq!(check(&[page(7, 6, 1)], 7).len(), 1, "one stays queued");
-        assert_eq!(check(&[page(3, 3, 0)], 7).len(), 1, "counters began anew");
+        assert_eq!(check(&[page(3, 3, 0)], 7).len(), 1, "counters were reset");
         assert_eq!(
             check(&[page(7, 7, 0), page(7, 7, 0)], 7).len(),
             1,

@@ -1,4 +1,4 @@
-//! Judges the record of a run with durable sessions. Each check gives a line for each violation, which begins with the promise.
+//! Checks the record of a run with durable sessions. Each violation is one line that starts with the name of the promise.
 
 pub mod accounts;
 #[cfg(test)]
@@ -10,7 +10,7 @@ use super::plan::Fault;
 use super::record::{End, Message, Record, Role};
 use crate::schedule::{MINORITY_GRACE_MS, NODE_DOWN_AFTER_MS};
 
-/// Some violations go away when more arrives: the record is judged again until nothing does.
+/// Late deliveries can resolve a violation, so the caller repeats this check until deliveries stop.
 pub fn check(record: &Record) -> Vec<String> {
     let mut found: Vec<_> = record
         .complaints
@@ -84,7 +84,7 @@ fn sessions(record: &Record) -> Vec<String> {
     found
 }
 
-/// Some member gets each job, and at QoS 2 only one does, once.
+/// Each acknowledged job reaches a member. At QoS 2 it is delivered exactly once.
 fn jobs(record: &Record) -> Vec<String> {
     let mut counts = vec![0; record.messages.len()];
     record
@@ -108,7 +108,7 @@ fn jobs(record: &Record) -> Vec<String> {
     jobs.filter_map(judge).collect()
 }
 
-/// A subscriber gets what was acknowledged and the wills that are due. Only QoS 1 may come again, and says so.
+/// A subscriber gets all acknowledged messages and due wills. Only QoS 1 may repeat, and a redelivery must set DUP.
 fn arrivals(record: &Record, client: &str) -> Vec<String> {
     let (mut found, mut packet_ids) = (Vec::new(), BTreeMap::new());
     for delivery in record.deliveries_to(client) {
@@ -119,11 +119,11 @@ fn arrivals(record: &Record, client: &str) -> Vec<String> {
         let is_same_copy = delivery.dup && delivery.packet_id == former_id;
         if message.qos == 2 {
             found.push(format!(
-                "P2: {client} has it twice: {delivery:?} {message:?}"
+                "P2: {client} got a duplicate: {delivery:?} {message:?}"
             ));
         } else if message.sent_on.len() == 1 && !is_same_copy {
             found.push(format!(
-                "repeat: {client} has it again as a new one: {delivery:?} {message:?}"
+                "repeat: {client} got a duplicate as a new message: {delivery:?} {message:?}"
             ));
         }
     }
@@ -148,8 +148,8 @@ fn arrivals(record: &Record, client: &str) -> Vec<String> {
     found
 }
 
-/// Whether a will has to be published or must not be. None where the client cannot know: a DISCONNECT may be lost with its node, and a
-/// node that drains, or has been without a lease for its grace time, sends clients away without publishing their wills.
+/// Whether a will is required (true) or forbidden (false). `None` if the client cannot know: a DISCONNECT may be lost with its
+/// node, and a node that drains or has had no lease for the grace period disconnects clients without publishing wills.
 pub fn is_will_due(record: &Record, will: &Message) -> Option<bool> {
     let connection = &record.connections[will.sent_on[0]];
     let (accepted, (end, _)) = (connection.accepted?, connection.end?);
@@ -183,20 +183,20 @@ fn order(record: &Record, client: &str) -> Vec<String> {
         match ahead.filter(|ahead| *ahead > number) {
             Some(ahead) if message.is_will => {
                 let of = message.sent_on[0];
-                // A CONNECT that was given up may arrive behind later ones.
+                // An abandoned CONNECT may arrive after later ones.
                 if record.connections[of].accepted.is_some()
                     && record.messages[ahead].sent_on[0] > of
                 {
                     found.push(format!(
-                        "P5 order: {client} has will {number} behind message {ahead}: {message:?}"
+                        "P5 order: {client} has will {number} after message {ahead}: {message:?}"
                     ));
                 }
             }
-            // The first copy of one that was sent twice may have been denied.
+            // If the message was sent twice, its first copy may have been denied.
             Some(_) if may_be_denied(record, client, message) => {}
             Some(ahead) if message.is_acked() => {
                 found.push(format!(
-                    "P9: {client} has message {number} behind {ahead}: {message:?}"
+                    "P9: {client} has message {number} after {ahead}: {message:?}"
                 ));
             }
             None if message.is_acked() => {
@@ -208,7 +208,7 @@ fn order(record: &Record, client: &str) -> Vec<String> {
     found
 }
 
-/// Each topic ends on the last message that was published to it, if that was acknowledged and `counts`.
+/// The final value of each topic must be its last published message, if that was acknowledged and `counts` accepts it.
 fn last_values(
     record: &Record,
     who: &str,
@@ -231,7 +231,7 @@ fn last_values(
     last.into_iter().filter_map(judge).collect()
 }
 
-/// A full disk retains nothing, and 3.1.1 has no way to say so.
+/// A node with a full disk retains nothing, and 3.1.1 cannot report that.
 fn is_retained(record: &Record, message: &Message) -> bool {
     let answered = message.answer.map_or(u64::MAX, |(_, at)| at);
     message.retain && !record.suffered(message.began..=answered, Fault::fills_disk)
@@ -244,7 +244,7 @@ fn may_be_denied(record: &Record, client: &str, message: &Message) -> bool {
         && record.suffered(message.began..=u64::MAX, |fault| fault == Fault::Rules)
 }
 
-/// A connection that began under the stricter rules gets no secret while these hold.
+/// A connection that began under the stricter rules must get no secret while they apply.
 fn secrets(record: &Record, client: &str) -> Vec<String> {
     let leaks = record.deliveries_to(client).filter(|delivery| {
         let began = record.connections[delivery.connection].began;

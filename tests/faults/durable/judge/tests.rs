@@ -1,9 +1,9 @@
-//! Records that have to fail, and their nearest neighbours that have to pass.
+//! Records that must fail the check, and nearly identical records that must pass.
 
 use super::super::record::{Connection, Delivery};
 use super::*;
 
-/// Messages 0 and 1 are acknowledged, each after it was sent on both connections of its publisher. These arrive at one client.
+/// Messages 0 and 1 are each sent on both publisher connections and acknowledged. One client receives those in `arrived`.
 fn record(role: Role, topic: &str, qos: u8, arrived: &[usize]) -> Record {
     let connection = |client| Connection {
         client,
@@ -46,7 +46,7 @@ fn broken(record: &Record) -> String {
 }
 
 #[test]
-fn what_is_lost_doubled_or_reordered_is_found() {
+fn lost_duplicated_and_reordered_messages_are_found() {
     assert_eq!(broken(&plain(1, &[0, 1, 0, 1])), "");
     assert_eq!(broken(&plain(1, &[1])), "P1");
     assert_eq!(broken(&plain(2, &[0, 1, 1])), "P2");
@@ -55,7 +55,7 @@ fn what_is_lost_doubled_or_reordered_is_found() {
 }
 
 #[test]
-fn what_was_sent_once_comes_again_with_dup_and_its_packet_id() {
+fn redelivery_needs_dup_and_the_same_packet_id() {
     let mut record = plain(1, &[0, 1, 1]);
     record.messages[1].sent_on.pop();
     assert_eq!(broken(&record), "repeat");
@@ -66,7 +66,7 @@ fn what_was_sent_once_comes_again_with_dup_and_its_packet_id() {
 }
 
 #[test]
-fn jobs_have_no_order_and_are_neither_lost_nor_doubled() {
+fn jobs_may_be_reordered_but_not_lost_or_duplicated() {
     let jobs = |arrived| broken(&record(Role::Member, "jobs/a", 2, arrived));
     assert_eq!(jobs(&[1, 0]), "");
     assert_eq!(jobs(&[1, 1]), "P1 shared, P2 shared");
@@ -81,7 +81,7 @@ fn a_second_connection_and_a_lost_session_are_found() {
 }
 
 #[test]
-fn a_will_comes_unless_there_was_a_goodbye_and_before_later_messages() {
+fn a_will_is_due_only_without_disconnect_and_precedes_later_messages() {
     let after = |end, arrived: &[usize]| {
         let mut record = plain(1, arrived);
         record.connections[1].end = Some((end, 0));
@@ -112,7 +112,7 @@ fn an_older_retained_message_is_found_at_a_node_and_in_a_replay() {
 }
 
 #[test]
-fn secrets_stay_away_only_while_they_are_forbidden() {
+fn secrets_are_withheld_only_while_forbidden() {
     let mut record = record(Role::Guarded, "load/secret", 1, &[1]);
     assert_eq!(broken(&record), "P1");
     record.faults.push((Fault::Rules, 0..=9));
