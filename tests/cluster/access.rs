@@ -1,5 +1,5 @@
-//! Rules and users of real nodes: what clients may publish, subscribe to and get, on one node and across nodes, and what a
-//! reload changes for clients that are connected.
+//! ACL rules and users: what clients may publish, subscribe to and receive, on one node and across nodes,
+//! and how a reload affects connected clients.
 
 use std::path::PathBuf;
 
@@ -17,7 +17,7 @@ use crate::common::VERSIONS;
 pub(crate) const PASSWORD: &str = "secret é";
 pub(crate) const HASH: &str = "$6$0kaY5rJrkZ2JqXlc$fqVHr1SCXN7KvAeQF/eHUq1Hn5tRkawtLU2kOnK6CEF7ERpjl82CHpRxmchKMu6fghH5oro+IA5SYhjeQ439TA==";
 
-/// Everyone may do everything below `open/`, and everything but publish and get `secret` below `part/`.
+/// Everyone may do everything below `open/` and `part/`, except publish to or receive from `part/+/secret`.
 pub(crate) const RULES: &str = r#"
 [[rule]]
 effect = "deny"
@@ -32,7 +32,7 @@ action = "subscribe"
 topics = ["ann/#"]
 "#;
 
-/// Users take over the clients of others.
+/// Lets a user take over the client id of another user.
 pub(crate) const NOBODYS: &str = "[session]\nbelongs_to_user = false\n";
 
 /// The files of a node: configuration, users and rules.
@@ -84,7 +84,7 @@ pub(crate) fn user(name: &str, id: &str) -> Connect {
     connect(id).username(name).password(PASSWORD)
 }
 
-/// Has a node read its files again, and demands that all was well.
+/// Reloads the node's files and asserts success.
 pub(crate) fn reload(node: &Broker) -> Value {
     let (status, body) = ask_reload(node);
     assert_eq!(status, 200, "{body:#}");
@@ -102,7 +102,7 @@ pub(crate) fn denied(node: &Broker, action: &str) -> f64 {
     admin::metric(node.admin(), &series).unwrap_or(0.0)
 }
 
-/// Subscribes and gives the code of the answer.
+/// Subscribes and returns the SUBACK code.
 pub(crate) async fn ask(client: &mut Client, filter: &str) -> u8 {
     let id = client.fresh_id();
     client.send(subscribe(id).to(filter, 1)).await;
@@ -202,7 +202,7 @@ fn subscriptions_are_granted_wholly_in_part_or_not() {
             for filter in ["ann/#", "own/#", "own/+/x", "user/ann"] {
                 assert_eq!(ask(&mut bob, filter).await, refused(version), "{filter}");
             }
-            // One SUBSCRIBE, judged filter by filter.
+            // Each filter of one SUBSCRIBE is checked separately.
             let both = subscribe(77)
                 .to("open/a", 0)
                 .to("ann/a", 0)
@@ -215,9 +215,9 @@ fn subscriptions_are_granted_wholly_in_part_or_not() {
     });
 }
 
-/// Of a subscription that is granted in part only that part is delivered: live, retained, and by a shared one.
+/// A partly granted subscription delivers only the allowed topics. This holds for live, retained and shared messages.
 #[test]
-fn what_may_not_be_read_is_not_delivered() {
+fn denied_topics_are_not_delivered() {
     let files = Files::new(
         "flotte",
         &format!("[[rule]]\neffect = \"allow\"\nclient = \"root*\"\n{RULES}"),
@@ -283,7 +283,7 @@ fn a_will_that_may_not_be_published_is_refused_at_connect() {
     });
 }
 
-/// The node that holds a session judges what it delivers, wherever that comes from.
+/// The subscriber's node checks each delivery, wherever the message was published.
 #[test]
 fn rules_hold_across_nodes_and_change_on_each_by_its_own_reload() {
     let files = Files::new(
@@ -311,7 +311,7 @@ fn rules_hold_across_nodes_and_change_on_each_by_its_own_reload() {
                 .await;
             client.fence().await;
         }
-        // The rules of the subscriber's node count, once it has read them.
+        // New rules apply as soon as the subscriber's node has reloaded them.
         let mut root = Client::connect(cluster.mqtt(1), Version::V5, connect(fresh("root"))).await;
         let mut client = Client::connect(cluster.mqtt(0), Version::V5, connect(fresh("s"))).await;
         client.subscribe("part/#", 1).await;
@@ -362,7 +362,7 @@ fn a_reload_under_traffic_changes_what_is_allowed_and_drops_nobody() {
                         .send(publish(topic).qos1(1).payload(number.to_string()))
                         .await;
                     let ack = client.recv_kind(4).await;
-                    // Nobody may get it: that is said, too.
+                    // If no subscriber may receive the message, PUBACK reports "No matching subscribers".
                     let nobody = answer == 0 && !delivered.contains(&topic);
                     assert_eq!(ack.reason(), if nobody { 0x10 } else { answer });
                     if delivered.contains(&topic) {
@@ -376,9 +376,8 @@ fn a_reload_under_traffic_changes_what_is_allowed_and_drops_nobody() {
     });
 }
 
-/// A session that goes on for another user is judged as that user's.
 #[test]
-fn a_session_is_judged_by_who_has_it_now() {
+fn a_resumed_session_has_the_permissions_of_its_new_user() {
     let files = Files::new("flotte", RULES, NOBODYS);
     let node = files.start();
     block_on(async {
@@ -408,7 +407,7 @@ fn a_session_is_judged_by_who_has_it_now() {
 }
 
 #[test]
-fn mosquittos_acl_file_means_what_it_means_there() {
+fn a_mosquitto_acl_file_behaves_as_in_mosquitto() {
     let rules = "topic read public/#\n\nuser ann\ntopic a/#\ntopic deny a/secret\n\nuser bob\ntopic write a/#\npattern readwrite own/%c/#\n";
     let files = Files::new("mosquitto", rules, "");
     let launch = Launch::new("rules").env("FLOTTE_LOG__LEVEL", "info");

@@ -1,5 +1,4 @@
-//! What becomes of the copies that the cluster keeps, as metrics tell it: each counts once, whoever leads and whatever restarts. And what
-//! publishers hear of a queue that is full.
+//! Metrics count each queued message copy once, across leader changes and restarts. Publishers learn of a full queue.
 
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use flotte_tests::{
 
 use crate::common::{durable, reconnect};
 
-/// Where a publisher hears that a queue is full.
+/// Quota exceeded: the reason code for a full queue.
 const FULL: u8 = 0x97;
 const SERIES: [&str; 5] = [
     "flotte_copies_accepted_total",
@@ -41,7 +40,7 @@ fn sum(cluster: &Cluster, series: &str) -> f64 {
     values.sum()
 }
 
-/// Waits until the nodes together tell of so many copies: accepted, delivered, expired, dropped and queued.
+/// Waits until the cluster-wide counts of copies match: accepted, delivered, expired, dropped and queued.
 async fn wait_copies(cluster: &Cluster, wanted: [u32; 5]) {
     let what = format!("copies {wanted:?}");
     until(Duration::from_secs(30), &what, || async {
@@ -52,7 +51,7 @@ async fn wait_copies(cluster: &Cluster, wanted: [u32; 5]) {
 }
 
 #[test]
-fn each_copy_that_the_cluster_keeps_counts_once_over_all_nodes_and_restarts() {
+fn each_queued_copy_counts_once_across_nodes_and_restarts() {
     block_on(async {
         let mut cluster = Cluster::start_with(with_short_queues);
         let (id, topic) = (fresh("d"), fresh("t"));
@@ -104,9 +103,9 @@ fn each_copy_that_the_cluster_keeps_counts_once_over_all_nodes_and_restarts() {
     });
 }
 
-/// Only 5.0 has a word for it. At QoS 2 the packet id is free again, and the next message under it is another one.
+/// Only MQTT 5.0 can report the refusal. At QoS 2 the refusal frees the packet id for a new message.
 #[test]
-fn a_full_queue_refuses_and_its_publisher_hears_of_it() {
+fn a_full_queue_refuses_messages_and_notifies_the_publisher() {
     block_on(async {
         let cluster = Cluster::start_with(with_short_queues);
         let (id, topic) = (fresh("d"), fresh("t"));

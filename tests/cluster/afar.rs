@@ -1,4 +1,4 @@
-//! More nodes than a session group has replicas: clients find their sessions at nodes that hold none.
+//! Remote sessions: clients use their sessions at nodes that hold no replica of the session group.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -23,7 +23,7 @@ async fn say(nodes: &[&Broker], topic: &str, numbers: std::ops::Range<u64>) {
 }
 
 #[test]
-fn clients_at_each_of_five_nodes_get_all_though_one_is_killed() {
+fn clients_of_five_nodes_get_every_message_when_one_node_is_killed() {
     block_on(async {
         let nodes = launches(5).into_iter().map(Launch::spawn).collect();
         let mut cluster = Cluster { nodes };
@@ -41,7 +41,7 @@ fn clients_at_each_of_five_nodes_get_all_though_one_is_killed() {
         for (_, _, client) in &mut clients {
             take_all_numbers(client, 19).await;
         }
-        // One that comes in pieces.
+        // This message is large enough to be sent in chunks.
         let large = "x".repeat(900_000);
         let mut publisher = come(cluster.mqtt(1), Version::V5, &fresh("p")).await;
         publisher
@@ -82,7 +82,7 @@ fn clients_at_each_of_five_nodes_get_all_though_one_is_killed() {
 }
 
 #[test]
-fn deliveries_go_on_while_replicas_move_away() {
+fn deliveries_continue_while_replicas_move_away() {
     block_on(async {
         // Placement follows random ids. With three replicas the first node would keep all groups in one run of sixty.
         let launch = |name| {

@@ -1,4 +1,4 @@
-//! More is asked of the cluster than it can do at once: clients wait, nobody is closed, and newcomers get in meanwhile.
+//! An overloaded cluster makes clients wait, closes no connection and still accepts new clients.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use flotte_tests::cluster::{NODE_DOWN_AFTER, wait_node_ready};
 use flotte_tests::{Client, Cluster, Version, block_on, fresh, publish, subscribe};
 
-/// An election of the meta group, at most.
+/// The longest time an election in the meta group takes.
 pub const ELECTION_MAX: Duration = Duration::from_millis(600);
-/// What a debug build on a busy machine may take beyond the times of the design.
+/// Extra time for a debug build on a busy machine.
 pub const SLACK: Duration = Duration::from_secs(3);
 
-/// Sends a SUBSCRIBE for a filter nobody has, and returns when its SUBACK came.
+/// Subscribes to a new filter and returns the time at which the SUBACK arrived.
 pub async fn suback_time(client: &mut Client, filter: &str) -> Instant {
     client.patience = Duration::from_secs(20);
     client.send(subscribe(9).to(filter, 1)).await;
@@ -19,7 +19,7 @@ pub async fn suback_time(client: &mut Client, filter: &str) -> Instant {
     Instant::now()
 }
 
-/// The paused node runs again before it is Down: the SUBACK comes after that, and soon.
+/// The paused node resumes before it is Down. The SUBACK follows soon after.
 #[test]
 fn suback_waits_for_a_paused_node_that_resumes() {
     block_on(async {
@@ -48,7 +48,7 @@ fn suback_waits_for_a_paused_node_that_resumes() {
     });
 }
 
-/// The paused node stays away: the SUBACK comes once it is Down, within an election and 2 T.
+/// The node stays paused. The SUBACK comes once the node is Down, within an election plus 2 T.
 async fn suback_waits_until_down(at_leader: bool) {
     let cluster = Cluster::start();
     let leader = cluster.leader();
@@ -82,7 +82,7 @@ fn suback_at_a_follower_waits_until_the_paused_node_is_down() {
     block_on(suback_waits_until_down(false));
 }
 
-/// A paused leader: an election comes first, then the same.
+/// A new leader is elected first. The SUBACK then waits until the paused node is Down.
 #[test]
 fn suback_survives_a_paused_leader() {
     block_on(async {
@@ -100,9 +100,9 @@ fn suback_survives_a_paused_leader() {
     });
 }
 
-/// What SUBACK promised: a publish at any node right behind it arrives, a hundred times over.
+/// A message published at any node right after the SUBACK must arrive.
 #[test]
-fn every_publish_behind_a_suback_arrives() {
+fn every_publish_after_a_suback_arrives() {
     crate::common::on_shared(|cluster| async move {
         let mut publishers = Vec::new();
         for node in 0..3 {
@@ -121,7 +121,6 @@ fn every_publish_behind_a_suback_arrives() {
     });
 }
 
-/// Resuming late: a node that was Down does not hold back later SUBACKs.
 #[test]
 fn suback_is_prompt_once_the_paused_node_is_down() {
     block_on(async {

@@ -1,4 +1,4 @@
-//! How a cluster comes to be, and who is let in.
+//! Cluster formation, and the checks on nodes and their data directories.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -37,7 +37,7 @@ fn assert_one_cluster(cluster: &Cluster) {
     }
 }
 
-/// Starts the nodes in this order, a pause between them, and ends with one cluster.
+/// Starts the nodes in this order, with a pause between them, and asserts that they form one cluster.
 fn start_in_order(order: [usize; 3], pause: Duration) {
     let mut waiting: Vec<_> = launches(3).into_iter().map(Some).collect();
     let mut nodes: Vec<Option<Broker>> = vec![None, None, None];
@@ -69,7 +69,7 @@ fn nodes_started_seconds_apart_make_one_cluster() {
     start_in_order([1, 2, 0], Duration::from_secs(3));
 }
 
-/// All stop, all start: the same cluster, with higher incarnations, and it serves.
+/// After a full stop and start, the cluster has the same id, higher incarnations, and serves clients.
 #[test]
 fn second_start_finds_the_same_cluster() {
     block_on(async {
@@ -114,7 +114,7 @@ fn cluster_survives_the_death_of_all_nodes() {
     assert_eq!(statuses(&cluster)[0]["cluster_id"], before[0]["cluster_id"]);
 }
 
-/// A node without `bootstrap_expect` that is told to join never makes a cluster of its own, and says whom it waits for.
+/// A node with `--join` and no `bootstrap_expect` never founds its own cluster. It logs the address it waits for.
 #[test]
 fn node_that_joins_never_initialises() {
     let absent = flotte_tests::ports::free_address();
@@ -126,7 +126,7 @@ fn node_that_joins_never_initialises() {
         let (status, _) = admin::get(node.admin(), "/readyz")?;
         (status == 503).then_some(())
     });
-    // It says so after five seconds; an initialiser would need well under one.
+    // The log line appears after five seconds. Founding a cluster would take well under one.
     let answer = format!("{absent}: refused");
     until_blocking(START_LIMIT, "the log says what the address answers", || {
         let log = node.log();
@@ -151,12 +151,12 @@ fn locked_data_directory_is_refused() {
     assert!(log.contains("lock"), "the log does not say why:\n{log}");
     assert!(
         admin::is_ready(first.admin()),
-        "the first node suffered\n{}",
+        "the first node is not ready\n{}",
         first.log()
     );
 }
 
-/// The files of a directory, all levels.
+/// Lists the files of a directory recursively.
 fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
@@ -194,7 +194,7 @@ fn journal_segment(data_dir: &Path) -> (PathBuf, Vec<u8>, usize) {
     );
 }
 
-/// One bit in the middle of the journal, with good records behind it: named and refused, not skipped.
+/// One bit is flipped in the middle of the journal, before valid records. The node names the file and refuses to start.
 #[test]
 fn corrupt_journal_is_named_and_refused() {
     block_on(async {
@@ -227,7 +227,7 @@ fn corrupt_journal_is_named_and_refused() {
     });
 }
 
-/// The last record written in half, as a power cut leaves it: repaired, and the node serves.
+/// The last record is half written, as after a power cut. The node repairs the journal and serves clients.
 #[test]
 fn torn_tail_is_repaired() {
     block_on(async {
@@ -256,7 +256,7 @@ fn torn_tail_is_repaired() {
     });
 }
 
-/// A node with the data of another cluster comes to the address of a member: it is not let in.
+/// A node with the data of another cluster starts at the address of a member.
 #[test]
 fn peer_of_another_cluster_is_refused() {
     block_on(async {
@@ -283,11 +283,11 @@ fn peer_of_another_cluster_is_refused() {
                 .iter()
                 .any(|word| node.logged(word))
         };
-        until_blocking(START_LIMIT, "a word about another cluster in a log", || {
+        until_blocking(START_LIMIT, "a log line about another cluster", || {
             let nodes = [&intruder, &cluster.nodes[0], &cluster.nodes[1]];
             nodes.into_iter().any(said).then_some(())
         });
-        // The killed member is Down in time, and nobody came Up in its place.
+        // The killed member goes Down, and the intruder does not replace it.
         cluster.wait_state(0, 2, "down");
         let status = admin::json(cluster.nodes[0].admin(), "/api/v1/status").expect("a status");
         let nodes = status["nodes"].as_array().expect("nodes");

@@ -1,5 +1,5 @@
-//! Wall clocks that are wrong when nodes start: the cluster's time goes on by the clocks that have run since before, and by the median of
-//! all where none has.
+//! Nodes that start with a wrong wall clock. Cluster time follows the nodes that kept running.
+//! If no node kept running, it follows the median of all clocks.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use crate::upset::{Upset, Upsets};
 
 const HOURS: i64 = 2 * 3_600;
 
-/// Three nodes that are told the time.
+/// Starts three nodes whose clocks the test can set.
 fn start(upsets: &Upsets) -> Cluster {
     let launches = launches(3).into_iter().zip(1..);
     let nodes = launches.map(|(launch, number)| {
-        // A busy machine may stand still for a while.
+        // A busy machine may stall for a while.
         let launch = launch.down_after(Duration::from_secs(4));
         upsets.load(number, launch).spawn()
     });
@@ -48,7 +48,7 @@ fn leads_all_groups(node: &Broker) -> bool {
     })
 }
 
-/// Seconds that a retained message has left, as a new subscriber is told; none where it is gone.
+/// The remaining lifetime of a retained message in seconds, as a new subscriber sees it. `None` if the message is gone.
 async fn left(node: &Broker, topic: &str) -> Option<u32> {
     let (marker, address) = (fresh("marker"), node.mqtt());
     let mut publisher = Client::connect(address, Version::V5, connect(fresh("p"))).await;
@@ -63,8 +63,8 @@ async fn left(node: &Broker, topic: &str) -> Option<u32> {
     first.int_prop(prop::MESSAGE_EXPIRY)
 }
 
-/// A node comes back with a clock that is two hours ahead and leads all groups before anything happened in them: neither the delay of a
-/// will nor the life of a retained message is over for that.
+/// A node restarts with its clock two hours ahead, and becomes the leader of all groups before any other activity.
+/// Delayed wills must not fire early, and retained messages must not expire early.
 #[test]
 fn a_restarted_node_whose_clock_is_wrong_does_not_make_the_time_jump() {
     let upsets = Upsets::new();
@@ -74,7 +74,7 @@ fn a_restarted_node_whose_clock_is_wrong_does_not_make_the_time_jump() {
         let mut publisher = cluster.client(0, Version::V5).await;
         publisher.publish(lasting(&kept, 1_000)).await;
         publisher.leave().await;
-        // Of all groups.
+        // Enough clients to put a will in every group.
         for _ in 0..40 {
             let delay = props().u32(prop::WILL_DELAY, 1_000);
             let packet = connect(fresh("c")).props(props().u32(prop::SESSION_EXPIRY, 2_000));
@@ -94,13 +94,13 @@ fn a_restarted_node_whose_clock_is_wrong_does_not_make_the_time_jump() {
         assert_eq!(asked.expect("an answer").0, 202);
     }
     let back = &cluster.nodes[2];
-    until_blocking(START_LIMIT, "it leads all groups", || {
+    until_blocking(START_LIMIT, "the node leads all groups", || {
         leads_all_groups(back).then_some(())
     });
     block_on(async {
         let mut watcher = Client::connect(back.mqtt(), Version::V5, connect(fresh("w"))).await;
         watcher.subscribe(&wills, 1).await;
-        // Something happens in every group.
+        // Cause a commit in every group.
         for _ in 0..40 {
             Client::connect(back.mqtt(), Version::V5, connect(fresh("c")))
                 .await
@@ -108,15 +108,14 @@ fn a_restarted_node_whose_clock_is_wrong_does_not_make_the_time_jump() {
                 .await;
         }
         watcher.expect_silence(Duration::from_secs(1)).await;
-        let left = left(back, &kept).await.expect("it is kept");
+        let left = left(back, &kept).await.expect("still retained");
         assert!((900..=1_000).contains(&left), "{left} s left");
     });
 }
 
-/// After all nodes were down the time goes on where the clocks of most are: what expired meanwhile is gone, and a clock that is ahead
-/// does not make more of it.
+/// Messages that expired during the outage are gone. A single clock that is ahead does not expire any others.
 #[test]
-fn after_all_nodes_were_down_most_clocks_say_what_time_it_is() {
+fn after_a_full_outage_the_median_clock_sets_the_time() {
     let upsets = Upsets::new();
     let mut cluster = start(&upsets);
     let (brief, long) = (fresh("brief"), fresh("long"));
@@ -126,7 +125,7 @@ fn after_all_nodes_were_down_most_clocks_say_what_time_it_is() {
         publisher.publish(lasting(&long, 3_600)).await;
     });
     cluster.nodes.iter_mut().for_each(Broker::kill9);
-    // They were down for a quarter of an hour, as two of them see it.
+    // By two of the three clocks, the outage lasted 15 minutes.
     for (node, clock) in [(1, 900), (2, HOURS), (3, 900)] {
         upsets.set(node, Upset::clock(clock));
     }
@@ -134,17 +133,17 @@ fn after_all_nodes_were_down_most_clocks_say_what_time_it_is() {
     cluster.wait_ready();
     block_on(async {
         for node in &cluster.nodes {
-            let rest = left(node, &long).await.expect("it is kept");
+            let rest = left(node, &long).await.expect("still retained");
             assert!((2_600..=2_700).contains(&rest), "{rest} s left");
             let gone = || async { left(node, &brief).await.is_none().then_some(()) };
-            until(Duration::from_secs(10), "the end of the message", gone).await;
+            until(Duration::from_secs(10), "the message expires", gone).await;
         }
     });
 }
 
-/// A message that is not retained lasts as long at a node whose clock is wrong, or is set while it waits there.
+/// The expiry of a queued message is the same if the node's clock is wrong or is changed while the message waits.
 #[test]
-fn a_message_lasts_as_long_whatever_the_clock_of_the_node_where_it_waits() {
+fn message_expiry_ignores_the_wall_clock_of_the_node() {
     let upsets = Upsets::new();
     let cluster = start(&upsets);
     upsets.set(2, Upset::clock(HOURS));
@@ -160,7 +159,7 @@ fn a_message_lasts_as_long_whatever_the_clock_of_the_node_where_it_waits() {
             publish(&topic).qos1(id).payload("waits").props(expiry)
         };
         publisher.publish(lasting(1)).await;
-        let left = |message: Received| message.int_prop(prop::MESSAGE_EXPIRY).expect("its rest");
+        let left = |message: Received| message.int_prop(prop::MESSAGE_EXPIRY).expect("an expiry");
         let at_once = left(sleeper.take("waits").await);
         assert!((590..=600).contains(&at_once), "{at_once} s left");
         sleeper.cut();

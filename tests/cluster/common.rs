@@ -1,4 +1,4 @@
-//! The cluster that harmless tests share, and steps that several tests take.
+//! The cluster that non-destructive tests share, and common test steps.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ where
     on(&SHARED, Cluster::start_steady, body);
 }
 
-/// As [`on_shared`], on a cluster that other tests share.
+/// Like [`on_shared`], but on the given shared cluster.
 pub fn on<F, Fut>(cluster: &'static OnceLock<Option<Cluster>>, start: fn() -> Cluster, body: F)
 where
     F: FnOnce(&'static Cluster) -> Fut,
@@ -46,7 +46,7 @@ where
     }
 }
 
-/// A CONNECT of a session that outlives its connection.
+/// A CONNECT for a durable session.
 pub fn durable(version: Version, id: &str) -> Connect {
     let packet = connect(id).resume();
     if version.is_v5() {
@@ -56,7 +56,7 @@ pub fn durable(version: Version, id: &str) -> Connect {
     }
 }
 
-/// Takes messages, acknowledging each, until there are `count`.
+/// Receives and acknowledges `count` messages.
 pub async fn take(client: &mut Client, count: usize) -> Vec<Received> {
     let mut taken = Vec::with_capacity(count);
     for _ in 0..count {
@@ -76,7 +76,7 @@ pub fn numbers(messages: &[Received]) -> Vec<u64> {
     messages.iter().map(number).collect()
 }
 
-/// Publishes numbers at QoS 1, a window of them under way, and waits for every PUBACK.
+/// Publishes numbers at QoS 1, one window at a time, and waits for every PUBACK.
 pub async fn publish_numbers(client: &mut Client, topic: &str, numbers: std::ops::Range<u64>) {
     const WINDOW: usize = 50;
     let all: Vec<_> = numbers.collect();
@@ -94,7 +94,7 @@ pub async fn publish_numbers(client: &mut Client, topic: &str, numbers: std::ops
     }
 }
 
-/// Connects anew until the node accepts, as a real client would.
+/// Retries until the node accepts the connection, as a real client would.
 pub async fn reconnect(address: std::net::SocketAddr, version: Version, packet: Connect) -> Client {
     let what = format!("a connection to {address}");
     until(Duration::from_secs(30), &what, || {
@@ -114,8 +114,8 @@ pub async fn reconnect(address: std::net::SocketAddr, version: Version, packet: 
     .await
 }
 
-/// A publisher that goes on through failures: each message is repeated on a new connection until it
-/// was acknowledged, so every number arrives at least once.
+/// A publisher that survives failures. It repeats each message on a new connection until the message is
+/// acknowledged, so every number arrives at least once.
 pub struct Stubborn {
     address: std::net::SocketAddr,
     version: Version,
@@ -148,7 +148,7 @@ impl Stubborn {
     }
 
     async fn try_publish(&mut self, topic: &str, number: u64) -> bool {
-        // The broker gives up on a publisher after 10 s; until then silence is no answer.
+        // The broker gives up on a publish after 10 s, so wait longer than that.
         self.client.patience = Duration::from_secs(12);
         let packet = publish(topic).qos1(1).payload(number.to_string());
         if self.client.try_send(packet).await.is_err() {
@@ -158,7 +158,7 @@ impl Stubborn {
     }
 }
 
-/// Takes messages until `last` came, and demands that every number from 0 on came at least once.
+/// Receives messages until `last` arrives, and asserts that every number from 0 arrived at least once.
 pub async fn take_all_numbers(client: &mut Client, last: u64) -> Vec<u64> {
     let mut seen = Vec::new();
     while !seen.contains(&last) {
@@ -175,7 +175,7 @@ pub async fn take_all_numbers(client: &mut Client, last: u64) -> Vec<u64> {
     seen
 }
 
-/// Output, both kinds, and exit code of `flotte ctl`, asking the admin port at this address.
+/// Runs `flotte ctl` against this admin address. Returns stdout followed by stderr, and the exit code.
 pub fn ctl(admin: SocketAddr, arguments: &[&str]) -> (String, Option<i32>) {
     let url = format!("http://{admin}");
     let run = Command::new(binary())

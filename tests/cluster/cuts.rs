@@ -1,4 +1,4 @@
-//! Three nodes in network namespaces whose links are cut: between two of them, around one, one way, for less or more than T.
+//! Network partitions among three nodes in namespaces: one link, an isolated node, one direction, shorter or longer than T.
 
 use std::time::{Duration, Instant};
 
@@ -8,15 +8,15 @@ use flotte_tests::{Client, Cluster, Version, admin, block_on, connect, fresh, pu
 
 use crate::barrier::{ELECTION_MAX, SLACK, suback_time};
 
-/// T, twice the default: a busy machine may stand still for a while, and only cuts are to take a node down.
+/// T, twice the default: a busy machine may stall, and only a cut should take a node down.
 const NODE_DOWN_AFTER: Duration = Duration::from_secs(4);
 
-/// Runs a test with three nodes in namespaces and the number of the leader's.
+/// Runs a test with three nodes in namespaces. The test gets the number of the leader's namespace.
 pub fn with_three(test: impl AsyncFnOnce(&Netns, &Cluster, u8)) {
     with_three_of(NODE_DOWN_AFTER, test);
 }
 
-/// The same with another T.
+/// Like [`with_three`], with another T.
 fn with_three_of(node_down_after: Duration, test: impl AsyncFnOnce(&Netns, &Cluster, u8)) {
     if let Some(reason) = netns::missing() {
         skip!(reason);
@@ -116,13 +116,13 @@ fn isolated_node_returns_after_the_cut_is_healed() {
         netns.heal(other);
         until_blocking(
             Duration::from_secs(30),
-            "the lonely node is ready again",
+            "the isolated node is ready again",
             || ready_inside(netns, lonely),
         );
         let address = cluster.mqtt(usize::from(lonely - 1));
         let mut back = crate::common::reconnect(address, Version::V5, connect(fresh("p"))).await;
         back.publish(publish(&topic).qos1(9).payload("5")).await;
-        // Repeats of what was published through the failure may come before it.
+        // Duplicates of messages published during the failure may arrive first.
         while crate::common::numbers(&crate::common::take(&mut subscriber, 1).await) != [5] {}
         assert!(wait_is_up(netns, one, lonely), "n{one} sees n{lonely} up");
     });
@@ -143,10 +143,10 @@ fn wait_is_up(netns: &Netns, observer: u8, node: u8) -> bool {
     true
 }
 
-/// Two followers cannot reach each other, though both reach the leader: one of them goes, so that nobody waits for ever, and
-/// comes back when they do.
+/// Two followers cannot reach each other, though both reach the leader. One is declared Down, so that no client waits
+/// for ever. It returns when the link is healed.
 #[test]
-fn one_of_two_nodes_that_are_cut_off_from_each_other_goes_and_returns() {
+fn a_cut_between_two_followers_takes_one_down_until_it_heals() {
     with_three(async |netns, cluster, leader| {
         let [one, other] = others(leader);
         let topic = fresh("cut");
@@ -188,7 +188,7 @@ fn one_of_two_nodes_that_are_cut_off_from_each_other_goes_and_returns() {
     });
 }
 
-/// What the leader says of a node: its id, whether it is up, and its start.
+/// The leader's view of a node: its id, whether it is up, and its incarnation.
 fn told_inside(netns: &Netns, leader: u8, number: u8) -> Option<(u64, bool, u64)> {
     let status = netns.inside(leader, || {
         admin::json(netns::ADMIN_INSIDE, "/api/v1/status")
@@ -201,17 +201,17 @@ fn told_inside(netns: &Netns, leader: u8, number: u8) -> Option<(u64, bool, u64)
     Some((id, node["state"] == "up", incarnation))
 }
 
-/// A node that another one cannot call, though its own calls to that one are answered, is taken down and comes up when both can:
-/// if it came up at once, it would go again T later, and so on.
+/// Connections between two nodes can be opened in one direction only. The unreachable node stays Down until both directions
+/// work. If it came up at once, it would go Down again after every T.
 #[test]
-fn a_node_that_another_one_cannot_call_stays_down_until_it_can() {
+fn a_node_stays_down_until_a_one_way_cut_heals() {
     with_three(async |netns, _, leader| {
         let told = |number| {
             until_blocking(Duration::from_secs(5), "the status of a node", || {
                 told_inside(netns, leader, number)
             })
         };
-        // Of two the one with the higher id goes.
+        // The node with the higher id is taken down.
         let [mut caller, mut callee] = others(leader);
         if told(caller).0 > told(callee).0 {
             std::mem::swap(&mut caller, &mut callee);
@@ -230,14 +230,14 @@ fn a_node_that_another_one_cannot_call_stays_down_until_it_can() {
         }
         netns.heal(callee);
         assert!(wait_is_up(netns, leader, callee));
-        assert!(told(caller).1, "the other one stayed");
+        assert!(told(caller).1, "the caller stays up");
     });
 }
 
-/// A node that the leader of meta does not reach takes clients over from it while its lease lasts, in groups that it leads:
-/// the leader hears of it from neither. The group has to get another leader, though the node does not know that it is Down.
+/// A node cut off from the meta leader can take over the leader's clients while its lease lasts, in the groups that it leads.
+/// The meta leader learns this only after those groups change leaders. They must, though the node is unaware that it is Down.
 #[test]
-fn a_client_that_went_to_a_node_cut_off_from_the_leader_is_served_there_no_more() {
+fn a_takeover_at_a_node_cut_off_from_the_leader_closes_the_old_connection() {
     const CLIENTS: usize = 24;
     with_three(async |netns, cluster, leader| {
         let [one, _] = others(leader);
@@ -264,7 +264,7 @@ fn a_client_that_went_to_a_node_cut_off_from_the_leader_is_served_there_no_more(
             !moved.is_empty(),
             "no group was led by the node that was cut off"
         );
-        // Its lease, until the group has another leader, and a busy machine.
+        // Allow for the lease, the election in the group, and a busy machine.
         let limit = 3 * NODE_DOWN_AFTER;
         let closed = moved.into_iter().map(|(mut older, _newer)| async move {
             older.patience = limit;
@@ -274,10 +274,10 @@ fn a_client_that_went_to_a_node_cut_off_from_the_leader_is_served_there_no_more(
     });
 }
 
-/// A CONNECT that waits at a node that is cut off, and is committed when that is over, displaces nobody: its client has hung up and been to
-/// another node meanwhile.
+/// A CONNECT waits at an isolated node and is committed after the cut heals. Meanwhile the client has hung up and connected
+/// to another node. The stale CONNECT must not take over the new connection.
 #[test]
-fn a_connect_that_waited_out_a_cut_displaces_nobody() {
+fn a_connect_delayed_by_a_cut_does_not_displace_a_newer_connection() {
     const CLIENTS: u16 = 24;
     /// Shorter than a lease.
     const CUT_FOR: Duration = Duration::from_millis(1_200);
@@ -320,7 +320,7 @@ fn a_connect_that_waited_out_a_cut_displaces_nobody() {
         tokio::time::sleep_until(healed_at).await;
         netns.heal(leader);
         netns.heal(whole);
-        // Behind all that the node had to say when it was healed.
+        // This client's requests queue behind everything that the node proposed during the cut.
         let mut last =
             crate::common::reconnect(address(cut_off), Version::V5, connect(fresh("c"))).await;
         last.subscribe(fresh("s"), 1).await;
@@ -330,11 +330,11 @@ fn a_connect_that_waited_out_a_cut_displaces_nobody() {
     });
 }
 
-/// A node whose lease is over gives its clients nothing, though another one still sends it messages for them: they may be
-/// served elsewhere.
+/// A node whose lease has expired delivers nothing, even if a peer still forwards messages to it.
+/// Its clients may already be connected elsewhere.
 #[test]
 fn clients_of_a_node_without_a_lease_are_given_nothing() {
-    /// So long that the lease ends well before the node is Down, after which nobody sends it anything.
+    /// Long enough that the lease ends well before the node is Down. Peers forward nothing to a Down node.
     const LONG: Duration = Duration::from_secs(6);
     with_three_of(LONG, async |netns, cluster, leader| {
         let [lonely, other] = others(leader);
@@ -366,7 +366,7 @@ fn clients_of_a_node_without_a_lease_are_given_nothing() {
             last = deliveries => last,
             () = publishes => unreachable!(),
         };
-        // 3/4 of T from when the last renewal was sent, and renewals are sent each T/8.
+        // The lease lasts 3/4 T from when the last renewal was sent. Renewals are sent every T/8.
         assert!(last > LONG / 2, "{last:?}: it was served under its lease");
         assert!(
             last < LONG * 7 / 8,
@@ -375,9 +375,9 @@ fn clients_of_a_node_without_a_lease_are_given_nothing() {
     });
 }
 
-/// Publishes that wait behind a retained one, which cannot be committed, go to nobody once their node has no lease.
+/// Publishes wait behind a retained message that cannot be committed. They are not delivered after the lease expires.
 #[test]
-fn publishes_that_waited_out_a_lease_are_given_to_nobody() {
+fn waiting_publishes_are_not_delivered_after_the_lease_expires() {
     with_three(async |netns, cluster, leader| {
         let [lonely, other] = others(leader);
         let address = cluster.mqtt(usize::from(lonely - 1));

@@ -1,4 +1,4 @@
-//! Nodes that find each other by DNS, and again where their addresses changed.
+//! Nodes find each other by DNS, also after their addresses change.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 const SERVICES: &str = "_flotte._tcp.example";
 
-/// A node that asks this server for others.
+/// A node that discovers its peers through this DNS server.
 fn launch(place: usize, dns: &Dns, name: &str, cluster: SocketAddr) -> Launch {
     Launch::new(&format!("n{}", place + 1))
         .bind("mqtt", free_address())
@@ -29,7 +29,7 @@ fn expecting(launch: Launch, nodes: usize) -> Launch {
     launch.arg("--bootstrap-expect").arg(nodes.to_string())
 }
 
-/// An address of this machine for each place; they differ in nothing else.
+/// A separate loopback address for each node.
 fn ip(place: usize) -> IpAddr {
     Ipv4Addr::new(127, 0, 5, u8::try_from(place + 1).expect("few nodes")).into()
 }
@@ -38,7 +38,7 @@ fn host(place: usize) -> String {
     format!("node-{}.example", place + 1)
 }
 
-/// Names every node, and all of them by SRV records.
+/// Sets an address record and an SRV record for every node.
 fn set_services(dns: &Dns, cluster: &[SocketAddr]) {
     for (place, address) in cluster.iter().enumerate() {
         dns.set_addresses(&host(place), [address.ip()]);
@@ -65,7 +65,7 @@ fn wait_said(node: &Broker, words: &str) {
     });
 }
 
-/// All of them are the members of one cluster, connected with each other.
+/// Asserts that all nodes are members of one cluster and connected to each other.
 fn assert_one(cluster: &Cluster) {
     cluster.leader();
     let ids: Vec<Value> = cluster
@@ -79,7 +79,7 @@ fn assert_one(cluster: &Cluster) {
     }
 }
 
-/// This many nodes, and nothing is the matter with any.
+/// Waits until the node reports this many members and no problems.
 fn wait_untroubled(node: &Broker, members: usize) {
     let what = format!("{} sees {members} nodes and no trouble", node.name());
     until_blocking(START_LIMIT, &what, || {
@@ -104,14 +104,14 @@ fn nodes_find_each_other_by_address_records() {
     };
     cluster.wait_ready();
     assert_one(&cluster);
-    // Probes go out four times a second, questions do not.
+    // Nodes probe four times a second, but must not query DNS that often.
     let before = dns.asked();
     std::thread::sleep(std::time::Duration::from_secs(2));
     assert!(dns.asked() - before < 20, "DNS is flooded");
 }
 
 #[test]
-fn a_node_that_is_named_late_is_waited_for() {
+fn bootstrap_waits_for_a_node_that_appears_late_in_dns() {
     let dns = Dns::start();
     let port = free_address().port();
     dns.set_addresses("nodes.example", (0..2).map(ip));
@@ -131,7 +131,7 @@ fn a_node_that_is_named_late_is_waited_for() {
 }
 
 #[test]
-fn a_node_that_finds_no_name_says_so_and_waits() {
+fn a_node_reports_a_missing_dns_name_and_waits() {
     let dns = Dns::start();
     let address = free_address();
     let node = launch(0, &dns, SERVICES, address).spawn();
@@ -152,16 +152,16 @@ fn a_node_that_finds_no_name_says_so_and_waits() {
         "it founded a cluster of its own: {:#}",
         status(&node)
     );
-    // What it was told to find comes after all.
+    // The DNS records finally appear.
     let first = Launch::new("first").bind("cluster", free_address()).start();
     set_services(&dns, &[first.cluster()]);
     wait_node_ready(&node);
     assert_eq!(status(&node)["cluster_id"], status(&first)["cluster_id"]);
 }
 
-/// With no DNS server of its own, a node asks as every program of the machine does; each machine knows this name.
+/// Without a configured DNS server, a node uses the system resolver. Every machine resolves `localhost`.
 #[test]
-fn a_name_that_the_machine_knows_is_found() {
+fn discovery_uses_the_system_resolver_by_default() {
     let first = Launch::new("first").bind("cluster", free_address()).start();
     let name = format!("localhost:{}", first.cluster().port());
     let second = Launch::new("second")
@@ -172,7 +172,7 @@ fn a_name_that_the_machine_knows_is_found() {
     assert_eq!(status(&second)["cluster_id"], status(&first)["cluster_id"]);
 }
 
-/// By SRV records; then all stop, all addresses and ports change, and they are the same cluster again with what it kept.
+/// All nodes stop, and all addresses and ports change. By SRV records they form the same cluster again, with its data.
 #[test]
 fn a_cluster_whose_addresses_all_changed_finds_itself_again() {
     let dns = Dns::start();
@@ -217,7 +217,7 @@ fn a_cluster_whose_addresses_all_changed_finds_itself_again() {
     });
 }
 
-/// It is advertised by a name, and the name leads elsewhere when it returns: the others connect to it there.
+/// A node advertises a host name that resolves to a new address after its restart. Its peers connect to the new address.
 #[test]
 fn a_node_that_returns_at_another_address_of_its_name_is_reached() {
     let dns = Dns::start();
@@ -240,7 +240,7 @@ fn a_node_that_returns_at_another_address_of_its_name_is_reached() {
     let moved = SocketAddr::new(ip(9), addresses[2].port());
     dns.set_addresses(&host(2), [moved.ip()]);
     let dir = cluster.nodes[2].data_dir().to_owned();
-    // Its directory goes with it.
+    // Dropping the old broker would delete the data directory.
     let _old = std::mem::replace(&mut cluster.nodes[2], node(2, moved).data_dir(&dir).spawn());
     cluster.wait_ready();
     assert_one(&cluster);

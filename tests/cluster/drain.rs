@@ -1,4 +1,4 @@
-//! A node that sends its clients away: each hears where to go, at a rate, and has what waited for it first.
+//! A draining node delivers queued messages, then redirects its clients to other nodes at a limited rate.
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -27,7 +27,7 @@ fn reference(packet: &Received) -> Option<SocketAddr> {
     Some(text.parse().expect("an address"))
 }
 
-/// Sent away by the node it is connected to: the reference, where there is one.
+/// Expects DISCONNECT 0x9C and returns its Server Reference, if any.
 async fn sent_away(client: &mut Client) -> Option<SocketAddr> {
     let goodbye = client.recv_kind(14).await;
     assert_eq!(goodbye.reason(), 0x9c, "{goodbye:?}");
@@ -35,7 +35,7 @@ async fn sent_away(client: &mut Client) -> Option<SocketAddr> {
     reference(&goodbye)
 }
 
-/// A CONNECT at a node that drains: 0x9C and where to go in 5.0, return code 3 before.
+/// Expects a draining node to refuse CONNECT: code 3 in 3.1.1, 0x9C in 5.0. Returns the Server Reference, if any.
 async fn turned_away(node: SocketAddr) -> Option<SocketAddr> {
     let mut old = Client::dial(node, Version::V311).await;
     old.send(connect(fresh("c"))).await;
@@ -50,7 +50,7 @@ async fn turned_away(node: SocketAddr) -> Option<SocketAddr> {
     reference(&answer)
 }
 
-/// Node after node drains: clients are referred to those that stay, in turn, and to nobody once nobody stays. No will comes.
+/// The nodes drain one by one. Clients are referred to the remaining nodes in turn, if any remain. No will is published.
 #[test]
 fn clients_are_referred_to_nodes_that_stay() {
     block_on(async {
@@ -71,7 +71,7 @@ fn clients_are_referred_to_nodes_that_stay() {
         for client in &mut leaving {
             told.extend(sent_away(client).await);
         }
-        assert_eq!(told.len(), 4, "each is told");
+        assert_eq!(told.len(), 4, "each client gets a reference");
         for node in stays {
             let count = told.iter().filter(|address| **address == node).count();
             assert_eq!(count, 2, "{node} of {told:?}");
@@ -82,7 +82,7 @@ fn clients_are_referred_to_nodes_that_stay() {
             stays.iter().any(|node| Some(*node) == referred),
             "{referred:?}"
         );
-        // Who drains is not named: there is one left.
+        // Clients are never referred to a draining node, so only one target is left.
         let mut second = cluster.client(1, Version::V5).await;
         drain(&cluster.nodes[1]);
         assert_eq!(sent_away(&mut second).await, Some(cluster.mqtt(2)));
@@ -90,7 +90,7 @@ fn clients_are_referred_to_nodes_that_stay() {
         watcher.fence().await;
         drain(&cluster.nodes[2]);
         assert_eq!(sent_away(&mut watcher).await, None, "nobody stays");
-        // The first one takes clients and leaderships again.
+        // The first node accepts clients and leads groups again.
         let (told, code) = ctl(cluster.nodes[0].admin(), &["drain", "--undo"]);
         assert_eq!(code, Some(0), "{told}");
         until(START_LIMIT, "it leads all groups", async || {
@@ -103,7 +103,7 @@ fn clients_are_referred_to_nodes_that_stay() {
     });
 }
 
-/// `flotte ctl leave` of a node, under way.
+/// Starts `flotte ctl leave` against a node without waiting for it.
 fn leave(node: &Broker, whom: &[&str]) -> Child {
     let url = format!("http://{}", node.admin());
     Command::new(binary())
@@ -115,7 +115,7 @@ fn leave(node: &Broker, whom: &[&str]) -> Child {
         .expect("it runs")
 }
 
-/// Its exit code, and all that it said.
+/// Waits for the command and returns its exit code and output.
 fn said(ctl: Child) -> (Option<i32>, String) {
     let ended = ctl.wait_with_output().expect("it ends");
     let text = [ended.stdout, ended.stderr].concat();
@@ -125,7 +125,7 @@ fn said(ctl: Child) -> (Option<i32>, String) {
     )
 }
 
-/// Who leaves the cluster does so for good, and says so: 0x9D; and whoever asked for it waits until it has left.
+/// Leaving is permanent, so clients get 0x9D (Server moved). `flotte ctl leave` waits until the node has left.
 #[test]
 fn clients_of_a_member_that_leaves_are_told_that_it_moved() {
     block_on(async {
@@ -146,7 +146,7 @@ fn clients_of_a_member_that_leaves_are_told_that_it_moved() {
     });
 }
 
-/// The state of a node as another one has it.
+/// The state of `node` as `asked` reports it.
 fn member(cluster: &Cluster, asked: usize, node: usize) -> Option<Value> {
     let status = admin::json(cluster.nodes[asked].admin(), "/api/v1/status")?;
     let nodes = status["nodes"].as_array()?;
@@ -154,16 +154,16 @@ fn member(cluster: &Cluster, asked: usize, node: usize) -> Option<Value> {
     nodes.iter().find(|one| one["name"] == name).cloned()
 }
 
-/// A member that has handed over all that it held, and only waits for a client, is to stay: it serves as before.
+/// A leaving member has handed over everything and only waits for a client. After `leave --stay` it serves as before.
 #[test]
-fn a_member_that_was_to_leave_and_stays_takes_all_back() {
+fn a_cancelled_leave_restores_the_member() {
     block_on(async {
         let mut cluster = Cluster::start_with(|launch| {
             steady(launch).env("FLOTTE_CLUSTER__DRAIN_TIMEOUT_S", 600)
         });
         let mut patient = mute(&cluster.nodes[2]).await;
         let leaves = leave(&cluster.nodes[0], &["n3"]);
-        until(STOP_LIMIT, "its clients are to go", async || {
+        until(STOP_LIMIT, "the node drains", async || {
             (!admin::is_ready(cluster.nodes[2].admin())).then_some(())
         })
         .await;
@@ -178,14 +178,14 @@ fn a_member_that_was_to_leave_and_stays_takes_all_back() {
             admin::is_ready(cluster.nodes[2].admin()).then_some(())
         })
         .await;
-        until(STOP_LIMIT, "the others count on it", async || {
+        until(STOP_LIMIT, "the node is a full member again", async || {
             let node = member(&cluster, 0, 2)?;
             (node["leaving"] == false && node["draining"] == false && node["voter"] == true)
                 .then_some(())
         })
         .await;
         cluster.client(2, Version::V5).await.fence().await;
-        // It waits for that client as before, as there are others to take it, and no longer when it is told twice.
+        // On shutdown the node waits for that client again, since other nodes can serve it. A second signal ends the wait.
         let node = &mut cluster.nodes[2];
         node.ask_to_end();
         until(STOP_LIMIT, "it drains", async || {
@@ -197,7 +197,7 @@ fn a_member_that_was_to_leave_and_stays_takes_all_back() {
     });
 }
 
-/// A client of 5.0 that takes one message at a time, or one of 3.1.1 that is slow to say anything.
+/// A subscriber. In 5.0 it accepts one message at a time; in 3.1.1 the test only delays its acknowledgements.
 async fn slow(node: SocketAddr, version: Version, topic: &str) -> Client {
     let mut packet: Connect = connect(fresh("slow"));
     if version.is_v5() {
@@ -208,9 +208,9 @@ async fn slow(node: SocketAddr, version: Version, topic: &str) -> Client {
     client
 }
 
-/// What was acknowledged to its publisher the client has, acknowledged, before it is sent away.
+/// Before its redirect, a client receives and acknowledges every message that was acknowledged to the publisher.
 #[test]
-fn a_client_has_its_queue_before_it_goes() {
+fn a_client_receives_its_queue_before_the_redirect() {
     block_on(async {
         let cluster =
             Cluster::start_with(|launch| steady(launch).env("FLOTTE_CLUSTER__DRAIN_TIMEOUT_S", 30));
@@ -261,7 +261,7 @@ async fn mute(node: &Broker) -> Client {
 }
 
 #[test]
-fn a_drain_ends_when_its_time_is_over_and_can_be_taken_back() {
+fn a_drain_ends_at_its_timeout_and_can_be_undone() {
     const TIME: Duration = Duration::from_secs(3);
     let mut node = Launch::new("slow")
         .env("FLOTTE_CLUSTER__DRAIN_TIMEOUT_S", TIME.as_secs())
@@ -282,7 +282,7 @@ fn a_drain_ends_when_its_time_is_over_and_can_be_taken_back() {
     assert_eq!(node.sigterm(), Some(0));
 }
 
-/// There is nowhere to send them.
+/// There is no other node to redirect the clients to.
 #[test]
 fn a_node_alone_does_not_wait_long_for_clients_that_acknowledge_nothing() {
     let mut node = Launch::new("alone")
@@ -297,9 +297,9 @@ fn a_node_alone_does_not_wait_long_for_clients_that_acknowledge_nothing() {
     });
 }
 
-/// What comes while a client waits for what stood in its line does not keep it for ever, and what is sent it still has.
+/// A steady stream of new messages must not delay the client's redirect for ever.
 #[test]
-fn a_client_with_messages_always_under_way_goes() {
+fn a_client_with_messages_always_in_flight_is_redirected() {
     block_on(async {
         let cluster = Cluster::start_with(|launch| {
             steady(launch).env("FLOTTE_CLUSTER__DRAIN_TIMEOUT_S", 600)
@@ -309,7 +309,7 @@ fn a_client_with_messages_always_under_way_goes() {
         client.subscribe(&topic, 1).await;
         let mut feeder = cluster.client(1, Version::V5).await;
         drain(&cluster.nodes[0]);
-        // Its own acknowledgement is always one message late.
+        // The client always acknowledges one message late.
         let mut pending = None;
         let mut next = 0_u64;
         let goodbye = loop {
@@ -330,9 +330,9 @@ fn a_client_with_messages_always_under_way_goes() {
     });
 }
 
-/// So that they do not arrive at the others at once.
+/// The rate limit keeps the clients from reaching the other nodes all at once.
 #[test]
-fn clients_are_told_at_a_rate() {
+fn clients_are_redirected_at_a_limited_rate() {
     const CLIENTS: usize = 300;
     let mut node = Launch::new("many")
         .env("FLOTTE_CLUSTER__DRAIN_TIMEOUT_S", 4)
@@ -350,7 +350,7 @@ fn clients_are_told_at_a_rate() {
         });
         let mut went = futures::future::join_all(waiting).await;
         went.sort_unstable();
-        // 107 in a second.
+        // The expected rate is 107 clients per second.
         assert!(
             went[CLIENTS - 1] > Duration::from_secs(2),
             "{:?}",

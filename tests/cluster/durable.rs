@@ -1,4 +1,4 @@
-//! Sessions that outlive their connections live in the cluster: their clients find them at any node, whichever node died.
+//! Durable sessions are replicated: clients resume them at any node, whichever node died.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -34,12 +34,12 @@ async fn take_all(client: &mut Client, payloads: &[&str]) {
     }
 }
 
-/// Receives these without acknowledging any.
+/// Receives these payloads without acknowledging them.
 async fn look_at(client: &mut Client, payloads: &[&str]) -> Vec<Received> {
     look_past("", client, payloads).await
 }
 
-/// The same behind one that was acknowledged right before its node died: it may come again.
+/// Like [`look_at`], but skips a duplicate of `before`, whose acknowledgement may not have been committed.
 async fn look_past(before: &str, client: &mut Client, payloads: &[&str]) -> Vec<Received> {
     let mut seen = Vec::new();
     for payload in payloads {
@@ -111,7 +111,7 @@ fn a_client_finds_its_session_at_any_node() {
 }
 
 #[test]
-fn a_connection_that_is_taken_over_elsewhere_leaves_what_was_not_acknowledged() {
+fn a_takeover_at_another_node_resends_unacknowledged_messages() {
     on_shared(async |cluster| {
         let (id, topic) = (fresh("d"), fresh("t"));
         let mut first = come(cluster.mqtt(0), Version::V5, &id).await;
@@ -133,9 +133,9 @@ fn a_connection_that_is_taken_over_elsewhere_leaves_what_was_not_acknowledged() 
     });
 }
 
-/// A client has said PUBREC at one node: at another it gets PUBREL, not the message.
+/// A client sent PUBREC at one node. At another node it gets PUBREL, not the message.
 #[test]
-fn qos_2_goes_on_where_it_was() {
+fn a_qos_2_exchange_resumes_at_another_node() {
     on_shared(async |cluster| {
         let (id, topic) = (fresh("d"), fresh("t"));
         let mut client = come(cluster.mqtt(0), Version::V311, &id).await;
@@ -164,7 +164,7 @@ fn qos_2_goes_on_where_it_was() {
     });
 }
 
-/// Many PUBRECs are noted by commands of their own, whose answers may come at once [MQTT-4.6.0-4].
+/// PUBRECs are recorded by separate commands, which may complete at the same time [MQTT-4.6.0-4].
 #[test]
 fn pubrels_come_in_the_order_of_the_pubrecs() {
     const WINDOW: usize = 60;
@@ -190,7 +190,7 @@ fn pubrels_come_in_the_order_of_the_pubrecs() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_the_kill_of_any_node() {
+fn acknowledged_messages_survive_the_kill_of_any_node() {
     block_on(async {
         let mut cluster = Cluster::start();
         let ids: Vec<String> = (0..12).map(|_| fresh("d")).collect();
@@ -234,7 +234,7 @@ fn puback_waits_for_a_majority_unless_the_topic_is_acknowledged_locally() {
         let mut client = come(cluster.mqtt(here), Version::V5, "d").await;
         client.subscribe("t/+", 1).await;
         let mut publisher = come(cluster.mqtt(here), Version::V5, "p").await;
-        // It has a key, which is done only once the queue has the message.
+        // QoS 2 is never acknowledged early: its deduplication key is done only once the message is queued.
         publisher
             .publish(publish("t/fast").qos_bits(2, 9).payload("0"))
             .await;
@@ -253,7 +253,7 @@ fn puback_waits_for_a_majority_unless_the_topic_is_acknowledged_locally() {
 }
 
 #[test]
-fn qos_0_that_would_wait_comes_once_to_a_client_that_is_there() {
+fn queue_qos0_delivers_once_to_a_connected_client() {
     block_on(async {
         let node = Launch::new("qos0")
             .env("FLOTTE_SESSION__QUEUE_QOS0", true)

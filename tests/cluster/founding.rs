@@ -1,5 +1,4 @@
-//! Founding against the odds: nodes that know a part of each other, are killed while they found, come with an older disk or from
-//! another cluster.
+//! Cluster formation under faults: incomplete peer lists, kills during founding, an outdated disk, a node of another cluster.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -17,14 +16,14 @@ use serde_json::Value;
 const NODES: usize = 5;
 /// Exit code of a node that the cluster refuses.
 const REFUSED: Option<i32> = Some(1);
-/// That of every later start with its data directory.
+/// Exit code of every later start with the refused node's data directory.
 const BAD_DATA_DIR: Option<i32> = Some(73);
 
 fn status(node: &Broker) -> Value {
     admin::json(node.admin(), "/api/v1/status").expect("a status")
 }
 
-/// Five nodes, each told of the next two only: no list is complete, and all overlap.
+/// Five nodes that each know only the next two: no list is complete, and all overlap.
 fn overlapping() -> Vec<Launch> {
     let cluster: Vec<SocketAddr> = (0..NODES).map(|_| free_address()).collect();
     let launch = |place: usize| {
@@ -42,7 +41,7 @@ fn overlapping() -> Vec<Launch> {
     (0..NODES).map(launch).collect()
 }
 
-/// Starts the five in an order drawn from this seed, kills some while they found, and demands one cluster.
+/// Starts five nodes in a seeded random order, kills some during founding, and asserts that they form one cluster.
 fn found_with_kills(seed: u64) {
     eprintln!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
@@ -53,7 +52,7 @@ fn found_with_kills(seed: u64) {
         nodes.push(launch.spawn());
         std::thread::sleep(Duration::from_millis(random.random_range(0..300)));
     }
-    // Kills fall anywhere into founding: at once, and until well after it is over.
+    // The kills are spread from the start of founding until well after its end.
     for _ in 0..4 {
         std::thread::sleep(Duration::from_millis(random.random_range(0..700)));
         let victim = &mut nodes[random.random_range(0..NODES)];
@@ -96,8 +95,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The disk of a node is restored from a copy, and the node was up since: what it acknowledged since it does not have. It is
-/// refused, says why, and the others go on without it.
+/// A node's disk is restored from an old copy, so it lacks data that the node has acknowledged since.
+/// The node is refused and logs why. The other nodes continue without it.
 #[test]
 fn an_older_copy_of_a_disk_is_refused() {
     let mut cluster = Cluster::start();
@@ -120,7 +119,7 @@ fn an_older_copy_of_a_disk_is_refused() {
     let words = ["older copy", "old disk was restored"];
     let word = words.into_iter().find(|word| log.contains(word));
     assert!(said.count() > 0 && word.is_some(), "{log}");
-    // Whoever supervises it starts it again and again: each start would draw a higher number, and be taken for a newer one.
+    // A supervisor keeps restarting the node. If each start raised the incarnation, the old disk would soon look current.
     for start in 2..=5 {
         cluster.nodes[2].respawn();
         let end = cluster.nodes[2].wait_end(START_LIMIT);
@@ -156,7 +155,7 @@ fn a_node_of_another_cluster_is_named_on_both_sides() {
     let ids = [&member, &stranger].map(|node| status(node)["cluster_id"].clone());
     let [ours, theirs] = ids.map(|id| id.as_str().expect("an id").to_owned());
     assert_eq!(stranger.sigterm(), Some(0));
-    // At the address of the stranger, told of the member: it calls, and is called back.
+    // Restart the stranger at its address with `--join`. It connects to the member, and the member connects back.
     let stranger = Launch::new("stranger")
         .data_dir(stranger.data_dir())
         .bind("cluster", stranger.cluster())

@@ -1,5 +1,5 @@
-//! Nodes whose disk others fill to the last byte: they refuse what needs room, keep or send on their clients, start, and go on by
-//! themselves once there is room.
+//! Nodes with a full disk refuse requests that need space, and keep or redirect their clients.
+//! They can still start, and recover by themselves once space is free.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use flotte_tests::{
 
 use crate::common::{durable, reconnect};
 
-/// For what a node does only after a while.
+/// Timeout for actions that a node delays.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Of a volume that is filled.
+/// Size of the volume that the tests fill.
 const VOLUME_MIB: u32 = 200;
 
 fn wait_full(node: &Broker, full: f64) {
@@ -37,7 +37,7 @@ async fn expect_refusals(node: &Broker, client: &mut Client) {
 }
 
 #[test]
-fn a_single_node_on_a_full_disk_keeps_its_clients_starts_and_goes_on_once_there_is_room() {
+fn a_single_node_on_a_full_disk_keeps_clients_restarts_and_recovers() {
     let Some(volume) = Volume::mount(VOLUME_MIB) else {
         skip!("nothing may be mounted here");
     };
@@ -66,7 +66,7 @@ fn a_single_node_on_a_full_disk_keeps_its_clients_starts_and_goes_on_once_there_
             "{reasons}"
         );
         assert!(node.logged("the disk is full"), "{}", node.log());
-        // A start takes nothing for good that the next one needs.
+        // A start must not use up space that the next start needs.
         for _ in 0..3 {
             node.kill9();
             node.restart();
@@ -93,7 +93,7 @@ fn a_single_node_on_a_full_disk_keeps_its_clients_starts_and_goes_on_once_there_
 }
 
 #[test]
-fn a_node_whose_disk_alone_is_full_sends_its_clients_on_and_takes_them_again() {
+fn the_only_node_with_a_full_disk_redirects_clients_until_space_is_free() {
     let Some(volume) = Volume::mount(VOLUME_MIB) else {
         skip!("nothing may be mounted here");
     };
@@ -111,7 +111,7 @@ fn a_node_whose_disk_alone_is_full_sends_its_clients_on_and_takes_them_again() {
         expect_refusals(&cluster.nodes[0], &mut client).await;
         let goodbye = client.recv_kind(14).await;
         assert_eq!(goodbye.reason(), 0x9c, "{goodbye:?}");
-        // The others go on, with new messages and new clients.
+        // The other nodes still accept messages and clients.
         let mut new = cluster.client(2, Version::V5).await;
         new.subscribe("kept", 1).await;
         other
@@ -127,7 +127,7 @@ fn a_node_whose_disk_alone_is_full_sends_its_clients_on_and_takes_them_again() {
 }
 
 #[test]
-fn a_disk_that_retained_messages_filled_has_room_once_they_are_deleted() {
+fn deleting_retained_messages_frees_a_full_disk() {
     const BYTES: usize = 512 << 10;
     let Some(volume) = Volume::mount(VOLUME_MIB) else {
         skip!("nothing may be mounted here");

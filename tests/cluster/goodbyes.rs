@@ -1,4 +1,4 @@
-//! The last moments of a client whose node drains: from when it is served no more, over the commit of that, to when it is told.
+//! How a draining node ends a connection: it stops serving the client, commits the disconnect, then sends DISCONNECT.
 
 use std::time::{Duration, Instant};
 
@@ -12,16 +12,16 @@ use serde_json::json;
 
 use crate::upset::{Upset, Upsets};
 
-/// A node that waits for one client, which has not acknowledged its message: all others may go on.
+/// A draining node that waits only for one client to acknowledge a message.
 struct Waiting {
     cluster: Cluster,
     client: Client,
     packet_id: u16,
-    /// At another node, for the will of the client.
+    /// Subscribed to the client's will at another node.
     watcher: Client,
 }
 
-/// The first of these nodes drains, and leads nothing any more.
+/// Drains the first node and waits until it leads no group.
 async fn waiting(cluster: Cluster) -> Waiting {
     let (topic, wills) = (fresh("topic"), fresh("will"));
     let mut watcher = cluster.client(1, Version::V311).await;
@@ -71,8 +71,8 @@ fn resume_the_others(cluster: &Cluster) {
         .for_each(flotte_tests::Broker::resume);
 }
 
-/// Once the cluster knows that a connection is over, another node may serve the client: so this one serves it no more, though the client
-/// has not been told.
+/// Once the disconnect is committed, another node may serve the client. So this node stops serving it before the commit,
+/// though DISCONNECT is sent only afterwards.
 #[test]
 fn a_client_is_not_served_while_the_end_of_its_connection_is_committed() {
     const SYNC: Duration = Duration::from_millis(700);
@@ -100,7 +100,7 @@ fn a_client_is_not_served_while_the_end_of_its_connection_is_committed() {
         client.send(puback(packet_id)).await;
         let mut served = Instant::now();
         let goodbye = loop {
-            // Its socket may be gone already, and the last words still there.
+            // The socket may be closed already while the DISCONNECT is still readable.
             let _ = client.try_send(pingreq()).await;
             let packet = tokio::time::timeout(Duration::from_millis(20), client.next()).await;
             match packet {
@@ -116,9 +116,9 @@ fn a_client_is_not_served_while_the_end_of_its_connection_is_committed() {
     });
 }
 
-/// It is not told while the cluster cannot know, as long as there is time: it would be let in nowhere, and its will would be published.
+/// If DISCONNECT came before the commit, no node would accept the client, and its will would be published.
 #[test]
-fn a_client_is_told_when_the_cluster_knows_however_late_that_is() {
+fn disconnect_is_sent_only_after_the_commit() {
     block_on(async {
         let Waiting {
             cluster,
@@ -137,9 +137,9 @@ fn a_client_is_told_when_the_cluster_knows_however_late_that_is() {
     });
 }
 
-/// When the time is over it is told nevertheless, and the log says so.
+/// At the drain timeout the node sends DISCONNECT without the commit, and logs that.
 #[test]
-fn a_client_is_told_when_the_time_is_over() {
+fn disconnect_is_sent_at_the_drain_timeout() {
     const TIME: u32 = 6;
     block_on(async {
         let begin = Instant::now();

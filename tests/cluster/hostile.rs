@@ -1,4 +1,4 @@
-//! Bad input: the offender is cut off, everyone else goes on, and memory stays bounded.
+//! Bad input: the offender is disconnected, other clients are still served, and memory stays bounded.
 
 mod away;
 mod browsers;
@@ -21,7 +21,7 @@ use flotte_tests::{
 };
 use rand::{RngExt as _, SeedableRng as _};
 
-/// A pair of clients that exchange a message now and then, to show that the node goes on.
+/// Two clients that exchange a message now and then, to show that the node still works.
 struct Bystanders {
     publisher: Client,
     subscriber: Client,
@@ -41,7 +41,7 @@ impl Bystanders {
         }
     }
 
-    /// One message there, acknowledged and delivered in time.
+    /// Asserts that one message is acknowledged and delivered in time.
     async fn check(&mut self) {
         self.publisher
             .publish(publish(&self.topic).qos1(1).payload("fine"))
@@ -50,12 +50,12 @@ impl Bystanders {
     }
 }
 
-/// A node whose unfinished connections end after two seconds.
+/// A node with a connect timeout of two seconds.
 fn impatient() -> Launch {
     Launch::new("hostile").env("FLOTTE_MQTT__CONNECT_TIMEOUT_S", 2)
 }
 
-/// What a node may grow by when everyone misbehaves within the limits of the configuration.
+/// The allowed memory growth of a node whose clients misbehave within the configured limits.
 const GROWTH_KIB_MAX: u64 = 160 * 1024;
 
 #[test]
@@ -74,7 +74,7 @@ fn garbage_is_cut_off() {
                 client = Client::connect(node.mqtt(), Version::V5, connect(fresh("g"))).await;
             }
             let _ = client.try_send(bytes).await;
-            // It may wait for the rest of what it takes for a packet; hanging up settles that.
+            // The node may be waiting for the rest of a packet. Closing the socket ends the wait.
             drop(client);
         }
         bystanders.check().await;
@@ -118,7 +118,7 @@ fn half_packets_of_a_connected_client_end_with_its_keep_alive() {
     });
 }
 
-/// 256 MB announced: refused from the header on, nothing is reserved for it.
+/// The header announces 256 MB. The node refuses the packet at once and allocates nothing for it.
 #[test]
 fn oversize_packets_are_refused_at_the_header() {
     block_on(async {
@@ -142,7 +142,7 @@ fn oversize_packets_are_refused_at_the_header() {
     });
 }
 
-/// A subscriber that stops reading while a flood comes in: its queue is bounded, others get all.
+/// A subscriber stops reading during a flood. Its queue is bounded, and other clients are still served.
 async fn flood_past_a_client_that_never_reads(qos: u8) {
     const MESSAGES: u16 = 2_000;
     let node = impatient().start();
@@ -192,7 +192,7 @@ fn client_that_never_reads_its_answers_is_bounded() {
         let mut deaf = Client::connect(node.mqtt(), Version::V5, connect(fresh("deaf"))).await;
         deaf.patience = Duration::from_millis(500);
         let pings = [0xc0, 0].repeat(32 * 1024);
-        // 64 MiB of PINGREQ, unless the node stops reading: that is the right answer.
+        // Send up to 64 MiB of PINGREQ. A correct node stops reading before that.
         for _ in 0..1_000 {
             if deaf.try_send(pings.clone()).await.is_err() {
                 break;
@@ -238,7 +238,7 @@ fn silent_connections_end_with_the_connect_timeout() {
     });
 }
 
-/// The node has closed its ends too.
+/// Waits until the node has closed its sockets, too.
 async fn wait_few_files(node: &Broker) {
     let path = format!("/proc/{}/fd", node.pid());
     until(
@@ -292,7 +292,7 @@ fn very_deep_topics_are_refused_or_carried() {
     });
 }
 
-/// Many filters in one packet, many packets of filters: memory goes back when the client leaves.
+/// Clients subscribe to many filters in many packets and then leave. The node still serves others.
 #[test]
 fn subscription_churn_leaves_nothing_behind() {
     block_on(async {

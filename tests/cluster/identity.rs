@@ -1,5 +1,5 @@
-//! Who a node is: a name that is taken, an older copy of a disk, two processes of one identity, and one that is removed while it
-//! cannot hear of it. Each is told in words, and stays out.
+//! Node identity: a name that is in use, and a node that is removed while it is frozen.
+//! In both cases the node stays out of the cluster and reports why.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ fn log_index(node: &Broker) -> u64 {
         .expect("an index")
 }
 
-/// A node that joins the cluster of another; its ports are known before it is ready.
+/// A node that joins the cluster of `other`. Its ports are known before it is ready.
 fn joining(name: &str, other: &Broker) -> Launch {
     Launch::new(name)
         .bind("mqtt", free_address())
@@ -55,9 +55,9 @@ async fn serves(node: &Broker) {
     subscriber.take("x").await;
 }
 
-/// `node.name` is the name of the host where nothing else is said: two nodes on one machine have the same.
+/// `node.name` defaults to the host name, so two nodes on one machine get the same name.
 #[test]
-fn a_node_with_the_name_of_a_live_one_waits_outside_and_says_why() {
+fn a_node_with_a_name_in_use_waits_and_reports_why() {
     let first = Launch::new("same").bind("cluster", free_address()).start();
     wait_node_ready(&first);
     let second = joining("same", &first).spawn();
@@ -77,9 +77,9 @@ fn a_node_with_the_name_of_a_live_one_waits_outside_and_says_why() {
     block_on(serves(&first));
 }
 
-/// In a cluster that can do without it: once the old one is down for good, the new one takes its place.
+/// The cluster keeps its quorum without the old node, so the new node replaces it once it is down.
 #[test]
-fn a_node_takes_the_place_of_its_namesake_once_that_is_down() {
+fn a_node_replaces_a_down_member_of_the_same_name() {
     let mut cluster = Cluster::start();
     let other = cluster.follower();
     let asked = (0..3).find(|node| *node != other).expect("three nodes");
@@ -97,7 +97,7 @@ fn a_node_takes_the_place_of_its_namesake_once_that_is_down() {
     block_on(serves(&second));
 }
 
-/// Removed by force while it is stopped: nobody can tell it by the log, and what it proposes would be asked for again for ever.
+/// A node removed by force cannot learn of its removal from the Raft log. It must not retry its proposals for ever.
 #[test]
 fn a_node_that_was_removed_while_it_was_frozen_ends_soon_and_says_why() {
     let mut cluster = Cluster::start();

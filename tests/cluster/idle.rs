@@ -1,15 +1,15 @@
-//! What a cluster costs that has nothing to do: the heartbeats of all groups go together.
+//! The cost of an idle cluster: the heartbeats of all groups share frames.
 
 use std::time::{Duration, Instant};
 
 use flotte_tests::{Broker, Cluster, admin};
 
-/// Long enough for renewals, and for what is done now and then.
+/// Long enough to include lease renewals and periodic tasks.
 const WATCHED: Duration = Duration::from_secs(10);
 /// Until elections and first snapshots are over.
 const SETTLED: Duration = Duration::from_secs(3);
 
-/// What a node has done since it began.
+/// A node's counters since its start.
 #[derive(Clone, Copy)]
 struct Spent {
     cpu: f64,
@@ -32,8 +32,7 @@ impl Spent {
     }
 }
 
-/// Three nodes with nine groups. Each group by itself would send a frame for each heartbeat to each follower and one for each
-/// answer: as many as messages.
+/// Three nodes with nine groups. Without batching, every heartbeat and every reply would need its own frame.
 #[test]
 fn heartbeats_of_all_groups_share_frames_and_an_idle_cluster_is_cheap() {
     let cluster = Cluster::start();
@@ -51,10 +50,10 @@ fn heartbeats_of_all_groups_share_frames_and_an_idle_cluster_is_cheap() {
     let (frames, messages) = (sum(|s| s.frames), sum(|s| s.messages));
     let told = format!("{frames} frames with {messages} messages in {seconds:.1} s");
     assert!(messages > 100.0 * seconds, "heartbeats are counted: {told}");
-    assert!(frames < 0.72 * messages, "they do not go together: {told}");
+    assert!(frames < 0.72 * messages, "too little batching: {told}");
     for (before, after) in before.iter().zip(&after) {
         let share = (after.cpu - before.cpu) / seconds;
-        // Of a debug build, which costs ten times as much, on a machine that does other things.
+        // The limit allows for a debug build, which costs ten times as much, on a busy machine.
         assert!(share < 0.5, "an idle node takes {share:.2} of a core");
     }
 }

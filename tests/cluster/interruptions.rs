@@ -1,5 +1,5 @@
-//! How long a killed node interrupts those who do not need it, and those who wait for its subscribers: many kills of one
-//! cluster. Times are promised of a release build on a machine with room; a short run of a debug build asks for less.
+//! How long a killed node interrupts other clients, with and without a subscriber at that node.
+//! The promised times apply to a release build with spare capacity. The short run of a debug build has looser limits.
 
 use std::time::{Duration, Instant};
 
@@ -15,10 +15,10 @@ const RUN_UP: u16 = 50;
 /// Longer than any interruption that is allowed.
 const AFTERMATH: Duration = Duration::from_secs(6);
 
-/// How long each pair of clients stood still.
+/// How long each pair of clients was stalled.
 #[derive(Debug, Clone, Copy)]
 struct Interruption {
-    /// Both at nodes that stay: the longest time without a delivery or with a PUBACK outstanding.
+    /// Both clients are at surviving nodes: the longest wait for a delivery or a PUBACK.
     apart: Duration,
     /// The same, with one more subscriber at the node that is killed.
     waiting: Duration,
@@ -53,7 +53,7 @@ impl Pair {
         }
     }
 
-    /// One message, all the way; how long it took.
+    /// Publishes one message and returns the time until it is delivered and acknowledged.
     async fn publish(&mut self) -> Duration {
         self.published += 1;
         let id = self.published;
@@ -67,7 +67,7 @@ impl Pair {
         begin.elapsed()
     }
 
-    /// Messages one after the other until `end` says so; the longest of all.
+    /// Publishes one message at a time until `end` returns true. Returns the longest time.
     async fn flow(&mut self, mut end: impl FnMut(u16) -> bool) -> Duration {
         let mut longest = Duration::ZERO;
         while !end(self.published) {
@@ -104,7 +104,7 @@ async fn kill(cluster: &mut Cluster, victim: usize) -> Interruption {
     }
 }
 
-/// Kills nodes in turn, and every other time the one that leads the meta group.
+/// Kills one node per round. Every second round kills the meta leader.
 fn kills(count: usize) -> Vec<Interruption> {
     block_on(async {
         let mut cluster = Cluster::start();
@@ -124,7 +124,7 @@ fn kills(count: usize) -> Vec<Interruption> {
     })
 }
 
-/// The longest of each kind: apart, waiting, waiting where the killed node led.
+/// The longest interruptions: `apart`, `waiting` with a follower killed, `waiting` with the leader killed.
 fn longest(found: &[Interruption]) -> [Duration; 3] {
     let most = |pick: &dyn Fn(&Interruption) -> Option<Duration>| {
         found.iter().filter_map(pick).max().unwrap_or_default()
@@ -147,7 +147,7 @@ fn a_killed_node_interrupts_the_others_for_seconds_at_most() {
     assert!(is_short, "{longest:?}, allowed are {LIMITS:?}");
 }
 
-/// With `FLOTTE_BIN` a release build.
+/// Needs a release build, for example through `FLOTTE_BIN`.
 #[test]
 #[ignore = "twenty kills; tests/run --long runs it"]
 fn twenty_killed_nodes_interrupt_the_others_no_longer_than_promised() {

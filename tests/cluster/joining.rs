@@ -1,4 +1,4 @@
-//! A node that is alone joins another cluster: `flotte ctl join`. What it held is set aside, and it says so before.
+//! A single node joins another cluster with `flotte ctl join`. The command warns first, then sets the node's data aside.
 
 use std::path::Path;
 
@@ -71,7 +71,7 @@ fn a_node_that_is_alone_joins_a_cluster() {
     assert_eq!(
         second.pid(),
         pid,
-        "whoever supervises it sees the same process"
+        "a supervisor sees the same process"
     );
     assert_eq!(set_aside(second.data_dir()), 1);
     let (said, code) = ctl(second.admin(), &["join", &there]);
@@ -82,7 +82,7 @@ fn a_node_that_is_alone_joins_a_cluster() {
     );
     let (said, _) = ctl(first.admin(), &["join", &nowhere]);
     assert!(said.contains("does not answer"), "{said}");
-    // It has what the cluster has, and nothing else; and it still does after a restart by its old configuration.
+    // The node has only the cluster's data, also after a restart with its old configuration.
     for _ in 0..2 {
         block_on(async {
             let mut client = reconnect(second.mqtt(), Version::V5, connect(fresh("c"))).await;
@@ -102,7 +102,7 @@ fn a_node_that_is_alone_joins_a_cluster() {
     );
 }
 
-/// The node died between writing down that it joins and doing it.
+/// The node died after it recorded the join on disk, but before it joined.
 #[test]
 fn a_join_that_was_cut_short_is_finished_by_the_next_start() {
     let (first, mut second) = (alone("first").start(), alone("second").start());

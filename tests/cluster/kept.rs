@@ -1,4 +1,4 @@
-//! What the cluster keeps of clients that are away: how much it may be, and its end by an operator.
+//! Stored sessions and wills: their limits, and how an operator inspects and purges them.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ fn refusals(node: &flotte_tests::Broker, result: &str) -> f64 {
     admin::metric(node.admin(), &series).unwrap_or_default()
 }
 
-/// A node judges the limits by its own replicas, which may be a moment behind.
+/// A node checks the limits against its own replicas, which may lag briefly.
 async fn wait_kept(node: &flotte_tests::Broker, sessions: f64) {
     until(
         Duration::from_secs(20),
@@ -37,7 +37,7 @@ async fn wait_kept(node: &flotte_tests::Broker, sessions: f64) {
 }
 
 #[test]
-fn sessions_of_a_user_are_bounded_and_those_that_are_there_go_on() {
+fn the_session_limit_per_user_refuses_only_new_durable_sessions() {
     let limited = |launch: Launch| steady(launch).env("FLOTTE_SESSION__DURABLE_MAX_PER_USER", 3);
     let cluster = Cluster::start_with(limited);
     block_on(async {
@@ -53,15 +53,15 @@ fn sessions_of_a_user_are_bounded_and_those_that_are_there_go_on() {
                 assert_eq!(answer(node, version, durable(version, "more")).await, code);
             }
             let old = durable(Version::V5, &format!("d{at}"));
-            assert_eq!(answer(node, Version::V5, old).await, 0, "it adds nothing");
+            assert_eq!(answer(node, Version::V5, old).await, 0, "no new session");
             assert_eq!(
                 answer(node, Version::V5, connect(fresh("c"))).await,
                 0,
-                "it leaves nothing"
+                "the session is not durable"
             );
             assert_eq!(refusals(node, "kept"), 2.0);
         }
-        // One that ends makes room for another.
+        // Ending one session frees a slot for another.
         assert_eq!(
             answer(&cluster.nodes[0], Version::V5, connect("d1")).await,
             0
@@ -73,7 +73,7 @@ fn sessions_of_a_user_are_bounded_and_those_that_are_there_go_on() {
 }
 
 #[test]
-fn wills_are_bounded_each_and_together() {
+fn will_size_is_limited_per_will_and_in_total() {
     let node = Launch::new("wills")
         .env("FLOTTE_SESSION__WILL_MAX_BYTES", 1_000)
         .env("FLOTTE_SESSION__WILLS_MAX_BYTES", 5_000)
@@ -146,7 +146,7 @@ fn an_operator_is_told_why_a_client_gets_a_topic() {
 }
 
 #[test]
-fn an_operator_sees_and_ends_what_is_kept() {
+fn an_operator_lists_and_purges_sessions() {
     on_shared(|cluster| async move {
         let (id, other) = (fresh("kept"), fresh("kept"));
         let delay = props().u32(prop::WILL_DELAY, 4_000_000);
@@ -183,7 +183,7 @@ fn an_operator_sees_and_ends_what_is_kept() {
             Client::connect(cluster.mqtt(0), Version::V5, durable(Version::V5, &id)).await;
         assert!(!back.session_present());
         let mut live = Client::connect(cluster.mqtt(1), Version::V5, connect(&other)).await;
-        // One that is unknown holds up no other; a session that ends with its connection is ended, too.
+        // An unknown id does not stop the purge of the others. Sessions that are not durable are purged, too.
         let (said, code) = ctl(
             cluster.nodes[0].admin(),
             &["sessions", "purge", "nobody", &other, &id],
@@ -195,7 +195,7 @@ fn an_operator_sees_and_ends_what_is_kept() {
 }
 
 #[test]
-fn an_operator_sees_what_is_in_flight_and_what_groups_keep() {
+fn an_operator_sees_in_flight_and_queued_messages() {
     const PATIENCE: Duration = Duration::from_secs(20);
     on_shared(|cluster| async move {
         let (id, topic) = (fresh("d"), fresh("t"));
@@ -218,7 +218,7 @@ fn an_operator_sees_what_is_in_flight_and_what_groups_keep() {
         };
         until(PATIENCE, "two of five in flight", || shows(true)).await;
         client.cut();
-        until(PATIENCE, "the same while it is away", || shows(false)).await;
+        until(PATIENCE, "the same while offline", || shows(false)).await;
         let (routes, _) = ctl(asked, &["routes", "match", &topic]);
         assert!(routes.contains("durable sessions of group"), "{routes}");
         let (filters, _) = ctl(asked, &["subscriptions", "--client", &id]);

@@ -1,4 +1,4 @@
-//! Large messages between nodes: they arrive whole, once and in order, others go on meanwhile, and memory stays bounded.
+//! Large messages between nodes arrive whole, once and in order. Other traffic continues, and memory stays bounded.
 
 mod kept;
 mod retained;
@@ -17,19 +17,19 @@ use flotte_tests::{Broker, Cluster, Launch, fresh};
 use wire::{Proxy, Raw, Times, noise};
 
 const MIB: usize = 1 << 20;
-/// What no small message of others may take at the 99th percentile, on a machine that has nothing else to do.
+/// The limit for the p99 latency of other clients' small messages, on an otherwise idle machine.
 const OTHERS_P99_MAX: Duration = Duration::from_millis(100);
 
 fn is_long() -> bool {
     std::env::var("FLOTTE_LONG").is_ok_and(|long| long == "1")
 }
 
-/// A pair sends one message in this time: what a debug build among other tests bears.
+/// The interval between a pair's messages. Short runs are slower, to suit a debug build beside other tests.
 fn pace() -> Duration {
     Duration::from_millis(if is_long() { 4 } else { 20 })
 }
 
-/// Takes packets of any size.
+/// Lets the node accept packets of any size.
 fn with_large_packets(launch: Launch) -> Launch {
     steady(launch).env("FLOTTE_MQTT__MAX_PACKET_SIZE", 268_435_460)
 }
@@ -43,25 +43,24 @@ fn memory(node: &Broker, field: &str) -> usize {
     kib.expect("a field of every process") << 10
 }
 
-/// From here on VmHWM is the greatest since now.
+/// Resets VmHWM, the peak resident memory.
 fn forget_peak(node: &Broker) {
     let path = format!("/proc/{}/clear_refs", node.pid());
     std::fs::write(path, "5").expect("a process of ours");
 }
 
-/// A publisher and a subscriber with small messages, one at each tick of a clock that waits for none of them, until they
-/// are stopped.
+/// A publisher and a subscriber that exchange small messages at a fixed rate (open loop) until they are stopped.
 struct Pair {
     stop: Arc<AtomicBool>,
     sending: JoinHandle<usize>,
-    /// Of deliveries.
+    /// Measures delivery latencies.
     taking: JoinHandle<Times>,
-    /// Of acknowledgements.
+    /// Measures PUBACK latencies.
     settling: JoinHandle<Times>,
 }
 
 impl Pair {
-    /// From one node to another.
+    /// Publishes at node `from` and subscribes at node `to`.
     fn start(cluster: &Cluster, from: usize, to: usize) -> Pair {
         Pair::of(
             Raw::connect(cluster.mqtt(from)),
@@ -125,7 +124,7 @@ impl Pair {
         times
     }
 
-    /// What the times are while nothing else goes on.
+    /// The p99 latency without other traffic.
     fn at_rest(cluster: &Cluster, from: usize, to: usize) -> Duration {
         Pair::start(cluster, from, to).rest()
     }
@@ -137,11 +136,11 @@ impl Pair {
         p99.max().expect("there are two")
     }
 
-    /// Demands that the pair was hardly held up.
+    /// Stops the pair and asserts that it was hardly delayed.
     fn stop_undisturbed(self, at_rest: Duration, what: &str) {
         match is_long() {
             true => self.stop_within((99, OTHERS_P99_MAX), at_rest, what),
-            // A debug build among other tests has hiccups of its own.
+            // A debug build beside other tests has latency spikes of its own.
             false => self.stop_within((90, OTHERS_P99_MAX.max(at_rest * 4)), at_rest, what),
         }
     }
@@ -193,22 +192,22 @@ fn crosses_while_others_go_on(qos: u8) {
         let grown = memory(node, "VmHWM:").saturating_sub(before);
         let times = grown as f64 / bytes as f64;
         eprintln!("{} grew by {times:.2} times the message", node.name());
-        // Two rather than three: what is wasted beyond shows.
+        // The limit is two rather than three times the message, so that a needless copy fails the test.
         assert!(times < 2.0, "{} grew by {grown} bytes", node.name());
     }
 }
 
 #[test]
-fn a_large_message_arrives_whole_while_others_go_on_and_memory_is_bounded() {
+fn a_large_message_arrives_whole_beside_other_traffic_with_bounded_memory() {
     crosses_while_others_go_on(1);
 }
 
 #[test]
-fn a_large_message_of_qos_0_arrives_whole_while_others_go_on() {
+fn a_large_qos_0_message_arrives_whole_beside_other_traffic() {
     crosses_while_others_go_on(0);
 }
 
-/// A node that knows all by these addresses, and says that it has its own.
+/// A node that joins these addresses and advertises the one at `place`.
 fn behind_proxy(place: usize, addresses: &[SocketAddr; 3]) -> Launch {
     let launch = Launch::new(&format!("n{}", place + 1))
         .arg("--bootstrap-expect")
@@ -254,12 +253,12 @@ fn a_large_message_survives_the_loss_of_its_link_and_arrives_once() {
     sending.join().expect("both were acknowledged");
     assert!(
         proxy.bytes() < 72 * MIB as u64,
-        "what had arrived was sent again: {} bytes",
+        "received chunks were resent: {} bytes",
         proxy.bytes()
     );
 }
 
-/// Between one pair of topics and nodes, large and small in turn.
+/// Large and small messages alternate on one topic between two nodes.
 #[test]
 fn large_and_small_messages_of_one_publisher_keep_their_order() {
     let cluster = Cluster::start_with(with_large_packets);
@@ -292,7 +291,7 @@ fn large_and_small_messages_of_one_publisher_keep_their_order() {
     }
 }
 
-/// A node that stands still holds back who sends to it, and nobody else.
+/// A paused node delays only the publishers that send to it.
 #[test]
 fn a_paused_node_does_not_hold_up_pairs_that_do_not_need_it() {
     let cluster = Cluster::start_with(with_large_packets);
@@ -320,7 +319,7 @@ fn a_paused_node_does_not_hold_up_pairs_that_do_not_need_it() {
     sending.join().expect("it was acknowledged");
 }
 
-/// What a subscriber does not read holds up neither others nor the node, and comes whole when it reads.
+/// An unread message delays neither other clients nor the node, and arrives whole once the subscriber reads.
 #[test]
 fn a_slow_subscriber_of_a_large_message_holds_up_nobody() {
     let cluster = Cluster::start_with(with_large_packets);
@@ -331,7 +330,7 @@ fn a_slow_subscriber_of_a_large_message_holds_up_nobody() {
     let at_rest = Pair::at_rest(&cluster, 0, 2);
     let pair = Pair::start(&cluster, 0, 2);
     publisher.publish(&topic, 1, 1, &payload);
-    // In the queue there is enough.
+    // PUBACK needs only that the message is queued at the subscriber's node.
     publisher.recv_puback(1);
     let begin = Instant::now();
     subscriber.take_slowly(&payload, |_| {
@@ -342,10 +341,10 @@ fn a_slow_subscriber_of_a_large_message_holds_up_nobody() {
     pair.stop_undisturbed(at_rest, "beside a slow subscriber");
 }
 
-/// It sends all the while, so that only what it does not read can be held against it.
+/// The client keeps sending pings, so its failure to read is the only reason to disconnect it.
 #[test]
 #[ignore = "takes more than a minute: tests/run --long runs it"]
-fn a_client_that_reads_nothing_of_a_large_message_is_given_up() {
+fn a_client_that_reads_nothing_of_a_large_message_is_disconnected() {
     let cluster = Cluster::start_with(with_large_packets);
     let (topic, payload) = (fresh("stuck"), noise(48 * MIB, 5));
     let mut subscriber = Raw::connect(cluster.mqtt(2));
@@ -356,8 +355,8 @@ fn a_client_that_reads_nothing_of_a_large_message_is_given_up() {
     let begin = Instant::now();
     while subscriber.ping().is_ok() {
         let waited = begin.elapsed();
-        assert!(waited < Duration::from_secs(75), "it is still there");
+        assert!(waited < Duration::from_secs(75), "still connected");
         thread::sleep(Duration::from_secs(3));
     }
-    assert!(begin.elapsed() > Duration::from_secs(55), "given up early");
+    assert!(begin.elapsed() > Duration::from_secs(55), "closed early");
 }

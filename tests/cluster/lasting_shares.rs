@@ -1,4 +1,4 @@
-//! Shared subscriptions with members whose sessions outlive their connections: what nobody takes waits in the cluster.
+//! Shared subscriptions with durable members: the cluster queues messages until a member takes them.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ async fn come(node: SocketAddr, id: &str) -> Client {
     client
 }
 
-/// Publishes these, acknowledged.
+/// Publishes the numbers `from..to` and waits for each acknowledgement.
 async fn say(node: SocketAddr, topic: &str, qos: u8, from: u64, to: u64) {
     let mut publisher = reconnect(node, Version::V5, connect(fresh("p"))).await;
     publisher.patience = RECOVERY;
@@ -28,7 +28,7 @@ async fn say(node: SocketAddr, topic: &str, qos: u8, from: u64, to: u64) {
     publisher.leave().await;
 }
 
-/// So many of one or more members, each acknowledged, whoever gets them.
+/// Receives and acknowledges `count` messages in total, from any of the members.
 async fn take_from(members: &mut [Client], count: usize) -> Vec<u64> {
     let mut got = Vec::new();
     let until = tokio::time::Instant::now() + RECOVERY;
@@ -46,7 +46,7 @@ async fn take_from(members: &mut [Client], count: usize) -> Vec<u64> {
 }
 
 #[test]
-fn messages_wait_for_whoever_comes() {
+fn messages_wait_for_the_next_member_to_connect() {
     on_shared(async |cluster| {
         for qos in [1, 2] {
             let (id, topic) = (fresh("d"), fresh("t"));
@@ -55,7 +55,7 @@ fn messages_wait_for_whoever_comes() {
             first.subscribe(&filter, qos).await;
             first.leave().await;
             say(cluster.mqtt(1), &topic, qos, 0, 20).await;
-            // One that lasts no longer than its connection, at another node.
+            // A member without a durable session, at another node.
             let mut live = reconnect(cluster.mqtt(2), Version::V311, connect(fresh("l"))).await;
             live.subscribe(&filter, qos).await;
             let got = take_from(std::slice::from_mut(&mut live), 20).await;
@@ -71,7 +71,7 @@ fn messages_wait_for_whoever_comes() {
     });
 }
 
-/// Each message goes to one of the members at all nodes, at QoS 2 exactly once, while they come and go.
+/// Each message goes to one member in the cluster, at QoS 2 exactly once, also when members leave.
 #[test]
 fn each_message_goes_to_one_member_at_any_node() {
     on_shared(async |cluster| {
@@ -90,7 +90,7 @@ fn each_message_goes_to_one_member_at_any_node() {
             members.push(live);
             say(cluster.mqtt(2), &topic, qos, 0, 40).await;
             let mut got = take_from(&mut members, 40).await;
-            // Two leave in good order, having acknowledged all that they had; what comes then goes to the others.
+            // Two members disconnect cleanly with everything acknowledged. Later messages go to the others.
             for member in members.drain(..2) {
                 member.leave().await;
             }
@@ -102,7 +102,7 @@ fn each_message_goes_to_one_member_at_any_node() {
     });
 }
 
-/// Members are cut with messages under way, and come back at other nodes: each QoS 2 message is acknowledged once by one of them.
+/// Members are cut off with messages in flight and reconnect at other nodes. Each QoS 2 message is acknowledged once.
 #[test]
 fn qos_2_is_exact_while_members_change_nodes() {
     const ROUNDS: u64 = 9;
@@ -121,7 +121,7 @@ fn qos_2_is_exact_while_members_change_nodes() {
             let who = round as usize % 3;
             say(cluster.mqtt(who), &topic, 2, round * 10, (round + 1) * 10).await;
             let node = cluster.mqtt((who + 1 + round as usize / 3) % 3);
-            // Half of the time it has seen some.
+            // In every second round the member has read a message before the cut.
             if round % 2 == 0 {
                 members[who].recv_publish().await;
             }
@@ -140,9 +140,9 @@ fn qos_2_is_exact_while_members_change_nodes() {
     });
 }
 
-/// kill -9 of the node of a member that has acknowledged nothing: another one gets all that came at QoS 1.
+/// The node of a member that has acknowledged nothing is killed. Another member gets all its QoS 1 messages.
 #[test]
-fn what_the_member_of_a_dead_node_held_goes_to_others() {
+fn unacknowledged_messages_at_a_dead_node_go_to_other_members() {
     block_on(async {
         let mut cluster = Cluster::start();
         let (topic, victim) = (fresh("t"), cluster.follower());
@@ -163,7 +163,7 @@ fn what_the_member_of_a_dead_node_held_goes_to_others() {
     });
 }
 
-/// A worker that takes one message at a time holds no others.
+/// A member with Receive Maximum 1 holds only one message.
 #[test]
 fn a_slow_member_holds_up_nobody() {
     on_shared(async |cluster| {
@@ -199,7 +199,7 @@ fn the_queue_of_a_share_survives_the_kill_of_a_single_node() {
     });
 }
 
-/// With the last member the queue goes, and its route.
+/// The queue's route is removed, too.
 #[test]
 fn a_queue_ends_with_its_last_member() {
     block_on(async {
@@ -221,7 +221,7 @@ fn a_queue_ends_with_its_last_member() {
                 assert_eq!(member.recv_kind(11).await.codes(), [0]);
             } else {
                 member.leave().await;
-                // A clean start ends the session, which another group may keep than that of the queue.
+                // A clean start ends the session. The session and the queue may be in different groups.
                 let again = reconnect(node.mqtt(), Version::V311, connect(&id)).await;
                 again.leave().await;
             }
@@ -230,7 +230,7 @@ fn a_queue_ends_with_its_last_member() {
     });
 }
 
-/// Most nodes have no replica of the group that keeps the queue, nor of those that keep the sessions.
+/// Most nodes lack a replica of the queue's group or of the sessions' groups.
 #[test]
 fn members_at_each_of_five_nodes_take_part() {
     const EACH: u64 = 30;
@@ -276,9 +276,9 @@ fn members_at_each_of_five_nodes_take_part() {
     });
 }
 
-/// Members that were there before the first one that lasts, at all nodes, take part in the queue.
+/// The first durable member creates the queue. Earlier members at all nodes then receive from it, too.
 #[test]
-fn live_members_go_over_to_the_queue() {
+fn live_members_switch_to_the_queue() {
     on_shared(async |cluster| {
         let topic = fresh("t");
         let filter = format!("$share/g/{topic}");
@@ -293,7 +293,7 @@ fn live_members_go_over_to_the_queue() {
         let mut lasting = come(cluster.mqtt(1), &fresh("d")).await;
         lasting.subscribe(&filter, 1).await;
         publish_numbers(&mut publisher, &topic, 20..40).await;
-        // It has acknowledged nothing: others get that.
+        // The durable member has acknowledged nothing, so the others get its messages.
         lasting.cut();
         publish_numbers(&mut publisher, &topic, 40..60).await;
         let mut got = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! Members of shared subscriptions that go, wait or have no room: what they were to get goes to others.
+//! When a member of a shared subscription leaves, is offline or is full, its messages go to other members.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,9 @@ use flotte_tests::{
 use crate::common::{durable, numbers, publish_numbers, take};
 use crate::shared::*;
 
-/// What a member was sent and did not acknowledge, and what waited for it, goes to another in order, at another node.
+/// Unacknowledged and queued messages go to another member in order, at the same node or another.
 #[test]
-fn what_a_lost_member_did_not_acknowledge_goes_on() {
+fn unacknowledged_messages_of_a_lost_member_are_reassigned() {
     on_patient(|cluster| async move {
         for (from, left, stays) in [(0, 1, 2), (1, 1, 2), (0, 1, 0), (0, 1, 1), (2, 0, 2)] {
             let topic = fresh("share");
@@ -33,9 +33,9 @@ fn what_a_lost_member_did_not_acknowledge_goes_on() {
     });
 }
 
-/// Who unsubscribes completes what it was sent; the rest goes to others.
+/// A member that unsubscribes completes its in-flight messages. The rest go to other members.
 #[test]
-fn what_was_not_sent_goes_on_when_a_member_unsubscribes() {
+fn unsent_messages_are_reassigned_when_a_member_unsubscribes() {
     on_patient(|cluster| async move {
         let topic = fresh("share");
         let filter = format!("$share/g/{topic}");
@@ -59,9 +59,9 @@ fn what_was_not_sent_goes_on_when_a_member_unsubscribes() {
     });
 }
 
-/// Another connection of the same client ends the session of a member: its messages go on, too.
+/// A takeover ends the member's session, so its messages go to another member.
 #[test]
-fn what_a_member_held_goes_on_when_its_client_connects_elsewhere() {
+fn messages_are_reassigned_when_a_member_is_taken_over() {
     on_patient(|cluster| async move {
         let (topic, id) = (fresh("share"), fresh("c"));
         let filter = format!("$share/g/{topic}");
@@ -77,7 +77,7 @@ fn what_a_member_held_goes_on_when_its_client_connects_elsewhere() {
     });
 }
 
-/// QoS 2 that was sent goes to no other member, whether the client has answered or not; what waited does.
+/// A QoS 2 message that was sent is never reassigned, with or without PUBREC. Unsent messages are reassigned.
 #[test]
 fn qos_2_that_was_sent_goes_to_nobody_else() {
     on_patient(|cluster| async move {
@@ -104,9 +104,9 @@ fn qos_2_that_was_sent_goes_to_nobody_else() {
     });
 }
 
-/// A durable member that was half through a QoS 2 message finishes it, while the others get what came meanwhile.
+/// A durable member completes its QoS 2 exchange after a reconnect. No other member gets the message.
 #[test]
-fn a_returning_member_finishes_what_is_its_own() {
+fn a_returning_member_completes_its_qos_2_exchange() {
     on_patient(|cluster| async move {
         let (topic, id) = (fresh("share"), fresh("d"));
         let filter = format!("$share/g/{topic}");
@@ -131,9 +131,9 @@ fn a_returning_member_finishes_what_is_its_own() {
     });
 }
 
-/// A durable session that is offline gets only what no connected member can get, and gives what it held to one.
+/// An offline member gets messages only if no member is connected. Its unacknowledged messages go to a connected member.
 #[test]
-fn connected_members_go_before_sessions_that_wait() {
+fn connected_members_are_preferred_to_offline_members() {
     on_patient(|cluster| async move {
         let (topic, id) = (fresh("share"), fresh("d"));
         let filter = format!("$share/g/{topic}");
@@ -142,7 +142,7 @@ fn connected_members_go_before_sessions_that_wait() {
         waiting.subscribe(&filter, 1).await;
         let mut publisher = cluster.client(0, Version::V5).await;
         waiting.leave().await;
-        // Nobody else is there.
+        // There is no other member.
         publish_numbers(&mut publisher, &topic, 0..5).await;
         let mut waiting = Client::connect(cluster.mqtt(0), Version::V5, packet.clone()).await;
         assert_eq!(numbers(&take(&mut waiting, 5).await), [0, 1, 2, 3, 4]);
@@ -150,7 +150,7 @@ fn connected_members_go_before_sessions_that_wait() {
         let mut other = cluster.client(2, Version::V5).await;
         other.subscribe(&filter, 1).await;
         waiting.cut();
-        // What it held at its end, then what comes after it.
+        // The unacknowledged messages arrive first, then the new ones.
         assert_eq!(numbers(&take(&mut other, 3).await), [5, 6, 7]);
         publish_numbers(&mut publisher, &topic, 8..28).await;
         let got = numbers(&take(&mut other, 20).await);
@@ -160,16 +160,16 @@ fn connected_members_go_before_sessions_that_wait() {
         let started = Instant::now();
         let mut number = 28;
         while take_what_is_there(&mut back).await.is_empty() {
-            assert!(started.elapsed() < RECOVERY, "it gets nothing any more");
+            assert!(started.elapsed() < RECOVERY, "the member gets nothing");
             publish_numbers(&mut publisher, &topic, number..number + 1).await;
             number += 1;
         }
     });
 }
 
-/// A member that acknowledges nothing gets what fits into its window while another has room.
+/// A member that acknowledges nothing gets only one window of messages while another member has capacity.
 #[test]
-fn a_member_without_room_is_passed_over() {
+fn a_member_with_a_full_window_is_skipped() {
     on_patient(|cluster| async move {
         let topic = fresh("share");
         let filter = format!("$share/g/{topic}");
@@ -184,9 +184,9 @@ fn a_member_without_room_is_passed_over() {
     });
 }
 
-/// A member whose queue is full is passed over in favour of another node's, and nothing is dropped.
+/// A member with a full queue is skipped in favour of a member at another node, and nothing is dropped.
 #[test]
-fn a_full_member_is_passed_over_across_nodes() {
+fn a_member_with_a_full_queue_is_skipped_across_nodes() {
     block_on(async {
         let cluster = patient_cluster("FLOTTE_SESSION__QUEUE_MAX_MESSAGES", "5");
         let topic = fresh("share");

@@ -1,5 +1,5 @@
-//! Limits: how many clients, how often they connect, how fast they publish, how much memory. Who is within them notices
-//! nothing, and nothing that was taken is dropped.
+//! Limits on connections, connect rate, publish rate and memory. Clients within the limits are not affected,
+//! and no accepted message is dropped.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ async fn client(node: &Broker) -> Client {
     Client::connect(node.mqtt(), Version::V5, connect(fresh("c"))).await
 }
 
-/// What CONNACK says, or none where the connection ends without.
+/// Returns the CONNACK code, or `None` if the connection ends without a CONNACK.
 async fn answer(node: &Broker, version: Version, id: &str) -> (Option<u8>, Client) {
     let mut client = Client::dial(node.mqtt(), version).await;
     client.send(connect(id)).await;
@@ -47,7 +47,7 @@ fn refusals(node: &Broker, result: &str) -> f64 {
 }
 
 #[test]
-fn one_client_too_many_is_told_so() {
+fn a_client_over_the_connection_limit_is_refused() {
     let node = Launch::new("few")
         .env("FLOTTE_LIMITS__MAX_CONNECTIONS", 2)
         .start();
@@ -56,20 +56,20 @@ fn one_client_too_many_is_told_so() {
         is_refused(&node, Version::V5, "third", QUOTA_EXCEEDED).await;
         is_refused(&node, Version::V311, "third", 3).await;
         assert_eq!(refusals(&node, "too_many"), 2.0);
-        // Those that are refused take the place of nobody, even if they never say who they are.
+        // Connections over the limit use no slot, even if they never send CONNECT.
         let mut silent = Vec::new();
         for _ in 0..20 {
             silent.push(Client::dial(node.mqtt(), Version::V5).await);
         }
-        // It comes behind them.
+        // Once this client is answered, the node has seen all the silent connections.
         is_refused(&node, Version::V5, "third", QUOTA_EXCEEDED).await;
         second.leave().await;
-        becomes_welcome(&node, "a place").await;
+        becomes_welcome(&node, "a free slot").await;
     });
 }
 
 #[test]
-fn clients_past_the_rate_are_told_so() {
+fn clients_over_the_connect_rate_are_refused() {
     let node = Launch::new("rate")
         .env("FLOTTE_LIMITS__CONNECT_RATE", 5)
         .start();
@@ -80,7 +80,7 @@ fn clients_past_the_rate_are_told_so() {
             match reason {
                 Some(0) => taken += 1,
                 Some(RATE_EXCEEDED) => refused += 1,
-                other => panic!("neither taken nor refused: {other:02x?}"),
+                other => panic!("unexpected answer: {other:02x?}"),
             }
         }
         assert!(taken >= 5 && refused > 0, "{taken} {refused}");
@@ -90,7 +90,7 @@ fn clients_past_the_rate_are_told_so() {
 }
 
 #[test]
-fn who_publishes_too_fast_is_read_slower_and_loses_nothing() {
+fn a_publisher_over_the_message_rate_is_throttled_and_loses_nothing() {
     const MESSAGES: u16 = 60;
     let node = Launch::new("paced")
         .env("FLOTTE_LIMITS__PUBLISH_RATE", 20)
@@ -110,7 +110,7 @@ fn who_publishes_too_fast_is_read_slower_and_loses_nothing() {
         for id in 1..=MESSAGES {
             fast.recv_ack(4, id).await;
         }
-        // 20 at once, and 40 at 20 a second.
+        // A burst of 20, then 40 more at 20 per second.
         assert!(began.elapsed() >= Duration::from_millis(1_800), "too fast");
         assert!(began.elapsed() < Duration::from_secs(10), "too slow");
         for id in 1..=MESSAGES {
@@ -123,7 +123,7 @@ fn who_publishes_too_fast_is_read_slower_and_loses_nothing() {
 }
 
 #[test]
-fn who_publishes_too_much_is_read_slower() {
+fn a_publisher_over_the_byte_rate_is_throttled() {
     let node = Launch::new("paced")
         .env("FLOTTE_LIMITS__PUBLISH_BYTES_RATE", "10 KiB")
         .start();
@@ -132,14 +132,14 @@ fn who_publishes_too_much_is_read_slower() {
         let began = Instant::now();
         let payload = vec![b'x'; 30 << 10];
         large.publish(publish("a").qos1(1).payload(&payload)).await;
-        assert!(began.elapsed() < Duration::from_secs(2), "one is taken");
+        assert!(began.elapsed() < Duration::from_secs(2), "first delayed");
         large.publish(publish("a").qos1(2).payload("small")).await;
         assert!(began.elapsed() >= Duration::from_millis(1_900), "too fast");
     });
 }
 
 #[test]
-fn who_connects_again_and_again_is_sent_away_for_a_while() {
+fn a_flapping_client_is_banned_for_a_while() {
     let node = Launch::new("flapping")
         .env("FLOTTE_LIMITS__FLAPPING__MAX_CONNECTS", 3)
         .env("FLOTTE_LIMITS__FLAPPING__BAN_S", 2)
@@ -163,7 +163,7 @@ fn who_connects_again_and_again_is_sent_away_for_a_while() {
     });
 }
 
-/// Puts a memory mark in force, or none, and waits until the node says whether it is above.
+/// Sets or clears the memory high-water mark, and waits until its gauge equals `above`.
 async fn set_memory_mark(node: &Broker, file: &Path, mark: &str, above: f64) {
     std::fs::write(file, mark).expect("the file can be written");
     node.sighup();
@@ -175,7 +175,7 @@ async fn set_memory_mark(node: &Broker, file: &Path, mark: &str, above: f64) {
 }
 
 #[test]
-fn short_of_memory_publishers_wait_and_others_go_on() {
+fn memory_pressure_throttles_publishers_while_deliveries_continue() {
     let file = fresh_dir("memory").join("flotte.toml");
     std::fs::write(&file, "").expect("the file can be written");
     let node = Launch::new("memory")
@@ -199,7 +199,7 @@ fn short_of_memory_publishers_wait_and_others_go_on() {
         assert!(began.elapsed() >= Duration::from_millis(1_900), "too fast");
         is_refused(&node, Version::V5, "new", BUSY).await;
         is_refused(&node, Version::V311, "new", 3).await;
-        // What it has may be renewed, and given back.
+        // A client may renew an existing subscription, but not add a new one.
         for (client, has, refusal) in [(&mut reader, "a", QUOTA_EXCEEDED), (&mut old, "old", 0x80)]
         {
             let packet = subscribe(9).to(has, 2).to("b/+/#", 0);
@@ -210,7 +210,7 @@ fn short_of_memory_publishers_wait_and_others_go_on() {
         assert_eq!(admin::metric(node.admin(), refused), Some(2.0));
         old.leave().await;
         set_memory_mark(&node, &file, "", 0.0).await;
-        becomes_welcome(&node, "room").await;
+        becomes_welcome(&node, "free memory").await;
         for id in 4..=20 {
             publisher.publish(publish("a").qos1(id).payload("x")).await;
             reader.take("x").await;

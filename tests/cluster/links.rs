@@ -1,4 +1,4 @@
-//! Publishes from node to node where the other one does not take them as fast as they come.
+//! Backpressure on a link whose receiving node is slower than the publishers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,14 +7,14 @@ use std::time::Duration;
 use flotte_tests::packets::Packet as _;
 use flotte_tests::{Cluster, Version, admin, fresh, publish};
 
-/// Just not large: such messages share their lane with all others.
+/// Just below the threshold for large messages, so these messages use the common lane.
 const PAYLOAD_BYTES: usize = 200 << 10;
 /// Shorter than T, so that the node is not declared Down.
 const PAUSE: Duration = Duration::from_millis(1_500);
 
-/// Nobody acknowledges QoS 0 on the way, so that nothing but the sending itself makes room for who waits behind it.
+/// Links do not acknowledge QoS 0, so only the write itself can free capacity for a waiting publisher.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publisher_whose_qos_0_filled_a_link_goes_on_when_that_has_room_again() {
+async fn a_publisher_that_filled_a_link_with_qos_0_resumes_when_the_link_drains() {
     let cluster = Cluster::start_steady();
     let (flood, calm) = (fresh("flood"), fresh("calm"));
     let mut deaf = cluster.client(2, Version::V5).await;

@@ -1,5 +1,5 @@
-//! Very many retained messages: set through all nodes, replayed while they change, brought to a node that joins under
-//! traffic; all nodes alike in the end. With `FLOTTE_LONG=1` there are a million of them.
+//! Many retained messages are published at all nodes, replayed while they change, and copied to a node that joins under
+//! traffic. All nodes agree in the end. With `FLOTTE_LONG=1` there are a million messages.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use serde_json::Value;
 
 use crate::common::Stubborn;
 
-/// Publishes under way of one client.
+/// Publishes in flight per client.
 const WINDOW: usize = 500;
-/// Clients that set them.
+/// Number of publishing clients.
 const SETTERS: usize = 6;
 /// Until all nodes have applied the last change.
 const ALIKE_LIMIT: Duration = Duration::from_secs(60);
-/// Until an empty node has them all, of a debug build.
+/// Time for an empty node to receive all messages, in a debug build.
 const JOIN_LIMIT: Duration = Duration::from_secs(180);
-/// What one of them may cost a node in memory: 100 bytes of payload and about 26 of topic are in it.
+/// Memory allowed per message, including 100 bytes of payload and about 26 bytes of topic.
 const BYTES_EACH_MAX: u64 = 400;
 const MARKER: &str = "zz/marker";
 
@@ -65,13 +65,13 @@ async fn set_all(cluster: &Cluster, count: usize) {
         setters.push(tokio::spawn(set(client, numbers)));
     }
     for setter in setters {
-        setter.await.expect("all of them were taken");
+        setter.await.expect("all messages were accepted");
     }
 }
 
 type Model = HashMap<String, String>;
 
-/// Replaces and deletes messages all over the place until it is told to stop; what is retained then.
+/// Replaces and deletes scattered messages until `stop` is set. Returns the expected retained set.
 async fn change(mut client: Client, mut model: Model, stop: Arc<AtomicBool>) -> Model {
     let count = model.len();
     client.patience = Duration::from_secs(60);
@@ -97,7 +97,7 @@ async fn change(mut client: Client, mut model: Model, stop: Arc<AtomicBool>) -> 
     model
 }
 
-/// A pair of clients at two nodes that nothing else concerns; the longest that a message took.
+/// Runs unrelated traffic between two nodes and returns the highest latency.
 async fn traffic(mut publisher: Stubborn, mut reader: Client, stop: Arc<AtomicBool>) -> Duration {
     let mut slowest = Duration::ZERO;
     for number in 0.. {
@@ -113,7 +113,7 @@ async fn traffic(mut publisher: Stubborn, mut reader: Client, stop: Arc<AtomicBo
     slowest
 }
 
-/// What a subscriber knows once it has read everything up to a marker that was retained.
+/// Applies received messages to `known` until the marker arrives.
 async fn view(client: &mut Client, mut known: Model) -> Model {
     client.patience = Duration::from_secs(60);
     loop {
@@ -130,7 +130,7 @@ async fn view(client: &mut Client, mut known: Model) -> Model {
     }
 }
 
-/// All that a node has retained, page by page: what `ctl retained list` shows.
+/// Lists a node's retained messages page by page, as `ctl retained list` does.
 fn listed(node: &Broker) -> BTreeMap<String, Value> {
     let mut found = BTreeMap::new();
     let mut cursor = String::new();
@@ -154,9 +154,9 @@ fn retained(node: &Broker) -> usize {
 
 fn assert_alike(nodes: &[&Broker], model: &Model) {
     for node in nodes {
-        let what = format!("{} has what is retained", node.name());
+        let what = format!("{} has all retained messages", node.name());
         until_blocking(ALIKE_LIMIT, &what, || {
-            // The marker is one more.
+            // The marker is retained, too.
             (retained(node) == model.len() + 1).then_some(())
         });
     }
@@ -164,12 +164,12 @@ fn assert_alike(nodes: &[&Broker], model: &Model) {
     assert_eq!(first.len(), model.len());
     assert!(model.keys().all(|name| first.contains_key(name)));
     for node in &nodes[1..] {
-        // With publishers and times.
+        // This also compares publishers and timestamps.
         assert!(listed(node) == first, "{} differs", node.name());
     }
 }
 
-/// For a million of them and those that come and go meanwhile.
+/// Raises the limit to fit a million messages plus the changes during the test.
 fn with_room(launch: Launch) -> Launch {
     launch.env("FLOTTE_RETAINED__MAX_MESSAGES", 2_000_000)
 }
@@ -228,18 +228,18 @@ fn very_many_retained_messages_reach_a_subscriber_and_an_empty_node_while_they_c
         late.subscribe(MARKER, 1).await;
         let known = view(&mut late, Model::new()).await;
         stop.store(true, Ordering::Release);
-        let model = changing.await.expect("all changes were taken");
+        let model = changing.await.expect("all changes were accepted");
         let slowest = pair.await.expect("every message came");
         eprintln!("the slowest message of others took {slowest:?}");
         assert!(
             slowest < Duration::from_secs(5),
             "others waited {slowest:?}"
         );
-        // What changed during the replay and after it came live.
+        // Changes during and after the replay arrive as live messages.
         marker.publish(publish(MARKER).qos1(2).payload("end")).await;
         assert!(
             view(&mut late, known).await == model,
-            "the subscriber knows something else"
+            "the subscriber's view differs from the model"
         );
         stuck.cut();
         let nodes: Vec<&Broker> = cluster.nodes.iter().chain([&fourth]).collect();

@@ -1,5 +1,4 @@
-//! Members come and go while clients are served: growth from one node to five and back, members that are removed by force,
-//! and what is refused.
+//! Membership changes while clients are served: growth from one node to five and back, forced removal, and refused requests.
 
 use std::net::SocketAddr;
 
@@ -21,7 +20,7 @@ fn status(node: &Broker) -> Value {
     admin::json(node.admin(), "/api/v1/status").expect("a status")
 }
 
-/// A node that joins the cluster of another.
+/// A node that joins the cluster of `first`.
 fn joining(name: &str, first: &Broker) -> Launch {
     Launch::new(name)
         .bind("cluster", free_address())
@@ -46,7 +45,7 @@ fn expel(at: &Broker, name: &str) -> (u16, Value) {
     ask(at, "/api/v1/cluster/leave", body)
 }
 
-/// Waits until this node sees so many members, so many of them voters.
+/// Waits until the node reports these numbers of members and voters.
 fn wait_members(node: &Broker, members: usize, voters: usize) {
     let what = format!("{} sees {members} members, {voters} voters", node.name());
     until_blocking(START_LIMIT, &what, || {
@@ -57,7 +56,7 @@ fn wait_members(node: &Broker, members: usize, voters: usize) {
     });
 }
 
-/// Waits until the replicas of this node are so many, and none is without a leader.
+/// Waits until the node has `count` replicas, and each has a leader.
 fn wait_replicas(node: &Broker, count: usize) {
     let what = format!("{} has {count} replicas", node.name());
     until_blocking(START_LIMIT, &what, || {
@@ -68,7 +67,7 @@ fn wait_replicas(node: &Broker, count: usize) {
     });
 }
 
-/// Publishes from one node to another, and to a client that comes anew.
+/// Asserts that a message gets from a new client at one node to a new client at another.
 async fn serves(from: SocketAddr, to: SocketAddr) {
     let topic = fresh("serves");
     let mut subscriber = Client::connect(to, Version::V5, connect(fresh("s"))).await;
@@ -122,7 +121,7 @@ fn a_cluster_grows_from_one_node_to_five_and_shrinks_to_three_under_traffic() {
             flow(&mut publisher).await;
             assert_eq!(node.wait_end(STOP_LIMIT).code(), Some(0), "{}", node.log());
             let (code, log) = again(&mut node);
-            assert_eq!(code, Some(73), "its directory starts no node: {log}");
+            assert_eq!(code, Some(73), "a restart must be refused: {log}");
         }
         for node in others.iter().chain([&first]) {
             wait_members(node, 3, 3);
@@ -131,7 +130,7 @@ fn a_cluster_grows_from_one_node_to_five_and_shrinks_to_three_under_traffic() {
         }
         flow(&mut publisher).await;
         take_all_numbers(&mut subscriber, 349).await;
-        // The one that was there first goes, too.
+        // The founding node leaves, too.
         let (code, answer) = leave(&others[0], "m1");
         assert_eq!(code, 202, "{answer}");
         assert_eq!(
@@ -148,7 +147,7 @@ fn a_cluster_grows_from_one_node_to_five_and_shrinks_to_three_under_traffic() {
     });
 }
 
-/// Starts a node once more that will not live long.
+/// Restarts a node that is expected to exit. Returns its exit code and log.
 fn again(node: &mut Broker) -> (Option<i32>, String) {
     node.respawn();
     let code = node.wait_end(STOP_LIMIT).code();
@@ -196,7 +195,7 @@ fn a_live_member_is_removed_by_force_when_its_lease_is_over() {
 }
 
 #[test]
-fn nobody_is_removed_who_is_needed() {
+fn a_member_needed_for_the_quorum_is_not_removed() {
     let mut cluster = Cluster::start();
     cluster.nodes[2].kill9();
     cluster.wait_state(0, 2, "down");
@@ -214,7 +213,7 @@ fn nobody_is_removed_who_is_needed() {
 }
 
 #[test]
-fn a_member_that_was_away_for_too_long_is_forgotten() {
+fn a_member_that_was_down_for_too_long_is_forgotten() {
     let forget = |launch: Launch| launch.env("FLOTTE_CLUSTER__FORGET_AFTER_S", 5);
     let mut nodes: Vec<Broker> = launches(3)
         .into_iter()
@@ -231,7 +230,7 @@ fn a_member_that_was_away_for_too_long_is_forgotten() {
 }
 
 #[test]
-fn a_drained_node_takes_nobody_and_ends_when_told() {
+fn a_drained_node_is_not_ready_and_stops_on_request() {
     block_on(async {
         let mut cluster = Cluster::start();
         let mut client = cluster.client(0, Version::V5).await;

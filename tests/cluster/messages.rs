@@ -22,7 +22,7 @@ async fn subscribers(cluster: &Cluster, filter: &str) -> Vec<Client> {
     clients
 }
 
-/// From each node, each version publishes at each QoS; everyone everywhere gets each message once.
+/// A client publishes at each node and each QoS. Every subscriber gets each message once.
 async fn every_qos_reaches_every_node(cluster: &Cluster, version: Version) {
     let root = fresh("matrix");
     let mut subscribers = subscribers(cluster, &format!("{root}/#")).await;
@@ -77,9 +77,9 @@ fn order_holds_across_nodes() {
     });
 }
 
-/// Acknowledged at one node, a retained message is there for a subscriber of any other; so is its end.
+/// Once a retained message or its deletion is acknowledged at one node, it is visible at every node.
 #[test]
-fn retained_messages_are_one_set() {
+fn all_nodes_have_the_same_retained_messages() {
     on_shared(|cluster| async move {
         for node in 0..NODES {
             let topic = fresh("kept");
@@ -172,7 +172,7 @@ fn wildcards_match_across_nodes() {
     });
 }
 
-/// What was unsubscribed at one node is matched at none.
+/// After UNSUBACK the client gets no message from other nodes either.
 #[test]
 fn unsubscribed_means_gone_everywhere() {
     on_shared(|cluster| async move {
@@ -226,7 +226,7 @@ fn shared_subscription_spreads_over_nodes() {
     });
 }
 
-/// Everything up to a fence: with PUBACK given, all of it is in the queue of its member.
+/// Receives everything up to a fence. Once the publisher has its PUBACKs, all messages are in the members' queues.
 async fn take_all_there_is(member: &mut Client) -> Vec<u64> {
     let messages = member.collect_to_fence().await;
     for message in &messages {
@@ -235,7 +235,7 @@ async fn take_all_there_is(member: &mut Client) -> Vec<u64> {
     numbers(&messages)
 }
 
-/// A member that went gets nothing more, and what it had not acknowledged goes to who stays, with all that comes after.
+/// The remaining member gets the unacknowledged messages of a member that left, and all later messages.
 #[test]
 fn shared_messages_go_to_the_members_that_stay() {
     on_shared(|cluster| async move {
@@ -251,16 +251,16 @@ fn shared_messages_go_to_the_members_that_stay() {
         leaving.cut();
         publish_numbers(&mut publisher, &topic, 10..30).await;
         let mut got = numbers(&take(&mut staying, 30).await);
-        // Those that found the one that left still there come behind those that did not.
+        // Messages that were first routed to the departed member may arrive after newer ones.
         got.sort_unstable();
         assert!(got.iter().copied().eq(0..30), "{got:?}");
         staying.fence().await;
     });
 }
 
-/// A session stays with its node: messages from other nodes wait there for the client.
+/// Messages from other nodes are queued for an offline durable session.
 #[test]
-fn messages_wait_at_the_home_of_an_offline_session() {
+fn messages_wait_for_an_offline_session() {
     on_shared(|cluster| async move {
         for version in VERSIONS {
             let (id, topic) = (fresh("d"), fresh("wait"));
@@ -281,9 +281,8 @@ fn messages_wait_at_the_home_of_an_offline_session() {
     });
 }
 
-/// A clean start at another node ends the session at its home: nothing is kept for it any more.
 #[test]
-fn clean_start_elsewhere_ends_the_session_at_its_home() {
+fn clean_start_at_another_node_ends_the_session() {
     on_shared(|cluster| async move {
         let (id, topic) = (fresh("d"), fresh("gone"));
         let mut first =

@@ -1,4 +1,4 @@
-//! A node without a quorum takes nothing, says so, and sends its clients away.
+//! A node without a quorum accepts nothing, reports why, and disconnects its clients.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn wait_not_ready(cluster: &Cluster, node: usize) {
     assert!(body.len() > 4, "no reason in {body}");
 }
 
-/// CONNECT is answered by 0x88, or return code 3 in 3.1.1, and the end.
+/// Expects CONNACK 0x88 (return code 3 in 3.1.1) and a closed connection.
 async fn is_refused(cluster: &Cluster, node: usize) {
     for (version, code) in [(Version::V311, 3), (Version::V5, 0x88)] {
         let mut client = Client::dial(cluster.mqtt(node), version).await;
@@ -57,7 +57,7 @@ async fn is_sent_away_unacknowledged(mut client: Client) {
     }
 }
 
-/// Two of three are killed; `leader_stays` says whether the one that remains led.
+/// Kills two of three nodes. `leader_stays` says whether the survivor is the leader.
 async fn minority_takes_nothing(leader_stays: bool) {
     let mut cluster = start();
     let leader = cluster.leader();
@@ -107,12 +107,12 @@ async fn minority_takes_nothing(leader_stays: bool) {
 }
 
 #[test]
-fn former_leader_alone_takes_nothing() {
+fn a_leader_without_a_quorum_accepts_nothing() {
     block_on(minority_takes_nothing(true));
 }
 
 #[test]
-fn follower_alone_takes_nothing() {
+fn a_follower_without_a_quorum_accepts_nothing() {
     block_on(minority_takes_nothing(false));
 }
 
@@ -135,7 +135,7 @@ fn paused_node_finds_itself_down_and_returns() {
             .await;
         cluster.nodes[paused].resume();
         frozen.patience = Duration::from_secs(15);
-        // Its session ended with NodeDown; it may hear why, and it gets no message from after that.
+        // NodeDown ended the session. The client may get a reason code, but no later message.
         frozen.expect_refused(&[0x88, 0x89, 0x8b, 0x8e, 0x9c]).await;
         wait_node_ready(&cluster.nodes[paused]);
         let mut back = reconnect(cluster.mqtt(paused), Version::V5, connect(fresh("s"))).await;

@@ -1,4 +1,4 @@
-//! Listeners with a mountpoint or limits of their own: what their clients name lies below it, and they see nothing else.
+//! Listeners with their own mountpoint or limits. A mountpoint prefixes the topics of its clients and hides all other topics.
 
 use std::net::SocketAddr;
 
@@ -29,7 +29,7 @@ async fn outside(node: &Broker, connect: Connect) -> Client {
 }
 
 #[test]
-fn what_clients_name_lies_below_the_mountpoint() {
+fn the_mountpoint_prefixes_topics_and_filters() {
     block_on(async {
         let node = node().start();
         let mut whole = outside(&node, connect(fresh("o"))).await;
@@ -64,7 +64,7 @@ fn clients_see_nothing_that_is_not_below_their_mountpoint() {
             for filter in ["#", "+", "$SYS/#", "site/#", "site/a/#"] {
                 tenant.subscribe(filter, 1).await;
             }
-            // `site/a` is the parent of all that lies below it, and has no name there.
+            // `site/a/#` also matches `site/a`, but that topic has no name inside the mountpoint.
             for (topic, id) in ["site/a", "t", "site/ab/t", "site/b/t"]
                 .into_iter()
                 .zip(1..)
@@ -89,7 +89,7 @@ fn clients_see_nothing_that_is_not_below_their_mountpoint() {
 }
 
 #[test]
-fn retained_messages_wills_and_shares_keep_to_it() {
+fn the_mountpoint_applies_to_retained_messages_wills_and_shares() {
     block_on(async {
         let node = node().start();
         let mut whole = outside(&node, connect(fresh("o"))).await;
@@ -120,7 +120,7 @@ fn retained_messages_wills_and_shares_keep_to_it() {
 }
 
 #[test]
-fn rules_see_the_whole_name() {
+fn rules_see_the_topic_with_its_mountpoint() {
     const RULES: &str = "[[rule]]\neffect = \"allow\"\ntopics = [\"site/a/open/#\"]\n";
     block_on(async {
         let files = Files::new("flotte", RULES, "");
@@ -170,7 +170,7 @@ fn a_listener_has_its_own_number_of_topic_aliases() {
             (node.mqtt(), 64, None),
             (node.listener("tenant"), 2, None),
             (node.listener("tenant"), 3, Some(0x94)),
-            // The session has been somewhere else.
+            // The session does not keep the limit of its previous listener.
             (node.mqtt(), 64, None),
         ] {
             use_alias(address, &id, alias, reason).await;

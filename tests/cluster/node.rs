@@ -34,13 +34,13 @@ fn sigterm_of_a_single_node_exits_0() {
 }
 
 #[test]
-fn a_node_that_waits_for_its_disk_ends_when_it_is_told_to() {
+fn sigterm_stops_a_node_that_waits_for_its_disk() {
     let data = fresh_dir("slow-disk");
     let format = data.join("format");
     let made = Command::new("mkfifo").arg(&format).status();
     assert!(made.is_ok_and(|status| status.success()));
     let mut node = Launch::new("slow-disk").data_dir(&data).spawn();
-    // It can be opened once the node reads it, and says nothing as long as it is open.
+    // The FIFO opens for writing once the node reads it. The read then blocks for as long as this end is open.
     let silent = || {
         let flags = OFlags::WRONLY | OFlags::NONBLOCK;
         rustix::fs::open(&format, flags, Mode::empty()).ok()
@@ -49,9 +49,9 @@ fn a_node_that_waits_for_its_disk_ends_when_it_is_told_to() {
     assert_eq!(node.sigterm(), Some(0), "{}", node.log());
 }
 
-/// TEST-NET-1 (RFC 5737): nobody has it.
+/// The address is in TEST-NET-1 (RFC 5737), so no interface has it.
 #[test]
-fn a_node_that_waits_for_an_address_ends_when_it_is_told_to() {
+fn sigterm_stops_a_node_that_waits_for_an_address() {
     let mut node = Launch::new("early")
         .bind("mqtt", ([192, 0, 2, 1], 1883).into())
         .arg("--allow-anonymous")
@@ -96,7 +96,7 @@ fn public_listener_needs_authentication() {
 }
 
 #[test]
-fn public_cluster_port_needs_a_word() {
+fn an_insecure_public_cluster_port_needs_an_opt_in() {
     let launch = Launch::new("open").bind("cluster", ([0, 0, 0, 0], 0).into());
     refuses(launch, BAD_CONFIGURATION, &["insecure"]);
 }
@@ -113,7 +113,7 @@ fn busy_port_is_refused() {
 }
 
 #[test]
-fn a_port_is_taken_though_its_node_still_waits_for_others() {
+fn a_node_reserves_its_port_while_it_waits_for_peers() {
     let (mqtt, admin) = (free_address(), free_address());
     let first = Launch::new("first")
         .bind("mqtt", mqtt)
@@ -166,7 +166,7 @@ fn guarded() -> Launch {
         .arg(config.display().to_string())
 }
 
-/// The code of the CONNACK, after which a refused connection ends.
+/// Returns the CONNACK code, and asserts that a refused connection is closed.
 async fn answer(
     node: &flotte_tests::Broker,
     version: Version,
@@ -205,9 +205,9 @@ fn a_password_comes_from_a_file_or_the_environment() {
     assert_eq!(publish(&["--pw-file", "/nowhere"], "secret"), Some(2));
 }
 
-/// It holds what clients publish.
+/// The directory holds the clients' messages.
 #[test]
-fn the_data_directory_is_its_users_alone_whatever_the_umask() {
+fn the_data_directory_is_private_whatever_the_umask() {
     let mode = |path: &Path| {
         let metadata = std::fs::metadata(path).unwrap_or_else(|e| panic!("{path:?}: {e}"));
         metadata.permissions().mode() & 0o777
@@ -281,9 +281,9 @@ fn second_listener_comes_from_the_file() {
     });
 }
 
-/// Live clients hear the end of the node before it goes.
+/// A node with a connected client exits with code 0 on SIGTERM.
 #[test]
-fn clients_of_a_stopping_node_are_told() {
+fn a_node_with_a_connected_client_stops_cleanly() {
     let mut node = Launch::new("single").start();
     let mut client = block_on(Client::connect(
         node.mqtt(),

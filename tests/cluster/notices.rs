@@ -1,13 +1,13 @@
-//! What the default log says of clients that are refused or closed.
+//! Log lines about refused and disconnected clients, at the default log level.
 
 use flotte_tests::broker::Launch;
 use flotte_tests::{Client, Version, admin, block_on, connect, fresh, publish, will};
 
 use crate::access::{Files, RULES, ask, user};
 
-/// A crowd is refused in every way: each cause has a line at once, and one more as the node ends, for all others.
+/// Many clients are refused for several causes. Each cause is logged at once, and its repeats are summarised at shutdown.
 #[test]
-fn each_cause_has_a_line_that_says_who_and_why_and_how_often() {
+fn each_cause_is_logged_with_client_reason_and_count() {
     let files = Files::new("flotte", RULES, "[mqtt]\nmax_packet_size = \"4 KiB\"\n");
     let mut node = files
         .configure(Launch::new("notices").env("FLOTTE_LOG__LEVEL", "info"))
@@ -17,7 +17,7 @@ fn each_cause_has_a_line_that_says_who_and_why_and_how_often() {
             let id = format!("dev-{number:02}");
             let mut stranger = Client::dial(node.mqtt(), Version::V5).await;
             let wrong = user("ann", &id).password("wrong");
-            // Nothing is said of its will, as nobody knows who it is.
+            // The client fails to authenticate, so its will must not be logged.
             stranger.send(wrong.will(will("$SYS/x", "w"))).await;
             assert_eq!(stranger.recv_kind(2).await.reason(), 0x86);
             let mut client = Client::connect(node.mqtt(), Version::V5, connect(&id)).await;

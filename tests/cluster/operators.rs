@@ -1,4 +1,4 @@
-//! What operators see of topics: subscriptions, routes, retained messages; by the API and by `flotte ctl`.
+//! Operators inspect subscriptions, routes and retained messages through the API and `flotte ctl`.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
@@ -26,7 +26,7 @@ fn ctl(node: &Broker, arguments: &[&str]) -> (Vec<u8>, Option<i32>) {
 
 /// As in a container: nothing but the data directory is known.
 #[test]
-fn a_node_answers_by_the_socket_in_its_data_directory_which_is_its_users_alone() {
+fn ctl_uses_the_private_socket_in_the_data_directory() {
     on_shared(|cluster| async move {
         let node = &cluster.nodes[1];
         let path = node.data_dir().join("admin.sock");
@@ -54,7 +54,7 @@ fn a_node_answers_by_the_socket_in_its_data_directory_which_is_its_users_alone()
     });
 }
 
-/// The node does not end the connection while its question is still being sent.
+/// The node must not close the connection while the request is still being sent.
 #[test]
 fn every_reload_is_answered() {
     let node = flotte_tests::Launch::new("reloaded").start();
@@ -80,7 +80,7 @@ fn clients_of_the_whole_cluster_are_listed_page_by_page() {
             let at = cluster.mqtt(number % 3);
             clients.push(Client::connect(at, Version::V5, connect(&name)).await);
         }
-        // Just before the first of them.
+        // The cursor sorts just before the first client id.
         let mut path = format!("/clients?limit=2&cursor={id}-");
         let mut found = Vec::new();
         for _ in 0..3 {
@@ -196,7 +196,7 @@ fn retained_messages_are_listed_shown_and_deleted() {
         );
         assert!(
             subscriber.collect_to_fence().await.is_empty(),
-            "nobody gets anything for it"
+            "the deletion is not delivered"
         );
         let (listed, _) = ctl(
             &cluster.nodes[0],

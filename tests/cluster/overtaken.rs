@@ -1,5 +1,5 @@
-//! A publisher whose node hangs goes on through another one. What the first node still sends when it wakes up comes too late: nobody may end
-//! with it.
+//! A publisher whose node hangs continues at another node. When the first node resumes, it still holds a stale message.
+//! That message must not be the last one that any subscriber receives.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use flotte_tests::{Client, Cluster, Version, block_on, connect, fresh, publish};
 
 use crate::common::{durable, reconnect};
 
-/// The last payload that comes before it is quiet.
+/// The last payload before four seconds of silence.
 async fn last_word(client: &mut Client) -> String {
     let mut last = String::new();
     while let Ok(message) = tokio::time::timeout(Duration::from_secs(4), client.next()).await {
@@ -20,7 +20,7 @@ async fn last_word(client: &mut Client) -> String {
 }
 
 #[test]
-fn nobody_ends_with_what_a_node_that_hung_still_had() {
+fn a_stale_message_from_a_hung_node_never_arrives_last() {
     block_on(async {
         let cluster = Cluster::start_steady();
         for round in 0..3 {
@@ -41,7 +41,7 @@ fn nobody_ends_with_what_a_node_that_hung_still_had() {
                 reconnect(hung.mqtt(), Version::V311, durable(Version::V311, &id)).await;
             before.publish(publish(&topic).qos1(1).payload("0")).await;
             hung.pause();
-            // It is in the socket of the node.
+            // This message stays in the paused node's socket buffer.
             before
                 .send(publish(&topic).qos1(2).retain().payload("1"))
                 .await;

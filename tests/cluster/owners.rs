@@ -1,4 +1,4 @@
-//! Whose a client identifier is: what another user gets who comes with it, and what rules say.
+//! Ownership of client ids: connects by another user with the same id, and ACL rules on ids.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ fn another_user_gets_neither_the_connection_nor_the_session() {
             let mut root = Client::connect(cluster.mqtt(1), version, connect(fresh("r"))).await;
             root.publish(publish("secret").qos1(1).payload("for ann"))
                 .await;
-            // Hers goes on while nobody else comes.
+            // Ann's session continues as long as no other user connects with its id.
             let mut ann = Client::connect(cluster.mqtt(0), version, of(version, "ann", &id)).await;
             assert!(ann.session_present());
             ann.take("for ann").await;
@@ -68,7 +68,7 @@ fn another_user_gets_neither_the_connection_nor_the_session() {
 }
 
 #[test]
-fn rules_tie_identifiers_to_users_and_a_reload_closes_who_breaks_them() {
+fn rules_tie_client_ids_to_users_and_a_reload_disconnects_violators() {
     let tied = "[[rule]]\neffect = \"allow\"\naction = \"connect\"\nclients = [\"%u-*\"]\n\
                 [[rule]]\neffect = \"deny\"\naction = \"connect\"\nuser = \"*\"\n";
     let files = Files::new("flotte", &format!("{tied}{ALL}"), "");
@@ -89,9 +89,9 @@ fn rules_tie_identifiers_to_users_and_a_reload_closes_who_breaks_them() {
     });
 }
 
-/// The rules are others when it is published than they were at its CONNECT.
+/// The rules change between the CONNECT and the publication of the will.
 #[test]
-fn a_will_is_judged_when_it_is_published() {
+fn a_will_is_checked_when_it_is_published() {
     let files = Files::new("flotte", ALL, "");
     let node = files.start();
     block_on(async {
@@ -123,7 +123,7 @@ fn a_will_is_judged_when_it_is_published() {
             let mut late = Client::connect(node.mqtt(), version, connect(fresh("l"))).await;
             late.subscribe("wills/#", 1).await;
             late.take("gone").await;
-            // The next version begins without it.
+            // Delete the retained will before the round for the next MQTT version.
             let mut root = Client::connect(node.mqtt(), version, connect(fresh("r"))).await;
             root.publish(publish("wills/x").qos1(1).retain()).await;
         }
@@ -131,7 +131,7 @@ fn a_will_is_judged_when_it_is_published() {
 }
 
 #[test]
-fn where_clients_belong_to_nobody_any_user_takes_them_over() {
+fn without_belongs_to_user_any_user_can_take_over_a_client() {
     let files = Files::new("flotte", ALL, NOBODYS);
     let node = files.start();
     block_on(async {

@@ -1,4 +1,4 @@
-//! Clients that an operator has spread evenly over the nodes.
+//! `flotte ctl rebalance` spreads clients evenly over the nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,15 +14,15 @@ use crate::common::{ctl, durable};
 
 const CLIENTS: usize = 30;
 const NODES: usize = 3;
-/// Until a client that was sent away is where it was sent to.
+/// Time for a redirected client to reconnect.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Goes where it is told to, for ever.
+/// Follows every redirect, for ever.
 async fn obey(mut client: Client, wills: String) {
     loop {
         let goodbye = match client.next_or_end().await {
-            Ok(goodbye) => goodbye.expect("a word before the end"),
-            // Not yet.
+            Ok(goodbye) => goodbye.expect("a DISCONNECT"),
+            // No redirect has come yet.
             Err(_) => continue,
         };
         assert_eq!(
@@ -32,7 +32,7 @@ async fn obey(mut client: Client, wills: String) {
         );
         let there = goodbye
             .bytes_prop(prop::SERVER_REFERENCE)
-            .expect("where to");
+            .expect("a reference");
         let there = String::from_utf8(there).expect("text");
         let packet = connect(fresh("c")).will(will(&wills, "never").qos(1));
         client = Client::connect(there.parse().expect("an address"), Version::V5, packet).await;
@@ -54,9 +54,9 @@ async fn follow(mut client: Client, packet: Connect, moved: Arc<Notify>) {
         let Ok(goodbye) = client.next_or_end().await else {
             continue;
         };
-        let goodbye = goodbye.expect("a word before the end");
+        let goodbye = goodbye.expect("a DISCONNECT");
         let there = goodbye.bytes_prop(prop::SERVER_REFERENCE);
-        let there = String::from_utf8(there.expect("where to")).expect("text");
+        let there = String::from_utf8(there.expect("a reference")).expect("text");
         let there = there.parse().expect("an address");
         client = Client::connect(there, Version::V5, packet.clone()).await;
         assert!(client.session_present());
@@ -64,7 +64,7 @@ async fn follow(mut client: Client, packet: Connect, moved: Arc<Notify>) {
     }
 }
 
-/// All are at one node; no will comes.
+/// All clients but the watcher start at one node. No will is published.
 #[test]
 fn clients_are_spread_evenly_when_an_operator_says_so() {
     block_on(async {
@@ -93,8 +93,8 @@ fn clients_are_spread_evenly_when_an_operator_says_so() {
             .await
             .expect("it runs");
         assert_eq!(code, Some(0), "{text}");
-        // The last one may be on its way.
-        let after = until(GRACE, "all are somewhere", async || {
+        // The last client may still be reconnecting.
+        let after = until(GRACE, "all clients are connected", async || {
             let after = counts(&cluster);
             (after.iter().sum::<u64>() == CLIENTS as u64).then_some(after)
         });
@@ -112,9 +112,9 @@ fn clients_are_spread_evenly_when_an_operator_says_so() {
     });
 }
 
-/// A second round would only send more of them away.
+/// A second pass would only disconnect more clients.
 #[test]
-fn clients_that_do_not_come_back_are_not_followed_by_others() {
+fn rebalancing_stops_when_clients_do_not_reconnect() {
     block_on(async {
         let cluster = Cluster::start_steady();
         let mut clients = Vec::new();

@@ -1,4 +1,4 @@
-//! What is read again while a node runs: broken files, users and sessions that are gone, what needs a restart.
+//! Reloading a running node: broken files, removed users, offline sessions, and keys that need a restart.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::access::*;
 use crate::common::{VERSIONS, durable};
 
 #[test]
-fn a_broken_file_changes_nothing_and_whoever_asked_is_told() {
+fn a_broken_file_is_reported_and_not_applied() {
     let files = Files::new("flotte", RULES, "");
     let node = files.start();
     block_on(async {
@@ -23,7 +23,7 @@ fn a_broken_file_changes_nothing_and_whoever_asked_is_told() {
         for word in ["acl", "line 2", "maybe", "\"allow\" or \"deny\""] {
             assert!(detail.contains(word), "{detail} does not name {word}");
         }
-        // Each part for itself: the users are the new ones.
+        // Each part is reloaded separately, so the new user list applies.
         ann.expect_refused(&[0x87]).await;
         let mut bob = Client::connect(node.mqtt(), Version::V5, user("bob", "bob")).await;
         bob.publish(publish("open/x").qos1(1)).await;
@@ -49,7 +49,7 @@ fn a_broken_file_changes_nothing_and_whoever_asked_is_told() {
 }
 
 #[test]
-fn a_reload_closes_whose_user_is_gone_and_nobody_else() {
+fn a_reload_disconnects_only_clients_of_removed_users() {
     let files = Files::new("flotte", RULES, "");
     let node = files.start();
     block_on(async {
@@ -71,9 +71,9 @@ fn a_reload_closes_whose_user_is_gone_and_nobody_else() {
     });
 }
 
-/// A session that waits for its client is judged by the rules that are in force when something is delivered to it.
+/// Messages for an offline session are checked against the rules in force at delivery.
 #[test]
-fn a_reload_counts_for_sessions_whose_client_is_away() {
+fn a_reload_applies_to_offline_sessions() {
     let files = Files::new("flotte", RULES, "");
     let node = files.start();
     block_on(async {
@@ -130,7 +130,7 @@ fn a_file_with_mistakes_is_refused_at_the_start() {
 }
 
 #[test]
-fn what_needs_a_restart_is_named_and_the_log_level_is_set() {
+fn a_reload_lists_keys_that_need_a_restart_and_sets_the_log_level() {
     let files = Files::new("flotte", RULES, "[mqtt]\nreceive_maximum = 10\n");
     let node = files.start();
     block_on(async {
@@ -179,7 +179,7 @@ fn what_needs_a_restart_is_named_and_the_log_level_is_set() {
         )
         .await;
         assert!(!node.logged(&quiet), "nothing is said at level error");
-        // A configuration that is wrong is told, and the files are read all the same.
+        // An invalid configuration is reported, and the other files are still reloaded.
         files.write("flotte.toml", "[mqtt]\nno_such_key = 1\n");
         let (status, problem) = ask_reload(&node);
         assert_eq!(status, 422);

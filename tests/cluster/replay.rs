@@ -1,4 +1,4 @@
-//! Retained messages for clients whose sessions outlive their connections: all of them arrive, wherever a connection ends.
+//! Replay of retained messages to durable sessions: every message arrives, even if the connection ends during the replay.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::common::{durable, numbers, on_shared, reconnect};
 
-/// Publishes so many retained numbers, each to a topic of its own below `topic`, some of them under way at a time.
+/// Publishes `count` retained numbers, one window at a time, each to its own topic below `topic`.
 async fn retain(cluster: &Cluster, topic: &str, qos: u8, count: u16) {
     const WINDOW: usize = 50;
     let mut publisher = reconnect(cluster.mqtt(0), Version::V5, connect(fresh("p"))).await;
@@ -40,7 +40,7 @@ async fn come(cluster: &Cluster, node: usize, id: &str) -> Client {
     client
 }
 
-/// A CONNECT at another node may overtake the end of a connection, and QoS 1 comes again then.
+/// Waits until the session is offline. Otherwise a CONNECT elsewhere may overtake the disconnect, and QoS 1 is resent.
 async fn until_away(cluster: &Cluster, id: &str) {
     until(
         Duration::from_secs(20),
@@ -53,13 +53,13 @@ async fn until_away(cluster: &Cluster, id: &str) {
     .await;
 }
 
-/// Receives and acknowledges messages until `is_enough` of those that came.
+/// Receives and acknowledges messages until `is_enough` returns true.
 async fn take_until(client: &mut Client, is_enough: impl Fn(&[Received]) -> bool) -> Vec<u64> {
     let mut taken = Vec::new();
     while !is_enough(&taken) {
         let message = client.next().await;
         if message.kind() == 6 {
-            // The former connection ended before the cluster knew of its last PUBCOMP.
+            // The previous connection ended before its last PUBCOMP was committed.
             client.send(pubcomp(message.packet_id())).await;
             continue;
         }
@@ -91,7 +91,7 @@ fn a_client_that_is_cut_in_the_middle_of_2000_retained_messages_gets_all() {
         );
         let all: BTreeSet<u64> = first.into_iter().chain(second).collect();
         assert_eq!(all.len(), 2_000);
-        // The cluster hears that it is finished, and the next connection gets nothing.
+        // The end of the replay is committed, so the next connection gets nothing.
         client.fence().await;
         client.leave().await;
         until_away(cluster, &id).await;
@@ -102,7 +102,7 @@ fn a_client_that_is_cut_in_the_middle_of_2000_retained_messages_gets_all() {
 }
 
 #[test]
-fn what_was_acknowledged_right_before_a_disconnect_does_not_come_again() {
+fn messages_acknowledged_right_before_a_disconnect_are_not_resent() {
     on_shared(async |cluster| {
         for round in 0..10 {
             let (id, topic) = (fresh("d"), fresh("quick"));
@@ -129,11 +129,11 @@ fn retained_messages_of_qos_2_come_once_though_the_client_changes_nodes() {
         let mut all = Vec::new();
         for (node, count) in [(1, 50), (2, 250), (0, 300)] {
             all.extend(take_until(&mut client, |taken| taken.len() == count).await);
-            // The former connection is still there.
+            // The previous connection is still open, so this is a takeover.
             client = come(cluster, node, &id).await;
         }
         while let Ok(message) = timeout(Duration::from_millis(500), client.next()).await {
-            // As above.
+            // A PUBREL may be repeated, as in `take_until`.
             assert_eq!(message.kind(), 6, "{message:?}");
             client.send(pubcomp(message.packet_id())).await;
         }
@@ -142,7 +142,7 @@ fn retained_messages_of_qos_2_come_once_though_the_client_changes_nodes() {
     });
 }
 
-/// What is retained while a client is away is no part of what it subscribed to before: it comes as it was published.
+/// Messages retained while the client is offline are not part of its earlier replay. They arrive as ordinary messages.
 #[test]
 fn a_finished_replay_does_not_begin_again() {
     on_shared(async |cluster| {
@@ -202,7 +202,7 @@ fn a_retained_message_that_was_in_flight_comes_again_with_dup() {
     });
 }
 
-/// Those of QoS 2 are read with their page, and wait until the client has acknowledged the others.
+/// QoS 2 messages are read with their page, but wait until the client has acknowledged the other messages.
 #[test]
 fn a_replayed_message_does_not_come_behind_a_later_one_of_its_topic() {
     on_shared(async |cluster| {

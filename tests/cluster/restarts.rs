@@ -1,4 +1,4 @@
-//! kill -9 of each role and what comes after: the rest goes on, the killed one returns, nothing is stale.
+//! kill -9 of a leader or follower: the other nodes continue, the killed node returns, and no stale state remains.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use flotte_tests::{Client, Cluster, Version, block_on, connect, fresh, publish, 
 
 use crate::common::{Stubborn, VERSIONS, durable, reconnect, take_all_numbers};
 
-/// How long an acknowledgement may be late when a node is gone: it is Down after T and an election at
-/// most, and debug builds on a busy machine need their time.
+/// The longest delay of an acknowledgement after a node dies. The node is Down within T plus an election.
+/// The rest is slack for a debug build on a busy machine.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +27,7 @@ fn pick(cluster: &Cluster, role: Role) -> (usize, usize, usize) {
     (victim, (victim + 1) % 3, (victim + 2) % 3)
 }
 
-/// Publishing from one remaining node to the other goes on, also to a filter that the dead node shared.
+/// Messages still flow between the surviving nodes, even on a topic with a subscriber at the dead node.
 async fn rest_goes_on(role: Role) {
     let mut cluster = Cluster::start();
     let (victim, from, to) = pick(&cluster, role);
@@ -57,7 +57,7 @@ async fn rest_goes_on(role: Role) {
     returned_node_takes_part(&cluster, victim, from).await;
 }
 
-/// Subscribes at the returned node, publishes there, and finds no session from before.
+/// Asserts that messages flow to and from the restarted node.
 async fn returned_node_takes_part(cluster: &Cluster, returned: usize, other: usize) {
     let topic = fresh("back");
     let mut here = reconnect(cluster.mqtt(returned), Version::V5, connect(fresh("s"))).await;
@@ -83,8 +83,8 @@ fn killed_follower_is_survived_and_returns() {
     block_on(rest_goes_on(Role::Follower));
 }
 
-/// An election of the meta group fits into a serve lease: between two nodes that stay, messages of live sessions flow on
-/// while the leader is dead and not even Down.
+/// An election of the meta group is shorter than a serve lease. So messages of live sessions keep flowing between the
+/// surviving nodes while the leader is dead but not yet Down.
 #[test]
 fn messages_flow_on_through_an_election() {
     block_on(async {
@@ -105,13 +105,13 @@ fn messages_flow_on_through_an_election() {
         }
         eprintln!("slowest PUBACK {:?} of {number}", publisher.slowest);
         take_all_numbers(&mut subscriber, number).await;
-        // Without the lease each would have waited until an election was won and the next renewal answered.
+        // Without the lease, each publish would wait for the election and the next renewal.
         assert!(
             publisher.slowest < NODE_DOWN_AFTER / 2,
             "{:?} until a PUBACK",
             publisher.slowest
         );
-        // New clients and subscriptions need the new leader: it is there before the dead one is Down, or soon after.
+        // New clients and subscriptions need the new leader, which is elected before the dead node is Down, or soon after.
         let asked = std::time::Instant::now();
         let mut late = reconnect(cluster.mqtt(to), Version::V5, connect(fresh("s"))).await;
         late.patience = RECOVERY_LIMIT;
@@ -120,7 +120,7 @@ fn messages_flow_on_through_an_election() {
     });
 }
 
-/// Back before anyone called it Down: its old routes, owners and sessions are gone all the same.
+/// The node restarts before it is declared Down. Its old routes and owners are cleared, and durable sessions survive.
 async fn quick_restart_leaves_nothing_stale(role: Role) {
     let mut cluster = Cluster::start();
     let (victim, from, _) = pick(&cluster, role);
@@ -165,7 +165,7 @@ fn quick_restart_of_a_follower_leaves_nothing_stale() {
     block_on(quick_restart_leaves_nothing_stale(Role::Follower));
 }
 
-/// The session of a client whose node died is at the others.
+/// The other nodes have the session of a client whose node died.
 #[test]
 fn clients_of_a_dead_node_connect_elsewhere() {
     block_on(async {
@@ -214,7 +214,7 @@ async fn wills_of_a_killed_node(role: Role) {
         got.sort_unstable();
         assert!(got.iter().copied().eq(0..WILLS), "{got:?}");
     }
-    // The killed node returns, and with it everyone who might publish a will again.
+    // The restarted node must not publish the wills again.
     cluster.nodes[victim].restart();
     wait_node_ready(&cluster.nodes[victim]);
     for watcher in &mut watchers {
@@ -232,7 +232,7 @@ fn wills_of_a_killed_leader_come_once() {
     block_on(wills_of_a_killed_node(Role::Leader));
 }
 
-/// Every node in turn, again and again: the cluster is whole after each.
+/// Each node is killed in turn, and the cluster recovers every time.
 #[test]
 fn nodes_are_killed_one_after_the_other() {
     block_on(async {
@@ -287,7 +287,7 @@ fn retained_messages_survive_restarts() {
     });
 }
 
-/// SIGTERM: exit code 0, the clients are let go without wills, the others go on.
+/// On SIGTERM the node disconnects its clients without wills and exits with code 0. The other nodes continue.
 #[test]
 fn sigterm_ends_a_node_cleanly() {
     block_on(async {
@@ -315,10 +315,10 @@ fn sigterm_ends_a_node_cleanly() {
     });
 }
 
-/// A node that stops says Down, and nothing after it: a start that followed would be Up, never serve, and every SUBACK in the
-/// cluster would wait for it until it is declared Down.
+/// A stopping node proposes Down and nothing after it. A new incarnation would be Up but never serve,
+/// and every SUBACK in the cluster would wait until it was declared Down.
 #[test]
-fn no_start_follows_the_down_of_a_node_that_stops() {
+fn a_stopping_node_starts_no_new_incarnation() {
     let mut cluster = Cluster::start();
     let (victim, other, _) = pick(&cluster, Role::Follower);
     let name = cluster.nodes[victim].name().to_owned();
@@ -328,7 +328,7 @@ fn no_start_follows_the_down_of_a_node_that_stops() {
         let code = cluster.nodes[victim].sigterm();
         assert_eq!(code, Some(0), "{}", cluster.nodes[victim].log());
         cluster.wait_state(other, victim, "down");
-        // Whatever it proposed behind its Down is committed before what is proposed now.
+        // Anything that the node proposed after its Down is committed before this subscription.
         block_on(async {
             let mut late = reconnect(cluster.mqtt(other), Version::V5, connect(fresh("s"))).await;
             late.subscribe(fresh("late"), 1).await;
@@ -338,11 +338,11 @@ fn no_start_follows_the_down_of_a_node_that_stops() {
         wait_node_ready(&cluster.nodes[victim]);
         cluster.wait_state(other, victim, "up");
         let back = start_of(&cluster, other, &name);
-        assert_eq!(back, before + 1, "stop {stop}: one start for each process");
+        assert_eq!(back, before + 1, "stop {stop}: one incarnation each");
     }
 }
 
-/// The incarnation of a node as another one knows it.
+/// The incarnation of a node as `observer` reports it.
 fn start_of(cluster: &Cluster, observer: usize, name: &str) -> u64 {
     let status = flotte_tests::admin::json(cluster.nodes[observer].admin(), "/api/v1/status");
     let status = status.expect("a status");

@@ -1,5 +1,4 @@
-//! Clients with certificates that come back with the TLS session of before, or are still there, when their certificate does
-//! not count any more.
+//! Expired and revoked client certificates: their effect on TLS session resumption and on open connections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use crate::tls::asking;
 /// Time for a few handshakes on a busy machine.
 const SHORT_LIFE: Duration = Duration::from_secs(8);
 
-/// Connects, and says how the handshake was done. None = it is not let in.
+/// Connects and returns the kind of handshake, or `None` if the client is refused.
 async fn arrive(address: SocketAddr, config: &Arc<ClientConfig>) -> Option<HandshakeKind> {
     let mut stream = tls::dial(address, Arc::clone(config)).await.ok()?;
     let connect = b"\x10\x0C\x00\x04MQTT\x04\x02\x00\x00\x00\x00";
@@ -30,7 +29,7 @@ async fn arrive(address: SocketAddr, config: &Arc<ClientConfig>) -> Option<Hands
 }
 
 #[test]
-fn a_session_is_resumed_as_long_as_its_certificate_holds_and_a_renewed_one_counts_at_once() {
+fn resumption_ends_when_the_certificate_expires_and_a_renewed_one_works_at_once() {
     block_on(async {
         let authority = Authority::new();
         let node = asking(&authority, "required").start();
@@ -40,7 +39,7 @@ fn a_session_is_resumed_as_long_as_its_certificate_holds_and_a_renewed_one_count
             [&rustls::version::TLS12, &rustls::version::TLS13];
         let mut devices = Vec::new();
         for version in versions {
-            // One that keeps its certificate, and one that gets a new one in time.
+            // One device keeps its certificate, and one gets a new certificate in time.
             for _ in 0..2 {
                 let wallet = Arc::new(Wallet::new(&short));
                 let config = Arc::new(authority.client_with(&wallet, version));
@@ -62,7 +61,7 @@ fn a_session_is_resumed_as_long_as_its_certificate_holds_and_a_renewed_one_count
             };
             assert_eq!(arrive(address, keeps).await, None);
             wallet.put(&authority.client("device", 8));
-            // Its old session is no reason to refuse it.
+            // The old TLS session must not cause a refusal.
             let kind = arrive(address, renews).await;
             assert_eq!(kind, Some(HandshakeKind::Full));
             let kind = arrive(address, renews).await;
@@ -72,7 +71,7 @@ fn a_session_is_resumed_as_long_as_its_certificate_holds_and_a_renewed_one_count
 }
 
 #[test]
-fn who_is_connected_with_a_certificate_that_a_reload_takes_back_is_closed() {
+fn a_reload_disconnects_clients_whose_certificate_is_no_longer_trusted() {
     block_on(async {
         let (authority, other) = (Authority::new(), Authority::new());
         let node = asking(&authority, "optional").start();

@@ -1,5 +1,4 @@
-//! Retained messages in full: expiry by the cluster's time, deletion, limits and what becomes of what they refuse, the rate of
-//! delivery.
+//! Retained messages: expiry by cluster time, deletion, limits and the messages that exceed them, and the delivery rate.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,13 +13,13 @@ use crate::common::{on_shared, take};
 
 const QUOTA_EXCEEDED: u8 = 0x97;
 
-/// A retained message of 5.0 that lasts so long.
+/// A retained MQTT 5.0 message that expires after `seconds`.
 fn lasting(topic: &str, seconds: u32) -> Publish {
     let expiry = props().u32(prop::MESSAGE_EXPIRY, seconds);
     publish(topic).retain().payload("kept").props(expiry)
 }
 
-/// What a new subscriber is sent for a topic, told by a marker that is replayed behind it.
+/// The retained payloads that a new subscriber gets for a topic. A retained marker shows where the replay ends.
 async fn retained(address: std::net::SocketAddr, version: Version, topic: &str) -> Vec<String> {
     let marker = fresh("marker");
     let mut publisher = Client::connect(address, Version::V5, connect(fresh("p"))).await;
@@ -43,7 +42,7 @@ async fn retained(address: std::net::SocketAddr, version: Version, topic: &str) 
     found
 }
 
-/// Without a quorum it is neither delivered nor acknowledged, though publisher and subscriber are on one node; with it again it is both.
+/// Delivery and acknowledgement wait for a quorum, even though publisher and subscriber are on the same node.
 #[test]
 fn a_retained_message_is_delivered_and_acknowledged_only_once_it_is_committed() {
     block_on(async {
@@ -65,7 +64,7 @@ fn a_retained_message_is_delivered_and_acknowledged_only_once_it_is_committed() 
     });
 }
 
-/// The remaining time is told, at any node, and past it nobody is sent the message any more.
+/// Any node reports the remaining lifetime, and no node delivers the message after it expires.
 #[test]
 fn a_retained_message_expires_at_every_node() {
     on_shared(|cluster| async move {
@@ -76,13 +75,13 @@ fn a_retained_message_expires_at_every_node() {
         let mut reader = cluster.client(2, Version::V5).await;
         reader.subscribe(&topic, 1).await;
         let message = reader.take("kept").await;
-        let left = message.int_prop(prop::MESSAGE_EXPIRY).expect("its rest");
+        let left = message.int_prop(prop::MESSAGE_EXPIRY).expect("an expiry");
         assert!(left <= 3 && left + 1 >= 3u32.saturating_sub(began.elapsed().as_secs() as u32));
         let gone = || async {
             let found = retained(cluster.mqtt(1), Version::V311, &topic).await;
             found.is_empty().then_some(())
         };
-        until(Duration::from_secs(10), "the end of the message", gone).await;
+        until(Duration::from_secs(10), "the message expires", gone).await;
         assert!(began.elapsed() >= Duration::from_millis(2_500), "too soon");
         for node in [0, 2] {
             let found = retained(cluster.mqtt(node), Version::V5, &topic).await;
@@ -91,7 +90,7 @@ fn a_retained_message_expires_at_every_node() {
     });
 }
 
-/// Nobody publishes or subscribes: what has expired still goes.
+/// Expired messages are removed even if no client publishes or subscribes.
 #[test]
 fn expired_messages_are_removed_though_nothing_happens() {
     let node = Launch::new("idle").start();
@@ -105,14 +104,14 @@ fn expired_messages_are_removed_though_nothing_happens() {
         assert_eq!(
             admin::metric(node.admin(), "flotte_retained_bytes"),
             Some(5.0),
-            "one of topic `b`"
+            "only `b` is left"
         );
     });
 }
 
-/// A message that expires stays so over a restart: its end is a time, not a rest.
+/// Expiry is stored as a deadline, not as a remaining duration, so downtime counts.
 #[test]
-fn expiry_goes_on_while_the_node_is_down() {
+fn expiry_continues_while_the_node_is_down() {
     let mut node = Launch::new("down").start();
     let began = Instant::now();
     block_on(async {
@@ -128,7 +127,7 @@ fn expiry_goes_on_while_the_node_is_down() {
         let mut reader = Client::connect(node.mqtt(), Version::V5, connect("r")).await;
         reader.subscribe("long", 0).await;
         let left = reader.take("kept").await.int_prop(prop::MESSAGE_EXPIRY);
-        let left = u64::from(left.expect("its rest"));
+        let left = u64::from(left.expect("an expiry"));
         let passed = began.elapsed().as_secs();
         assert!(
             left <= 597 && left + passed + 2 >= 600,
@@ -138,7 +137,7 @@ fn expiry_goes_on_while_the_node_is_down() {
 }
 
 #[test]
-fn deleting_what_is_not_there_succeeds_and_is_passed_on() {
+fn deleting_a_missing_message_succeeds_and_reaches_subscribers() {
     on_shared(|cluster| async move {
         let topic = fresh("never");
         let mut reader = cluster.client(2, Version::V5).await;
@@ -162,7 +161,7 @@ async fn refused(node: &Broker, packet: Publish, kind: u8) {
 }
 
 #[test]
-fn past_the_limits_5_0_is_told_and_nothing_changes() {
+fn over_the_limits_a_5_0_publish_is_refused_and_changes_nothing() {
     let node = Launch::new("full")
         .env("FLOTTE_RETAINED__MAX_MESSAGES", 3)
         .env("FLOTTE_RETAINED__MAX_PAYLOAD", 8)
@@ -191,9 +190,9 @@ fn past_the_limits_5_0_is_told_and_nothing_changes() {
     });
 }
 
-/// What cannot be refused in words goes to its subscribers, and the topic does not go on with an older message.
+/// MQTT 3.x and QoS 0 cannot report a refusal. The message is delivered, and the topic's older retained message is deleted.
 #[test]
-fn past_the_limits_others_are_delivered_and_not_retained() {
+fn over_the_limits_3x_and_qos_0_publishes_are_delivered_but_not_retained() {
     let node = Launch::new("full")
         .env("FLOTTE_RETAINED__MAX_PAYLOAD", 8)
         .env("FLOTTE_RETAINED__MAX_BYTES", 64)
@@ -217,7 +216,7 @@ fn past_the_limits_others_are_delivered_and_not_retained() {
             reader.take("nine char").await;
             let found = retained(node.mqtt(), Version::V5, "t").await;
             assert!(found.is_empty(), "{version:?} at QoS {qos}: {found:?}");
-            // The marker of the reading.
+            // `retained` published a marker and deleted it.
             reader.take("marker").await;
             reader.take("").await;
         }
@@ -243,12 +242,12 @@ fn delivery_has_the_rate_that_is_set() {
         for _ in 0..MESSAGES {
             reader.take("kept").await;
         }
-        // 30 at 20 a second, but for the first page.
+        // 30 messages at 20 per second, except that the first page is sent at once.
         assert!(began.elapsed() >= Duration::from_millis(1_300), "too fast");
     });
 }
 
-/// A replay goes page by page with what the session's queue has room for, by number and by bytes.
+/// Each page of a replay fits the free space in the session's queue, by count and by bytes.
 #[test]
 fn a_replay_never_overflows_the_queue_of_its_session() {
     const MESSAGES: u16 = 300;

@@ -1,5 +1,5 @@
-//! Devices say "online" when they connect, retained, and "offline" by their will. One that came back must never end as "offline", and what
-//! subscribers saw last is what is retained.
+//! Devices publish a retained "online" when they connect, and have "offline" as their will. A device that reconnected must
+//! never end as "offline". The last message that subscribers see must equal the retained one.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use crate::common::{on_shared, reconnect};
 
 const DEVICES: usize = 20;
 
-/// A client id, which is its topic below that of a test, too.
+/// A device's client id, which is also its topic.
 fn device(topic: &str, number: usize) -> String {
     format!("{topic}/{number}")
 }
 
-/// Connects as soon as the node lets it in, and says at once that it is there.
+/// Connects as soon as the node accepts, and publishes "online" at once.
 async fn online(node: SocketAddr, id: &str) -> Client {
     let last = will(id, "offline").qos(1).retain();
     let mut client = reconnect(node, Version::V311, connect(id).will(last)).await;
@@ -39,7 +39,7 @@ async fn all_online(nodes: &[SocketAddr], topic: &str) -> Vec<Client> {
     join_all(each).await
 }
 
-/// What is retained below the topic, and what is said there from then on.
+/// Subscribes to the retained and live states of all devices.
 async fn watcher(node: SocketAddr, topic: &str) -> Client {
     let mut watcher = reconnect(node, Version::V5, connect(fresh("w"))).await;
     watcher.patience = Duration::from_secs(20);
@@ -47,9 +47,9 @@ async fn watcher(node: SocketAddr, topic: &str) -> Client {
     watcher
 }
 
-/// The last word of each device, once nothing more is said for a while.
+/// The last payload of each device, after a period of silence.
 async fn last_words(watcher: Client) -> Vec<String> {
-    // Longer than a will waits for a former owner.
+    // Longer than a will waits for a previous owner.
     last_words_before(watcher, Duration::from_secs(4)).await
 }
 
@@ -126,9 +126,9 @@ fn devices_that_take_themselves_over_end_online() {
     });
 }
 
-/// A node that stops puts off the wills of its clients: whoever returns in time leaves none, the others do.
+/// A stopping node delays its clients' wills. A will is published only if its client does not reconnect in time.
 #[test]
-fn the_will_of_a_client_that_was_sent_away_comes_if_it_stays_away() {
+fn the_will_of_a_drained_client_is_published_if_it_stays_offline() {
     const AWAY_S: u32 = 10;
     block_on(async {
         let launches = launches(3).into_iter();
@@ -162,7 +162,7 @@ fn the_will_of_a_client_that_was_sent_away_comes_if_it_stays_away() {
     });
 }
 
-/// While a single node is down nobody can return to it: that time does not count.
+/// Clients cannot reconnect while a single node is down, so downtime does not count towards the will delay.
 #[test]
 fn a_restart_of_a_single_node_gives_its_clients_time_to_return() {
     const AWAY_S: u32 = 3;
@@ -180,7 +180,7 @@ fn a_restart_of_a_single_node_gives_its_clients_time_to_return() {
         wait_node_ready(&node);
         let live = watcher(node.mqtt(), &topic).await;
         let _back = online(node.mqtt(), &device(&topic, 0)).await;
-        // Than a node takes to know since when there is one to return to.
+        // Longer than the node needs to establish since when clients have been able to reconnect.
         let words = last_words_before(live, Duration::from_secs(12)).await;
         assert_eq!(words[0], "online");
         assert_eq!(words[1..], vec!["offline"; DEVICES - 1], "they stayed away");
@@ -188,12 +188,12 @@ fn a_restart_of_a_single_node_gives_its_clients_time_to_return() {
 }
 
 #[test]
-fn a_cluster_that_is_stopped_as_a_whole_says_offline_of_nobody_who_returns() {
+fn a_full_cluster_restart_publishes_no_wills_of_returning_clients() {
     block_on(async {
         let mut cluster = Cluster::start_steady();
         let topic = fresh("d");
         let nodes = [0, 1, 2].map(|node| cluster.mqtt(node));
-        // All at one node: the others are done sooner, and are needed to commit how these connections end.
+        // All clients use one node. The other nodes finish draining sooner, but are needed to commit these disconnects.
         let before = all_online(&nodes[..1], &topic).await;
         cluster.nodes.iter().for_each(Broker::ask_to_end);
         for node in &mut cluster.nodes {
@@ -212,6 +212,6 @@ fn a_cluster_that_is_stopped_as_a_whole_says_offline_of_nobody_who_returns() {
                 assert_eq!(message.payload(), b"online", "{}", message.topic());
             }
         }
-        assert!(heard >= 2 * DEVICES, "{heard}: what is retained, and news");
+        assert!(heard >= 2 * DEVICES, "{heard} retained and live messages");
     });
 }

@@ -1,5 +1,5 @@
-//! A rolling restart of three nodes under load, as an operator or an orchestrator does it: SIGTERM, start, wait for /readyz, go
-//! on with the next. Clients follow the reference that they are given, or their list.
+//! A rolling restart of three nodes under load, as an operator or orchestrator does it: SIGTERM, start, wait for /readyz,
+//! next node. Clients follow the Server Reference, or else their own list of nodes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,25 +19,25 @@ const PUBLISHERS: u64 = 4;
 const SUBSCRIBERS: usize = 2;
 /// Between two messages of a publisher.
 const PACE: Duration = Duration::from_millis(20);
-/// An acknowledgement this long before the end of a subscriber's connection was before that end for sure: what the test itself
-/// takes to notice either.
+/// The margin for the test's own delays. An acknowledgement seen this long before the end of a subscriber's connection
+/// certainly happened before that end.
 const SURELY: Duration = Duration::from_secs(1);
 /// How long one connection attempt may take before the next node is tried.
 const ATTEMPT: Duration = Duration::from_secs(10);
 
-/// What all clients know.
+/// State shared by all clients.
 struct World {
     nodes: Vec<SocketAddr>,
     stop: AtomicBool,
     wills: String,
 }
 
-/// A client that is somewhere in the cluster all the time.
+/// A client that reconnects to another node whenever its connection ends.
 struct Roamer {
     world: Arc<World>,
     id: String,
     version: Version,
-    /// Where it goes first the next time.
+    /// The node to try first at the next connect.
     next: SocketAddr,
 }
 
@@ -51,7 +51,7 @@ impl Roamer {
         }
     }
 
-    /// Connects where it was told to, else at the next node of the list that takes it: one of them does.
+    /// Tries `next` first, then the other nodes in order. One node must accept.
     async fn connect(&mut self) -> Client {
         let mut others = self.world.nodes.clone();
         let first = others.iter().position(|node| *node == self.next);
@@ -83,13 +83,13 @@ impl Roamer {
         }
     }
 
-    /// The connection ended, with or without a word: where to go next.
+    /// Chooses the next node after the connection ended, with or without a DISCONNECT.
     fn sent_away(&mut self, goodbye: Option<&Received>) {
         let node = self.world.nodes.iter().position(|node| *node == self.next);
         let around = node.map_or(0, |node| node + 1) % self.world.nodes.len();
         self.next = self.world.nodes[around];
         let Some(goodbye) = goodbye else {
-            assert!(!self.version.is_v5(), "{}: closed without a word", self.id);
+            assert!(!self.version.is_v5(), "{}: no DISCONNECT", self.id);
             return;
         };
         assert_eq!(
@@ -104,7 +104,7 @@ impl Roamer {
             .expect("text")
             .parse()
             .expect("an address");
-        assert!(self.world.nodes.contains(&told), "{told} is another node");
+        assert!(self.world.nodes.contains(&told), "{told} is unknown");
         self.next = told;
     }
 }
@@ -127,7 +127,7 @@ async fn publisher(mut roamer: Roamer, message: Publish) -> Published {
         let sent = client.try_send(packet).await;
         let answer = match sent {
             Ok(()) => client.next_or_end().await.expect("an answer in time"),
-            // Something was said before the socket closed, or nothing.
+            // A packet may have arrived before the socket closed.
             Err(_) => client.next_or_end().await.ok().flatten(),
         };
         match answer {
@@ -156,14 +156,14 @@ async fn publisher(mut roamer: Roamer, message: Publish) -> Published {
 
 /// One connection of a subscriber.
 struct Stay {
-    /// SUBACK came, if it did.
+    /// When the SUBACK arrived, if it did.
     from: Option<Instant>,
-    /// It ended, by the node or at the end of the test.
+    /// When the node or the test ended the connection.
     to: Instant,
     got: BTreeSet<u64>,
 }
 
-/// Takes all messages of a topic, wherever it is, until one past the end of the test's load.
+/// Receives a topic across reconnects until the "end" message arrives.
 async fn subscriber(mut roamer: Roamer, topic: String) -> Vec<Stay> {
     let mut stays = Vec::new();
     loop {
@@ -172,7 +172,7 @@ async fn subscriber(mut roamer: Roamer, topic: String) -> Vec<Stay> {
         let _ = client.try_send(subscribe(1).to(&topic, 1)).await;
         let (mut from, mut got) = (None, BTreeSet::new());
         let end = loop {
-            match client.next_or_end().await.expect("messages go on") {
+            match client.next_or_end().await.expect("more messages") {
                 Some(answer) if answer.kind() == 9 => {
                     assert_eq!(answer.codes(), [1]);
                     from = Some(Instant::now());
@@ -202,7 +202,7 @@ async fn subscriber(mut roamer: Roamer, topic: String) -> Vec<Stay> {
     }
 }
 
-/// Nothing that was acknowledged while a subscriber was connected is missing; and what it had has no gap.
+/// Asserts that each connection got every message acknowledged while it was subscribed, without gaps.
 fn judge(name: &str, published: &Published, stays: &[Stay]) {
     for (place, stay) in stays.iter().enumerate() {
         let Some(from) = stay.from else { continue };
@@ -220,7 +220,7 @@ fn judge(name: &str, published: &Published, stays: &[Stay]) {
     }
 }
 
-/// The restart of all nodes, one after the other; `change` does something to each while it is down.
+/// Restarts all nodes in turn, and applies `change` to each while it is down.
 pub(crate) async fn restart_all(mut cluster: Cluster, change: fn(&mut Broker)) -> Cluster {
     for node in 0..cluster.nodes.len() {
         cluster = restart_one(cluster, node, change).await;
@@ -228,7 +228,7 @@ pub(crate) async fn restart_all(mut cluster: Cluster, change: fn(&mut Broker)) -
     cluster
 }
 
-/// Restarts one node and waits until the next one may go.
+/// Restarts one node and waits until it is safe to stop the next.
 pub(crate) async fn restart_one(
     mut cluster: Cluster,
     node: usize,
@@ -240,7 +240,7 @@ pub(crate) async fn restart_one(
         change(broker);
         broker.restart();
         wait_node_ready(broker);
-        // Ready means that the next one may go.
+        // Readiness must mean that it is safe to stop the next node.
         let status = admin::json(broker.admin(), "/api/v1/status").expect("200");
         let groups = status["groups"].as_array().expect("a list");
         assert_eq!(groups.len(), 9, "all replicas are back: {status:#}");
@@ -262,8 +262,8 @@ fn a_rolling_restart_under_load_loses_nothing_and_nobody() {
     });
 }
 
-/// Publishers, subscribers, a retained message that is replaced all the time, and wills, while `change` happens to their cluster and
-/// sends each of them away at least once.
+/// Runs `change` under load: publishers, subscribers, wills, and a retained message that is constantly replaced.
+/// `change` must redirect each client at least once.
 pub(crate) async fn under_load(
     cluster: Cluster,
     change: impl AsyncFnOnce(Cluster) -> Cluster,
@@ -290,7 +290,7 @@ pub(crate) async fn under_load(
     let kept = format!("{root}/kept");
     let keeper = Roamer::new(&world, 0, Version::V5);
     let keeper = tokio::spawn(publisher(keeper, publish(&kept).retain()));
-    // A while before, between and after.
+    // The load also runs for a while before and after the change.
     tokio::time::sleep(SURELY * 2).await;
     let cluster = change(cluster).await;
     tokio::time::sleep(SURELY * 2).await;

@@ -1,5 +1,4 @@
-//! Shared subscriptions over three nodes: who gets what by each strategy, and what becomes of the messages of a member
-//! that goes.
+//! Shared subscriptions over three nodes: how each strategy distributes messages, and what happens when a member leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -16,14 +15,14 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::common::{numbers, on, publish_numbers, reconnect, take};
 
 pub(crate) const NODES: usize = 3;
-/// How long what a node leaves behind may take: it is Down after T and an election at most.
+/// Time to recover from the loss of a node, which is Down within T plus an election.
 pub(crate) const RECOVERY: Duration = Duration::from_secs(15);
 
 pub(crate) fn cluster_with(strategy: &str) -> Cluster {
     patient_cluster("FLOTTE_SHARED__STRATEGY", strategy)
 }
 
-/// A cluster whose nodes are not taken for dead on a busy machine.
+/// A cluster with a long T, so that no node is declared Down on a busy machine.
 pub(crate) fn patient_cluster(key: &str, value: &str) -> Cluster {
     Cluster::start_with(|launch| {
         launch
@@ -32,7 +31,7 @@ pub(crate) fn patient_cluster(key: &str, value: &str) -> Cluster {
     })
 }
 
-/// Runs a test on a cluster that those of this file share.
+/// Runs a test on the cluster that the tests of shared subscriptions have in common.
 pub(crate) fn on_patient<F, Fut>(body: F)
 where
     F: FnOnce(&'static Cluster) -> Fut,
@@ -42,7 +41,7 @@ where
     on(&PATIENT, || cluster_with("round-robin"), body);
 }
 
-/// A 5.0 client of a node that takes so many messages at once.
+/// A 5.0 client with this Receive Maximum.
 pub(crate) async fn narrow(cluster: &Cluster, node: usize, receive_maximum: u16) -> Client {
     let packet = connect(fresh("n")).props(props().u16(prop::RECEIVE_MAXIMUM, receive_maximum));
     Client::connect(cluster.mqtt(node), Version::V5, packet).await
@@ -59,7 +58,7 @@ pub(crate) async fn members(cluster: &Cluster, nodes: &[usize], filter: &str) ->
     members
 }
 
-/// Everything up to a fence, acknowledged. With PUBACK given, all of it is in the queue of its member.
+/// Receives and acknowledges everything up to a fence. Once the publisher has its PUBACKs, all messages are queued.
 pub(crate) async fn take_what_is_there(member: &mut Client) -> Vec<u64> {
     let messages = member.collect_to_fence().await;
     for message in &messages {
@@ -68,7 +67,7 @@ pub(crate) async fn take_what_is_there(member: &mut Client) -> Vec<u64> {
     numbers(&messages)
 }
 
-/// How many each has got; demands that all together got each number once.
+/// Returns how many messages each member got, and asserts that each number arrived exactly once.
 pub(crate) async fn spread(members: &mut [Client], count: u64) -> Vec<usize> {
     let (mut all, mut spread) = (Vec::new(), Vec::new());
     for member in members {
@@ -81,7 +80,7 @@ pub(crate) async fn spread(members: &mut [Client], count: u64) -> Vec<usize> {
     spread
 }
 
-/// Unsubscribes. With UNSUBACK it is no member any longer, at its node.
+/// Unsubscribes. After UNSUBACK the client's own node no longer treats it as a member.
 pub(crate) async fn part(member: &mut Client, filter: &str) {
     member.send(unsubscribe(99).from(filter)).await;
     assert_eq!(member.recv_kind(11).await.codes(), [0]);
@@ -89,7 +88,7 @@ pub(crate) async fn part(member: &mut Client, filter: &str) {
 
 /// One member at one node and three at another: each gets a quarter, from wherever it is published.
 #[test]
-fn members_are_weighed_not_nodes() {
+fn messages_are_balanced_per_member_not_per_node() {
     on_patient(|cluster| async move {
         for from in 0..NODES {
             let topic = fresh("share");
@@ -106,7 +105,7 @@ fn members_are_weighed_not_nodes() {
     });
 }
 
-/// The choice is made for each message, whatever a publisher remembers: who comes later gets its part.
+/// The member is chosen for each message, whatever the publisher has cached, so a new member gets its share.
 #[test]
 fn a_member_that_comes_later_gets_its_part() {
     on_patient(|cluster| async move {
@@ -140,9 +139,9 @@ fn random_gives_each_member_about_the_same() {
     });
 }
 
-/// Who does not acknowledge gets little more, though it would take it, at the publisher's node and at others.
+/// A member that does not acknowledge gets few messages though its window is open, at the publisher's node or another.
 #[test]
-fn least_inflight_spares_who_is_slow() {
+fn least_inflight_avoids_a_slow_member() {
     block_on(async {
         let cluster = cluster_with("least-inflight");
         for (slow_node, fast_node) in [(1, 1), (1, 2), (0, 2), (2, 0)] {
@@ -155,7 +154,7 @@ fn least_inflight_spares_who_is_slow() {
             for round in 0..20 {
                 publish_numbers(&mut publisher, &topic, round * 5..(round + 1) * 5).await;
                 got.extend(take_what_is_there(&mut fast).await);
-                // Its PUBACKs are on their way to the publisher's node.
+                // Let the fast member's PUBACKs reach the publisher's node.
                 tokio::time::sleep(Duration::from_millis(40)).await;
             }
             let held = numbers(&slow.collect_to_fence().await);
@@ -187,7 +186,7 @@ fn local_first_leaves_the_node_only_when_it_must() {
     });
 }
 
-/// What one publisher sends goes to one member, whichever node it is connected to; many use all members.
+/// One publisher's messages go to one member, from any node. Many publishers together use all members.
 #[test]
 fn hash_client_gives_a_publisher_one_member() {
     block_on(async {
@@ -212,7 +211,7 @@ fn hash_client_gives_a_publisher_one_member() {
     });
 }
 
-/// What is published to one topic goes to one member, from whichever node; many topics use all members.
+/// One topic's messages go to one member, from any node. Many topics together use all members.
 #[test]
 fn hash_topic_gives_a_topic_one_member() {
     block_on(async {
@@ -238,7 +237,7 @@ fn hash_topic_gives_a_topic_one_member() {
 }
 
 #[test]
-fn sticky_stays_with_a_member_until_that_one_goes() {
+fn sticky_keeps_a_member_until_it_leaves() {
     block_on(async {
         let cluster = cluster_with("sticky");
         let topic = fresh("share");
@@ -307,7 +306,7 @@ fn groups_and_plain_subscriptions_of_a_client_each_get_a_copy() {
 
 /// kill -9 of a member's node: QoS 1 that was not acknowledged goes to another member; QoS 2 does not.
 #[test]
-fn what_a_dead_node_held_goes_on() {
+fn messages_held_by_a_dead_node_are_reassigned() {
     block_on(async {
         let mut cluster = Cluster::start();
         let victim = cluster.follower();
@@ -328,7 +327,7 @@ fn what_a_dead_node_held_goes_on() {
         for (filter, qos) in [(&topic, 1), (&exact, 2)] {
             staying.subscribe(format!("$share/g/{filter}"), qos).await;
         }
-        // The acknowledgements of the two have reached the publisher's node long ago when this one has.
+        // Let the two acknowledgements reach the publisher's node.
         wait_for_settlement().await;
         cluster.nodes[victim].kill9();
         staying.patience = RECOVERY;
@@ -338,20 +337,20 @@ fn what_a_dead_node_held_goes_on() {
     });
 }
 
-/// Settlements between nodes are gathered for some milliseconds.
+/// Nodes batch settlements for a few milliseconds.
 async fn wait_for_settlement() {
     tokio::time::sleep(Duration::from_millis(200)).await;
 }
 
-/// A node that leaves in good order hands on what its members held.
+/// A node that shuts down cleanly hands its members' messages to other members.
 #[test]
-fn what_a_leaving_node_held_goes_on() {
+fn messages_held_by_a_stopping_node_are_reassigned() {
     block_on(async {
         let mut cluster = cluster_with("round-robin");
         let (leaver, stays) = (0, 2);
         let topic = fresh("share");
         let filter = format!("$share/g/{topic}");
-        // From a publisher of its own: nobody else keeps these.
+        // The publisher is at the same node, so no other node has a copy.
         let mut held = members(&cluster, &[leaver, leaver], &filter).await;
         let mut publisher = cluster.client(leaver, Version::V5).await;
         publish_numbers(&mut publisher, &topic, 0..40).await;
@@ -365,7 +364,7 @@ fn what_a_leaving_node_held_goes_on() {
     });
 }
 
-/// Members come and go at all nodes, half of them without acknowledging: nothing is lost, and the law of copies holds.
+/// Members join and leave at all nodes, half of them without acknowledging. Nothing is lost, and the copy counters balance.
 #[test]
 fn nothing_is_lost_while_members_come_and_go() {
     const ROUNDS: u64 = 40;
@@ -396,7 +395,7 @@ fn nothing_is_lost_while_members_come_and_go() {
                 let mut leaving = others.swap_remove(place);
                 if chance.random_bool(0.5) {
                     acknowledged.extend(take_what_is_there(&mut leaving).await);
-                    // Only what was read is surely acknowledged.
+                    // The fence ensures that the node has read the acknowledgements.
                     leaving.fence_past_messages().await;
                 }
                 leaving.cut();
@@ -411,7 +410,7 @@ fn nothing_is_lost_while_members_come_and_go() {
             anchor.acknowledge(&message).await;
             got.extend(numbers(&[message]));
         }
-        until(RECOVERY, "the law of copies", || async {
+        until(RECOVERY, "the copy counters balance", || async {
             law_holds(&cluster)
         })
         .await;
@@ -440,9 +439,8 @@ fn law_holds(cluster: &Cluster) -> Option<()> {
     (accepted > 0.0 && accepted == rest).then_some(())
 }
 
-/// A refusal of a member is the end of the message.
 #[test]
-fn what_a_member_refused_goes_to_nobody_else() {
+fn a_message_refused_by_a_member_is_not_reassigned() {
     on_patient(|cluster| async move {
         let topic = fresh("share");
         let filter = format!("$share/g/{topic}");
@@ -464,9 +462,9 @@ fn what_a_member_refused_goes_to_nobody_else() {
     });
 }
 
-/// A node that has an ordinary subscriber, members of two shares, or one that cannot take it at first is sent it more than once.
+/// A will may be forwarded to one node several times: for a plain subscriber, for each share, and on a retry.
 #[test]
-fn a_will_reaches_each_share_beside_all_others_at_the_same_node() {
+fn a_will_reaches_every_share_and_subscriber_at_one_node() {
     on_patient(|cluster| async move {
         let topic = fresh("will");
         let mut watcher = cluster.client(1, Version::V5).await;

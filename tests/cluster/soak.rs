@@ -1,5 +1,5 @@
-//! Three nodes for a long time: retained messages are replaced, clients come and go, nodes are restarted and killed, and the data
-//! directories stay as small as what is live. `tests/run --long --minutes N soak` runs it and prints their sizes.
+//! A long run of three nodes with retained updates, client churn, restarts and kills. The data directories must stay
+//! proportional to the live data. `tests/run --long --minutes N soak` runs the test and prints their sizes.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -18,21 +18,20 @@ const MIB: u64 = 1 << 20;
 /// Retained messages that are replaced all the time, and the size of each.
 const TOPICS: u64 = 200;
 const PAYLOAD_BYTES: usize = 4 << 10;
-/// Messages of a publisher under way at once.
+/// Messages in flight per publisher.
 const WINDOW: u16 = 20;
-/// How long a visitor stays.
+/// How long a short-lived client stays connected.
 const STAY: Duration = Duration::from_millis(200);
 /// How long a session outlives its connection, in seconds.
 const SESSION_S: u32 = 20;
 const LOOK: Duration = Duration::from_secs(10);
-/// All is well for so long between two restarts.
 const BETWEEN_RESTARTS: Duration = Duration::from_secs(45);
-/// What a data directory may hold beside four times what is live.
+/// A data directory may hold this much plus four times the live data.
 const BESIDE_LIVE: u64 = 256 * MIB;
-/// By how much its size may differ between the middle and the end of the time.
+/// The allowed growth of a data directory from the middle of the run to its end.
 const FLAT: u64 = 32 * MIB;
 
-/// What has been done so far.
+/// Progress counters.
 #[derive(Default)]
 struct Done {
     updates: AtomicU64,
@@ -85,7 +84,7 @@ fn data_directories_stay_flat() {
     });
 }
 
-/// No directory is ever much larger than what is live, and none grows from the middle of the time to its end.
+/// Asserts that no directory is ever much larger than the live data, or grows from the middle of the run to its end.
 fn judge(sizes: &[Vec<u64>]) {
     let live = TOPICS * PAYLOAD_BYTES as u64;
     for node in 0..3 {
@@ -117,7 +116,7 @@ fn used(path: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(path) else {
         return 0;
     };
-    // What goes meanwhile takes nothing.
+    // A file that is deleted during the scan counts as empty.
     let sizes = entries.flatten().map(|entry| match entry.metadata() {
         Ok(data) if data.is_dir() => used(&entry.path()),
         Ok(data) => data.blocks() * 512,
@@ -126,7 +125,7 @@ fn used(path: &Path) -> u64 {
     sizes.sum()
 }
 
-/// Of one node after the other; each second time it is killed.
+/// Restarts the nodes in turn, alternating between SIGTERM and kill -9.
 async fn restart(mut cluster: Cluster, number: usize) -> Cluster {
     let restarting = tokio::task::spawn_blocking(move || {
         let node: &mut Broker = &mut cluster.nodes[number % 3];
@@ -181,7 +180,7 @@ async fn update(address: std::net::SocketAddr, done: Arc<Done>) {
     }
 }
 
-/// New clients for ever, whose sessions outlive them for a while; each second one leaves without a word, and has a will.
+/// Keeps connecting new clients with wills and short-lived durable sessions. Every second client leaves without DISCONNECT.
 async fn come_and_go(address: std::net::SocketAddr, done: Arc<Done>) {
     loop {
         let id = fresh("visitor");

@@ -1,4 +1,4 @@
-//! Unix sockets, and what a listener does when no more sockets can be had.
+//! Unix sockets, and listeners that run out of file descriptors.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ fn with_socket(name: &str, path: &Path) -> Launch {
 }
 
 #[test]
-fn a_unix_socket_carries_mqtt_and_goes_with_the_node() {
+fn a_unix_socket_carries_mqtt_and_is_removed_at_shutdown() {
     block_on(async {
         let (launch, path) = node("unix");
         let mut node = launch.start();
@@ -67,7 +67,7 @@ fn the_socket_of_a_dead_process_is_replaced_and_that_of_a_live_one_is_not() {
 }
 
 #[test]
-fn a_node_without_file_descriptors_takes_clients_again_when_it_has_some() {
+fn a_node_accepts_clients_again_once_file_descriptors_are_free() {
     const FILES_MAX: u64 = 150;
     block_on(async {
         let node = Launch::new("starved").open_files_max(FILES_MAX).start();
@@ -76,7 +76,7 @@ fn a_node_without_file_descriptors_takes_clients_again_when_it_has_some() {
         for _ in 0..2 * FILES_MAX {
             many.push(Client::dial(node.mqtt(), Version::V5).await);
         }
-        until(STOP_LIMIT, "a word about it", async || {
+        until(STOP_LIMIT, "the log line", async || {
             node.logged("no more clients can be accepted").then_some(())
         })
         .await;
@@ -90,6 +90,6 @@ fn a_node_without_file_descriptors_takes_clients_again_when_it_has_some() {
             .log()
             .matches("no more clients can be accepted")
             .count();
-        assert_eq!(said, 1, "once for each spell\n{}", node.log());
+        assert_eq!(said, 1, "logged once per shortage\n{}", node.log());
     });
 }

@@ -27,7 +27,7 @@ async fn value(address: std::net::SocketAddr, topic: &str) -> String {
     String::from_utf8(message.payload()).expect("text")
 }
 
-/// As [`value`], of a number.
+/// Like [`value`], parsed as a number.
 async fn number(node: &Broker, name: &str) -> u64 {
     let text = value(node.mqtt(), &format!("$SYS/broker/{name}")).await;
     text.parse()
@@ -69,7 +69,7 @@ fn a_value_that_does_not_change_comes_once() {
 }
 
 #[test]
-fn no_wildcard_in_the_first_level_matches_it() {
+fn a_wildcard_in_the_first_level_does_not_match_sys() {
     let node = ticking("sys");
     block_on(async {
         let mut hidden = client(&node, Version::V5).await;
@@ -86,7 +86,7 @@ fn no_wildcard_in_the_first_level_matches_it() {
 }
 
 #[test]
-fn what_is_counted_is_right() {
+fn sys_counters_are_correct() {
     let node = Launch::new("sys").start();
     block_on(async {
         let mut gone = Client::connect(node.mqtt(), Version::V311, connect("d").resume()).await;
@@ -109,7 +109,7 @@ fn what_is_counted_is_right() {
             ("clients/disconnected", 1),
             ("clients/total", 4),
             ("retained messages/count", 1),
-            // Its own too.
+            // This includes the checker's own subscription.
             ("subscriptions/count", 3),
             ("shared_subscriptions/count", 1),
             ("publish/messages/received", 4),
@@ -138,7 +138,7 @@ fn what_is_counted_is_right() {
 }
 
 #[test]
-fn an_interval_of_0_turns_it_off() {
+fn an_interval_of_0_turns_sys_off() {
     let node = Launch::new("sys").env("FLOTTE_SYS__INTERVAL_S", 0).start();
     block_on(async {
         let mut reader = client(&node, Version::V5).await;
@@ -165,7 +165,7 @@ fn every_node_knows_the_cluster() {
     });
 }
 
-/// A publish to a topic of `$`, at each QoS: refused or taken.
+/// Publishes at each QoS and expects `refusal` as the reason code, where 0 means success.
 async fn publishes(node: &Broker, version: Version, topic: &str, refusal: u8) {
     let mut publisher = client(node, version).await;
     publisher.send(publish(topic).payload("0")).await;
@@ -191,7 +191,7 @@ fn clients_publish_nothing_to_dollar_topics() {
         let mut refused = 0.0;
         for topic in ["$x/y", "$SYS/mine/y", "$SYS/broker/uptime", "$share/g/t"] {
             publishes(&node, Version::V5, topic, NOT_AUTHORIZED).await;
-            // 3.x has no word for it: an ordinary acknowledgement.
+            // MQTT 3.x cannot report a refusal, so the client gets an ordinary acknowledgement.
             publishes(&node, Version::V311, topic, 0).await;
             refused += 6.0;
             let mut wilful = Client::dial(node.mqtt(), Version::V5).await;
@@ -216,9 +216,9 @@ fn clients_publish_nothing_to_dollar_topics() {
     });
 }
 
-/// A bridge says whether it is connected where mosquitto's do, at any node.
+/// A bridge may publish its state to the same `$SYS` topic as in mosquitto. The state is visible at every node.
 #[test]
-fn bridges_say_what_they_are_doing() {
+fn bridges_may_publish_their_connection_state() {
     on_shared(|cluster| async move {
         for version in [Version::V311, Version::V5] {
             let name = fresh("host.bridge");
@@ -248,7 +248,7 @@ fn bridges_say_what_they_are_doing() {
 }
 
 #[test]
-fn dollar_topics_that_are_allowed_are_those_of_nobody_else() {
+fn allowing_dollar_topics_keeps_sys_and_share_reserved() {
     let node = Launch::new("dollar")
         .env("FLOTTE_MQTT__DOLLAR_TOPICS", "allow")
         .start();
@@ -267,7 +267,7 @@ fn dollar_topics_that_are_allowed_are_those_of_nobody_else() {
     });
 }
 
-/// The metrics that dashboards rely on, as they begin in a scrape.
+/// The metrics that dashboards rely on, as line prefixes of a scrape.
 const METRICS: &[&str] = &[
     "flotte_connections{listener=",
     "flotte_connects_total{result=\"accepted\"}",
@@ -325,13 +325,13 @@ const METRICS: &[&str] = &[
 ];
 
 #[test]
-fn every_metric_is_shown_with_its_meaning() {
+fn every_metric_is_exported_with_help_text() {
     on_shared(|cluster| async move {
         let topic = fresh("m");
         let mut reader = cluster.client(1, Version::V5).await;
         reader.subscribe(&topic, 1).await;
         let mut publisher = cluster.client(0, Version::V5).await;
-        // One publish in 64 is timed by each worker; the first one is.
+        // Each worker times one publish in 64, starting with the first.
         for id in 1..=200 {
             publisher
                 .publish(publish(&topic).qos1(id).payload("x"))
@@ -347,7 +347,7 @@ fn every_metric_is_shown_with_its_meaning() {
         for line in text.lines().filter(|line| line.starts_with("# TYPE ")) {
             let name = line.split(' ').nth(2).expect("a name");
             let help = format!("# HELP {name} ");
-            assert!(text.contains(&help), "{name} has no meaning");
+            assert!(text.contains(&help), "{name} has no help text");
         }
         let count = |name: &str| {
             let lines = text.lines().filter(|line| line.starts_with(name));
@@ -364,9 +364,8 @@ fn every_metric_is_shown_with_its_meaning() {
     });
 }
 
-/// What is measured between scrapes is not piled up: the gauge of memory alone would not show it soon.
 #[test]
-fn counters_go_up_by_what_happened() {
+fn counters_match_the_packets_exchanged() {
     let node = Launch::new("counted").start();
     block_on(async {
         let metric = |series: &str| admin::metric(node.admin(), series).unwrap_or_default();

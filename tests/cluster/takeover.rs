@@ -1,4 +1,4 @@
-//! One client, one connection, in the whole cluster.
+//! A client id has at most one connection in the whole cluster.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use flotte_tests::{Client, Cluster, Launch, Version, admin, connect, fresh, publ
 
 use crate::common::{VERSIONS, durable, on_shared, reconnect};
 
-/// The newer connection wins; the older hears why, where its version can say so.
+/// The newer connection wins. In MQTT 5.0 the older one gets a reason code.
 async fn take_over(cluster: &Cluster, older: Version, newer: Version) {
     let id = fresh("t");
     let mut first = Client::connect(cluster.mqtt(0), older, connect(&id)).await;
@@ -35,7 +35,7 @@ fn connections(cluster: &Cluster, id: &str) -> usize {
     for node in &cluster.nodes {
         if holds(node.admin()) {
             let client = admin::json(node.admin(), &format!("/api/v1/clients/{id}"));
-            // A node may answer for the whole cluster: what counts is where the connection is.
+            // A node may answer for the whole cluster, so count the node that holds the connection.
             let home = client.and_then(|client| client["node"].as_str().map(str::to_owned));
             names.insert(home.unwrap_or_else(|| node.name().to_owned()));
         }
@@ -54,7 +54,7 @@ fn takeover_across_nodes_leaves_one_connection() {
     });
 }
 
-/// Many connections of one id, at all nodes, one behind the other: the last stands, all others end.
+/// One id connects many times in a row, at all nodes. Only the last connection survives.
 #[test]
 fn rapid_takeovers_end_with_the_last() {
     on_shared(|cluster| async move {
@@ -72,7 +72,7 @@ fn rapid_takeovers_end_with_the_last() {
     });
 }
 
-/// Connections of one id at all nodes at the same moment: one of them stands.
+/// One id connects at all nodes at the same moment. Exactly one connection survives.
 #[test]
 fn simultaneous_connects_leave_one_connection() {
     on_shared(|cluster| async move {
@@ -160,10 +160,10 @@ fn takeover_publishes_the_will_once() {
     });
 }
 
-/// The goodbye of one node and the CONNECT at another are under way at once; which of them is committed first must not matter.
+/// A DISCONNECT at one node races with a CONNECT at another. The order of their commits must not matter.
 #[test]
-fn a_goodbye_counts_though_the_client_is_back_at_another_node_at_once() {
-    /// Longer than a will waits for a former owner.
+fn disconnect_discards_the_will_despite_an_immediate_reconnect_elsewhere() {
+    /// Longer than a will waits for a previous owner.
     const NO_WILL_COMES: Duration = Duration::from_millis(2_500);
     on_shared(|cluster| async move {
         let topic = fresh("goodbye");
@@ -231,10 +231,10 @@ fn kicked_client_is_disconnected_and_may_return() {
     });
 }
 
-/// What reached the frozen node before the others let go of it must not reach a client that is elsewhere by then: when the
-/// node runs again its lease is over.
+/// Messages reach a frozen node before it is declared Down, and its clients move to another node.
+/// When the node resumes, its lease has expired, so it must not deliver these messages.
 #[test]
-fn frozen_former_owner_delivers_nothing_more() {
+fn frozen_previous_owner_delivers_nothing_more() {
     const CLIENTS: usize = 10;
     const MESSAGES: u16 = 100;
     flotte_tests::block_on(async {
@@ -281,7 +281,7 @@ fn frozen_former_owner_delivers_nothing_more() {
 
 /// The group refuses a QoS 2 publish of a connection that was taken over, and that refusal may come before the kick.
 #[test]
-fn a_client_that_publishes_while_it_is_taken_over_hears_why_and_leaves_its_will() {
+fn a_takeover_during_publishing_reports_its_reason_and_publishes_the_will() {
     on_shared(|cluster| async move {
         let topic = fresh("w");
         let mut mourner = cluster.client(0, Version::V5).await;
@@ -294,7 +294,7 @@ fn a_client_that_publishes_while_it_is_taken_over_hears_why_and_leaves_its_will(
             let publishing = async {
                 for packet_id in 1..=20 {
                     let _ = first.try_send(publish(&id).qos2(packet_id)).await;
-                    // Spreads them over the time of the takeover.
+                    // Spread the publishes over the duration of the takeover.
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };

@@ -1,4 +1,4 @@
-//! Listeners with TLS: who comes in, who does not, and what a reload changes.
+//! TLS listeners: which clients they accept, and what a reload changes.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -33,7 +33,7 @@ fn node(authority: &Authority) -> Launch {
     launch
 }
 
-/// The same, where clients are asked for certificates.
+/// Like [`node`], but the `mqtts` listener requests client certificates.
 pub(crate) fn asking(authority: &Authority, client_cert: &str) -> Launch {
     let path = |name: &str| authority.path(name).display().to_string();
     node(authority)
@@ -48,7 +48,7 @@ async fn tls_client(node: &Broker, authority: &Authority, identity: Option<&Iden
     client.accepted(connect(fresh("t"))).await
 }
 
-/// Whether a client with this certificate is let in; TLS 1.3 tells it only after its own handshake.
+/// Whether a client with this certificate is accepted. In TLS 1.3 the client learns that only after its handshake.
 async fn is_let_in(node: &Broker, authority: &Authority, identity: Option<&Identity>) -> bool {
     let stream = authority.dial(node.listener("mqtts"), identity).await;
     let Ok(stream) = stream else { return false };
@@ -83,7 +83,7 @@ fn clients_that_took_the_wrong_port_or_topic_are_named_in_the_log() {
         assert!(authority.dial(node.mqtt(), None).await.is_err());
         logged("it speaks TLS, and this port is without").await;
 
-        // Told once, however often it is done.
+        // The topic is logged once, however often it is used.
         for _ in 0..2 {
             let client = Client::connect(node.mqtt(), Version::V311, connect("cloud"));
             let mut client = client.await;
@@ -116,7 +116,7 @@ fn messages_go_through_every_kind_of_listener() {
         for client in [&mut over_tls, &mut over_wss, &mut plain] {
             client.subscribe(&topic, 2).await;
         }
-        // From nothing to many records and frames.
+        // Sizes range from empty to many records and frames.
         for size in [0, 1, 16_384, 400_000] {
             let payload = vec![7; size];
             over_wss
@@ -161,7 +161,7 @@ fn a_handshake_is_resumed_in_either_version() {
                     .await
                     .expect("open");
                 let mut connack = [0; 4];
-                // The ticket of 1.3 comes before it.
+                // The TLS 1.3 session ticket arrives before the CONNACK.
                 stream.read_exact(&mut connack).await.expect("CONNACK");
                 assert_eq!(connack, [0x20, 2, 0, 0]);
                 assert_eq!(
@@ -175,7 +175,7 @@ fn a_handshake_is_resumed_in_either_version() {
 }
 
 #[test]
-fn who_has_no_good_certificate_stays_outside_where_one_is_required() {
+fn a_required_client_certificate_must_be_present_and_valid() {
     block_on(async {
         let (authority, stranger) = (Authority::new(), Authority::new());
         authority.revoke(&[13]);
@@ -188,14 +188,14 @@ fn who_has_no_good_certificate_stays_outside_where_one_is_required() {
         for (name, identity) in [
             ("none", None),
             ("revoked", Some(authority.client("device-13", 13))),
-            ("of a stranger", Some(stranger.client("device-7", 7))),
-            ("over", Some(authority.client_of(2019, "device-7", 7))),
-            ("of later", Some(authority.client_of(2119, "device-7", 7))),
+            ("untrusted", Some(stranger.client("device-7", 7))),
+            ("expired", Some(authority.client_of(2019, "device-7", 7))),
+            ("future", Some(authority.client_of(2119, "device-7", 7))),
         ] {
             let let_in = is_let_in(&node, &authority, identity.as_ref()).await;
             assert!(!let_in, "a certificate that is {name}");
         }
-        // Who leaves in order behind its handshake has not failed in it.
+        // A clean close right after the handshake does not count as a failed handshake.
         let stream = authority.dial(node.listener("wss"), None).await;
         let mut stream = stream.expect("TLS");
         stream.shutdown().await.expect("open");
@@ -213,7 +213,7 @@ fn who_has_no_good_certificate_stays_outside_where_one_is_required() {
     });
 }
 
-/// As in most fleets: devices have their certificates from an authority below the one that is trusted.
+/// As in most fleets, an intermediate CA below the trusted root issues the device certificates.
 #[test]
 fn clients_of_an_intermediate_authority_are_known_by_their_chain_or_by_the_file() {
     block_on(async {
@@ -297,7 +297,7 @@ fn without_a_certificate_the_next_method_is_asked() {
 }
 
 #[test]
-fn a_reload_takes_new_files_and_leaves_who_is_there() {
+fn a_reload_applies_new_tls_files_and_keeps_connections() {
     block_on(async {
         let authority = Authority::new();
         let node = asking(&authority, "required").start();
@@ -323,10 +323,10 @@ fn a_reload_takes_new_files_and_leaves_who_is_there() {
             "revoked by now"
         );
         there.fence().await;
-        // What cannot be read changes nothing, and is said.
+        // An invalid key file is logged and changes nothing.
         authority.write("server.key", "no key");
         node.sighup();
-        until(STOP_LIMIT, "a word about the key", async || {
+        until(STOP_LIMIT, "a log line about the key", async || {
             node.logged("listener.mqtts.tls.key").then_some(())
         })
         .await;
@@ -336,7 +336,7 @@ fn a_reload_takes_new_files_and_leaves_who_is_there() {
 }
 
 #[test]
-fn files_that_cannot_be_used_end_the_start() {
+fn invalid_tls_files_prevent_startup() {
     let authority = Authority::new();
     let other = Authority::new().renew_server();
     for (file, text, key) in [
@@ -356,7 +356,7 @@ fn files_that_cannot_be_used_end_the_start() {
 }
 
 #[test]
-fn who_speaks_something_else_is_closed_without_a_word() {
+fn a_client_with_the_wrong_protocol_is_closed_without_a_reply() {
     block_on(async {
         let authority = Authority::new();
         let node = node(&authority).start();
@@ -381,7 +381,7 @@ fn who_speaks_something_else_is_closed_without_a_word() {
 }
 
 #[test]
-fn the_last_words_arrive_though_the_client_still_sends() {
+fn disconnect_arrives_while_the_client_is_still_sending() {
     block_on(async {
         let authority = Authority::new();
         let node = node(&authority)
@@ -400,7 +400,7 @@ fn the_last_words_arrive_though_the_client_still_sends() {
             let junk = [vec![0, 0], vec![0; 200_000]].concat();
             let _ = client.try_send_raw(&junk).await;
             let words = client.next_or_end().await.expect("in time");
-            let words = words.unwrap_or_else(|| panic!("{name}: closed without a word"));
+            let words = words.unwrap_or_else(|| panic!("{name}: no DISCONNECT"));
             assert_eq!((words.kind(), words.reason()), (14, 0x81), "{name}");
             client.expect_closed().await;
         }
@@ -408,7 +408,7 @@ fn the_last_words_arrive_though_the_client_still_sends() {
 }
 
 #[test]
-fn a_takeover_across_listeners_is_told() {
+fn a_takeover_across_listeners_sends_disconnect() {
     block_on(async {
         let authority = Authority::new();
         let node = node(&authority).start();

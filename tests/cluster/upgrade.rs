@@ -1,5 +1,5 @@
-//! Upgrades from the first release, commit 820ec6a: its data directories open whole, and a cluster of it goes over to this version
-//! node by node, under load.
+//! Upgrades from the first release, commit 820ec6a: its data directories open without loss, and its clusters can be
+//! upgraded node by node under load.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,15 +17,15 @@ use serde_json::Value;
 use crate::common::{durable, reconnect};
 use crate::rolling::{restart_all, restart_one, under_load};
 
-/// The data directories of three nodes of the first release, n1 to n3, which were killed at the same moment. They had taken
-/// `old/0` to `old/19`, then 40 messages of 900 kB on `old/busy`, which made them write a snapshot and purge the log; behind it
+/// The data directories of three nodes of the first release, n1 to n3, which were killed at the same moment. They had accepted
+/// `old/0` to `old/19`, then 40 messages of 900 kB on `old/busy`, which caused a snapshot and a log purge. After that came
 /// `old/10` to `old/19` once more, an empty `old/0`, and `old/properties`. A client with a will on `old/will` was connected.
 const DIRECTORIES: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/cluster/upgrade/format1.tar.xz"
 );
-/// That of a single node of the first release which retained `through it` on `kept`. Then a caller that was no member proposed command
-/// 99 to a session group. The node ended with 73, and at its next start again.
+/// The data directory of a single node of the first release, which retained `through it` on `kept`. A non-member then proposed
+/// command 99 to a session group. The node exited with code 73, and did so again at its next start.
 const STOPPED: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/cluster/upgrade/stopped.tar.xz"
@@ -33,7 +33,7 @@ const STOPPED: &str = concat!(
 const CLUSTER_ID: &str = "000b1dfc228bda1b";
 const NODE_IDS: [&str; 3] = ["0013ca9283dd35ff", "000ef1ce5d77a6c7", "000b1dfc228bda1b"];
 
-/// Topics and how their payloads begin.
+/// Topics and the prefixes of their payloads.
 fn retained_by_the_first_release() -> BTreeMap<String, String> {
     let first = (1..10).map(|number| (format!("old/{number}"), format!("first {number}")));
     let second = (10..20).map(|number| (format!("old/{number}"), format!("second {number}")));
@@ -64,7 +64,7 @@ fn data_directories_of_the_first_release_open_whole() {
         assert_eq!(ids, NODE_IDS, "{status:#}");
     }
     block_on(async {
-        // Its client never came back.
+        // The client with the will never reconnected.
         let mut mourner = cluster.client(0, Version::V5).await;
         mourner.subscribe("old/will", 1).await;
         mourner.take("gone").await;
@@ -92,7 +92,7 @@ fn a_log_that_stops_the_first_release_does_not_stop_this_version() {
     });
 }
 
-/// A directory with what is in an archive. None = there is no xz.
+/// Unpacks an archive into a new directory. Returns `None` if xz is not installed.
 fn unpacked(archive: &str) -> Option<PathBuf> {
     Command::new("xz").arg("--version").output().ok()?;
     let room = fresh_dir("unpacked");
@@ -104,7 +104,7 @@ fn unpacked(archive: &str) -> Option<PathBuf> {
     Some(room)
 }
 
-/// A node gives what the first release retained, and nothing else.
+/// Asserts that a node delivers exactly the messages that the first release retained.
 async fn holds_all(cluster: &Cluster, node: usize) {
     let mut missing = retained_by_the_first_release();
     let mut reader = cluster.client(node, Version::V5).await;
@@ -131,7 +131,7 @@ fn status(node: &Broker) -> Value {
     admin::json(node.admin(), "/api/v1/status").expect("a status")
 }
 
-/// Old and new nodes are one cluster meanwhile. What came with this version is used once the last one has it.
+/// Old and new nodes form one cluster during the upgrade. New features are enabled once the last node is upgraded.
 #[test]
 #[ignore = "builds the first release: tests/run --long runs it"]
 fn a_rolling_upgrade_from_the_first_release_loses_nothing_and_nobody() {
@@ -155,10 +155,10 @@ fn a_rolling_upgrade_from_the_first_release_loses_nothing_and_nobody() {
     });
 }
 
-/// Sessions that a node had to itself end when the cluster begins to keep them: nobody is told that such a session is present.
+/// Node-local sessions end when the cluster starts to replicate sessions. CONNACK must not report them as present.
 #[test]
 #[ignore = "builds the first release: tests/run --long runs it"]
-fn durable_sessions_of_the_former_kind_end_with_the_upgrade() {
+fn node_local_durable_sessions_end_with_the_upgrade() {
     let Some(old) = first_release() else {
         skip!(format!(
             "the history here does not go back to {FIRST_RELEASE}"

@@ -1,14 +1,14 @@
-//! `flotte verify` finds nothing where nodes die, and something where they forget.
+//! `flotte verify` passes when nodes are killed, and fails when a node loses its data.
 
 use std::time::Duration;
 
 use flotte_tests::{Cluster, Launch, Verify};
 use serde_json::Value;
 
-/// How long the load goes on between two kills.
+/// How long the load runs between two kills.
 const WHILE: Duration = Duration::from_secs(3);
 
-/// Ends it, and demands that all was kept.
+/// Ends the run and asserts that nothing was lost.
 fn all_is_kept(verify: Verify) {
     verify.settle();
     let (code, result) = verify.result();
@@ -22,7 +22,7 @@ fn count(value: &Value) -> u64 {
 }
 
 #[test]
-fn a_single_node_that_is_killed_keeps_all() {
+fn a_killed_single_node_loses_nothing() {
     let mut node = Launch::new("verified").start();
     let verify = Verify::start(&[node.mqtt()], &[]);
     for _ in 0..2 {
@@ -35,7 +35,7 @@ fn a_single_node_that_is_killed_keeps_all() {
 }
 
 #[test]
-fn three_nodes_keep_all_when_each_is_killed_in_turn() {
+fn three_nodes_lose_nothing_when_each_is_killed_in_turn() {
     let mut cluster = Cluster::start();
     let addresses = [0, 1, 2].map(|node| cluster.mqtt(node));
     let verify = Verify::start(&addresses, &["--live", "2"]);
@@ -50,7 +50,7 @@ fn three_nodes_keep_all_when_each_is_killed_in_turn() {
 }
 
 #[test]
-fn a_node_that_comes_back_with_an_empty_disk_is_found_out() {
+fn a_restart_with_an_empty_disk_is_detected() {
     let mut node = Launch::new("forgetful").start();
     let verify = Verify::start(&[node.mqtt()], &["--rate", "200", "--publishers", "8"]);
     std::thread::sleep(WHILE);

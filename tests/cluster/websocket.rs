@@ -1,4 +1,4 @@
-//! MQTT over WebSocket: frames cut in every way, and clients that do not keep to RFC 6455.
+//! MQTT over WebSocket: frames split in every way, and clients that violate RFC 6455.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use flotte_tests::{Broker, Client, Launch, Version, block_on, connect, fresh, pu
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// What a node may grow by, whatever its clients send.
+/// The allowed memory growth of a node, whatever its clients send.
 const GROWTH_KIB_MAX: u64 = 32 * 1024;
 
 fn node() -> Launch {
@@ -21,7 +21,7 @@ fn node() -> Launch {
 const CONNECT: &[u8] = b"\x10\x0C\x00\x04MQTT\x04\x02\x00\x00\x00\x00";
 const CONNACK: &[u8] = b"\x20\x02\x00\x00";
 
-/// A WebSocket on which a client of 3.1.1 was let in.
+/// A WebSocket with an accepted MQTT 3.1.1 connection.
 async fn accepted(node: &Broker) -> WebSocket {
     let mut socket = WebSocket::dial(node.listener("ws")).await;
     socket.send(FIN | BINARY, CONNECT).await;
@@ -54,7 +54,7 @@ fn packets_arrive_however_they_are_cut_into_frames() {
                 let mut client = client.accepted(connect(fresh("w"))).await;
                 let topic = fresh("frames");
                 client.subscribe(&topic, 0).await;
-                // A frame for every few bytes of a large message is work for a debug build.
+                // A large message in tiny frames is too slow for a debug build.
                 let sizes: &[usize] = match (payload, piece) {
                     (_, 1) => &[300],
                     (1 | 3, _) => &[1, 300, 10_000],
@@ -72,7 +72,7 @@ fn packets_arrive_however_they_are_cut_into_frames() {
 }
 
 #[test]
-fn a_request_that_is_not_right_gets_its_status() {
+fn an_invalid_upgrade_request_gets_the_matching_status() {
     block_on(async {
         let node = node()
             .env("FLOTTE_LISTENER__WS__WS_ORIGINS", "https://good.example")
@@ -128,7 +128,7 @@ fn the_subprotocol_is_selected_by_its_exact_name() {
 }
 
 #[test]
-fn what_breaks_the_rules_of_frames_is_closed_with_its_code() {
+fn an_invalid_frame_gets_the_matching_close_code() {
     block_on(async {
         let node = node().start();
         let pingreq: &[u8] = b"\xC0\x00";
@@ -170,7 +170,7 @@ fn a_close_is_answered_and_pings_too() {
         assert_eq!(pong, (FIN | 0x0A, b"are you there".to_vec()));
         socket.send(FIN | CLOSE, b"\x03\xE8bye").await;
         socket.expect_close(1000).await;
-        // DISCONNECT is the end of MQTT; the WebSocket ends in order, too.
+        // After an MQTT DISCONNECT the WebSocket closes cleanly, too.
         let mut socket = accepted(&node).await;
         socket.send(FIN | BINARY, b"\xE0\x00").await;
         socket.expect_close(1000).await;
@@ -178,7 +178,7 @@ fn a_close_is_answered_and_pings_too() {
 }
 
 #[test]
-fn bombs_cost_nothing_and_others_go_on() {
+fn frame_floods_use_bounded_memory_and_do_not_block_others() {
     block_on(async {
         let node = node().start();
         let mut there = Client::connect(node.mqtt(), Version::V5, connect(fresh("w"))).await;
@@ -186,20 +186,20 @@ fn bombs_cost_nothing_and_others_go_on() {
         let before = node.resident_kib();
         let mut bombs = Vec::new();
         for _ in 0..20 {
-            // A frame of the largest size, and what fits into the socket of it.
+            // Announce a frame of the largest size, and send only its beginning.
             let mut socket = WebSocket::dial(node.listener("ws")).await;
             let start = [head(FIN | BINARY, 16 << 20), vec![0; 4]].concat();
             socket.send_raw(&start).await;
             let _ = socket.try_send_raw(&vec![0x30; 1 << 20]).await;
             bombs.push(socket);
-            // Fragments without end and without data.
+            // An endless series of empty fragments.
             let mut socket = accepted(&node).await;
             let _ = socket.try_send_raw(&frame(BINARY, b"")).await;
             let _ = socket
                 .try_send_raw(&frame(CONTINUATION, b"").repeat(5_000))
                 .await;
             socket.expect_close(1008).await;
-            // Pings, and nobody who reads the answers.
+            // Pings whose pongs are never read.
             let mut socket = accepted(&node).await;
             let pings = frame(FIN | PING, &[1; 125]).repeat(100);
             for _ in 0..200 {

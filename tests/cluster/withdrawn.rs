@@ -1,4 +1,4 @@
-//! What waits for a client is judged by who gets it, and by the rules that are in force then.
+//! Queued messages are checked at delivery, against the current user and the current rules.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn of(version: Version, name: &str, id: &str) -> Connect {
     durable(version, id).username(name).password(PASSWORD)
 }
 
-/// By the node for live sessions, by the groups for those that they keep.
+/// Copies dropped by the ACL. The node counts them for live sessions, the groups for durable sessions.
 fn dropped(node: &flotte_tests::Broker) -> f64 {
     let groups = (1..=8).map(|group| format!("group=\"{group}\","));
     let labels = groups.chain([String::new()]);
@@ -27,7 +27,7 @@ fn dropped(node: &flotte_tests::Broker) -> f64 {
     dropped.sum()
 }
 
-/// A group hears of it a moment later.
+/// Waits for the count, because a group learns of a drop a moment later.
 async fn wait_dropped(node: &flotte_tests::Broker, count: f64) {
     until(
         Duration::from_secs(10),
@@ -41,7 +41,7 @@ async fn wait_dropped(node: &flotte_tests::Broker, count: f64) {
     .await;
 }
 
-/// A session of ann's with one message under way and two that wait, of each kind one that only ann may have.
+/// Leaves ann's session with two messages in flight and two queued. Only ann may receive the first of each pair.
 async fn leave_messages(node: &flotte_tests::Broker, version: Version, id: &str) {
     let mut ann = Client::connect(node.mqtt(), version, of(version, "ann", id)).await;
     ann.subscribe("ann/#", 1).await;
@@ -59,7 +59,7 @@ async fn leave_messages(node: &flotte_tests::Broker, version: Version, id: &str)
 }
 
 #[test]
-fn what_waits_is_judged_by_the_rules_in_force_when_the_client_returns() {
+fn queued_messages_are_checked_against_the_rules_at_reconnect() {
     let files = Files::new("flotte", &format!("{ROOT}{RULES}"), "");
     let node = files.start();
     block_on(async {
@@ -78,7 +78,7 @@ fn what_waits_is_judged_by_the_rules_in_force_when_the_client_returns() {
             }
             ann.fence().await;
             wait_dropped(&node, before + 2.0).await;
-            // The session is not to get what the next version leaves.
+            // End the session, so that it gets no messages from the round for the next MQTT version.
             let end = connect(&id).username("ann").password(PASSWORD);
             Client::connect(node.mqtt(), version, end)
                 .await
@@ -88,9 +88,9 @@ fn what_waits_is_judged_by_the_rules_in_force_when_the_client_returns() {
     });
 }
 
-/// No subscription leads to the message any more, so none says whether the client may have it.
+/// The subscription is gone, so the permission cannot be derived from it.
 #[test]
-fn what_came_by_a_subscription_that_is_gone_is_judged_too() {
+fn messages_of_a_removed_subscription_are_checked_too() {
     let files = Files::new("flotte", &format!("{ROOT}{RULES}"), NOBODYS);
     let node = files.start();
     block_on(async {
@@ -117,7 +117,7 @@ fn what_came_by_a_subscription_that_is_gone_is_judged_too() {
 }
 
 #[test]
-fn what_waits_for_one_user_is_not_given_to_another() {
+fn a_new_user_gets_only_the_queued_messages_it_may_read() {
     let files = Files::new("flotte", &format!("{ROOT}{RULES}"), NOBODYS);
     let node = files.start();
     block_on(async {
@@ -134,9 +134,9 @@ fn what_waits_for_one_user_is_not_given_to_another() {
     });
 }
 
-/// The client is there and has not acknowledged what it was sent: the rest waits, and a reload is about that.
+/// The client is connected but has not acknowledged its message. The reload applies to the messages queued behind it.
 #[test]
-fn what_waits_behind_a_full_window_is_judged_at_the_reload() {
+fn messages_behind_a_full_window_are_checked_at_the_reload() {
     let files = Files::new("flotte", &format!("{ROOT}{RULES}"), "");
     let node = files.start();
     block_on(async {
@@ -160,9 +160,9 @@ fn what_waits_behind_a_full_window_is_judged_at_the_reload() {
     });
 }
 
-/// What a member of a group may no longer have goes to one that may.
+/// If a member of a share may no longer receive a message, a permitted member gets it.
 #[test]
-fn what_waits_for_a_member_goes_to_another() {
+fn a_denied_shared_message_goes_to_another_member() {
     let files = Files::new("flotte", &format!("{ROOT}{RULES}"), "");
     let node = files.start();
     block_on(async {

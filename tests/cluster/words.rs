@@ -1,4 +1,4 @@
-//! What an operator reads when something is the matter: `flotte ctl status`, `ctl nodes`, /readyz. Nodes go one after the other.
+//! How `flotte ctl status`, `ctl nodes` and /readyz report problems while nodes fail one after the other.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use flotte_tests::run::until_blocking;
 use flotte_tests::{Broker, Cluster, admin};
 use serde_json::{Value, json};
 
-/// What `flotte ctl` prints, and it does so at once.
+/// Returns the output of `flotte ctl`, and asserts that the command succeeds quickly.
 fn ctl(node: &Broker, what: &str) -> String {
     let url = format!("http://{}", node.admin());
     let asked = Instant::now();
@@ -25,7 +25,7 @@ fn ctl(node: &Broker, what: &str) -> String {
     String::from_utf8(run.stdout).expect("text")
 }
 
-/// Waits until `ctl status` at a node says all of this, and returns what it says.
+/// Waits until the output of `ctl status` contains all of `words`, and returns that output.
 fn wait_said(node: &Broker, words: &[&str]) -> String {
     let what = format!("{words:?} of {}", node.name());
     let mut last = String::new();
@@ -57,7 +57,7 @@ fn readiness(node: &Broker) -> (u16, Value) {
 }
 
 #[test]
-fn what_is_the_matter_is_said_in_words() {
+fn status_and_readiness_explain_each_problem() {
     let mut cluster = Cluster::start();
     let whole = until_blocking(START_LIMIT, "a status without problems", || {
         let said = ctl(&cluster.nodes[0], "status");
@@ -86,15 +86,15 @@ fn what_is_the_matter_is_said_in_words() {
     let address = cluster.nodes[2].cluster().to_string();
     let down = format!("problem: node n3 ({address}) is down since ");
     let said = wait_said(&cluster.nodes[0], &[&down]);
-    assert!(!said.contains("no quorum"), "two of three are one: {said}");
+    assert!(!said.contains("no quorum"), "two nodes suffice: {said}");
     assert!(
         row(&cluster.nodes[0], &cluster.nodes[2]).contains("s ago)"),
-        "since when"
+        "the row shows the downtime"
     );
     assert_eq!(
         readiness(&cluster.nodes[0]).0,
         200,
-        "that of others is no reason"
+        "another node's failure does not affect readiness"
     );
 
     cluster.nodes[1].kill9();
@@ -110,7 +110,7 @@ fn what_is_the_matter_is_said_in_words() {
     );
     assert!(
         said.starts_with("problem: this node has had no lease"),
-        "first things first: {said}"
+        "the lease problem comes first: {said}"
     );
     let (code, said) = readiness(&cluster.nodes[0]);
     assert_eq!(code, 503);
@@ -124,7 +124,7 @@ fn what_is_the_matter_is_said_in_words() {
     let reasons = said["reasons"].to_string();
     assert!(reasons.contains("no quorum of the meta group"), "{reasons}");
 
-    // One is back: it is enough, and what the others know is new again.
+    // One restarted node restores the quorum, and the status is current again.
     cluster.nodes[1].restart();
     let said = wait_said(&cluster.nodes[1], &[&down]);
     assert!(
