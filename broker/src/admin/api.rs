@@ -1,4 +1,4 @@
-//! The API endpoints for status and nodes. The response types are in `cli::ctl::model`.
+//! The API endpoints for status and nodes. The response types are in `interface::model`.
 
 use std::time::{Duration, UNIX_EPOCH};
 

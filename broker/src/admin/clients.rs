@@ -89,7 +89,7 @@ async fn kick(State(context): State<Context>, Path(id): Path<String>) -> Respons
         Some(Kicked::Told) => problem(
             StatusCode::GATEWAY_TIMEOUT,
             "Not closed yet",
-            &format!("client `{id}` was told and has not closed yet"),
+            &format!("the connection of client `{id}` is still closing"),
         ),
         Some(Kicked::Offline) => problem(
             StatusCode::CONFLICT,
@@ -106,7 +106,7 @@ pub(super) fn unknown(id: &str, missing: &[String]) -> Response {
         return problem(StatusCode::NOT_FOUND, "Unknown client", &detail);
     }
     let missing = missing.join("; ");
-    let detail = format!("no node that answers holds a session of client `{id}`; {missing}");
+    let detail = format!("no reachable node holds a session of client `{id}`; {missing}");
     problem(StatusCode::GATEWAY_TIMEOUT, "Client not found", &detail)
 }
 
@@ -295,13 +295,13 @@ fn described(session: &Arc<Session>) -> ClientSession {
 
 async fn close(session: &Session) -> Kicked {
     let (done, closed) = oneshot::channel();
-    let told = session.close(
+    let rejected = session.close(
         Wake::CLOSE,
         Box::new(move || {
             let _ = done.send(());
         }),
     );
-    if told.is_some() {
+    if rejected.is_some() {
         return Kicked::Offline;
     }
     match tokio::time::timeout(KICK_WAIT, closed).await {
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_all_nodes_make_one_in_order() {
+    fn pages_of_all_nodes_are_merged_in_order() {
         let pages = [
             page("n1", &["a", "d"], false),
             page("n2", &["b", "c"], false),
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_skipped_behind_the_end_of_a_page_that_is_not_the_last_of_its_node() {
+    fn merge_stops_at_the_end_of_a_truncated_page() {
         let pages = [
             page("n1", &["a", "b"], true),
             page("n2", &["a2", "x"], false),
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_sessions_of_a_client_the_connected_one_is_shown() {
+    fn merge_prefers_the_connected_session() {
         for nodes in [["n1", "n2"], ["n2", "n1"]] {
             let pages =
                 nodes.map(|node| page(node, &[if node == "n2" { "a*" } else { "a" }], false));

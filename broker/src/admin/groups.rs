@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_of_all_nodes_make_one_page_that_skips_none() {
+    fn merging_share_pages_skips_nothing() {
         let merged = |pages: [(&str, bool); 2], limit| {
             let share = |name: char| KeptShare {
                 share: name.into(),

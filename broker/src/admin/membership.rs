@@ -21,7 +21,7 @@ use crate::rebalance;
 
 /// How long to wait for the node to accept clients again after a drain is cancelled.
 const UNDO_MAX: Duration = Duration::from_secs(5);
-const UNDO_LOOK: Duration = Duration::from_millis(20);
+const UNDO_POLL: Duration = Duration::from_millis(20);
 
 pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new()
@@ -38,7 +38,7 @@ async fn leave(
 ) -> Response {
     let asked = match asked {
         Ok(Json(asked)) => asked,
-        Err(error) => return problem(error.status(), "Not understood", &error.body_text()),
+        Err(error) => return problem(error.status(), "Invalid request", &error.body_text()),
     };
     let cluster = context.shared.cluster().clone();
     let name = asked.node.clone().unwrap_or_else(|| cluster.node_name());
@@ -83,14 +83,14 @@ async fn join(
 ) -> Response {
     let asked = match asked {
         Ok(Json(asked)) => asked,
-        Err(error) => return problem(error.status(), "Not understood", &error.body_text()),
+        Err(error) => return problem(error.status(), "Invalid request", &error.body_text()),
     };
     if let Err(error) = asked.address.parse::<HostPort>() {
         let detail = format!("`{}`: {error}", asked.address);
-        return problem(StatusCode::BAD_REQUEST, "No address", &detail);
+        return problem(StatusCode::BAD_REQUEST, "Invalid address", &detail);
     }
     if context.orders.stop.is_cancelled() {
-        return problem(StatusCode::CONFLICT, "Refused", "this node is ending");
+        return problem(StatusCode::CONFLICT, "Refused", "this node is stopping");
     }
     let cluster = context.shared.cluster();
     let plan = match cluster.plan_join(&asked.address).await {
@@ -104,8 +104,8 @@ async fn join(
     let retained = plan.retained;
     if !asked.force && sessions + retained > 0 {
         let detail = format!(
-            "this node holds {retained} retained messages and {sessions} sessions that outlive their connections, and would give \
-             them up (its data is set aside, not deleted): --force if it may"
+            "this node holds {retained} retained messages and {sessions} durable sessions, and would lose them by joining \
+             (its data is set aside, not deleted): use --force to join anyway"
         );
         return problem(StatusCode::CONFLICT, "Refused", &detail);
     }
@@ -128,7 +128,7 @@ fn not_joined(error: &JoinError) -> Response {
     let (status, title) = match error {
         JoinError::Unreachable { .. } => (StatusCode::BAD_GATEWAY, "No answer"),
         JoinError::NotUp => (StatusCode::SERVICE_UNAVAILABLE, "Not up"),
-        JoinError::Disk(_) => (StatusCode::INTERNAL_SERVER_ERROR, "Not written down"),
+        JoinError::Disk(_) => (StatusCode::INTERNAL_SERVER_ERROR, "Disk write failed"),
         JoinError::Itself(_)
         | JoinError::Protocol(_)
         | JoinError::NoCluster(..)
@@ -154,16 +154,16 @@ async fn drain(
             }
             (StatusCode::ACCEPTED, Json(asked)).into_response()
         }
-        Err(error) => problem(error.status(), "Not understood", &error.body_text()),
+        Err(error) => problem(error.status(), "Invalid request", &error.body_text()),
     }
 }
 
 async fn undo_drain(context: &Context, asked: Drain) -> Response {
     let refused = |detail: &str| problem(StatusCode::CONFLICT, "Refused", detail);
     if asked.stop || context.orders.stop.is_cancelled() {
-        return refused("this node is ending");
+        return refused("this node is stopping");
     }
-    info!("asked to take clients again");
+    info!("asked to accept clients again");
     context.orders.drain.send_replace(false);
     let departures = &context.shared.departures;
     let begin = Instant::now();
@@ -173,25 +173,25 @@ async fn undo_drain(context: &Context, asked: Drain) -> Response {
             && context.shared.cluster().is_leaving()
     };
     while departures.reason().is_some() && !leaves() && begin.elapsed() < UNDO_MAX {
-        tokio::time::sleep(UNDO_LOOK).await;
+        tokio::time::sleep(UNDO_POLL).await;
     }
     match departures.reason() {
         None => Json(asked).into_response(),
         Some(ReasonCode::ServerMoved) => {
-            refused("this node leaves the cluster: `flotte ctl leave --stay` has it stay")
+            refused("this node is leaving the cluster: cancel with `flotte ctl leave --stay`")
         }
-        Some(_) => refused("this node is ending"),
+        Some(_) => refused("this node is stopping"),
     }
 }
 
 /// 202: nodes with too many clients move some to nodes with too few. GET reports the progress.
 async fn begin_rebalance(State(context): State<Context>) -> Response {
     if context.shared.departures.reason().is_some() {
-        let detail = "this node drains: ask another one";
+        let detail = "this node is draining: ask another node";
         return problem(StatusCode::CONFLICT, "Refused", detail);
     }
     if context.shared.cluster().me().is_none() {
-        let detail = "this node is not up: it cannot ask the others";
+        let detail = "this node is not up: it cannot query the other nodes";
         return problem(StatusCode::SERVICE_UNAVAILABLE, "Not up", detail);
     }
     info!("asked to spread clients evenly");

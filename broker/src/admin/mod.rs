@@ -93,7 +93,7 @@ impl Admin {
         let path = config.node.data_dir.join(SOCKET);
         let socket = bind_socket(&path).inspect_err(|error| {
             let path = path.display();
-            warn!(%path, %error, "no admin socket: `flotte ctl` has only the admin port");
+            warn!(%path, %error, "no admin socket: `flotte ctl` must use the admin port");
         });
         Ok(Admin {
             address: listener.local_addr()?,
@@ -184,7 +184,7 @@ async fn readyz(State(context): State<Context>) -> Response {
         reasons.push("the listeners are not open yet".to_owned());
     }
     if status.disk_full {
-        reasons.push("the disk of this node is full: it takes no new clients".to_owned());
+        reasons.push("the disk of this node is full: it refuses new clients".to_owned());
     }
     if !status.behind.is_empty() {
         let groups: Vec<String> = status.behind.iter().map(ToString::to_string).collect();
@@ -194,7 +194,7 @@ async fn readyz(State(context): State<Context>) -> Response {
         ));
     }
     if context.shared.departures.reason().is_some() {
-        reasons.push("this node drains: its clients go to others".to_owned());
+        reasons.push("this node is draining: its clients move to other nodes".to_owned());
     }
     let code = if reasons.is_empty() {
         StatusCode::OK

@@ -26,7 +26,7 @@ async fn reload(State(context): State<Context>) -> Response {
     // The reload blocks on files, and must continue if the caller disconnects.
     match tokio::task::spawn_blocking(move || reloader.reload()).await {
         Ok(report) if report.parts.iter().all(|part| part.ok) => Json(report).into_response(),
-        Ok(report) => not_all(&report),
+        Ok(report) => incomplete(&report),
         Err(error) => problem(
             StatusCode::INTERNAL_SERVER_ERROR,
             "Reload failed",
@@ -35,7 +35,7 @@ async fn reload(State(context): State<Context>) -> Response {
     }
 }
 
-fn not_all(report: &Reload) -> Response {
+fn incomplete(report: &Reload) -> Response {
     let status = StatusCode::UNPROCESSABLE_ENTITY;
     let failed = report.parts.iter().filter_map(|part| {
         let error = part.error.as_ref()?;
@@ -44,7 +44,7 @@ fn not_all(report: &Reload) -> Response {
     let detail: Vec<String> = failed.collect();
     let body = json!({
         "type": "about:blank",
-        "title": "Not all was reloaded",
+        "title": "Reload incomplete",
         "status": status.as_u16(),
         "detail": detail.join("; "),
         "parts": report.parts,
@@ -61,13 +61,13 @@ async fn log(
 ) -> Response {
     let asked = match asked {
         Ok(Json(asked)) => asked,
-        Err(error) => return problem(error.status(), "Not understood", &error.body_text()),
+        Err(error) => return problem(error.status(), "Invalid request", &error.body_text()),
     };
     let level = match asked.level.parse::<Level>() {
         Ok(level) => level,
         Err(error) => {
             let detail = format!("`{}` is {error}", asked.level);
-            return problem(StatusCode::BAD_REQUEST, "No log level", &detail);
+            return problem(StatusCode::BAD_REQUEST, "Invalid log level", &detail);
         }
     };
     match context.reloader.set_log_level(&level) {

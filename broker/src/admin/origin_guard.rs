@@ -39,17 +39,17 @@ async fn guard(State(context): State<Context>, request: Request, next: Next) -> 
         return next.run(request).await;
     }
     let listed = &context.shared.config.admin.hosts;
-    let judged = judge(&request, listed, |host| is_of_a_node(&context, host));
-    answer(judged, request, next).await
+    let checked = check(&request, listed, |host| is_of_a_node(&context, host));
+    answer(checked, request, next).await
 }
 
 async fn guard_socket(State(context): State<Context>, request: Request, next: Next) -> Response {
-    let judged = judge(&request, &context.shared.config.admin.hosts, |_| true);
-    answer(judged, request, next).await
+    let checked = check(&request, &context.shared.config.admin.hosts, |_| true);
+    answer(checked, request, next).await
 }
 
-async fn answer(judged: Result<(), Refusal>, request: Request, next: Next) -> Response {
-    match judged {
+async fn answer(checked: Result<(), Refusal>, request: Request, next: Next) -> Response {
+    match checked {
         Ok(()) => next.run(request).await,
         Err(refusal) => refusal.into_response(),
     }
@@ -77,7 +77,7 @@ enum Refusal {
 }
 
 /// Checks the host and origin of a request. `listed` is `admin.hosts`. `is_of_a_node` is slow, so it is the fallback.
-fn judge<B>(
+fn check<B>(
     request: &axum::http::Request<B>,
     listed: &[Host],
     is_of_a_node: impl Fn(&Host) -> bool,
@@ -103,7 +103,7 @@ fn judge<B>(
             return Err(Refusal::Page(Some(shown.into_owned())));
         }
     }
-    match is_listed_page || !is_across_sites(request.method(), headers) {
+    match is_listed_page || !is_cross_site(request.method(), headers) {
         true => Ok(()),
         false => Err(Refusal::Page(None)),
     }
@@ -114,7 +114,7 @@ fn asked_host<B>(request: &axum::http::Request<B>) -> Result<Option<Authority>, 
     let mut hosts = request.headers().get_all(header::HOST).into_iter();
     let (first, more) = (hosts.next(), hosts.next());
     if more.is_some() {
-        return Err(Refusal::Malformed("it has several headers `Host`"));
+        return Err(Refusal::Malformed("more than one `Host` header"));
     }
     // RFC 9112, 3.2.2: a host in the request target overrides the header.
     let target = request.uri().authority().map(|target| target.as_str());
@@ -122,17 +122,17 @@ fn asked_host<B>(request: &axum::http::Request<B>) -> Result<Option<Authority>, 
         (Some(target), _) => Some(target),
         (None, Some(host)) => Some(host.to_str().unwrap_or_default()),
         (None, None) if request.version() < Version::HTTP_11 => None,
-        (None, None) => return Err(Refusal::Malformed("it has no header `Host`")),
+        (None, None) => return Err(Refusal::Malformed("no `Host` header")),
     };
     let read = text.map(|text| {
-        let bad = Refusal::Malformed("its `Host` is no name or address of a host");
+        let bad = Refusal::Malformed("`Host` is not a valid host name or address");
         Authority::parse(text.trim()).ok_or(bad)
     });
     read.transpose()
 }
 
 /// Whether the browser marks the request as cross-site. Links are allowed: the linking page cannot read the response.
-fn is_across_sites(method: &Method, headers: &HeaderMap) -> bool {
+fn is_cross_site(method: &Method, headers: &HeaderMap) -> bool {
     let value = |name: &str| headers.get(name).map(|value| value.as_bytes());
     let is_link = method.is_safe() && value("sec-fetch-mode") == Some(b"navigate");
     let is_own = matches!(
@@ -146,20 +146,20 @@ impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
         let detail = match self {
             Refusal::Malformed(why) => {
-                let detail = format!("the request is no good HTTP: {why}");
-                return problem(StatusCode::BAD_REQUEST, "Not understood", &detail);
+                let detail = format!("invalid HTTP request: {why}");
+                return problem(StatusCode::BAD_REQUEST, "Invalid request", &detail);
             }
             Refusal::Host(host) => format!(
-                "`{}` is not known as a name of this node. The API takes localhost, IP addresses, the names of the nodes, and \
-                 those in `admin.hosts`: add it there if it leads here",
+                "`{}` is not known as a name of this node. The API accepts localhost, IP addresses, the names of the nodes, and \
+                 those in `admin.hosts`: add the name there if it points to this node",
                 cut(&host, SHOWN_CHARS_MAX)
             ),
             Refusal::Page(origin) => {
-                let whose = origin.map(|origin| cut(&origin, SHOWN_CHARS_MAX));
+                let shown_origin = origin.map(|origin| cut(&origin, SHOWN_CHARS_MAX));
                 format!(
-                    "a page of another place ({}) may not use the API. If that is the name of a proxy for this port, add it to \
+                    "a page from another origin ({}) may not use the API. If it is a proxy for this port, add its name to \
                      `admin.hosts`",
-                    whose.as_deref().unwrap_or("the browser does not name it")
+                    shown_origin.as_deref().unwrap_or("not sent by the browser")
                 )
             }
         };
@@ -176,7 +176,7 @@ mod tests {
 
     const HOST: (&str, &str) = ("host", "localhost:8080");
 
-    fn judged(line: &str, headers: &[(&str, &str)]) -> Result<(), Refusal> {
+    fn checked(line: &str, headers: &[(&str, &str)]) -> Result<(), Refusal> {
         let (method, target) = line.split_once(' ').unwrap();
         let request = headers.iter().fold(
             http::Request::builder().method(method).uri(target),
@@ -184,11 +184,11 @@ mod tests {
         );
         let listed = [Host::parse("flotte.example").unwrap()];
         let request = request.body(()).unwrap();
-        judge(&request, &listed, |host| host.to_string() == "node1")
+        check(&request, &listed, |host| host.to_string() == "node1")
     }
 
     #[test]
-    fn names_of_this_node_are_taken_however_they_are_written() {
+    fn own_host_names_are_accepted_in_any_spelling() {
         for host in [
             "localhost",
             "LOCALHOST.:8080",
@@ -200,7 +200,7 @@ mod tests {
             "Node1:8080",
             "flotte.example.",
         ] {
-            assert_eq!(judged("POST /", &[("host", host)]), Ok(()), "{host}");
+            assert_eq!(checked("POST /", &[("host", host)]), Ok(()), "{host}");
         }
         for host in [
             "evil.example:8080",
@@ -208,33 +208,33 @@ mod tests {
             "flotte.example.evil.example",
             "node10",
         ] {
-            let refused = judged("GET /", &[("host", host)]);
+            let refused = checked("GET /", &[("host", host)]);
             assert!(matches!(refused, Err(Refusal::Host(_))), "{host}");
         }
         for host in ["", "a b", "user@localhost", "localhost:x", "[::1"] {
-            let refused = judged("GET /", &[("host", host)]);
+            let refused = checked("GET /", &[("host", host)]);
             assert!(matches!(refused, Err(Refusal::Malformed(_))), "{host}");
         }
     }
 
     #[test]
-    fn one_host_counts_and_the_target_goes_before_the_header() {
+    fn one_host_is_required_and_the_target_overrides_the_header() {
         let evil = ("host", "evil.example");
         assert!(matches!(
-            judged("GET /", &[HOST, HOST]),
+            checked("GET /", &[HOST, HOST]),
             Err(Refusal::Malformed(_))
         ));
-        assert!(matches!(judged("GET /", &[]), Err(Refusal::Malformed(_))));
-        assert_eq!(judged("GET http://localhost:8080/", &[evil]), Ok(()));
+        assert!(matches!(checked("GET /", &[]), Err(Refusal::Malformed(_))));
+        assert_eq!(checked("GET http://localhost:8080/", &[evil]), Ok(()));
         assert!(matches!(
-            judged("GET http://evil.example/", &[HOST]),
+            checked("GET http://evil.example/", &[HOST]),
             Err(Refusal::Host(_))
         ));
     }
 
     #[test]
     fn only_pages_of_this_node_use_the_api() {
-        for (origin, is_taken) in [
+        for (origin, is_allowed) in [
             ("http://localhost:8080", true),
             ("https://flotte.example:8443", true),
             ("http://localhost:3000", false),
@@ -243,20 +243,20 @@ mod tests {
             ("null", false),
             ("", false),
         ] {
-            let judged = judged("POST /", &[HOST, ("origin", origin)]);
-            assert_eq!(judged.is_ok(), is_taken, "{origin}");
+            let checked = checked("POST /", &[HOST, ("origin", origin)]);
+            assert_eq!(checked.is_ok(), is_allowed, "{origin}");
         }
         let both = [
             HOST,
             ("origin", "https://evil.example"),
             ("origin", "https://flotte.example"),
         ];
-        assert!(judged("POST /", &both).is_err());
+        assert!(checked("POST /", &both).is_err());
     }
 
     #[test]
-    fn what_a_browser_sends_across_sites_is_refused_without_an_origin_too() {
-        for (line, site, mode, is_taken) in [
+    fn cross_site_requests_are_refused_even_without_an_origin() {
+        for (line, site, mode, is_allowed) in [
             ("GET /", "none", "navigate", true),
             ("POST /", "same-origin", "cors", true),
             ("GET /", "cross-site", "navigate", true),
@@ -265,7 +265,7 @@ mod tests {
             ("POST /", "same-site", "cors", false),
         ] {
             let headers = [HOST, ("sec-fetch-site", site), ("sec-fetch-mode", mode)];
-            assert_eq!(judged(line, &headers).is_ok(), is_taken, "{line} {site}");
+            assert_eq!(checked(line, &headers).is_ok(), is_allowed, "{line} {site}");
         }
     }
 }

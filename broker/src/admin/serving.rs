@@ -52,11 +52,11 @@ pub(super) async fn serve<L: Listener>(
             // `accept` logs errors itself, and pauses if there are too many open files.
             let (stream, _) = listener.accept().await;
             let permit = places.take(|| ended("room")).await;
-            let seat = Seat::new(Arc::clone(places.line()));
-            tasks.spawn(converse(
+            let state = IdleState::new(Arc::clone(places.line()));
+            tasks.spawn(serve_connection(
                 stream,
                 routes.clone(),
-                seat,
+                state,
                 (shutdown.clone(), permit),
             ));
         }
@@ -71,37 +71,37 @@ fn ended(reason: &'static str) {
 }
 
 /// Serves one connection until it closes.
-async fn converse<S>(
+async fn serve_connection<S>(
     stream: S,
     routes: Router,
-    seat: Arc<Seat>,
+    state: Arc<IdleState>,
     (shutdown, _permit): (CancellationToken, Option<OwnedSemaphorePermit>),
 ) where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
     let service = service_fn(|request: hyper::Request<Incoming>| {
-        let (routes, seat) = (routes.clone(), Arc::clone(&seat));
-        async move { Ok::<_, Infallible>(answer(request.map(Body::new), routes, &seat).await) }
+        let (routes, state) = (routes.clone(), Arc::clone(&state));
+        async move { Ok::<_, Infallible>(answer(request.map(Body::new), routes, &state).await) }
     });
     let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
     tokio::pin!(connection);
     let mut stopping = Box::pin(shutdown.cancelled());
-    let mut told = false;
+    let mut closing = false;
     poll_fn(|cx| {
-        if !told && stopping.as_mut().poll(cx).is_ready() {
-            told = true;
+        if !closing && stopping.as_mut().poll(cx).is_ready() {
+            closing = true;
             connection.as_mut().graceful_shutdown();
         }
         // A connection error needs no handling here.
         if connection.as_mut().poll(cx).is_ready() {
             return Poll::Ready(());
         }
-        seat.poll_over(cx)
+        state.poll_over(cx)
     })
     .await;
 }
 
-async fn answer(request: Request, mut routes: Router, seat: &Seat) -> Response {
+async fn answer(request: Request, mut routes: Router, state: &IdleState) -> Response {
     let (head, body) = request.into_parts();
     let body = match to_bytes(body, BODY_KIB_MAX << 10).await {
         Ok(body) => body,
@@ -109,13 +109,13 @@ async fn answer(request: Request, mut routes: Router, seat: &Seat) -> Response {
             let detail = format!(
                 "the body of the request cannot be read, or is larger than {BODY_KIB_MAX} KiB: {error}"
             );
-            return problem(StatusCode::PAYLOAD_TOO_LARGE, "Not understood", &detail);
+            return problem(StatusCode::PAYLOAD_TOO_LARGE, "Invalid request", &detail);
         }
     };
-    seat.asks();
+    state.set_busy();
     let request = Request::from_parts(head, Body::from(body));
     let answered = routes.call(request).await;
-    seat.waits(NEXT_REQUEST_MAX);
+    state.set_idle(NEXT_REQUEST_MAX);
     match answered {
         Ok(answer) => answer,
         Err(never) => match never {},
@@ -123,34 +123,34 @@ async fn answer(request: Request, mut routes: Router, seat: &Seat) -> Response {
 }
 
 /// The idle state of a connection. Unless a request is being processed, the connection can time out or be evicted.
-struct Seat {
+struct IdleState {
     line: Arc<Line>,
     idle: Mutex<Option<Idle>>,
 }
 
 struct Idle {
     place: Place,
-    patience: Pin<Box<Sleep>>,
+    deadline: Pin<Box<Sleep>>,
 }
 
-impl Seat {
+impl IdleState {
     fn new(line: Arc<Line>) -> Arc<Self> {
-        let seat = Self {
+        let state = Self {
             line,
             idle: Mutex::new(None),
         };
-        seat.waits(FIRST_REQUEST_MAX);
-        Arc::new(seat)
+        state.set_idle(FIRST_REQUEST_MAX);
+        Arc::new(state)
     }
 
-    fn asks(&self) {
+    fn set_busy(&self) {
         *self.idle.lock() = None;
     }
 
-    fn waits(&self, max: Duration) {
+    fn set_idle(&self, max: Duration) {
         *self.idle.lock() = Some(Idle {
             place: self.line.enter(),
-            patience: Box::pin(sleep(max)),
+            deadline: Box::pin(sleep(max)),
         });
     }
 
@@ -163,7 +163,7 @@ impl Seat {
         if idle.place.poll_sent_away(cx).is_ready() {
             return Poll::Ready(());
         }
-        let over = idle.patience.as_mut().poll(cx);
+        let over = idle.deadline.as_mut().poll(cx);
         if over.is_ready() {
             ended("silent");
         }

@@ -80,7 +80,7 @@ async fn purge(
     if level < FeatureLevel::OWNED_CLIENTS {
         let needed = FeatureLevel::OWNED_CLIENTS;
         let detail = format!(
-            "all members have to know feature level {needed}, and some know only {level}: `flotte ctl nodes` shows which"
+            "all members must support feature level {needed}, but some support only {level}: `flotte ctl nodes` shows which"
         );
         return problem(StatusCode::CONFLICT, "Not yet", &detail);
     }
@@ -90,18 +90,18 @@ async fn purge(
     match tokio::time::timeout(shared.barrier_max(), purged).await {
         Ok(Ok(found)) if found || was_closed => StatusCode::NO_CONTENT.into_response(),
         Ok(Ok(_)) if query.away => {
-            let detail = format!("no session of client `{id}` waits for it");
-            problem(StatusCode::NOT_FOUND, "Not away", &detail)
+            let detail = format!("client `{id}` has no offline session");
+            problem(StatusCode::NOT_FOUND, "Not offline", &detail)
         }
         Ok(Ok(_)) => unknown(&id, &[]),
         Ok(Err(error)) => {
-            let detail = format!("the session is not ended: {error}");
-            problem(StatusCode::SERVICE_UNAVAILABLE, "Not ended", &detail)
+            let detail = format!("cannot purge the session: {error}");
+            problem(StatusCode::SERVICE_UNAVAILABLE, "Not purged", &detail)
         }
         Err(_) => problem(
             StatusCode::GATEWAY_TIMEOUT,
-            "Not ended yet",
-            "the group of the client has no quorum; the session ends once it has one again",
+            "Not purged yet",
+            "the client's session group has no quorum; the session ends when the quorum returns",
         ),
     }
 }
@@ -114,9 +114,9 @@ async fn closed(shared: &Shared, client: &Bytes) -> bool {
 }
 
 fn unknown(id: &str, missing: &[String]) -> Response {
-    let mut detail = format!("the cluster keeps nothing of client `{id}`");
+    let mut detail = format!("the cluster has no session of client `{id}`");
     if !missing.is_empty() {
-        detail = format!("{detail} that is known here; {}", missing.join("; "));
+        detail = format!("{detail} on the reachable nodes; {}", missing.join("; "));
     }
     problem(StatusCode::NOT_FOUND, "Unknown client", &detail)
 }
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_make_one_page_in_which_each_client_stands_once() {
+    fn merging_replica_pages_lists_each_client_once() {
         let merged = |responses: [ClientsResponse; 2], limit| {
             let (kept, more) = merge(responses.into_iter(), limit);
             let ids: Vec<u8> = kept.flat_map(|one| one.client.to_vec()).collect();

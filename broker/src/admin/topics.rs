@@ -101,7 +101,7 @@ struct TopicQuery {
 }
 
 fn no_topic(error: &impl ToString) -> Response {
-    problem(StatusCode::BAD_REQUEST, "No topic", &error.to_string())
+    problem(StatusCode::BAD_REQUEST, "Invalid topic", &error.to_string())
 }
 
 /// The routes that match a topic, according to this node's replica.
@@ -161,7 +161,7 @@ async fn retained(State(context): State<Context>, Query(query): Query<RetainedQu
     }
     let filter = match TopicFilter::try_from(query.filter.as_deref().unwrap_or("#")) {
         Ok(filter) => filter,
-        Err(error) => return problem(StatusCode::BAD_REQUEST, "No filter", &error.to_string()),
+        Err(error) => return problem(StatusCode::BAD_REQUEST, "Bad filter", &error.to_string()),
     };
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
     let mut items = Vec::new();
@@ -227,7 +227,7 @@ async fn delete(State(context): State<Context>, Query(query): Query<TopicQuery>)
     }
     info!(
         topic = topic.as_str(),
-        "an operator deletes a retained message"
+        "deleting a retained message at an operator's request"
     );
     let command = Retain {
         message: Some(RetainedMessage {

@@ -34,7 +34,7 @@ struct WhyQuery {
 
 async fn why(State(context): State<Context>, Query(query): Query<WhyQuery>) -> Response {
     if let Err(error) = TopicName::try_from(query.topic.as_str()) {
-        return problem(StatusCode::BAD_REQUEST, "No topic", &error.to_string());
+        return problem(StatusCode::BAD_REQUEST, "Invalid topic", &error.to_string());
     }
     let shared = &context.shared;
     let client = Bytes::from(query.client.clone());
@@ -133,7 +133,7 @@ impl Facts {
         for one in &self.found.matching {
             let filter = &one.filter;
             reasons.push(match one.forbidden {
-                true => format!("`{filter}` matches, but the access rules keep the topic from it"),
+                true => format!("`{filter}` matches, but the access rules deny this topic"),
                 false => format!("`{filter}` matches, with QoS {} at most", one.qos),
             });
         }
@@ -143,29 +143,26 @@ impl Facts {
             reasons.push("each message goes to one member of the shared subscription only".into());
         }
         match &self.client {
-            Some(client) => reasons.push(format!("it is connected to {}", client.node)),
+            Some(client) => reasons.push(format!("the client is connected to {}", client.node)),
             None if self.kept.as_ref().is_some_and(|kept| kept.queue.is_some()) => {
-                let least = self.found.matching.iter().map(|one| one.qos).max();
-                reasons.push("it is away: messages wait for it".into());
-                if gets && least == Some(0) {
-                    reasons
-                        .push("those of QoS 0 do not, unless `session.queue_qos0` is set".into());
+                let qos_max = self.found.matching.iter().map(|one| one.qos).max();
+                reasons.push("the client is offline: its messages are queued".into());
+                if gets && qos_max == Some(0) {
+                    reasons.push("QoS 0 messages are queued only with `session.queue_qos0`".into());
                 }
             }
-            None => reasons.push("it is away".into()),
+            None => reasons.push("the client is offline".into()),
         }
         if let Some(client) = self.client.as_ref().filter(|client| client.inflight > 0) {
             let sent = client.inflight;
-            reasons.push(format!(
-                "messages sent that it has not acknowledged: {sent}"
-            ));
+            reasons.push(format!("messages sent but not acknowledged: {sent}"));
         }
         let queue = self.kept.and_then(|kept| kept.queue);
         if let Some(queue) = queue.filter(|queue| queue.messages > 0) {
             let since = queue.oldest_since.unwrap_or_default();
             let (messages, bytes) = (queue.messages, queue.bytes);
             reasons.push(format!(
-                "messages kept for it: {messages}, with {bytes} bytes, the oldest since {since}"
+                "queued messages: {messages}, with {bytes} bytes, the oldest since {since}"
             ));
         }
         model::Why {
@@ -206,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_gets_what_one_subscription_matches_and_rules_allow() {
+    fn delivery_needs_a_matching_subscription_that_the_acl_allows() {
         for (matching, gets, reason) in [
             (&[][..], false, "none of its 3 subscriptions matches"),
             (
@@ -217,7 +214,7 @@ mod tests {
             (
                 &[("a/+", 1, true)],
                 false,
-                "the access rules keep the topic from it",
+                "the access rules deny this topic",
             ),
             (&[("a/+", 1, true), ("#", 0, false)], true, "`#` matches"),
             (
