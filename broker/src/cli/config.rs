@@ -103,7 +103,7 @@ fn make_default_file(path: &Path) -> Exit {
         Ok(()) => Exit::Done,
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
             tell(format_args!(
-                "flotte: {} is there already and stays as it is",
+                "flotte: {} already exists and was not changed",
                 path.display()
             ));
             Exit::Refused
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_made_file_passes_the_check_and_is_not_overwritten() {
+    fn the_default_file_passes_the_check_and_is_not_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("flotte.toml");
         let made = || {
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_file_ends_with_64() {
+    fn a_bad_file_exits_with_64() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("flotte.toml");
         std::fs::write(&path, "[mqtt]\nmax_qos = 9\n").unwrap();
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_check_finds_what_serve_refuses() {
+    fn the_check_rejects_unusable_referenced_files() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("flotte.toml");
         let file = dir.path().join("file");

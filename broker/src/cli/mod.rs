@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn the_variables_of_commands_are_not_taken_for_keys() {
+    fn command_variables_are_not_mistaken_for_configuration_keys() {
         fn variables(command: &clap::Command) -> Vec<String> {
             let own = command.get_arguments().filter_map(clap::Arg::get_env);
             let own = own.map(|name| name.to_string_lossy().into_owned());
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_is_there() {
+    fn all_subcommands_exist() {
         let names: Vec<String> = Cli::command()
             .get_subcommands()
             .map(|command| command.get_name().to_owned())
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_usage_ends_with_2() {
+    fn bad_usage_exits_with_2() {
         for line in [
             "flotte",
             "flotte swerve",

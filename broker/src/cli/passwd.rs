@@ -31,14 +31,14 @@ pub struct Arguments {
 #[derive(Debug, thiserror::Error)]
 pub enum PasswdError {
     #[error(
-        "the user name {0:?} cannot stand in a password file: it must not be empty, begin with `#` or a space, or hold `:` or a line break"
+        "invalid user name {0:?}: it must not be empty, begin with `#`, begin or end with a space, or contain `:` or a line break"
     )]
     UserName(String),
     #[error("the two passwords are not the same")]
     NotTheSame,
-    #[error("an empty password")]
+    #[error("the password is empty")]
     Empty,
-    #[error("a password of more than {PASSWORD_BYTES_MAX} bytes")]
+    #[error("the password is longer than {PASSWORD_BYTES_MAX} bytes")]
     TooLong,
     #[error("the password cannot be read: {0}")]
     Read(#[source] io::Error),
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_at_the_same_time_wait_for_each_other() {
+    fn concurrent_changes_are_serialized() {
         let (dir, _) = file("");
         let path = dir.path().join("passwords");
         std::thread::scope(|scope| {
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_stays_a_link() {
+    fn replacing_the_file_keeps_a_symlink() {
         let (dir, file) = file("ann:old\n");
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(&file.path, &link).unwrap();

@@ -48,7 +48,7 @@ pub struct Arguments {
     /// A DNS name that resolves to the nodes to contact, or an SRV name such as _flotte._tcp.example.
     #[arg(long, value_name = "HOST:PORT")]
     pub discover_dns: Option<String>,
-    /// How many nodes found the cluster.
+    /// How many nodes bootstrap a new cluster.
     #[arg(long, value_name = "N")]
     pub bootstrap_expect: Option<String>,
     /// The address of the admin port.
@@ -228,12 +228,12 @@ mod tests {
     }
 
     #[test]
-    fn no_flag_is_no_value() {
+    fn defaults_apply_without_flags() {
         assert_eq!(load("").unwrap().config, Config::default());
     }
 
     #[test]
-    fn a_bad_flag_names_itself_and_what_is_allowed() {
+    fn a_flag_error_names_the_flag_and_the_allowed_values() {
         let errors = load("--mqtt-bind here --discover-dns nodes").unwrap_err();
         let shown: Vec<String> = errors.iter().map(ConfigError::to_string).collect();
         assert_eq!(
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_dev_follows_nobody() {
+    fn a_node_runs_without_a_dev_parent() {
         assert!(follow_dev_parent());
     }
 }

@@ -27,7 +27,7 @@ const PACKET_BYTES_MAX: usize = 268_435_460;
 /// The minimum buffer space reserved before a read.
 const READ_BYTES: usize = 16 * 1024;
 /// Stands for "no deadline".
-const FAR_AWAY: Duration = Duration::from_secs(365 * 24 * 3600);
+const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// An open connection whose CONNECT the broker has accepted.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ impl Connection {
                 address: address.clone(),
                 source,
             })?;
-            Self::introduce(socket, connect).await
+            Self::handshake(socket, connect).await
         });
         let no_answer = || ClientError::NoAnswer {
             address: address.clone(),
@@ -90,7 +90,7 @@ impl Connection {
         opened.await.map_err(|_| no_answer())?
     }
 
-    async fn introduce(socket: Socket, connect: Connect) -> Result<Self, ClientError> {
+    async fn handshake(socket: Socket, connect: Connect) -> Result<Self, ClientError> {
         let version = connect.version;
         let mut decoder = Decoder::new(PACKET_BYTES_MAX);
         decoder.set_version(version);
@@ -125,7 +125,7 @@ impl Connection {
                     &answer.properties,
                 )));
             }
-            _ => return Err(ClientError::Protocol("its first packet is no CONNACK")),
+            _ => return Err(ClientError::Protocol("the first packet is not a CONNACK")),
         }
         Ok(connection)
     }
@@ -165,7 +165,7 @@ impl Connection {
     pub fn queue(&mut self, packet: &Packet) -> Result<(), ClientError> {
         if encoded_len(packet, self.version) > self.limits.packet_bytes {
             return Err(ClientError::NotTaken(
-                "it is larger than the broker's largest packet",
+                "it exceeds the broker's maximum packet size",
             ));
         }
         Ok(encode(packet, self.version, &mut self.output)?)
@@ -214,13 +214,13 @@ impl Connection {
                 .clamp(READ_BYTES, 1024 * 1024),
         );
         tokio::select! {
-            moved = poll_fn(|cx| self.poll_move(cx)) => moved,
+            moved = poll_fn(|cx| self.poll_io(cx)) => moved,
             () = sleep_until(due) => self.keep_alive(),
         }
     }
 
     /// Reads, or else writes.
-    fn poll_move(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ClientError>> {
+    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ClientError>> {
         if let Poll::Ready(read) = self.socket.poll_read(cx, &mut self.input) {
             return Poll::Ready(match read.map_err(ClientError::Lost)? {
                 0 => Err(match self.socket.broken() {
@@ -278,7 +278,7 @@ impl Connection {
         match (self.ping, self.keep_alive) {
             (Some(sent), _) => sent + ANSWER_TIMEOUT,
             (None, Some(keep_alive)) => self.last_write + keep_alive,
-            (None, None) => Instant::now() + FAR_AWAY,
+            (None, None) => Instant::now() + FOREVER,
         }
     }
 

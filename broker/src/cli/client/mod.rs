@@ -42,11 +42,11 @@ pub enum ClientError {
     Closed,
     #[error("the broker does not answer any more")]
     Silent,
-    #[error("the broker sent what is not MQTT: {0}")]
+    #[error("the broker sent a malformed packet: {0}")]
     Decode(#[from] DecodeError),
-    #[error("the broker broke the protocol: {0}")]
+    #[error("the broker violated the protocol: {0}")]
     Protocol(&'static str),
-    #[error("cannot be sent: {0}")]
+    #[error("cannot encode the packet: {0}")]
     Encode(#[from] EncodeError),
     #[error("the broker refused the connection: {0}")]
     ConnectionRefused(Said),
@@ -56,9 +56,9 @@ pub enum ClientError {
     SubscriptionRefused(ReasonCode),
     #[error("the broker refused a message: {0}")]
     PublishRefused(ReasonCode),
-    #[error("the broker does not take this message: {0}")]
+    #[error("the broker does not accept this message: {0}")]
     NotTaken(&'static str),
-    #[error("cannot be set up: {0}")]
+    #[error("setup failed: {0}")]
     Setup(#[source] io::Error),
     #[error("the result cannot be written: {0}")]
     Output(#[source] io::Error),

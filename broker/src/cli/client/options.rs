@@ -99,7 +99,7 @@ impl ConnectOptions {
     pub fn check(&self) -> Result<(), ClientError> {
         if self.disable_clean_session && self.id.is_none() {
             return Err(ClientError::Usage(
-                "-c needs -i: a session is found again by its client identifier".to_owned(),
+                "-c needs -i: resuming a session requires its client identifier".to_owned(),
             ));
         }
         self.access.check(self.protocol_version)
@@ -187,7 +187,7 @@ fn read_password(path: &Path) -> Result<Bytes, ClientError> {
     let text = text.map_err(|error| failed(io::Error::other(error)))?;
     let password = text.strip_suffix('\n').unwrap_or(&text);
     if password.is_empty() || password.contains('\n') {
-        let what = "it has to hold one line, the password";
+        let what = "the file must contain one line: the password";
         return Err(failed(io::Error::new(io::ErrorKind::InvalidData, what)));
     }
     Ok(Bytes::copy_from_slice(password.as_bytes()))
@@ -199,7 +199,7 @@ pub fn parse_version(text: &str) -> Result<Version, String> {
         "31" | "mqttv31" => Ok(Version::V3),
         "311" | "mqttv311" => Ok(Version::V4),
         "5" | "50" | "mqttv5" => Ok(Version::V5),
-        _ => Err("allowed are 31, 311 and 5".to_owned()),
+        _ => Err("expected 31, 311 or 5".to_owned()),
     }
 }
 
@@ -208,14 +208,14 @@ pub fn parse_qos(text: &str) -> Result<QoS, String> {
     let number: Option<u8> = text.parse().ok();
     number
         .and_then(|number| QoS::try_from(number).ok())
-        .ok_or_else(|| "allowed are 0, 1 and 2".to_owned())
+        .ok_or_else(|| "expected 0, 1 or 2".to_owned())
 }
 
 /// Seconds, at least one.
 pub fn parse_seconds(text: &str) -> Result<Duration, String> {
     match text.parse::<u32>() {
         Ok(seconds) if seconds > 0 => Ok(Duration::from_secs(u64::from(seconds))),
-        _ => Err("allowed are whole seconds, at least 1".to_owned()),
+        _ => Err("expected whole seconds, at least 1".to_owned()),
     }
 }
 
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_need_not_stand_on_the_command_line() {
+    fn the_password_can_come_from_a_file_or_the_environment() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pw");
         let with_file = options(&format!("-u alice --pw-file {}", path.display()));
@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(
             from_variable("", "s3"),
             None,
-            "it is for whoever has a name"
+            "the variable is ignored without a user name"
         );
     }
 }

@@ -80,7 +80,7 @@ impl PubArguments {
 fn topic_name(text: &str) -> Result<ByteStr, ClientError> {
     if text.is_empty() || text.contains(['+', '#']) {
         return Err(ClientError::Usage(format!(
-            "{text:?} is no topic to publish to: it must not be empty or hold `+` or `#`"
+            "{text:?} is not a valid topic name: it must not be empty or contain `+` or `#`"
         )));
     }
     ByteStr::try_from(text).map_err(|source| ClientError::Text {
@@ -124,7 +124,7 @@ impl Publisher {
         let limits = connection.limits();
         if qos > limits.qos {
             return Err(ClientError::NotTaken(
-                "its QoS is higher than the broker's highest",
+                "its QoS is higher than the broker's maximum",
             ));
         }
         if retain && !limits.retain {
@@ -152,11 +152,11 @@ impl Publisher {
             if !more && self.in_flight.is_empty() && self.connection.is_flushed() {
                 break;
             }
-            let room =
+            let may_send =
                 more && self.in_flight.len() < self.window && !self.connection.is_congested();
             tokio::select! {
                 moved = self.connection.exchange() => moved?,
-                payload = source.next(), if room => match payload {
+                payload = source.next(), if may_send => match payload {
                     Some(payload) => self.publish(payload?)?,
                     None => more = false,
                 },
@@ -171,12 +171,12 @@ impl Publisher {
     }
 
     fn publish(&mut self, payload: Bytes) -> Result<(), ClientError> {
-        let owed = match self.qos {
+        let expected = match self.qos {
             QoS::AtMostOnce => None,
             QoS::AtLeastOnce => Some(ExpectedAck::Acceptance),
             QoS::ExactlyOnce => Some(ExpectedAck::Receipt),
         };
-        let packet_id = owed.map(|_| self.free_id());
+        let packet_id = expected.map(|_| self.free_id());
         let publish = Publish {
             dup: false,
             qos: self.qos,
@@ -187,8 +187,8 @@ impl Publisher {
             payload,
         };
         self.connection.queue(&Packet::Publish(publish))?;
-        if let Some((id, owed)) = packet_id.zip(owed) {
-            self.in_flight.insert(id, owed);
+        if let Some((id, expected)) = packet_id.zip(expected) {
+            self.in_flight.insert(id, expected);
         }
         Ok(())
     }
@@ -212,19 +212,19 @@ impl Publisher {
                 self.done(ack.packet_id, ExpectedAck::Receipt, ack.reason)
             }
             Packet::PubRec(ack) => match self.in_flight.get_mut(&ack.packet_id) {
-                Some(owed @ (ExpectedAck::Receipt | ExpectedAck::Completion)) => {
-                    *owed = ExpectedAck::Completion;
+                Some(expected @ (ExpectedAck::Receipt | ExpectedAck::Completion)) => {
+                    *expected = ExpectedAck::Completion;
                     let release = PubRel::new(ack.packet_id, ReasonCode::Success);
                     self.connection.queue(&Packet::PubRel(release))
                 }
-                _ => Err(ClientError::Protocol("a PUBREC for nothing")),
+                _ => Err(ClientError::Protocol("unexpected PUBREC")),
             },
             Packet::PubComp(ack) => {
                 self.done(ack.packet_id, ExpectedAck::Completion, ReasonCode::Success)
             }
             // A durable session may have subscriptions. Leave their messages unacknowledged for a later connection.
             Packet::Publish(_) | Packet::PubRel(_) => Ok(()),
-            _ => Err(ClientError::Protocol("a packet that nobody asked for")),
+            _ => Err(ClientError::Protocol("unexpected packet")),
         }
     }
 
@@ -235,7 +235,7 @@ impl Publisher {
         reason: ReasonCode,
     ) -> Result<(), ClientError> {
         if self.in_flight.get(&id) != Some(&what) {
-            return Err(ClientError::Protocol("an acknowledgement for nothing"));
+            return Err(ClientError::Protocol("unexpected acknowledgement"));
         }
         self.in_flight.remove(&id);
         if reason.is_error() {

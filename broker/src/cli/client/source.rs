@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_messages_without_their_end() {
+    fn each_line_is_a_message_without_its_newline() {
         let (sender, mut lines) = mpsc::channel(LINES_AHEAD);
         read_lines(&b"one\n\ntwo\r\nlast"[..], &sender);
         drop(sender);

@@ -24,7 +24,7 @@ use crate::visible::Visible;
 /// The timeout for finishing pending handshakes after the message count is reached.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Stands for "no deadline".
-const FAR_AWAY: Duration = Duration::from_secs(365 * 24 * 3600);
+const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
 
 #[derive(Debug, Args)]
 #[command(disable_help_flag = true, disable_version_flag = true)]
@@ -61,7 +61,7 @@ impl SubArguments {
     }
 
     async fn subscribe(self, filters: Vec<ByteStr>) -> Result<Exit, ClientError> {
-        let deadline = Instant::now() + self.timeout.unwrap_or(FAR_AWAY);
+        let deadline = Instant::now() + self.timeout.unwrap_or(FOREVER);
         let mut interrupt = signal(SignalKind::interrupt()).map_err(ClientError::Setup)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(ClientError::Setup)?;
         let connection = tokio::select! {
@@ -123,7 +123,7 @@ impl Subscriber {
     }
 
     fn subscribe(&mut self, filters: Vec<ByteStr>, qos: QoS) -> Result<(), ClientError> {
-        let packet_id = PacketId::new(1).ok_or(ClientError::Protocol("1 is no packet id"))?;
+        let packet_id = PacketId::new(1).ok_or(ClientError::Protocol("invalid packet id"))?;
         let options = SubscribeOptions::with_qos(qos);
         let subscribe = Subscribe {
             packet_id,
@@ -172,7 +172,7 @@ impl Subscriber {
                     .queue(&Packet::PubComp(PubComp::new(release.packet_id, reason)))
             }
             Packet::SubAck(answer) => self.answered(&answer),
-            _ => Err(ClientError::Protocol("a packet that nobody asked for")),
+            _ => Err(ClientError::Protocol("unexpected packet")),
         }
     }
 
@@ -221,7 +221,7 @@ impl Subscriber {
         let asked = std::mem::take(&mut self.asked);
         if asked.is_empty() || answer.reasons.len() != asked.len() {
             return Err(ClientError::Protocol(
-                "a SUBACK that does not fit the SUBSCRIBE",
+                "the SUBACK does not match the SUBSCRIBE",
             ));
         }
         for (filter, reason) in asked

@@ -75,7 +75,7 @@ async fn listen() -> (TcpListener, SocketAddr) {
 }
 
 #[tokio::test]
-async fn pub_qos_0_is_written_before_the_end() {
+async fn pub_qos_0_is_written_before_the_disconnect() {
     let (listener, address) = listen().await;
     let client = start("pub -t a/b -m hello -r", address);
     let mut broker = Broker::accept(&listener, CONNACK).await;
@@ -112,7 +112,7 @@ async fn pub_qos_2_goes_through_all_four_steps() {
 }
 
 #[tokio::test]
-async fn a_message_refused_in_5_0_ends_with_1() {
+async fn a_message_refused_in_5_0_exits_with_1() {
     let (listener, address) = listen().await;
     let client = start("pub -t a -m x -q 1 -V 5", address);
     let mut broker = Broker::accept(&listener, &[0x20, 3, 0, 0, 0]).await;
@@ -124,7 +124,7 @@ async fn a_message_refused_in_5_0_ends_with_1() {
 }
 
 #[tokio::test]
-async fn what_the_broker_does_not_take_is_not_sent() {
+async fn a_message_above_the_maximum_qos_is_not_sent() {
     let (listener, address) = listen().await;
     let client = start("pub -t a -m x -q 2 -V 5", address);
     // Maximum QoS 1.
@@ -162,7 +162,7 @@ async fn sub_answers_every_qos_and_ends_after_its_count() {
 }
 
 #[tokio::test]
-async fn sub_that_waits_in_vain_ends_with_27() {
+async fn a_sub_timeout_exits_with_27() {
     let (listener, address) = listen().await;
     let client = start("sub -t a -W 1", address);
     let mut broker = Broker::accept(&listener, CONNACK).await;
@@ -174,7 +174,7 @@ async fn sub_that_waits_in_vain_ends_with_27() {
 }
 
 #[tokio::test]
-async fn a_refused_subscription_ends_with_1() {
+async fn a_refused_subscription_exits_with_1() {
     let (listener, address) = listen().await;
     let client = start("sub -t a", address);
     let mut broker = Broker::accept(&listener, CONNACK).await;
@@ -197,7 +197,7 @@ async fn a_refused_connection_says_why() {
 }
 
 #[tokio::test]
-async fn a_taken_over_session_says_so() {
+async fn a_session_takeover_is_reported() {
     let (listener, address) = listen().await;
     let client = start("sub -t a -V 5", address);
     let mut broker = Broker::accept(&listener, &[0x20, 3, 0, 0, 0]).await;
@@ -211,7 +211,7 @@ async fn a_taken_over_session_says_so() {
 }
 
 #[tokio::test]
-async fn nobody_there_and_a_lost_connection_are_unreachable() {
+async fn a_closed_port_or_lost_connection_exits_as_unreachable() {
     let (listener, address) = listen().await;
     let client = start("sub -t a", address);
     drop(Broker::accept(&listener, CONNACK).await);
@@ -228,7 +228,7 @@ async fn nobody_there_and_a_lost_connection_are_unreachable() {
 }
 
 #[tokio::test]
-async fn garbage_from_the_broker_is_no_panic() {
+async fn garbage_from_the_broker_is_a_decode_error() {
     let (listener, address) = listen().await;
     let client = start("sub -t a", address);
     let _broker = Broker::accept(&listener, &[0xff; 40]).await;
@@ -248,7 +248,7 @@ async fn a_quiet_client_pings() {
 }
 
 #[test]
-fn every_letter_of_mosquitto_is_understood() {
+fn mosquitto_short_options_are_accepted() {
     parse("pub -h broker -p 1884 -t a -m x -q 2 -r -i me -c -V 5 -u ann -P secret");
     parse("pub -t a -f file --id me");
     parse("pub -t a -l -V 31");
@@ -260,7 +260,7 @@ fn every_letter_of_mosquitto_is_understood() {
 }
 
 #[test]
-fn what_is_not_there_or_contradicts_itself_ends_with_2() {
+fn missing_files_and_invalid_options_exit_with_2() {
     for line in [
         "pub -t a -n --cafile does/not/exist",
         "pub -t a -n --insecure --cert does/not/exist --key does/not/exist",

@@ -28,7 +28,7 @@ pub fn session(options: &ConnectOptions) -> Result<Option<Session>, ClientError>
         (Some(cafile), false) => trusted(cafile, &provider)?,
         (None, false) => {
             return Err(ClientError::Usage(
-                "--cert needs --cafile: who signs the broker's certificate".to_owned(),
+                "--cert needs --cafile to verify the broker's certificate".to_owned(),
             ));
         }
     };
@@ -49,7 +49,7 @@ pub fn session(options: &ConnectOptions) -> Result<Option<Session>, ClientError>
         vec![b"mqtt".to_vec()]
     };
     let name = ServerName::try_from(options.host.clone())
-        .map_err(|_| ClientError::Usage(format!("{} is no name of a host", options.host)))?;
+        .map_err(|_| ClientError::Usage(format!("invalid host name: {}", options.host)))?;
     Session::client(config.into(), name)
         .map(Some)
         .map_err(setup)
@@ -77,7 +77,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match read {
         Ok(certificates) if certificates.is_empty() => {
-            Err(unusable(path, "there is no certificate in PEM in it"))
+            Err(unusable(path, "the file contains no PEM certificate"))
         }
         read => read.map_err(|error| unusable(path, error)),
     }

@@ -37,7 +37,7 @@ pub enum CtlError {
     Unknown(String),
     #[error("{url} does not answer like a Flotte node: {reason}")]
     Strange { url: String, reason: String },
-    #[error("the URL {url:?} makes no sense: {reason}")]
+    #[error("invalid URL {url:?}: {reason}")]
     BadUrl { url: String, reason: String },
     #[error("{}: the token cannot be read: {reason}", path.display())]
     Token { path: PathBuf, reason: String },
@@ -229,7 +229,7 @@ impl Api {
             _ => CtlError::Unreachable {
                 url: self.place(),
                 reason: match &self.no_socket {
-                    Some(why) => format!("{error} (nor is there a node at {why})"),
+                    Some(why) => format!("{error} (also tried {why})"),
                     None => error.to_string(),
                 },
             },

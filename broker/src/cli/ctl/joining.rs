@@ -34,7 +34,7 @@ pub(super) fn join(api: &Api, json: bool, address: String, force: bool) -> Resul
 
 fn wait(api: &Api, joining: &Joining) -> Result<Status, CtlError> {
     let begin = Instant::now();
-    let mut last = "it has not answered since".to_owned();
+    let mut last = "the node has not responded since the request".to_owned();
     while begin.elapsed() < WAIT_MAX {
         // The node is unreachable while it restarts.
         match api.get::<Status>("/status", &[]) {

@@ -47,7 +47,7 @@ pub(super) fn leave(
     }
     let text = match (json, is_forced, stay) {
         (true, ..) => pretty(&answer),
-        (_, true, _) => format!("{name} is removed\n"),
+        (_, true, _) => format!("{name} was removed\n"),
         (.., true) => format!("{name} stays\n"),
         _ => format!("{name} has left the cluster\n"),
     };
@@ -85,7 +85,7 @@ enum Seen {
     Nothing,
 }
 
-fn look(status: &Status, name: &str) -> Seen {
+fn leave_state(status: &Status, name: &str) -> Seen {
     if status.state == "left" && status.node.name == name {
         return Seen::Left;
     }
@@ -104,13 +104,13 @@ fn look(status: &Status, name: &str) -> Seen {
     }
     let about = format!("node {name} is leaving the cluster");
     let mut problems = status.problems.iter();
-    let told = problems.find(|problem| problem.starts_with(&about));
-    Seen::Leaves(told.cloned().unwrap_or(about))
+    let reported = problems.find(|problem| problem.starts_with(&about));
+    Seen::Leaves(reported.cloned().unwrap_or(about))
 }
 
 /// Returns when the member has left.
 fn wait(api: &Api, name: &str, down_max: Duration) -> Result<(), CtlError> {
-    let mut told = String::new();
+    let mut reported = String::new();
     let mut answered = Instant::now();
     let mut down_since = None;
     // Right after the request, the polled node's replica may not show the member as leaving yet.
@@ -119,12 +119,12 @@ fn wait(api: &Api, name: &str, down_max: Duration) -> Result<(), CtlError> {
         let seen = match api.get::<Status>("/status", &[]) {
             Ok(status) => {
                 answered = Instant::now();
-                look(&status, name)
+                leave_state(&status, name)
             }
             Err(CtlError::Unreachable { .. }) if answered.elapsed() < SILENT_MAX => Seen::Nothing,
             Err(CtlError::Unreachable { url, .. }) => {
                 let reason = format!(
-                    "it does not answer any more; whether {name} has left, `flotte ctl nodes` at another node tells"
+                    "the node stopped responding; run `flotte ctl nodes` on another node to see whether {name} has left"
                 );
                 return Err(CtlError::Unreachable { url, reason });
             }
@@ -139,19 +139,19 @@ fn wait(api: &Api, name: &str, down_max: Duration) -> Result<(), CtlError> {
                 return Err(CtlError::Refused(format!("{name} was asked to stay")));
             }
             Seen::Stays | Seen::Nothing => {}
-            Seen::Leaves(how_far) => {
+            Seen::Leaves(progress) => {
                 was_leaving = true;
-                if told != how_far {
-                    tell(&how_far);
-                    told = how_far;
+                if reported != progress {
+                    tell(&progress);
+                    reported = progress;
                 }
             }
             Seen::Down => {
                 was_leaving = true;
                 if down_since.get_or_insert_with(Instant::now).elapsed() >= down_max {
                     return Err(CtlError::Refused(format!(
-                        "{name} is down and has not handed over what it holds: it goes on leaving when it is started again; \
-                         `flotte ctl leave --force {name}` removes it as it is"
+                        "{name} is down and has not handed over its replicas: it continues to leave when it restarts; \
+                         `flotte ctl leave --force {name}` removes it without a handover"
                     )));
                 }
             }
@@ -170,7 +170,7 @@ fn tell_if_interrupted(name: String) {
         let Ok(runtime) = runtime else { return };
         if runtime.block_on(tokio::signal::ctrl_c()).is_ok() {
             tell(format_args!(
-                "{name} goes on leaving: `flotte ctl nodes` shows whether it is there, `flotte ctl leave --stay {name}` has it stay"
+                "{name} is still leaving: check with `flotte ctl nodes`, or cancel with `flotte ctl leave --stay {name}`"
             ));
             std::process::exit(INTERRUPTED);
         }

@@ -244,8 +244,8 @@ impl Arguments {
                 };
                 let answer: Value = api.post("/drain", &asked)?;
                 self.shown(answer, |drain: Drain| match drain.undo {
-                    true => "it takes clients again\n".to_owned(),
-                    false => "it drains\n".to_owned(),
+                    true => "the node accepts clients again\n".to_owned(),
+                    false => "the node is draining\n".to_owned(),
                 })?
             }
             Command::Rebalance => return rebalance::rebalance(&api, self.json),
@@ -261,7 +261,7 @@ impl Arguments {
                 command: Some(ClientsCommand::Kick { id }),
             } => {
                 api.delete(&format!("/clients/{}", path_segment(&id)))?;
-                tell(format_args!("{id} is kicked"));
+                tell(format_args!("{id} was kicked"));
                 return Ok(Exit::Done);
             }
         };
@@ -393,7 +393,7 @@ fn list<T: serde::de::DeserializeOwned>(
         cursor = page.next;
     }
     for why in &missing {
-        tell(format_args!("not all is shown: {why}"));
+        tell(format_args!("the list is incomplete: {why}"));
     }
     if json {
         let mut answer = json!({ "items": all, "next": null });

@@ -36,7 +36,7 @@ pub(super) fn rebalance(api: &Api, json: bool) -> Result<Exit, CtlError> {
         return Ok(Exit::Done);
     }
     Err(CtlError::Refused(
-        "clients are not spread evenly: those of 3.x may come back to the same node, and sessions that outlive their \
+        "clients are not spread evenly: MQTT 3.x clients may reconnect to the same node, and sessions that outlive their \
          connections stay where they are"
             .to_owned(),
     ))

@@ -66,7 +66,7 @@ fn purge_all(api: &Api, json: bool, ids: Vec<String>) -> Result<Exit, CtlError> 
     for id in ids {
         match api.delete(&format!("/sessions/{}", path_segment(&id))) {
             Ok(()) => {
-                tell(format_args!("the session of {id} is ended"));
+                tell(format_args!("purged the session of {id}"));
                 ended.push(id);
             }
             Err(CtlError::Unknown(why)) => unknown.push((id, why)),
@@ -94,9 +94,9 @@ fn purge_user(api: &Api, json: bool, user: &str) -> Result<Exit, CtlError> {
         query.extend(cursor.as_deref().map(|cursor| ("cursor", cursor)));
         let page: Page<Session> = api.get("/sessions", &query)?;
         for session in page.items.iter().filter(|session| !session.connected) {
-            ended += usize::from(purge_away(api, &session.client_id)?);
+            ended += usize::from(purge_offline(api, &session.client_id)?);
         }
-        tell(format_args!("{ended} sessions are ended"));
+        tell(format_args!("{ended} sessions purged"));
         if page.next.is_none() || page.next == cursor {
             break;
         }
@@ -109,7 +109,7 @@ fn purge_user(api: &Api, json: bool, user: &str) -> Result<Exit, CtlError> {
 }
 
 /// Returns false if the session no longer exists or its client has reconnected.
-fn purge_away(api: &Api, id: &str) -> Result<bool, CtlError> {
+fn purge_offline(api: &Api, id: &str) -> Result<bool, CtlError> {
     match api.delete(&format!("/sessions/{}?away=true", path_segment(id))) {
         Err(CtlError::Unknown(_)) => Ok(false),
         purged => purged.map(|()| true),

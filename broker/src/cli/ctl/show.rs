@@ -65,7 +65,7 @@ pub fn status(status: &Status) -> String {
     let mut text = problems(&status.problems);
     text.push_str(&facts.text());
     if status.may_be_old {
-        text.push_str("\nwhat this node heard last; the others may have gone on without it:");
+        text.push_str("\nlast known state; the cluster may have continued without this node:");
     }
     text.push_str(&format!("\n{}", nodes(&status.nodes)));
     let mut groups = Table::new(&[
@@ -109,7 +109,7 @@ fn feature_level(status: &Status) -> String {
     let others = status.nodes.iter().filter(|node| !knows_more(node));
     let names: Vec<String> = others.map(|node| node.name.clone()).collect();
     let names = or_dash(list(&names).as_deref());
-    format!("{level} (some know more; not yet: {names})")
+    format!("{level} (some nodes support a higher level; waiting for: {names})")
 }
 
 /// The voters of a group. Shows the old and the new set during a change.

@@ -120,7 +120,7 @@ fn voters_that_change_are_shown_with_both_sets() {
 
 /// Half-way through an upgrade.
 #[test]
-fn the_feature_level_is_shown_and_who_keeps_it_down() {
+fn status_shows_the_feature_level_and_the_nodes_that_limit_it() {
     let node = |name: &str, level: u32| {
         format!(
             r#"{{"name":"{name}","id":"7","state":"up","incarnation":2,"address":"{name}:7883","leader":false,"voter":true,"feature_level":{level}}}"#
@@ -136,14 +136,14 @@ fn the_feature_level_is_shown_and_who_keeps_it_down() {
         show::status(&serde_json::from_str(&text).unwrap())
     };
     let mixed = status(2, [3, 2, 2]);
-    let told = "feature level  2 (some know more; not yet: n2, n3)\n";
+    let told = "feature level  2 (some nodes support a higher level; waiting for: n2, n3)\n";
     assert!(mixed.contains(told), "{mixed}");
     assert!(status(3, [3, 3, 3]).contains("feature level  3\n"));
 }
 
 /// The node may wait for two barriers plus T: 2(2T + 1.2 s) + T, with the longest T of all members.
 #[test]
-fn a_removal_by_force_is_waited_for_as_long_as_it_may_take() {
+fn the_forced_removal_timeout_covers_the_worst_case() {
     let member = |name: &str, t_ms: u32| {
         format!(
             r#"{{"name":"{name}","id":"7","state":"up","incarnation":2,"address":"{name}:7883","leader":false,"voter":true,"down_after_ms":{t_ms}}}"#
@@ -186,7 +186,7 @@ fn status_with(state: &str, n3: Option<(&str, bool)>, problems: &str) -> String 
 }
 
 #[test]
-fn a_node_that_leaves_is_waited_for_until_it_is_no_member() {
+fn leave_waits_until_the_node_is_no_longer_a_member() {
     let answers = vec![
         ("200 OK", status_with("up", Some(("up", false)), "")),
         ("202 Accepted", r#"{"node":"n3"}"#.to_owned()),
@@ -203,7 +203,7 @@ fn a_node_that_leaves_is_waited_for_until_it_is_no_member() {
 }
 
 #[test]
-fn a_node_that_is_asked_to_leave_itself_says_when_it_has_left() {
+fn leave_of_the_contacted_node_waits_for_state_left() {
     let (url, served) = node(vec![
         ("200 OK", status_with("up", None, "")),
         ("202 Accepted", "{}".to_owned()),
@@ -216,7 +216,7 @@ fn a_node_that_is_asked_to_leave_itself_says_when_it_has_left() {
 }
 
 #[test]
-fn who_waits_for_a_node_that_is_to_stay_after_all_is_told() {
+fn leave_fails_if_it_is_cancelled_while_waiting() {
     let (url, served) = node(vec![
         ("200 OK", status_with("up", Some(("up", false)), "")),
         ("202 Accepted", "{}".to_owned()),
@@ -230,7 +230,7 @@ fn who_waits_for_a_node_that_is_to_stay_after_all_is_told() {
 }
 
 #[test]
-fn a_drain_is_taken_back() {
+fn a_drain_can_be_undone() {
     let (url, served) = node(vec![("200 OK", r#"{"undo":true}"#.to_owned())]);
     assert_eq!(run(&url, "drain --undo").unwrap(), Exit::Done);
     assert!(served.join().unwrap()[0].starts_with("POST /api/v1/drain"));
@@ -239,7 +239,7 @@ fn a_drain_is_taken_back() {
 }
 
 #[test]
-fn a_node_that_joins_is_waited_for() {
+fn join_waits_until_the_node_is_up() {
     let status = |cluster: &str, state: &str| {
         format!(
             r#"{{"cluster_id":"{cluster}","node":{{"name":"n4","id":"7","incarnation":1,"version":"0.1.0","uptime_s":1}},
@@ -263,7 +263,7 @@ fn a_node_that_joins_is_waited_for() {
 }
 
 #[test]
-fn every_page_of_clients_is_asked_for() {
+fn every_page_of_clients_is_fetched() {
     for line in ["clients", "clients list", "--json clients"] {
         let (url, served) = node(vec![
             ("200 OK", page(&[client("a")], Some("a b"))),
@@ -285,7 +285,7 @@ fn every_page_of_clients_is_asked_for() {
 }
 
 #[test]
-fn a_client_is_named_by_any_identifier() {
+fn client_identifiers_are_percent_encoded() {
     let (url, served) = node(vec![("204 No Content", String::new())]);
     assert_eq!(run(&url, "clients kick a/b%?é").unwrap(), Exit::Done);
     assert!(served.join().unwrap()[0].starts_with("DELETE /api/v1/clients/a%2Fb%25%3F%C3%A9 HTTP"));
@@ -293,7 +293,7 @@ fn a_client_is_named_by_any_identifier() {
 }
 
 #[test]
-fn the_token_is_shown_to_the_node() {
+fn the_token_is_sent_to_the_node() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("token");
     std::fs::write(&path, "secret\n").unwrap();
@@ -310,7 +310,7 @@ fn the_token_is_shown_to_the_node() {
 }
 
 #[test]
-fn a_problem_document_is_told_and_ends_with_1() {
+fn a_problem_document_is_reported_with_exit_code_1() {
     let problem = r#"{"type":"about:blank","title":"No such client","status":404,"detail":"nobody is called x"}"#;
     let (url, _served) = node(vec![
         ("404 Not Found", problem.to_owned()),
@@ -330,7 +330,7 @@ fn a_problem_document_is_told_and_ends_with_1() {
 }
 
 #[test]
-fn a_reload_is_asked_for_and_told_part_by_part() {
+fn reload_reports_the_result_of_each_part() {
     let answer = r#"{"parts":[{"name":"acl","ok":true},{"name":"users","ok":false,"error":"gone"}],"restart":["node.name"]}"#;
     for line in ["reload", "--json reload"] {
         let (url, served) = node(vec![("200 OK", answer.to_owned())]);
@@ -344,20 +344,20 @@ fn a_reload_is_asked_for_and_told_part_by_part() {
 }
 
 #[test]
-fn a_log_level_is_set_or_the_refusal_told() {
-    let problem = r#"{"title":"No log level","status":400,"detail":"`loud` is neither"}"#;
+fn log_sets_the_level_or_reports_the_refusal() {
+    let problem = r#"{"title":"Invalid log level","status":400,"detail":"`loud` is neither"}"#;
     let (url, served) = node(vec![
         ("200 OK", r#"{"level":"debug"}"#.to_owned()),
         ("400 Bad Request", problem.to_owned()),
     ]);
     assert_eq!(run(&url, "log debug").unwrap(), Exit::Done);
     let error = run(&url, "log loud").unwrap_err();
-    assert_eq!(error.to_string(), "No log level: `loud` is neither");
+    assert_eq!(error.to_string(), "Invalid log level: `loud` is neither");
     assert!(served.join().unwrap()[0].starts_with("POST /api/v1/log HTTP"));
 }
 
 #[test]
-fn nobody_there_and_somebody_else_are_unreachable() {
+fn a_closed_port_or_foreign_server_exits_as_unreachable() {
     let free = TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -371,7 +371,7 @@ fn nobody_there_and_somebody_else_are_unreachable() {
 }
 
 #[test]
-fn the_socket_of_a_data_directory_is_asked_before_the_default_address() {
+fn the_node_is_selected_by_flags_then_environment_then_default() {
     let place = |line: &str, variables: &[(&str, &str)]| {
         let words = format!("ctl {line} status");
         let arguments = Line::try_parse_from(words.split_whitespace())
@@ -396,7 +396,7 @@ fn the_socket_of_a_data_directory_is_asked_before_the_default_address() {
 }
 
 #[test]
-fn a_node_is_asked_by_its_socket() {
+fn requests_work_over_the_admin_socket() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("admin.sock");
     let (socket, _file) = SocketFile::bind(&path, 0o600, 8).unwrap();
@@ -427,7 +427,7 @@ fn a_node_is_asked_by_its_socket() {
 }
 
 #[test]
-fn who_finds_no_node_hears_where_it_was_looked_for() {
+fn the_unreachable_error_names_the_socket() {
     let dir = tempfile::tempdir().unwrap();
     let line = format!("ctl --data-dir {} status", dir.path().display());
     let arguments = Line::try_parse_from(line.split(' ')).unwrap().arguments;
@@ -437,7 +437,7 @@ fn who_finds_no_node_hears_where_it_was_looked_for() {
 }
 
 #[test]
-fn a_bad_url_ends_with_2() {
+fn a_bad_url_exits_with_2() {
     for url in ["127.0.0.1:8080", "https://127.0.0.1:8080", "http://"] {
         assert_eq!(run(url, "status").unwrap_err().exit(), Exit::Usage, "{url}");
     }

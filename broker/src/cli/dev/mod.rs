@@ -21,7 +21,7 @@ use nodes::{Ended, Nodes};
 use plan::{NODES_MAX, Plan};
 
 /// Nodes that are not ready after this time are reported.
-const PATIENCE: Duration = Duration::from_secs(20);
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long nodes may drain before they are killed. Longer than the default `cluster.drain_timeout_s`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -33,16 +33,16 @@ pub struct Arguments {
     /// The data directory, with one subdirectory per node. Default: a temporary directory.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The MQTT port of the first node; 10,000 more for each further node.
+    /// The MQTT port of the first node. Each further node adds 10,000.
     #[arg(long, value_name = "PORT", default_value_t = 1883, value_parser = clap::value_parser!(u16).range(1..))]
     mqtt_port: u16,
-    /// The cluster port of the first node; 10,000 more for each further node.
+    /// The cluster port of the first node. Each further node adds 10,000.
     #[arg(long, value_name = "PORT", default_value_t = 7883, value_parser = clap::value_parser!(u16).range(1..))]
     cluster_port: u16,
-    /// The admin port of the first node; 10,000 more for each further node.
+    /// The admin port of the first node. Each further node adds 10,000.
     #[arg(long, value_name = "PORT", default_value_t = 8080, value_parser = clap::value_parser!(u16).range(1..))]
     admin_port: u16,
-    /// The WebSocket port of the first node, for browsers (path /mqtt); 10,000 more for each further node. None: no WebSocket.
+    /// The WebSocket port of the first node, for browsers (path /mqtt). Each further node adds 10,000. Default: no WebSocket.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     ws_port: Option<u16>,
     /// How much the nodes log: error, warn, info, debug or trace.
@@ -54,14 +54,14 @@ pub struct Arguments {
 #[derive(Debug, thiserror::Error)]
 pub enum DevError {
     #[error(
-        "{flag} {port} leaves no room for {nodes} nodes: each has 10000 more, and 65535 is the last port"
+        "{flag} {port} is too high for {nodes} nodes: each further node adds 10000, and the highest port is 65535"
     )]
     PortsTooHigh {
         flag: &'static str,
         port: u16,
         nodes: u8,
     },
-    #[error("{flag} and {other} give the port {port} twice")]
+    #[error("{flag} and {other} both use port {port}")]
     PortsClash {
         flag: &'static str,
         other: &'static str,
@@ -78,7 +78,7 @@ pub enum DevError {
     DataDirectory { path: PathBuf, source: io::Error },
     #[error("{node} cannot be started: {source}")]
     Start { node: String, source: io::Error },
-    #[error("cannot be set up: {0}")]
+    #[error("setup failed: {0}")]
     Setup(#[source] io::Error),
 }
 
@@ -138,7 +138,7 @@ async fn supervise(plan: &Plan) -> Result<Exit, DevError> {
     let mut signals = Signals::listen().map_err(DevError::Setup)?;
     let mut nodes = Nodes::start(plan)?;
     let mut readiness = std::pin::pin!(ready::all(plan));
-    let mut patience = std::pin::pin!(sleep(PATIENCE));
+    let mut deadline = std::pin::pin!(sleep(READY_TIMEOUT));
     let (mut is_ready, mut is_late) = (false, false);
     loop {
         tokio::select! {
@@ -156,7 +156,7 @@ async fn supervise(plan: &Plan) -> Result<Exit, DevError> {
                 is_ready = true;
                 announce(plan, &nodes);
             }
-            () = &mut patience, if !is_ready && !is_late => {
+            () = &mut deadline, if !is_ready && !is_late => {
                 is_late = true;
                 for missing in ready::missing(plan).await {
                     tell(format_args!("flotte dev: still waiting for {missing}"));
@@ -170,7 +170,7 @@ async fn supervise(plan: &Plan) -> Result<Exit, DevError> {
 
 /// Stops all nodes with SIGTERM, and with SIGKILL after a timeout or a second signal.
 async fn stop(mut nodes: Nodes, signals: &mut Signals) {
-    tell("flotte dev: stopping all nodes; again to kill them");
+    tell("flotte dev: stopping all nodes; press Ctrl-C again to kill them");
     nodes.terminate();
     let mut limit = std::pin::pin!(sleep(STOP_TIMEOUT));
     loop {
@@ -188,7 +188,7 @@ async fn stop(mut nodes: Nodes, signals: &mut Signals) {
 }
 
 fn report(plan: &Plan, ended: &Ended) {
-    tell(format_args!("flotte dev: {ended}; the others go on"));
+    tell(format_args!("flotte dev: {ended}; the others continue"));
     if let Some(node) = plan.nodes.iter().find(|node| node.name == ended.name) {
         tell(format_args!(
             "flotte dev: to start it again: {}",
@@ -224,7 +224,7 @@ fn announce(plan: &Plan, nodes: &Nodes) {
              \x20 {flotte} sub -p {from} -t 'try/#' -v\n\
              \x20 {flotte} pub -p {to} -t try/it -m hello\n\
              \x20 {flotte} ctl --url http://{} status\n\
-             Kill a node (kill -9 PID) and the rest goes on. Ctrl-C stops all.\n\n",
+             Kill a node (kill -9 PID) and the others continue. Ctrl-C stops all.\n\n",
             first.admin
         ));
     }

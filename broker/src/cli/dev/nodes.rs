@@ -61,9 +61,9 @@ impl fmt::Display for Ended {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = &self.name;
         match self.status.map(|status| (status.code(), status.signal())) {
-            Some((Some(code), _)) => write!(out, "{name} has ended with {code}"),
+            Some((Some(code), _)) => write!(out, "{name} exited with code {code}"),
             Some((None, Some(signal))) => write!(out, "{name} was killed by signal {signal}"),
-            _ => write!(out, "{name} has ended"),
+            _ => write!(out, "{name} exited"),
         }
     }
 }

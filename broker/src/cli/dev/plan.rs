@@ -221,7 +221,7 @@ impl Drop for ScratchDirectory {
         match std::fs::remove_dir_all(&self.0) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 super::tell(format_args!(
-                    "flotte dev: {} stays behind: {error}",
+                    "flotte dev: cannot remove {}: {error}",
                     self.0.display()
                 ));
             }
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn each_further_node_has_ten_thousand_more() {
+    fn ports_increase_by_ten_thousand_per_node() {
         let plan = plan("").unwrap();
         let ports: Vec<[u16; 3]> = plan
             .nodes
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_told_of_all_nodes_and_their_number() {
+    fn each_node_gets_all_join_addresses_and_the_node_count() {
         let plan = plan(
             "--nodes 2 --mqtt-port 2000 --cluster-port 3000 --admin-port 4000 --log-level debug",
         )
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn websocket_is_there_when_asked_for() {
+    fn ws_port_adds_websocket_listeners() {
         let plan = plan("--ws-port 8083").unwrap();
         let ports: Vec<_> = plan.nodes.iter().filter_map(|node| node.ws).collect();
         let ports: Vec<u16> = ports.iter().map(SocketAddr::port).collect();
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scratch_directory_goes_away_and_a_given_one_stays() {
+    fn only_a_temporary_data_directory_is_deleted() {
         let scratch = plan("").unwrap();
         let path = scratch.nodes[0].data_dir.parent().unwrap().to_owned();
         assert!(path.is_dir());

@@ -36,7 +36,7 @@ pub fn all(
         .any(|len| *len != 1 && *len != count)
     {
         let (hosts, ports) = (hosts.len(), ports.len());
-        let what = format!("{hosts} hosts with {ports} ports: name HOST:PORT instead");
+        let what = format!("cannot pair {hosts} hosts with {ports} ports: use HOST:PORT instead");
         return Err(ClientError::Usage(what));
     }
     let pairs = hosts.iter().cycle().zip(ports.iter().cycle()).take(count);
@@ -52,7 +52,7 @@ fn parse(word: &str) -> Result<(String, u16), ClientError> {
     });
     let authority = authority.ok_or_else(|| {
         ClientError::Usage(format!(
-            "{word:?} is no address: allowed are HOST and HOST:PORT"
+            "{word:?} is not a valid address: expected HOST or HOST:PORT"
         ))
     })?;
     let host = match authority.host {

@@ -111,7 +111,7 @@ impl Stream {
 
 /// What a subscriber has received from one stream.
 #[derive(Debug)]
-struct Heard {
+struct Received {
     /// The first number sent after the subscriber's SUBACK.
     from: u64,
     /// The highest received number plus one.
@@ -124,7 +124,7 @@ struct Heard {
 struct Subscriber {
     name: String,
     /// One entry per stream. `None` until the first SUBACK.
-    heard: Option<Vec<Heard>>,
+    heard: Option<Vec<Received>>,
 }
 
 /// The history of a run.
@@ -190,7 +190,7 @@ impl History {
     /// Records a SUBACK. All later messages must arrive. After a lost session, the first SUBACK still sets the start.
     pub fn subscribed(&mut self, subscriber: usize) {
         let streams = self.streams.iter();
-        let heard = streams.map(|stream| Heard {
+        let heard = streams.map(|stream| Received {
             from: stream.next,
             next: stream.next,
             missing: Ranges::default(),
@@ -203,7 +203,7 @@ impl History {
     pub fn unsubscribed(&mut self, subscriber: usize) {
         let heard = self.subscribers[subscriber].heard.take();
         for (stream, heard) in heard.into_iter().flatten().enumerate() {
-            self.judge(subscriber, stream, heard.missing.numbers());
+            self.count_lost(subscriber, stream, heard.missing.numbers());
         }
     }
 
@@ -247,7 +247,7 @@ impl History {
         if is_late {
             self.add(Fault::Reordered, subscriber, message(), Some(moment));
         }
-        self.judge(subscriber, stream, oldest.into_iter().flatten());
+        self.count_lost(subscriber, stream, oldest.into_iter().flatten());
     }
 
     /// Records that the broker no longer has a client's session.
@@ -267,7 +267,7 @@ impl History {
     }
 
     /// The number of unacknowledged messages.
-    pub fn under_way(&self) -> usize {
+    pub fn in_flight(&self) -> usize {
         self.streams.iter().map(|stream| stream.open.len()).sum()
     }
 
@@ -280,7 +280,7 @@ impl History {
                 !due.any(|number| stream.is_acknowledged(number))
             })
         };
-        self.under_way() == 0 && self.subscribers.iter().all(has_all)
+        self.in_flight() == 0 && self.subscribers.iter().all(has_all)
     }
 
     /// Ends the run. Acknowledged messages that are still missing count as lost.
@@ -289,7 +289,7 @@ impl History {
             let heard = self.subscribers[subscriber].heard.take();
             for (stream, heard) in heard.into_iter().flatten().enumerate() {
                 let rest = heard.next..self.streams[stream].next;
-                self.judge(subscriber, stream, heard.missing.numbers().chain(rest));
+                self.count_lost(subscriber, stream, heard.missing.numbers().chain(rest));
             }
         }
     }
@@ -304,7 +304,7 @@ impl History {
     }
 
     /// Counts each `missing` message as lost if it was acknowledged.
-    fn judge(&mut self, subscriber: usize, stream: usize, missing: impl Iterator<Item = u64>) {
+    fn count_lost(&mut self, subscriber: usize, stream: usize, missing: impl Iterator<Item = u64>) {
         for number in missing {
             let sent = &self.streams[stream];
             if sent.is_acknowledged(number) {

@@ -31,9 +31,9 @@ use roam::{Phase, Roamer, Session, World};
 use subscriber::Subscriber;
 
 /// How often progress is shown and checked.
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Stands for "no deadline".
-const FAR_AWAY: Duration = Duration::from_secs(365 * 24 * 3600);
+const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
 
 #[derive(Debug, Args)]
 #[command(disable_help_flag = true, disable_version_flag = true)]
@@ -56,7 +56,7 @@ pub struct Arguments {
     #[arg(short = 'V', long, value_name = "VERSION", value_parser = parse_durable_version)]
     protocol_version: Vec<Version>,
     /// The quality of service, 1 or 2; may be repeated. Default: both, in turn.
-    #[arg(short, long, value_name = "QOS", value_parser = parse_sure_qos)]
+    #[arg(short, long, value_name = "QOS", value_parser = parse_acked_qos)]
     qos: Vec<QoS>,
     /// The topic prefix for all messages.
     #[arg(short, long, value_name = "TOPIC", default_value = "flotte-verify")]
@@ -170,22 +170,22 @@ impl Arguments {
         let progress = Progress::new();
         while !world.history.borrow().all_subscribed() {
             tokio::select! {
-                () = sleep(LOOK_AGAIN) => progress.show(world),
+                () = sleep(POLL_INTERVAL) => progress.show(world),
                 () = stop.wait() => break,
             }
         }
         world.phase.send_replace(Phase::Load);
         progress.clear();
         tell(format_args!(
-            "flotte: publishers: {}, subscribers: {}, addresses: {}; kill what you like, Ctrl-C ends it",
+            "flotte: publishers: {}, subscribers: {}, addresses: {}; kill any node now, Ctrl-C ends the run",
             self.publishers,
             self.subscribers + self.live,
             world.addresses.len(),
         ));
-        let end = Instant::now() + self.duration.unwrap_or(FAR_AWAY);
+        let end = Instant::now() + self.duration.unwrap_or(FOREVER);
         loop {
             tokio::select! {
-                () = sleep(LOOK_AGAIN) => progress.show(world),
+                () = sleep(POLL_INTERVAL) => progress.show(world),
                 () = sleep_until(end) => break,
                 () = stop.wait() => break,
             }
@@ -198,7 +198,7 @@ impl Arguments {
                 since = Instant::now();
             }
             tokio::select! {
-                () = sleep(LOOK_AGAIN) => progress.show(world),
+                () = sleep(POLL_INTERVAL) => progress.show(world),
                 () = stop.wait() => break,
             }
         }
@@ -268,12 +268,12 @@ fn topic_text(text: &str) -> Result<ByteStr, ClientError> {
 fn parse_durable_version(text: &str) -> Result<Version, String> {
     let version = parse_version(text).ok();
     let known = version.filter(|version| *version != Version::V3);
-    known.ok_or_else(|| "allowed are 311 and 5".to_owned())
+    known.ok_or_else(|| "expected 311 or 5".to_owned())
 }
 
-fn parse_sure_qos(text: &str) -> Result<QoS, String> {
+fn parse_acked_qos(text: &str) -> Result<QoS, String> {
     let qos = parse_qos(text).ok().filter(|qos| *qos > QoS::AtMostOnce);
-    qos.ok_or_else(|| "allowed are 1 and 2".to_owned())
+    qos.ok_or_else(|| "expected 1 or 2".to_owned())
 }
 
 #[cfg(test)]

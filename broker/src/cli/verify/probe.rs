@@ -27,7 +27,7 @@ pub async fn all(world: &World, root: &str, qos: QoS, version: Version) -> Resul
         let mut connection = Connection::open_with(options, packet).await?;
         if connection.limits().qos < qos {
             return Err(ClientError::NotTaken(
-                "its QoS is higher than the broker's highest: see -q",
+                "its QoS is higher than the broker's maximum: see -q",
             ));
         }
         let topic = format!("{root}/{}-probe/{number}", world.run);

@@ -84,7 +84,7 @@ impl<'w> Publisher<'w> {
             tokio::select! {
                 moved = connection.exchange() => moved?,
                 _ = self.ticks.tick(), if may_send => self.publish(connection)?,
-                () = self.roamer.is_restless() => return Ok(()),
+                () = self.roamer.wait_to_move() => return Ok(()),
                 () = self.roamer.world.wait(Phase::Load), if self.roamer.world.is(Phase::Begin) => {}
             }
         }
@@ -143,7 +143,7 @@ impl<'w> Publisher<'w> {
             Packet::PubAck(ack) => (ack.packet_id, ack.reason),
             Packet::PubRec(ack) => (ack.packet_id, ack.reason),
             Packet::PubComp(ack) => (ack.packet_id, ack.reason),
-            _ => return Err(ClientError::Protocol("a packet that nobody asked for")),
+            _ => return Err(ClientError::Protocol("unexpected packet")),
         };
         let Some(at) = self.flights.iter().position(|flight| flight.id == id) else {
             // A resent packet may be acknowledged twice.
@@ -153,7 +153,7 @@ impl<'w> Publisher<'w> {
         let (line, number) = (&self.lines[flight.line], flight.number);
         let is_completion = matches!(packet, Packet::PubComp(_));
         if is_completion != flight.is_received && !matches!(packet, Packet::PubRec(_)) {
-            return Err(ClientError::Protocol("an acknowledgement out of turn"));
+            return Err(ClientError::Protocol("acknowledgement out of order"));
         }
         let mut history = self.roamer.world.history.borrow_mut();
         if is_completion {

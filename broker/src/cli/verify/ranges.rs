@@ -83,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(steps in proptest::collection::vec((0..40u64, 0..6u64), 0..60)) {
+        fn ranges_behave_like_a_set(steps in proptest::collection::vec((0..40u64, 0..6u64), 0..60)) {
             let (mut ranges, mut set) = (Ranges::default(), BTreeSet::new());
             for (number, length) in steps {
                 if length == 0 {

@@ -13,27 +13,27 @@ const FAULTS: [(Fault, &str, &str); 5] = [
     (
         Fault::Lost,
         "lost",
-        "lost: acknowledged, and never delivered",
+        "lost: acknowledged but never delivered",
     ),
     (
         Fault::Doubled,
         "doubled",
-        "doubled: QoS 2, and delivered more than once",
+        "doubled: delivered more than once at QoS 2",
     ),
     (
         Fault::Reordered,
         "reordered",
-        "reordered: delivered behind a later message of its topic",
+        "reordered: delivered after a later message of its topic",
     ),
     (
         Fault::SessionLost,
         "sessions_lost",
-        "sessions lost: the client had one, and found none",
+        "sessions lost: the session was gone when the client reconnected",
     ),
     (
         Fault::Strange,
         "strange",
-        "strange: delivered, and never sent",
+        "strange: delivered but never sent",
     ),
 ];
 
@@ -48,11 +48,11 @@ pub fn progress(world: &World) -> String {
     let history = world.history.borrow();
     let counts = history.counts();
     let mut text = format!(
-        "{} acknowledged, {} delivered, {} reconnects, {} under way",
+        "{} acknowledged, {} delivered, {} reconnects, {} in flight",
         counts.acknowledged,
         counts.delivered,
         world.reconnects.borrow(),
-        history.under_way(),
+        history.in_flight(),
     );
     let absent = world.absent.borrow().len();
     if absent > 0 {
@@ -72,7 +72,7 @@ pub fn text(world: &World) -> String {
     let counts = history.counts();
     let mut text = progress(world) + "\n";
     if counts.repeated > 0 {
-        let _ = writeln!(text, "{} came again, as QoS 1 allows", counts.repeated);
+        let _ = writeln!(text, "{} duplicates, as QoS 1 allows", counts.repeated);
     }
     if counts.refused > 0 {
         let _ = writeln!(text, "{} were refused by the broker", counts.refused);
@@ -90,9 +90,9 @@ pub fn text(world: &World) -> String {
         }
     }
     text.push_str(match (is_good(&history), counts.acknowledged) {
-        (true, _) => "All was kept.\n",
+        (true, _) => "All guarantees were kept.\n",
         (false, 0) => "Nothing was acknowledged, so this proves nothing.\n",
-        (false, _) => "Not all was kept.\n",
+        (false, _) => "Not all guarantees were kept.\n",
     });
     text
 }
@@ -128,7 +128,7 @@ pub fn json(world: &World) -> String {
         "delivered": counts.delivered,
         "repeated": counts.repeated,
         "refused": counts.refused,
-        "under_way": history.under_way(),
+        "under_way": history.in_flight(),
         "reconnects": *world.reconnects.borrow(),
         "not_connected": *world.absent.borrow(),
     });

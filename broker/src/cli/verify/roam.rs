@@ -136,7 +136,7 @@ impl<'w> Roamer<'w> {
                 Err(_) => format!("no answer from {}", options.address()),
             };
             world.absent.borrow_mut().insert(self.name.clone(), why);
-            self.go_on();
+            self.next_address();
             sleep(BACKOFF).await;
         }
         Ok(None)
@@ -158,12 +158,12 @@ impl<'w> Roamer<'w> {
     }
 
     /// Selects the next address.
-    fn go_on(&mut self) {
+    fn next_address(&mut self) {
         self.place = (self.place + 1) % self.world.addresses.len();
     }
 
     /// Waits until the client should leave its current address.
-    pub async fn is_restless(&self) {
+    pub async fn wait_to_move(&self) {
         tokio::select! {
             () = sleep_until(self.leaves), if self.world.is(Phase::Load) => {}
             () = self.world.wait(Phase::Over) => {}
@@ -172,7 +172,7 @@ impl<'w> Roamer<'w> {
 
     /// Ends a connection in a random way, as devices do: with DISCONNECT, without DISCONNECT, or by a later takeover.
     pub async fn part(&mut self, connection: Connection, result: Result<(), ClientError>) {
-        self.go_on();
+        self.next_address();
         if result.is_err() {
             return;
         }
@@ -202,7 +202,7 @@ impl<'w> Roamer<'w> {
                 if let Ok(connection) = Connection::open_with(options, packet).await {
                     return drop(connection.close().await);
                 }
-                self.go_on();
+                self.next_address();
             }
         });
         // After a timeout, the broker keeps the session until it expires.

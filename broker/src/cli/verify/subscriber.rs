@@ -69,7 +69,7 @@ impl<'w> Subscriber<'w> {
             }
             tokio::select! {
                 moved = connection.exchange() => moved?,
-                () = self.roamer.is_restless() => return Ok(()),
+                () = self.roamer.wait_to_move() => return Ok(()),
             }
         }
     }
@@ -97,7 +97,7 @@ impl<'w> Subscriber<'w> {
                     .subscribed(self.place);
                 Ok(None)
             }
-            _ => Err(ClientError::Protocol("a packet that nobody asked for")),
+            _ => Err(ClientError::Protocol("unexpected packet")),
         }
     }
 
@@ -122,7 +122,7 @@ impl<'w> Subscriber<'w> {
 /// The SUBSCRIBE for one filter.
 pub fn subscribe(filter: &ByteStr, qos: QoS) -> Result<Packet, ClientError> {
     Ok(Packet::Subscribe(Subscribe {
-        packet_id: PacketId::new(1).ok_or(ClientError::Protocol("1 is no packet id"))?,
+        packet_id: PacketId::new(1).ok_or(ClientError::Protocol("invalid packet id"))?,
         properties: Properties::new(),
         filters: vec![(filter.clone(), SubscribeOptions::with_qos(qos))],
     }))
@@ -133,6 +133,6 @@ pub fn granted(answer: &SubAck, qos: QoS) -> Result<(), ClientError> {
     match answer.reasons.first() {
         Some(reason) if reason.is_error() => Err(ClientError::SubscriptionRefused(*reason)),
         Some(reason) if *reason as u8 >= qos.value() => Ok(()),
-        _ => Err(ClientError::NotTaken("it grants a lower QoS: ask with -q")),
+        _ => Err(ClientError::NotTaken("it grants a lower QoS: see -q")),
     }
 }

@@ -37,7 +37,7 @@ fn addresses_are_named_in_three_ways() {
 }
 
 #[test]
-fn what_makes_no_sense_is_bad_usage() {
+fn invalid_arguments_are_bad_usage() {
     for line in [
         "-h a -h b -h c -p 1 -p 2",
         "a:b",
@@ -65,7 +65,7 @@ fn what_makes_no_sense_is_bad_usage() {
 }
 
 #[test]
-fn nobody_there_is_unreachable() {
+fn a_closed_port_exits_as_unreachable() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     drop(listener);

@@ -54,7 +54,7 @@ impl History {
 }
 
 #[test]
-fn all_in_order_is_right_and_qos_1_may_come_again() {
+fn ordered_delivery_passes_and_qos_1_may_repeat() {
     for stream in 0..2 {
         let mut history = history();
         history.publish(stream, 4);
@@ -86,13 +86,13 @@ fn an_acknowledged_message_that_never_comes_is_lost() {
 }
 
 #[test]
-fn what_was_not_acknowledged_or_was_refused_need_not_come() {
+fn unacknowledged_or_refused_messages_need_not_arrive() {
     let mut history = history();
     history.publish(0, 1);
     let [refused, open] = [history.send(0), history.send(0)];
     history.refused(0, refused);
     history.hear(0, &[0]);
-    assert_eq!((history.under_way(), history.is_complete()), (1, false));
+    assert_eq!((history.in_flight(), history.is_complete()), (1, false));
     history.acknowledged(0, open, moment(9));
     assert!(!history.is_complete());
     history.hear(0, &[open]);
@@ -102,7 +102,7 @@ fn what_was_not_acknowledged_or_was_refused_need_not_come() {
 }
 
 #[test]
-fn qos_2_that_comes_again_is_doubled_unless_its_publisher_lost_its_session() {
+fn a_qos_2_duplicate_is_a_fault_unless_the_publisher_lost_its_session() {
     let mut history = history();
     history.publish(1, 3);
     history.send_anew(1, 1);
@@ -112,7 +112,7 @@ fn qos_2_that_comes_again_is_doubled_unless_its_publisher_lost_its_session() {
 }
 
 #[test]
-fn a_first_delivery_behind_a_later_message_is_reordered() {
+fn a_first_delivery_after_a_later_message_is_reordered() {
     let mut history = history();
     history.publish(0, 5);
     history.hear(0, &[0, 3, 1, 2, 3, 4]);
@@ -121,7 +121,7 @@ fn a_first_delivery_behind_a_later_message_is_reordered() {
 }
 
 #[test]
-fn streams_have_no_order_among_each_other() {
+fn order_is_not_checked_across_streams() {
     let mut history = history();
     history.publish(0, 2);
     history.publish(1, 2);
@@ -131,7 +131,7 @@ fn streams_have_no_order_among_each_other() {
 }
 
 #[test]
-fn what_nobody_sent_is_strange() {
+fn a_message_that_was_never_sent_is_a_fault() {
     let mut history = history();
     history.publish(0, 1);
     history.hear(0, &[0, 1]);
@@ -141,7 +141,7 @@ fn what_nobody_sent_is_strange() {
 }
 
 #[test]
-fn a_session_that_is_gone_is_told_with_its_client() {
+fn a_lost_session_is_reported_with_its_client() {
     let mut history = history();
     history.session_lost("s0", moment(5));
     let example = Example {
@@ -155,7 +155,7 @@ fn a_session_that_is_gone_is_told_with_its_client() {
 
 /// A subscriber subscribes again after a lost session. Messages sent in between still count as lost.
 #[test]
-fn subscribing_again_excuses_nothing() {
+fn resubscribing_does_not_hide_losses() {
     let mut history = history();
     history.publish(0, 2);
     history.subscribed(0);
@@ -165,7 +165,7 @@ fn subscribing_again_excuses_nothing() {
 }
 
 #[test]
-fn a_subscriber_without_a_session_misses_only_what_others_overtook() {
+fn only_gaps_count_as_lost_when_a_live_session_ends() {
     let mut history = history();
     history.publish(0, 4);
     history.hear(0, &[0, 2]);
@@ -178,7 +178,7 @@ fn a_subscriber_without_a_session_misses_only_what_others_overtook() {
 }
 
 #[test]
-fn gaps_without_end_are_judged_early() {
+fn gaps_beyond_the_limit_are_checked_early() {
     let mut history = history();
     let last = 2 * GAPS_MAX as u64 + 3;
     history.publish(0, last as usize + 1);
