@@ -212,7 +212,7 @@ pub struct Subscription {
     pub retain_as_published: bool,
 }
 
-/// A shared subscription whose messages wait in the cluster until a member has room for them.
+/// A shared subscription whose messages wait in the cluster until a member has capacity for them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
     /// With `$share/NAME/`.
