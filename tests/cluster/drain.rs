@@ -171,7 +171,7 @@ fn a_cancelled_leave_restores_the_member() {
         rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("it waits");
         let (code, told) = said(leaves);
         assert_eq!(code, Some(130), "{told}");
-        assert!(told.contains("n3 goes on leaving"), "{told}");
+        assert!(told.contains("n3 is still leaving"), "{told}");
         let (told, code) = ctl(cluster.nodes[0].admin(), &["leave", "--stay", "n3"]);
         assert_eq!((code, told.as_str()), (Some(0), "n3 stays\n"));
         until(STOP_LIMIT, "it is ready again", async || {
@@ -274,7 +274,10 @@ fn a_drain_ends_at_its_timeout_and_can_be_undone() {
         assert!(began.elapsed() >= TIME, "{:?}", began.elapsed());
         assert!(!admin::is_ready(node.admin()));
         let (told, code) = ctl(node.admin(), &["drain", "--undo"]);
-        assert_eq!((code, told.as_str()), (Some(0), "it takes clients again\n"));
+        assert_eq!(
+            (code, told.as_str()),
+            (Some(0), "the node accepts clients again\n")
+        );
         assert!(admin::is_ready(node.admin()));
         let back = Client::connect(node.mqtt(), Version::V5, connect(fresh("c"))).await;
         back.leave().await;

@@ -155,7 +155,7 @@ fn disconnect_is_sent_at_the_drain_timeout() {
         let goodbye = client.recv_kind(14).await;
         assert_eq!(goodbye.reason(), 0x9c, "{goodbye:?}");
         assert!(begin.elapsed() > Duration::from_secs(u64::from(TIME)));
-        let words = "told to go before the cluster knew that they went";
+        let words = "clients closed before their disconnects were committed";
         let node = &cluster.nodes[0];
         until_blocking(START_LIMIT, words, || node.logged(words).then_some(()));
         resume_the_others(&cluster);

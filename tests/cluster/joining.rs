@@ -56,7 +56,10 @@ fn a_node_that_is_alone_joins_a_cluster() {
             "this node itself",
         ),
         (vec!["join", "nonsense"], "not a host and a port"),
-        (vec!["join", &there], "1 retained messages and 1 sessions"),
+        (
+            vec!["join", &there],
+            "1 retained messages and 1 durable sessions",
+        ),
     ] {
         let (said, code) = ctl(second.admin(), &arguments);
         assert_eq!(code, Some(1), "{said}");
@@ -68,11 +71,7 @@ fn a_node_that_is_alone_joins_a_cluster() {
     assert!(said.contains("given up: 1 retained"), "{said}");
     second.wait_ready();
     wait_node_ready(&second);
-    assert_eq!(
-        second.pid(),
-        pid,
-        "a supervisor sees the same process"
-    );
+    assert_eq!(second.pid(), pid, "a supervisor sees the same process");
     assert_eq!(set_aside(second.data_dir()), 1);
     let (said, code) = ctl(second.admin(), &["join", &there]);
     assert_eq!(

@@ -126,7 +126,7 @@ fn an_operator_is_told_why_a_client_gets_a_topic() {
         let mut publisher = cluster.client(1, Version::V5).await;
         let message = publish(&wanted).qos_bits(1, 1).payload("waits");
         publisher.publish(message).await;
-        let kept = "\n- messages kept for it: 1, ";
+        let kept = "\n- queued messages: 1, ";
         until(Duration::from_secs(20), kept, async || {
             ask(&wanted)
                 .iter()
@@ -177,7 +177,7 @@ fn an_operator_lists_and_purges_sessions() {
         there.expect_refused(&[0x98]).await;
         for id in [&id, &other] {
             let (said, code) = ctl(cluster.nodes[2].admin(), &["sessions", "purge", id]);
-            assert!(code == Some(1) && said.contains("keeps nothing"), "{said}");
+            assert!(code == Some(1) && said.contains("no session of"), "{said}");
         }
         let mut back =
             Client::connect(cluster.mqtt(0), Version::V5, durable(Version::V5, &id)).await;

@@ -78,7 +78,7 @@ async fn minority_takes_nothing(leader_stays: bool) {
     );
     futures::join!(old, new);
     is_refused(&cluster, rest).await;
-    let line = "clients sent away: this node has had no lease to serve for too long";
+    let line = "clients sent away: this node has had no lease for too long";
     assert!(
         cluster.nodes[rest].logged(line),
         "{}",

@@ -56,7 +56,7 @@ fn sigterm_stops_a_node_that_waits_for_an_address() {
         .bind("mqtt", ([192, 0, 2, 1], 1883).into())
         .arg("--allow-anonymous")
         .spawn();
-    let waits = || node.logged("it is waited for").then_some(());
+    let waits = || node.logged("waiting up to 60").then_some(());
     until_blocking(START_LIMIT, "the node waits", waits);
     assert_eq!(node.sigterm(), Some(0), "{}", node.log());
 }

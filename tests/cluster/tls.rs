@@ -79,9 +79,9 @@ fn clients_that_took_the_wrong_port_or_topic_are_named_in_the_log() {
         let mut plain = TcpStream::connect(node.listener("mqtts")).await.unwrap();
         let connect_packet = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x0a\x00\x01a";
         plain.write_all(connect_packet).await.unwrap();
-        logged("it speaks plain MQTT, and this port wants TLS").await;
+        logged("speaks plain MQTT, but this port expects TLS").await;
         assert!(authority.dial(node.mqtt(), None).await.is_err());
-        logged("it speaks TLS, and this port is without").await;
+        logged("speaks TLS, but this port does not").await;
 
         // The topic is logged once, however often it is used.
         for _ in 0..2 {

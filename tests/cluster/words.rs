@@ -78,7 +78,7 @@ fn status_and_readiness_explain_each_problem() {
     assert!(
         said["reasons"][0]
             .as_str()
-            .is_some_and(|why| why.contains("drains")),
+            .is_some_and(|why| why.contains("is draining")),
         "{said}"
     );
 

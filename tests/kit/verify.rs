@@ -42,7 +42,7 @@ impl Verify {
         log.follow(child.stdout.take().expect("piped"));
         log.follow(child.stderr.take().expect("piped"));
         let verify = Self { child, log };
-        let begun = |line: &str| line.contains("kill what you like").then_some(());
+        let begun = |line: &str| line.contains("kill any node now").then_some(());
         let has_begun = verify.log.find(START_LIMIT, begun);
         assert!(has_begun.is_some(), "{}", verify.log.whole());
         verify

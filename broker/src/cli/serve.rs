@@ -239,8 +239,8 @@ mod tests {
         assert_eq!(
             shown,
             [
-                "flag --discover-dns: `cluster.discover_dns = \"nodes\"` is not allowed: allowed is a name and a port, as nodes.example:7883, or the name of SRV records, as _flotte._tcp.example",
-                "flag --mqtt-bind: `listener.bind = \"here\"` is not allowed: allowed is an IP address or a name of this machine, and a port, as 127.0.0.1:1883, [::1]:1883 or localhost:1883, or the path of a unix socket, as unix:/run/flotte.sock",
+                "flag --discover-dns: `cluster.discover_dns = \"nodes\"` is not allowed: expected a name and a port, like nodes.example:7883, or the name of SRV records, like _flotte._tcp.example",
+                "flag --mqtt-bind: `listener.bind = \"here\"` is not allowed: expected an IP address or a name of this machine, and a port, like 127.0.0.1:1883, [::1]:1883 or localhost:1883, or the path of a unix socket, like unix:/run/flotte.sock",
             ]
         );
     }

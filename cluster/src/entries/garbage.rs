@@ -147,10 +147,7 @@ fn survive(seed: u64, id: GroupId, machine: impl Fn() -> Box<dyn Machine>) -> u3
         let batch = batch(incarnation, sequence, commands);
         let is_fit = check(id, &batch, FeatureLevel::KNOWN).is_ok();
         let is_taken = apply(&replicas, index, &batch);
-        assert!(
-            is_fit || !is_taken,
-            "leaders refuse what replicas skip"
-        );
+        assert!(is_fit || !is_taken, "leaders refuse what replicas skip");
         taken += u32::from(is_taken);
         sequence = match (is_fit, is_taken) {
             (true, false) => 0,

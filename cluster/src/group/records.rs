@@ -35,9 +35,7 @@ impl Restoring {
     /// Restores the next record.
     pub fn restore(&mut self, record: GroupRecord) -> Result<(), String> {
         use group_record::Record as R;
-        let record = record
-            .record
-            .ok_or("unknown kind of snapshot record")?;
+        let record = record.record.ok_or("unknown kind of snapshot record")?;
         let Some((of, mut payload)) = self.partial.take() else {
             let bytes = match &record {
                 R::PayloadPart(_) => return Err("unexpected payload part".into()),

@@ -29,9 +29,7 @@ pub enum Stranger {
     #[error("no answer")]
     NoAnswer,
     /// The port is an MQTT port for clients.
-    #[error(
-        "speaks MQTT: that is a port for clients; the default port for nodes is 7883"
-    )]
+    #[error("speaks MQTT: that is a port for clients; the default port for nodes is 7883")]
     Mqtt,
     /// The port accepts connections, but answers neither as a node nor with MQTT.
     #[error("accepts connections, but does not answer as a node")]

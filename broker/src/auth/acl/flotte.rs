@@ -412,7 +412,7 @@ mod tests {
         assert_eq!(
             problems("[[rule]]\neffect = \"deny\"\ntopics = [\"a/#/b\", \"$share/g/a\"]\n"),
             [
-                "line 3: topic filter `a/#/b`: `#` stands alone in the last level",
+                "line 3: topic filter `a/#/b`: `#` must be alone in the last level",
                 "line 3: topic filter `$share/g/a`: a shared subscription is checked by its filter alone: remove `$share/NAME/`",
             ]
         );

@@ -324,9 +324,9 @@ mod tests {
         assert_eq!(
             shown,
             [
-                "line 2: `topic`: a topic name or filter has at least one character",
+                "line 2: `topic`: a topic name or filter must have at least one character",
                 "line 3: `topic rw a`: `rw` is not an access type: expected `read`, `write`, `readwrite` or `deny`",
-                "line 4: `pattern a/#/b`: `#` stands alone in the last level",
+                "line 4: `pattern a/#/b`: `#` must be alone in the last level",
                 "line 5: `read` is not known: expected `user`, `topic` or `pattern`",
                 "line 6: `user` names no user",
             ]

@@ -208,9 +208,11 @@ fn a_file_error_names_the_key_and_path() {
         "key.pem",
         "-----BEGIN PRIVATE KEY-----\n%%%\n-----END PRIVATE KEY-----\n",
     );
-    assert!(fixture.refused().starts_with(
-        r#"listener.mqtt.tls.key = "/key.pem" cannot be read: line 2: this is no PEM"#
-    ));
+    assert!(
+        fixture.refused().starts_with(
+            r#"listener.mqtt.tls.key = "/key.pem" cannot be read: line 2: invalid PEM"#
+        )
+    );
     for kind in ["ENCRYPTED PRIVATE KEY", "RSA PRIVATE KEY"] {
         let key = format!(
             "-----BEGIN {kind}-----\nProc-Type: 4,ENCRYPTED\n\nQUJD\n-----END {kind}-----\n"
@@ -255,11 +257,7 @@ fn a_listener_without_a_file_that_it_needs_is_refused() {
 fn a_v1_certificate_is_accepted_with_its_own_key() {
     let fixture = fixture();
     fixture.write("cert.pem", OF_OPENSSL.0);
-    assert!(
-        fixture
-            .refused()
-            .contains("not the key of the certificate")
-    );
+    assert!(fixture.refused().contains("not the key of the certificate"));
     fixture.write("key.pem", OF_OPENSSL.1);
     Tls::new(&fixture.config).unwrap();
 }
