@@ -254,7 +254,7 @@ impl Arrival {
         // A session that the cluster stores has no local state to resume.
         let is_here = opened.session_present && !is_kept;
         let fresh = |client, me: &Weak<Session>| match kept.take() {
-            Some(kept) => Session::of_kept(client, &shared.limits, kept, me, &shared.router),
+            Some(kept) => Session::of_kept(client, &shared.limits, kept, shared.router.feeder(me)),
             None => Session::new(client, &shared.limits),
         };
         let claim = shared.registry.opened(

@@ -1,9 +1,9 @@
 //! Moves messages from the queue of a durable session to the output of its connected client.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-use flotte_cluster::handle::KeptCopy;
+use flotte_cluster::handle::{Follower, KeptCopy};
 use flotte_mqtt::QoS;
 use flotte_mqtt::session::{Delivery, DropReason, Settled, Stage};
 
@@ -13,6 +13,12 @@ use crate::auth::acl::Rules;
 use crate::session::{Form, Kept, Output, Session, now_ms};
 
 impl Router {
+    /// Creates the follower that feeds `session` whenever its durable queue changes.
+    pub fn feeder(self: &Arc<Self>, session: &Weak<Session>) -> Arc<dyn Follower> {
+        let (router, session) = (Arc::clone(self), Weak::clone(session));
+        Arc::new(Feeder { router, session })
+    }
+
     /// Sends from the durable queue until the client has no room or the queue is empty. Reports the outcome of copies to the
     /// cluster. Call this when the queue has grown or the client has room again.
     pub fn feed(&self, session: &Arc<Session>) {
@@ -78,5 +84,26 @@ impl Router {
         }
         output.enqueue_stored(copy.sequence, stage, void, delivery);
         Ok(())
+    }
+}
+
+/// Moves messages from the durable queue to the client's output.
+struct Feeder {
+    router: Arc<Router>,
+    session: Weak<Session>,
+}
+
+impl Follower for Feeder {
+    fn news(&self) {
+        if let Some(session) = self.session.upgrade() {
+            self.router.feed(&session);
+        }
+    }
+
+    fn received(&self, sequences: &[u64]) {
+        if let Some(session) = self.session.upgrade() {
+            session.output().lock().handle_noted(sequences);
+            self.router.feed(&session);
+        }
     }
 }

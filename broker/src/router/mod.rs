@@ -33,7 +33,6 @@ pub use publish::{Full, PublishOutcome};
 pub use replay::Replay;
 pub use share::Share;
 use share_queue::Consumers;
-pub use share_queue::ShareConsumer;
 pub use subscribe_limit::{Turn, Turns};
 pub use subscriptions::{Change, Subscriber, Subscriptions, Target};
 use wills::SharedWills;

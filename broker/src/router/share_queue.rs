@@ -1,11 +1,10 @@
 //! Local members of shared subscriptions that have a durable queue. A member reads the messages that the cluster assigns to it,
 //! as fast as its client accepts them. Messages that the member does not complete return to the queue.
 
-use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Weak};
 
-use flotte_cluster::handle::{Follower, KeptCopy, Refused, ShareMembership, ShareTerms};
+use flotte_cluster::handle::{Follower, KeptCopy, Refused, ShareTerms};
 use flotte_cluster::wire::{Fate, ShareStrategy};
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::session::{Delivery, Keeper, SharedCopy};
@@ -20,7 +19,7 @@ use super::Router;
 use super::access::allowed_qos;
 use crate::auth::acl::Rules;
 use crate::config::shared::Strategy;
-use crate::session::{Output, Session, now_ms};
+use crate::session::{Output, Session, ShareMember, now_ms};
 
 /// The most messages assigned to one member at a time. The limit leaves messages for faster members.
 const WINDOW_MAX: u32 = 256;
@@ -30,13 +29,11 @@ pub(super) type Consumers =
     HashMap<SubscriptionFilter, HashMap<ClientId, Arc<ShareConsumer>, RandomState>, RandomState>;
 
 /// One member of one shared subscription.
-pub struct ShareConsumer {
+pub(super) struct ShareConsumer {
     me: Weak<ShareConsumer>,
     router: Arc<Router>,
     session: Weak<Session>,
-    part: ShareMembership,
-    /// Numbers of QoS 2 messages that moved to the client's session and are not known to be received. Bounded by the window.
-    moved: Mutex<VecDeque<u64>>,
+    member: Arc<ShareMember>,
 }
 
 /// A copy in flight to a member. Dropping it reports its outcome to the session group.
@@ -49,7 +46,7 @@ struct Fetched {
 
 impl std::fmt::Debug for ShareConsumer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("ShareConsumer").field(&self.part).finish()
+        f.debug_tuple("ShareConsumer").field(&self.member).finish()
     }
 }
 
@@ -67,7 +64,7 @@ impl ShareConsumer {
             return;
         }
         loop {
-            let page = self.part.next();
+            let page = self.member.part.next();
             if page.is_empty() {
                 break;
             }
@@ -76,7 +73,7 @@ impl ShareConsumer {
             }
             output.flush(now_ms(), leased);
         }
-        self.release(output.held_stored());
+        self.member.release(output.held_stored());
     }
 
     fn put(
@@ -87,11 +84,12 @@ impl ShareConsumer {
         output: &mut Output,
     ) {
         let Some(stored) = &copy.message else {
-            self.moved.lock().push_back(copy.sequence);
+            self.member.moved.lock().push_back(copy.sequence);
             return;
         };
         // A disk error stops the node, so it needs no handling here.
-        let Ok(message) = stored.message(|end| now_ms().saturating_add(self.part.left_ms(end)))
+        let Ok(message) =
+            stored.message(|end| now_ms().saturating_add(self.member.part.left_ms(end)))
         else {
             return;
         };
@@ -122,14 +120,8 @@ impl ShareConsumer {
         let _ = output.enqueue(delivery, now_ms());
     }
 
-    /// Settles all but the last `left` moved messages. The session holds only `left` copies, so the client has the earlier ones.
-    pub fn release(&self, left: usize) {
-        let mut moved = self.moved.lock();
-        while moved.len() > left {
-            if let Some(number) = moved.pop_front() {
-                self.part.settle(number, Fate::Handed);
-            }
-        }
+    fn is_of(&self, session: &Arc<Session>) -> bool {
+        std::ptr::eq(self.session.as_ptr(), Arc::as_ptr(session))
     }
 }
 
@@ -149,7 +141,7 @@ impl Fetched {
 
 impl SharedCopy for Fetched {
     fn filter(&self) -> &SubscriptionFilter {
-        self.consumer.part.filter()
+        self.consumer.member.part.filter()
     }
 
     fn keeper(&self) -> Option<Keeper> {
@@ -157,7 +149,7 @@ impl SharedCopy for Fetched {
     }
 
     fn goes_back(&self) -> bool {
-        let is_member = self.consumer.part.is_member();
+        let is_member = self.consumer.member.part.is_member();
         if is_member {
             self.set_fate(Fate::Returned);
         }
@@ -168,9 +160,8 @@ impl SharedCopy for Fetched {
 impl Drop for Fetched {
     fn drop(&mut self) {
         let fate = Fate::try_from(self.fate.load(Ordering::Relaxed));
-        self.consumer
-            .part
-            .settle(self.number, fate.unwrap_or(Fate::Handed));
+        let part = &self.consumer.member.part;
+        part.settle(self.number, fate.unwrap_or(Fate::Handed));
     }
 }
 
@@ -193,7 +184,7 @@ impl Router {
         // No window means that the client is not connected yet. It joins once it is connected.
         let window = session.output().lock().window()?;
         let consumer = self.consumer(session, filter)?;
-        Some(consumer.part.join(ShareTerms {
+        Some(consumer.member.part.join(ShareTerms {
             options,
             id,
             window: u32::from(window).min(self.queue.reach).min(WINDOW_MAX),
@@ -238,17 +229,17 @@ impl Router {
         let part = self
             .cluster()
             .share_part(filter, session.client.as_bytes(), session.epoch())?;
+        let moved = Mutex::default();
         let consumer = Arc::new_cyclic(|me| ShareConsumer {
             me: Weak::clone(me),
             router: Arc::clone(self),
             session: Arc::downgrade(session),
-            part,
-            moved: Mutex::default(),
+            member: Arc::new(ShareMember { part, moved }),
         });
         let follower: Arc<dyn Follower> = Arc::clone(&consumer) as _;
-        consumer.part.follow(Arc::downgrade(&follower));
+        consumer.member.part.follow(Arc::downgrade(&follower));
         if let Some(kept) = session.kept() {
-            kept.add_consumer(&consumer);
+            kept.add_consumer(&consumer.member);
         }
         let all = consumers.entry(filter.clone()).or_default();
         let previous = all.insert(session.client.clone(), Arc::clone(&consumer));
@@ -273,9 +264,9 @@ impl Router {
         drop(consumers);
         let Some(stopped) = stopped else { return };
         if !session.is_ended() {
-            stopped.part.unsubscribe();
+            stopped.member.part.unsubscribe();
         } else if !session.is_durable() {
-            stopped.part.is_last();
+            stopped.member.part.is_last();
         }
     }
 
@@ -295,12 +286,6 @@ impl Router {
                 }
             }
         }
-    }
-}
-
-impl ShareConsumer {
-    fn is_of(&self, session: &Arc<Session>) -> bool {
-        std::ptr::eq(self.session.as_ptr(), Arc::as_ptr(session))
     }
 }
 

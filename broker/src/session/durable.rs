@@ -1,10 +1,11 @@
 //! The local side of a durable session: a connection's access to the replicated queue, and notifications of new messages.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use flotte_cluster::handle::{DurableSession, Follower, KeptCopy};
+use flotte_cluster::handle::{DurableSession, Follower, KeptCopy, ShareMembership};
 use flotte_cluster::wire::{Fate, WillKey};
 use flotte_mqtt::QoS;
 use flotte_mqtt::reason::ReasonCode;
@@ -12,40 +13,29 @@ use flotte_mqtt::session::{Delivery, DropReason, Settled, Stage, Ticket};
 use parking_lot::Mutex;
 
 use super::{Session, now_ms};
-use crate::router::{Router, ShareConsumer};
 
 /// A connection's handle to its durable session.
-#[derive(Debug)]
 pub struct Kept {
     session: DurableSession,
-    feeding: Arc<Feeding>,
+    /// Notified of new messages. The cluster holds only weak references to it.
+    follower: Arc<dyn Follower>,
     /// Each copy below this sequence number needs an ACL check: its subscription or rules may no longer exist.
     check_before: AtomicU64,
     /// The session's memberships in the durable queues of shared subscriptions.
-    consumers: Mutex<Vec<Weak<ShareConsumer>>>,
+    consumers: Mutex<Vec<Weak<ShareMember>>>,
 }
 
-/// Moves messages from the durable queue to the client's output.
-struct Feeding {
-    router: Arc<Router>,
-    session: Weak<Session>,
-}
-
-impl std::fmt::Debug for Feeding {
+impl std::fmt::Debug for Kept {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Feeding")
+        f.debug_tuple("Kept").field(&self.session).finish()
     }
 }
 
 impl Kept {
-    pub(super) fn new(kept: DurableSession, session: &Weak<Session>, router: &Arc<Router>) -> Self {
-        let feeding = Arc::new(Feeding {
-            router: Arc::clone(router),
-            session: Weak::clone(session),
-        });
+    pub(super) fn new(session: DurableSession, follower: Arc<dyn Follower>) -> Self {
         Kept {
-            session: kept,
-            feeding,
+            session,
+            follower,
             check_before: AtomicU64::new(0),
             consumers: Mutex::default(),
         }
@@ -54,7 +44,7 @@ impl Kept {
     /// Starts the notifications of new messages.
     pub fn begin(&self) {
         self.recheck_queue();
-        self.session.follow(self.follower());
+        self.session.follow(Arc::downgrade(&self.follower));
     }
 
     /// Requires an ACL check for every copy queued so far. Call this when subscriptions or rules change.
@@ -73,13 +63,8 @@ impl Kept {
         &self.session
     }
 
-    fn follower(&self) -> Weak<dyn Follower> {
-        let feeding: Arc<dyn Follower> = Arc::clone(&self.feeding) as _;
-        Arc::downgrade(&feeding)
-    }
-
     /// Registers a membership in a shared subscription, whose QoS 2 messages arrive through this session's queue.
-    pub fn add_consumer(&self, consumer: &Arc<ShareConsumer>) {
+    pub fn add_consumer(&self, consumer: &Arc<ShareMember>) {
         let mut consumers = self.consumers.lock();
         consumers.retain(|one| one.strong_count() > 0);
         consumers.push(Arc::downgrade(consumer));
@@ -101,7 +86,7 @@ impl Kept {
         }
         let fates = settled.into_iter();
         let fates: Vec<(u64, Fate)> = fates.map(|(at, settled)| (at, fate_of(settled))).collect();
-        self.session.settle(&fates, &self.follower());
+        self.session.settle(&fates, &Arc::downgrade(&self.follower));
     }
 
     /// Converts a stored copy to a delivery. Fails on a disk error.
@@ -125,6 +110,26 @@ impl Kept {
     }
 }
 
+/// A session's membership in the durable queue of a shared subscription.
+#[derive(Debug)]
+pub struct ShareMember {
+    pub(crate) part: ShareMembership,
+    /// Numbers of QoS 2 messages that moved to the client's session and are not known to be received. Bounded by the window.
+    pub(crate) moved: Mutex<VecDeque<u64>>,
+}
+
+impl ShareMember {
+    /// Settles all but the last `left` moved messages. The session holds only `left` copies, so the client has the earlier ones.
+    pub fn release(&self, left: usize) {
+        let mut moved = self.moved.lock();
+        while moved.len() > left {
+            if let Some(number) = moved.pop_front() {
+                self.part.settle(number, Fate::Handed);
+            }
+        }
+    }
+}
+
 impl Session {
     /// Like [`Session::complete`], for a publish that the cluster may store under a key.
     pub fn complete_kept(
@@ -145,21 +150,6 @@ impl Session {
         } else {
             kept.session().posted(key.key);
             self.complete(ticket, reason);
-        }
-    }
-}
-
-impl Follower for Feeding {
-    fn news(&self) {
-        if let Some(session) = self.session.upgrade() {
-            self.router.feed(&session);
-        }
-    }
-
-    fn received(&self, sequences: &[u64]) {
-        if let Some(session) = self.session.upgrade() {
-            session.output().lock().handle_noted(sequences);
-            self.router.feed(&session);
         }
     }
 }

@@ -10,7 +10,7 @@ mod retained_dedup;
 mod signal;
 mod subscriptions;
 
-pub use durable::Kept;
+pub use durable::{Kept, ShareMember};
 pub use flush::{flush_dirty, mark_dirty};
 pub use output::{Output, OutputLink};
 pub use registry::{Claim, Registry};
@@ -19,12 +19,12 @@ pub use signal::{Signal, Wake};
 pub use subscriptions::SubscriptionSet;
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use flotte_cluster::fences::FENCED_MS;
-use flotte_cluster::handle::{DurableSession, Progress};
+use flotte_cluster::handle::{DurableSession, Follower, Progress};
 use flotte_cluster::lease::boot_ns;
 use flotte_cluster::wire::{Origin, QueueLimits};
 use flotte_mqtt::packet::SubscribeOptions;
@@ -36,7 +36,6 @@ use parking_lot::Mutex;
 
 use crate::auth::Proof;
 use crate::auth::acl::Subject;
-use crate::router::Router;
 
 /// The session clock in ms. It is monotonic and keeps running while the machine is suspended.
 pub fn now_ms() -> u64 {
@@ -191,19 +190,18 @@ impl Session {
         }
     }
 
-    /// Creates the local part of a durable session. `me` will point to the result. Call [`Kept::begin`] afterwards.
+    /// Creates the local part of a durable session. Call [`Kept::begin`] afterwards.
     pub fn of_kept(
         client: ClientId,
         limits: &Limits,
         kept: DurableSession,
-        me: &Weak<Session>,
-        router: &Arc<Router>,
+        follower: Arc<dyn Follower>,
     ) -> Session {
         let begun = kept.begun().iter().copied().filter_map(PacketId::new);
         Session {
             output: Mutex::new(Output::new(Outbound::stored(Arc::clone(&limits.outbound)))),
             inbound: Mutex::new(Inbound::resumed(limits.inbound, begun)),
-            kept: Some(Box::new(Kept::new(kept, me, router))),
+            kept: Some(Box::new(Kept::new(kept, follower))),
             ..Session::new(client, limits)
         }
     }
