@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use crate::admin::clients;
+use crate::admin::local_clients;
 use crate::metrics::{self, Count};
 use crate::rebalance;
 use crate::router::{Outgoing, Round, properties_from, qos_from, topic_from};
@@ -107,7 +107,7 @@ impl Local for LocalClients {
         let Some(shared) = self.shared.get().cloned() else {
             return futures::future::ready(ClientsResponse::default()).boxed();
         };
-        clients::answer(shared, request).boxed()
+        local_clients::answer(shared, request).boxed()
     }
 
     fn load(&self, shed: Option<Shed>) -> Load {

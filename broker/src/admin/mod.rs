@@ -2,10 +2,11 @@
 //! other hosts can reach. The socket in the data directory always serves it, and only the node's user can open that socket.
 
 mod api;
-pub(crate) mod clients;
+mod clients;
 mod escape;
 mod gauges;
 mod groups;
+pub(crate) mod local_clients;
 mod membership;
 mod operations;
 mod origin_guard;

@@ -11,7 +11,7 @@ use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::topic::TopicName;
 use flotte_mqtt::{ByteStr, ClientId, Version};
 
-use super::handshake::Arrival;
+use super::arrival::Arrival;
 use super::{access, publish};
 use crate::admission::Refusal;
 use crate::auth::acl::Subject;

@@ -9,7 +9,7 @@ use metrics::counter;
 use tracing::debug;
 
 use super::admit::{Admitted, Denied};
-use super::handshake::Arrival;
+use super::arrival::Arrival;
 use super::opening::{ENDED_MS, REST_BYTES_MAX};
 use super::read_some;
 use crate::state::PendingConnect;

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use flotte_cluster::handle::{Cluster, Progress, Refused};
 use flotte_cluster::wire::{Retain, RetainResult, Will, WillKey};
 use flotte_mqtt::packet::PubComp;
@@ -14,7 +13,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::{Connection, End};
-use crate::router::Outgoing;
+use crate::router::{Outgoing, encode_properties};
 use crate::session::now_ms;
 
 /// The result of committing a publish.
@@ -101,17 +100,11 @@ fn posted_from(message: &Outgoing) -> Will {
             u32::try_from(left_s).unwrap_or(u32::MAX),
         ));
     }
-    let mut encoded = BytesMut::new();
-    let is_encoded = properties.encode(&mut encoded);
-    debug_assert!(
-        is_encoded.is_ok(),
-        "properties that were decoded can be encoded"
-    );
     Will {
         topic: message.topic.text().as_bytes().clone(),
         qos: u32::from(message.qos as u8),
         retain: message.retain,
-        properties: encoded.freeze(),
+        properties: encode_properties(&properties),
         payload: message.payload.clone(),
         delay_s: 0,
         author: None,

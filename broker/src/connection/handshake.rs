@@ -20,19 +20,19 @@ use metrics::counter;
 use tracing::{Span, debug};
 
 use super::admit::{Admitted, Denied};
-use super::counted::ConnectionGuard;
+use super::arrival::Arrival;
 use super::timers::Since;
 use super::waiting::WaitingLine;
-use super::worker::Accepted;
-use super::{Connection, Deadline, Worker, access, read_some, resuming};
+use super::worker_state::Accepted;
+use super::{Connection, Worker, access, read_some, resuming};
 use crate::admission::Refusal;
 use crate::config::listener::Protocol;
 use crate::drain;
 use crate::metrics::Count;
 use crate::notices::Cause;
 use crate::session::{Claim, ClientInfo, Kept, OutputLink, Session, Signal, Wake, now_ms, wall_ms};
-use crate::state::{ListenerInfo, PendingConnect};
-use crate::transport::{Broken, Socket, WireProtocol};
+use crate::state::PendingConnect;
+use crate::transport::{Broken, WireProtocol};
 
 /// How long to wait for the CONNECT of a client that is already rejected. CONNACK can give the reason only after CONNECT.
 const TURNED_AWAY_MS: u64 = 2_000;
@@ -83,24 +83,6 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
             here.linger_with(theirs, turned_away);
         }
     }
-}
-
-/// A socket whose handshake is not finished.
-pub(super) struct Arrival {
-    pub(super) worker: Rc<Worker>,
-    pub(super) socket: Arc<Socket>,
-    pub(super) signal: Arc<Signal>,
-    /// `None` if the listener rejected the client: it does not count as a connection.
-    pub(super) counted: Option<ConnectionGuard>,
-    /// Set if the client will be rejected, whatever its CONNECT contains.
-    pub(super) refusal: Option<Refusal>,
-    pub(super) deadline: Deadline,
-    pub(super) peer: SocketAddr,
-    pub(super) listener: Arc<ListenerInfo>,
-    /// The client's maximum packet size, once CONNECT is read.
-    pub(super) packet_bytes_max: usize,
-    /// The client id from CONNECT; empty until then.
-    pub(super) claimed: ByteStr,
 }
 
 impl Arrival {

@@ -6,6 +6,7 @@
 
 mod access;
 mod admit;
+mod arrival;
 mod auth_wait;
 mod close;
 mod connack;
@@ -22,18 +23,21 @@ mod publish;
 mod replays;
 mod requests;
 mod resuming;
+mod retain;
 mod subscribe;
 mod throttle;
 mod timers;
 mod waiting;
 mod worker;
+mod worker_state;
 
 pub(crate) use access::may_publish_will;
 pub use counted::ConnectionGuard;
 pub use end::End;
-pub(crate) use publish::{RetainRefusal, retain_command};
+pub(crate) use retain::{RetainRefusal, retain_command};
 pub use timers::{Deadline, Wheel};
-pub use worker::{Accepted, Worker, Workers};
+pub use worker::Workers;
+pub use worker_state::{Accepted, Worker};
 
 use std::future::poll_fn;
 use std::io;

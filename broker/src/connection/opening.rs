@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use super::admit::Admitted;
-use super::handshake::Arrival;
+use super::arrival::Arrival;
 use super::read_some;
 use crate::admission::Refusal;
 use crate::session::Wake;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use flotte_cluster::handle::Progress;
-use flotte_cluster::wire::{Retain, RetainedMessage};
 use flotte_mqtt::packet::{Packet, PubAck, PubRec, Publish};
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::session::{AckKind, AckOut, Begin, Message, Ticket};
@@ -12,6 +11,7 @@ use flotte_mqtt::{PacketId, QoS, Version};
 use tokio::task::JoinHandle;
 use tracing::debug;
 
+use super::retain::{refusal_of_retain, retain_command};
 use super::waiting::{Settled, Waiting};
 use super::{Connection, End};
 use crate::metrics::Count;
@@ -305,16 +305,6 @@ impl Connection {
     }
 }
 
-/// Chooses what happens if a message cannot be retained. Only an MQTT 5 acknowledgement can report the failure. In all other
-/// cases the message is delivered to subscribers without being retained.
-pub(super) fn refusal_of_retain(version: Version, ticket: Option<Ticket>) -> RetainRefusal {
-    if version == Version::V5 && ticket.is_some() {
-        RetainRefusal::Told
-    } else {
-        RetainRefusal::Untold
-    }
-}
-
 /// Tells whether a payload is declared as UTF-8 but is not valid UTF-8.
 pub(super) fn is_no_text(format: Option<u8>, payload: &[u8]) -> bool {
     format == Some(1) && std::str::from_utf8(payload).is_err()
@@ -327,39 +317,4 @@ fn without_expiry(publish: &Publish) -> flotte_mqtt::property::Properties {
     let mut properties = publish.properties.forwardable();
     properties.remove(flotte_mqtt::property::PropertyId::MessageExpiry);
     properties
-}
-
-/// What happens to a message that exceeds the limits of the retained store.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RetainRefusal {
-    /// The publish is rejected with a reason code and has no effect.
-    Told,
-    /// The message is delivered to subscribers. The topic's previous retained message is now stale and is deleted.
-    Untold,
-}
-
-/// Builds the command that stores a message as the retained message of its topic.
-pub(crate) fn retain_command(message: &Outgoing, refusal: RetainRefusal) -> Retain {
-    let mut properties = bytes::BytesMut::new();
-    let encoded = message.properties.encode(&mut properties);
-    debug_assert!(
-        encoded.is_ok(),
-        "properties that were decoded can be encoded"
-    );
-    let left = |at: u64| at.saturating_sub(now_ms());
-    Retain {
-        message: Some(RetainedMessage {
-            topic: message.topic.text().as_bytes().clone(),
-            qos: u32::from(message.qos as u8),
-            properties: properties.freeze(),
-            payload: message.payload.clone(),
-            publisher: message.publisher.as_bytes().clone(),
-            expires_at_ms: 0,
-        }),
-        expiry_ms: message.expires_at_ms.map(left),
-        will: message.will,
-        origin: message.origin,
-        evict: refusal == RetainRefusal::Untold,
-        ..Retain::default()
-    }
 }

@@ -12,7 +12,7 @@ use futures::future::{BoxFuture, FutureExt};
 use tokio::sync::oneshot;
 
 use super::durable_qos2::{Posted, Posting};
-use super::publish::{RetainRefusal, refusal_of_retain};
+use super::retain::{RetainRefusal, refusal_of_retain};
 use crate::router::Outgoing;
 
 /// Reading pauses at this many waiting publishes.

@@ -1,171 +1,24 @@
 //! Workers: one thread with a current-thread runtime for each core. A connection never moves to another worker.
 
-use std::cell::{Cell, RefCell, RefMut};
-use std::future::ready;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use bytes::BytesMut;
-use flotte_cluster::wire::Close;
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug_span};
 
-use super::counted::ConnectionGuard;
-use super::goodbye::Rest;
 use super::handshake;
-use super::latency::Samples;
-use super::orphaned_publishes::Leaving;
-use super::timers::{TICK_MS, Wheel};
-use crate::admission::TurnedAway;
-use crate::state::{ListenerInfo, Shared};
-use crate::transport::{self, Socket};
+use super::timers::TICK_MS;
+use super::worker_state::{Accepted, Worker};
+use crate::state::Shared;
 
-/// The space reserved in a worker's read buffer.
-const READ_BYTES: usize = 64 << 10;
-/// How long to wait for a client's DISCONNECT that crosses the broker's DISCONNECT.
-const GOODBYE: Duration = Duration::from_millis(500);
 /// Accepted sockets that wait for a worker.
 const QUEUE: usize = 1_024;
-/// How many ended connections per worker may wait for the peer to close its side. Further sockets are closed at once. Sockets are
-/// also closed at once when new clients need the file descriptors.
-const LINGERING_MAX: usize = 1_024;
-
-/// A socket that a listener accepted.
-pub struct Accepted {
-    /// The socket, in non-blocking mode.
-    pub stream: transport::Accepted,
-    /// The client's address.
-    pub peer: SocketAddr,
-    /// The listener that accepted the socket.
-    pub listener: Arc<ListenerInfo>,
-    /// Counts the connection. `None` for a rejected client.
-    pub counted: Option<ConnectionGuard>,
-    /// Set if the client is rejected. The handshake then only sends the reason.
-    pub turned_away: Option<TurnedAway>,
-}
-
-/// The state that the connections of one worker share.
-pub struct Worker {
-    /// The state that all workers share.
-    pub shared: Arc<Shared>,
-    /// Deadlines of this worker's connections.
-    pub wheel: Rc<Wheel>,
-    /// Latency samples of publishes.
-    pub samples: Samples,
-    /// The read buffer of all connections. It is borrowed for one poll only.
-    buffer: RefCell<BytesMut>,
-    /// How many connections linger, at most [`LINGERING_MAX`].
-    lingering: Cell<usize>,
-    /// Counts disconnected clients whose publishes still wait.
-    pub(super) leaving: Cell<Leaving>,
-}
-
-impl Worker {
-    /// Returns the read buffer, with free space reserved.
-    pub fn read_buffer(&self) -> RefMut<'_, BytesMut> {
-        let mut buffer = self.buffer.borrow_mut();
-        if buffer.capacity() - buffer.len() < READ_BYTES / 4 {
-            buffer.reserve(READ_BYTES);
-        }
-        buffer
-    }
-
-    /// Closes a socket gracefully: the peer gets a short time to read the final packet.
-    pub fn linger(self: &Rc<Self>, socket: Arc<Socket>) {
-        self.linger_with(socket, None);
-    }
-
-    /// Like `linger`. A rejected client holds its slot (`place`) until the socket is closed.
-    pub(super) fn linger_with(self: &Rc<Self>, socket: Arc<Socket>, place: Option<TurnedAway>) {
-        if place.is_some() || !self.shared.is_full() {
-            self.linger_between(socket, |_| ready(()), place);
-        }
-    }
-
-    /// Like `linger`, but runs `before` first.
-    fn linger_after<F: Future<Output = ()> + 'static>(
-        self: &Rc<Self>,
-        socket: Arc<Socket>,
-        before: impl FnOnce(Arc<Socket>) -> F,
-    ) {
-        self.linger_between(socket, before, None);
-    }
-
-    fn linger_between<F: Future<Output = ()> + 'static>(
-        self: &Rc<Self>,
-        socket: Arc<Socket>,
-        before: impl FnOnce(Arc<Socket>) -> F,
-        place: Option<TurnedAway>,
-    ) {
-        if self.lingering.get() >= LINGERING_MAX {
-            return;
-        }
-        self.lingering.update(|count| count + 1);
-        self.shared.lingering.fetch_add(1, Ordering::AcqRel);
-        let (worker, before) = (Rc::clone(self), before(Arc::clone(&socket)));
-        tokio::task::spawn_local(async move {
-            before.await;
-            socket.linger().await;
-            drop((socket, place));
-            worker.lingering.update(|count| count - 1);
-            worker.shared.lingering.fetch_sub(1, Ordering::AcqRel);
-        });
-    }
-
-    /// Disconnects a client of a draining node, but sends `packet` only after the Close is committed. If the client sends its own
-    /// DISCONNECT before it reads ours, also commits `for_good`, which discards the will.
-    pub(super) fn close_on_commit(
-        self: &Rc<Self>,
-        socket: Arc<Socket>,
-        packet: BytesMut,
-        commit: tokio::task::JoinHandle<()>,
-        (mut rest, for_good): (Rest, Close),
-    ) {
-        // Count the client before the task runs, so that the drain waits for it.
-        self.shared.departures.falls_silent();
-        let worker = Rc::clone(self);
-        tokio::task::spawn_local(async move {
-            let departures = &worker.shared.departures;
-            let known = departures.may_be_told(commit);
-            tokio::pin!(known);
-            let has_quit = tokio::select! {
-                biased;
-                () = &mut known => false,
-                true = rest.goodbye(&socket, &worker) => true,
-            };
-            if has_quit {
-                drop(worker.shared.commit_close(for_good));
-                known.await;
-                socket.close(&packet);
-                worker.linger(socket);
-            } else {
-                socket.close(&packet);
-                let here = Rc::clone(&worker);
-                worker.linger_after(socket, |socket| async move {
-                    // The client may have sent its own DISCONNECT before it read ours.
-                    let ended = socket.end().await;
-                    let has_quit = tokio::time::timeout(GOODBYE, rest.goodbye(&socket, &here));
-                    if ended.is_ok() && has_quit.await == Ok(true) {
-                        drop(here.shared.commit_close(for_good));
-                    }
-                });
-            }
-            departures.told();
-        });
-    }
-
-    /// Takes all bytes out of the read buffer.
-    pub fn take_read(&self) -> BytesMut {
-        self.buffer.borrow_mut().split()
-    }
-}
 
 /// All workers.
 pub struct Workers {
@@ -242,14 +95,7 @@ async fn run(
     mut accepted: mpsc::Receiver<Accepted>,
     shutdown: CancellationToken,
 ) {
-    let worker = Rc::new(Worker {
-        shared,
-        wheel: Wheel::new(),
-        samples: Samples::default(),
-        buffer: RefCell::new(BytesMut::new()),
-        lingering: Cell::new(0),
-        leaving: Cell::default(),
-    });
+    let worker = Rc::new(Worker::new(shared));
     tokio::task::spawn_local(tick(Rc::clone(&worker)));
     loop {
         let next = tokio::select! {

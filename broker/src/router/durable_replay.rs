@@ -5,14 +5,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use flotte_cluster::handle::Refused;
 use flotte_cluster::wire::{Publication, ReplayStep, Replayed};
 use flotte_mqtt::session::{Delivery, Stage};
 use futures::future::join_all;
 
-use super::Router;
 use super::replay::Replay;
+use super::{Router, encode_properties};
 use crate::session::{Session, now_ms};
 
 /// The most messages and bytes in flight to the durable queue. The last message may exceed the byte limit.
@@ -23,30 +22,6 @@ const AHEAD: u64 = 128;
 /// The first and the longest pause between checks of the client's acknowledgements.
 const PAUSE: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(160);
-
-/// The progress of a replay that the cluster records.
-#[derive(Debug, Clone, Default)]
-pub struct Noted {
-    /// The index in the session group at which the replay was requested; 0 if not known yet.
-    pub since: u64,
-    /// The client has all messages up to this topic. Empty at the start.
-    pub after: String,
-    /// How many of the next messages may already have been sent on a previous connection.
-    pub(super) repeats: usize,
-    /// The end of each unacknowledged page, as an `aside_progress` count and a topic. Bounded by the room in the queue.
-    pages: VecDeque<(u64, String)>,
-}
-
-impl Noted {
-    /// Creates the progress of a replay that was requested at index `since` and has reached topic `after`.
-    pub fn new(since: u64, after: String) -> Self {
-        Self {
-            since,
-            after,
-            ..Self::default()
-        }
-    }
-}
 
 impl Router {
     /// Prepares a replay that a new connection resumes. Waits for the client's backlog first, because older messages of a topic
@@ -231,17 +206,11 @@ fn has_acknowledged(session: &Session) -> bool {
 /// Converts a replayed message for the durable queue. `retain_index` is 0, because only live copies are deduplicated.
 fn publication(copy: &Delivery) -> Publication {
     let message = &copy.message;
-    let mut properties = BytesMut::new();
-    let encoded = message.properties.encode(&mut properties);
-    debug_assert!(
-        encoded.is_ok(),
-        "properties that were decoded can be encoded"
-    );
     Publication {
         topic: message.topic.text().as_bytes().clone(),
         qos: u32::from(copy.qos as u8),
         retain: true,
-        properties: properties.freeze(),
+        properties: encode_properties(&message.properties),
         payload: message.payload.clone(),
         expiry_ms: message
             .expires_at_ms

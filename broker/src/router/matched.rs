@@ -2,16 +2,18 @@
 
 use std::sync::Arc;
 
-use flotte_cluster::id::{GroupId, NodeRef};
+use bytes::Bytes;
+use flotte_cluster::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster::meta::{ShareMembers, ShareTarget};
 use flotte_mqtt::ClientId;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
 use foldhash::quality::RandomState;
 use hashbrown::HashMap;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::Router;
-use super::share::Share;
+use super::node_choice::{Ask, Chooser};
 use super::subscriptions::Target;
 
 /// The most topics and target sessions in a connection's cache. The cache is cleared when either limit is exceeded.
@@ -44,6 +46,29 @@ pub struct MatchedShare {
     pub members: SmallVec<[(NodeRef, ShareMembers); 2]>,
     /// The session group that has its durable queue. The flag is set if the group also queues QoS 0.
     pub keeper: Option<(GroupId, bool)>,
+}
+
+/// This node's state for publishing to one shared subscription.
+#[derive(Debug)]
+pub struct Share {
+    /// Group and filter.
+    pub filter: SubscriptionFilter,
+    /// `filter` as text.
+    pub(super) text: Bytes,
+    /// Last in the lock order, and held for one choice only.
+    pub(super) chooser: Mutex<Chooser>,
+}
+
+impl Share {
+    pub(super) fn choose(
+        &self,
+        members: &[(NodeRef, ShareMembers)],
+        tried: &[NodeRef],
+        me: NodeId,
+        ask: &Ask,
+    ) -> Option<NodeRef> {
+        self.chooser.lock().choose(members, tried, me, ask)
+    }
 }
 
 impl Matched {

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use flotte_cluster::meta::ShareMembers;
+use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::session::{Keeper, Readiness, SharedCopy};
 use flotte_mqtt::topic::SubscriptionFilter;
 
 use super::node_choice::{Ask, Round, key_of, mixed};
-use super::subscriptions::Subscriber;
 use crate::config::shared::Strategy;
 use crate::session::Session;
 
@@ -28,6 +28,17 @@ pub struct Members {
     /// The id of the current member of the "sticky" strategy; 0 if there is none yet.
     stuck_to: AtomicU64,
     next_id: u64,
+}
+
+/// A session and how it subscribed.
+#[derive(Debug)]
+pub struct Subscriber {
+    /// The subscribing session.
+    pub session: Arc<Session>,
+    /// The granted options.
+    pub options: SubscribeOptions,
+    /// The subscription identifier; 0 if there is none.
+    pub id: u32,
 }
 
 /// A member of a shared subscription.
@@ -276,7 +287,6 @@ mod tests {
     use std::collections::BTreeMap;
 
     use flotte_mqtt::QoS;
-    use flotte_mqtt::packet::SubscribeOptions;
 
     use super::super::subscriptions::testing::session;
     use super::*;

@@ -22,19 +22,17 @@ mod subscriptions;
 mod wills;
 
 use announce::Announcements;
-pub use durable_replay::Noted;
-pub use matched::{MatchCache, Matched, MatchedShare};
-pub use members::Members;
+pub use matched::{MatchCache, Matched, MatchedShare, Share};
+pub use members::{Members, Subscriber};
 pub use node_choice::Round;
 pub use outgoing::Outgoing;
-pub(crate) use outgoing::{properties_from, qos_from, topic_from};
+pub(crate) use outgoing::{encode_properties, properties_from, qos_from, topic_from};
 pub use placing::{Notify, Placing};
 pub use publish::{Full, PublishOutcome};
-pub use replay::Replay;
-pub use share::Share;
+pub use replay::{Noted, Replay};
 use share_queue::Consumers;
 pub use subscribe_limit::{Turn, Turns};
-pub use subscriptions::{Change, Subscriber, Subscriptions, Target};
+pub use subscriptions::{Change, Subscriptions, Target};
 use wills::SharedWills;
 
 use std::num::NonZeroU32;

@@ -83,17 +83,11 @@ impl Outgoing {
 
     /// Converts the message for a session group. The expiry becomes relative to `now_ms`.
     pub(super) fn publication(&self, now_ms: u64) -> Publication {
-        let mut properties = BytesMut::new();
-        let encoded = self.properties.encode(&mut properties);
-        debug_assert!(
-            encoded.is_ok(),
-            "properties that were decoded can be encoded"
-        );
         Publication {
             topic: self.topic.text().as_bytes().clone(),
             qos: u32::from(self.qos as u8),
             retain: self.retain,
-            properties: properties.freeze(),
+            properties: encode_properties(&self.properties),
             payload: self.payload.clone(),
             expiry_ms: self
                 .expires_at_ms
@@ -113,4 +107,11 @@ pub(crate) fn qos_from(value: u32) -> Option<QoS> {
 
 pub(crate) fn properties_from(mut bytes: Bytes) -> Option<Properties> {
     Properties::decode(&mut bytes, Context::Publish).ok()
+}
+
+pub(crate) fn encode_properties(properties: &Properties) -> Bytes {
+    let mut bytes = BytesMut::new();
+    let encoded = properties.encode(&mut bytes);
+    debug_assert!(encoded.is_ok(), "decoded properties can be encoded");
+    bytes.freeze()
 }

@@ -11,10 +11,9 @@ use flotte_mqtt::QoS;
 use flotte_mqtt::session::{DropReason, Keeper, Tally};
 use parking_lot::Mutex;
 
-use super::matched::MatchedShare;
+use super::matched::{MatchedShare, Share};
 use super::node_choice::{Round, Tried};
 use super::placing::Placing;
-use super::share::Share;
 use super::{Outgoing, Router};
 use crate::metrics;
 use crate::session::{flush_dirty, now_ms};

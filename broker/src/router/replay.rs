@@ -15,7 +15,6 @@ use smallvec::SmallVec;
 
 use super::Router;
 use super::access::allowed_qos;
-use super::durable_replay::Noted;
 use crate::session::{Replayed, Session, now_ms};
 
 /// Messages read under one lock.
@@ -48,6 +47,30 @@ pub struct Replay {
     pub upto: u64,
     /// The progress that the cluster records. `None` if the replay ends with the connection.
     pub noted: Option<Noted>,
+}
+
+/// The progress of a replay that the cluster records.
+#[derive(Debug, Clone, Default)]
+pub struct Noted {
+    /// The index in the session group at which the replay was requested; 0 if not known yet.
+    pub since: u64,
+    /// The client has all messages up to this topic. Empty at the start.
+    pub after: String,
+    /// How many of the next messages may already have been sent on a previous connection.
+    pub(super) repeats: usize,
+    /// The end of each unacknowledged page, as an `aside_progress` count and a topic. Bounded by the room in the queue.
+    pub(super) pages: VecDeque<(u64, String)>,
+}
+
+impl Noted {
+    /// Creates the progress of a replay that was requested at index `since` and has reached topic `after`.
+    pub fn new(since: u64, after: String) -> Self {
+        Self {
+            since,
+            after,
+            ..Self::default()
+        }
+    }
 }
 
 impl Router {

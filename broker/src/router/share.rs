@@ -30,9 +30,9 @@ use flotte_mqtt::topic::SubscriptionFilter;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use super::matched::MatchedShare;
+use super::matched::{MatchedShare, Share};
 use super::member_delivery::Handoff;
-use super::node_choice::{Ask, Chooser, Round, Tried, key_of};
+use super::node_choice::{Ask, Round, Tried, key_of};
 use super::pick::Pick;
 use super::placing::Placing;
 use super::publish::Frames;
@@ -43,17 +43,6 @@ use crate::session::{Session, flush_dirty, now_ms};
 
 /// Unused entries are removed from `Router::shares` only once it has this many entries.
 const SHARES_MIN: usize = 1_024;
-
-/// This node's state for publishing to one shared subscription.
-#[derive(Debug)]
-pub struct Share {
-    /// Group and filter.
-    pub filter: SubscriptionFilter,
-    /// `filter` as text.
-    pub(super) text: Bytes,
-    /// Last in the lock order, and held for one choice only.
-    pub(super) chooser: Mutex<Chooser>,
-}
 
 /// An attempt to place a pick on another node.
 struct Attempt {
@@ -390,18 +379,6 @@ impl Router {
                 handoff.offer(members, member, worst, ask.now_ms)
             })
         })
-    }
-}
-
-impl Share {
-    fn choose(
-        &self,
-        members: &[(NodeRef, ShareMembers)],
-        tried: &[NodeRef],
-        me: NodeId,
-        ask: &Ask,
-    ) -> Option<NodeRef> {
-        self.chooser.lock().choose(members, tried, me, ask)
     }
 }
 

@@ -10,7 +10,7 @@ use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicTree};
 use flotte_mqtt::{ClientId, QoS};
 use smallvec::SmallVec;
 
-use super::members::Members;
+use super::members::{Members, Subscriber};
 use crate::session::Session;
 
 /// A session that receives a copy, with the delivery options.
@@ -38,17 +38,6 @@ pub enum Change {
     Members(ShareMembers),
     /// The messages that the ordinary subscribers now need.
     Wants(NodeWants),
-}
-
-/// A session and how it subscribed.
-#[derive(Debug)]
-pub struct Subscriber {
-    /// The subscribing session.
-    pub session: Arc<Session>,
-    /// The granted options.
-    pub options: SubscribeOptions,
-    /// The subscription identifier; 0 if there is none.
-    pub id: u32,
 }
 
 #[derive(Debug, Default)]

@@ -1,22 +1,7 @@
 //! Large outbound payloads. They are written directly from the message and not copied into the write buffer.
 
-use bytes::Bytes;
-
+use super::link::Tail;
 use super::outbound::Outbound;
-
-/// Payloads of at least this size are not copied into the write buffer.
-pub const TAIL_BYTES: usize = 64 << 10;
-
-/// A payload that the caller must send as if it were in the write buffer at offset `at`.
-#[derive(Debug)]
-pub struct Tail {
-    /// The number of buffered bytes before the payload. The caller decrements it as they are written.
-    pub at: usize,
-    /// The rest of the payload. The caller removes the bytes that it has written.
-    pub payload: Bytes,
-    /// When writing the packet stalled, on the caller's clock. `None` if the caller has not checked since the last progress.
-    pub stuck_since_ms: Option<u64>,
-}
 
 impl Outbound {
     /// The large payload that is being written, if any.

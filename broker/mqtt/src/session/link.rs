@@ -1,11 +1,10 @@
 //! The per-connection state of the outbound half: the client's limits and topic aliases. It encodes packets within those limits
 //! and queues no messages.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 
 use super::alias::{Alias, AliasTable};
 use super::config::OutboundConfig;
-use super::large_payload::{TAIL_BYTES, Tail};
 use super::message::Delivery;
 use super::tally::DropReason;
 use super::window::WINDOW_MAX;
@@ -42,6 +41,20 @@ impl Peer {
             mountpoint: None,
         }
     }
+}
+
+/// Payloads of at least this size are not copied into the write buffer.
+pub const TAIL_BYTES: usize = 64 << 10;
+
+/// A payload that the caller must send as if it were in the write buffer at offset `at`.
+#[derive(Debug)]
+pub struct Tail {
+    /// The number of buffered bytes before the payload. The caller decrements it as they are written.
+    pub at: usize,
+    /// The rest of the payload. The caller removes the bytes that it has written.
+    pub payload: Bytes,
+    /// When writing the packet stalled, on the caller's clock. `None` if the caller has not checked since the last progress.
+    pub stuck_since_ms: Option<u64>,
 }
 
 #[derive(Debug)]

@@ -59,12 +59,10 @@ mod withdraw;
 
 pub use config::{InboundConfig, OutboundConfig, Overflow};
 pub use inbound::{AckKind, AckOut, Begin, Inbound, Ticket};
-pub use large_payload::{TAIL_BYTES, Tail};
-pub use link::Peer;
+pub use link::{Peer, TAIL_BYTES, Tail};
 pub use message::{Delivery, Keeper, Message, Readiness, SharedCopy};
 pub use outbound::Outbound;
-pub use outcome::{AckOutcome, Acked, Enqueued, Outcome};
-pub use stored::{Settled, Stage};
+pub use outcome::{AckOutcome, Acked, Enqueued, Outcome, Settled, Stage};
 pub use tally::{DropReason, Tally};
 
 use crate::packet::PacketId;

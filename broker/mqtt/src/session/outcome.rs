@@ -53,3 +53,25 @@ impl Acked {
         }
     }
 }
+
+/// The progress of a stored copy on previous connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// The copy was never sent.
+    New,
+    /// The copy may have been sent.
+    Repeated,
+    /// QoS 2: the client has the message, and PUBREL is due. The message is no longer needed.
+    Received,
+}
+
+/// The outcome of a stored copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Settled {
+    /// The client has fully acknowledged or rejected the copy.
+    Delivered,
+    /// QoS 2: the client has the message. PUBREL waits until the cluster has recorded this: see `Outbound::handle_noted`.
+    Received,
+    Expired,
+    Dropped(DropReason),
+}

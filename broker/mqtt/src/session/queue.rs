@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use super::lazy_box::LazyBox;
 use super::message::Delivery;
-use super::stored::{Settled, Stage};
+use super::outcome::{Settled, Stage};
 use super::tally::DropReason;
 use super::window::IdRange;
 use crate::packet::QoS;

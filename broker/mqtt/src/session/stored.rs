@@ -7,37 +7,15 @@ use bytes::BytesMut;
 use super::link::Dup;
 use super::message::Delivery;
 use super::outbound::Outbound;
-use super::outcome::{AckOutcome, Acked, Outcome};
+use super::outcome::{AckOutcome, Acked, Outcome, Settled, Stage};
 use super::queue::{Queue, Waiting};
-use super::tally::{DropReason, Tally};
+use super::tally::Tally;
 use super::window::{IdRange, Slot};
 use crate::packet::QoS;
 use crate::reason::ReasonCode;
 
 /// No more stored copies are requested while this many wait for the window.
 const AHEAD: usize = 64;
-
-/// The progress of a stored copy on previous connections.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
-    /// The copy was never sent.
-    New,
-    /// The copy may have been sent.
-    Repeated,
-    /// QoS 2: the client has the message, and PUBREL is due. The message is no longer needed.
-    Received,
-}
-
-/// The outcome of a stored copy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Settled {
-    /// The client has fully acknowledged or rejected the copy.
-    Delivered,
-    /// QoS 2: the client has the message. PUBREL waits until the cluster has recorded this: see [`Outbound::handle_noted`].
-    Received,
-    Expired,
-    Dropped(DropReason),
-}
 
 /// The session's local state for its stored copies.
 #[derive(Debug, Default)]
@@ -258,6 +236,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+use crate::session::DropReason;
     use crate::Version;
     use crate::codec::Decoder;
     use crate::packet::{Packet, PacketId};

@@ -10,8 +10,6 @@ use crate::text_file;
 
 /// The size limit of the file. A larger rule set is too much for a node to search.
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// The maximum number of errors reported per file.
-const PROBLEMS_MAX: usize = 10;
 
 /// Why an ACL file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -29,37 +27,6 @@ pub enum AclFileError {
         format.as_str()
     )]
     OtherFormat { path: PathBuf, format: Format },
-}
-
-/// The problems found in a file so far.
-#[derive(Debug, Default)]
-pub(super) struct Problems(Vec<Problem>);
-
-impl Problems {
-    pub(super) fn add(&mut self, line: usize, why: impl Into<String>) {
-        if !self.is_full() {
-            let why = why.into();
-            self.0.push(Problem { line, why });
-        }
-    }
-
-    /// Whether the limit is reached, so parsing can stop.
-    pub(super) fn is_full(&self) -> bool {
-        self.0.len() >= PROBLEMS_MAX
-    }
-
-    /// Returns the collected problems.
-    pub(super) fn into_found(self) -> Vec<Problem> {
-        self.0
-    }
-
-    pub(super) fn into_result<T>(mut self, value: T) -> Result<T, Vec<Problem>> {
-        if self.0.is_empty() {
-            return Ok(value);
-        }
-        self.0.sort_by_key(|problem| problem.line);
-        Err(self.0)
-    }
 }
 
 /// Reads a file; blocks.
@@ -114,6 +81,7 @@ fn written_as(text: &str) -> Option<Format> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+use crate::auth::problem::PROBLEMS_MAX;
 
     #[test]
     fn an_error_names_the_file_the_line_and_what_is_allowed() {

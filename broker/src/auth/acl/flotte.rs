@@ -7,12 +7,11 @@ use flotte_mqtt::QoS;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::file::Problems;
 use super::identifiers::Identifier;
 use super::pattern::Pattern;
 use super::rules::{Action, QosSet, Refusal, Rule};
 use super::subject::{Glob, Network, User, Who};
-use crate::auth::problem::Problem;
+use crate::auth::problem::{Problem, Problems};
 use crate::config::acl::Effect;
 use crate::{text_file, toml_hints};
 

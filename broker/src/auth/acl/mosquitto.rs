@@ -7,11 +7,10 @@
 
 use std::collections::HashMap;
 
-use super::file::Problems;
 use super::pattern::Pattern;
 use super::rules::{Action, QosSet, Refusal, Rule};
 use super::subject::{Glob, User, Who};
-use crate::auth::problem::Problem;
+use crate::auth::problem::{Problem, Problems};
 use crate::config::acl::Effect;
 
 /// The clients that a line applies to. Patterns are checked last.

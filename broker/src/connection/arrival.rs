@@ -1,0 +1,32 @@
+//! The state that the steps of a handshake share.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use flotte_mqtt::ByteStr;
+
+use super::counted::ConnectionGuard;
+use super::{Deadline, Worker};
+use crate::admission::Refusal;
+use crate::session::Signal;
+use crate::state::ListenerInfo;
+use crate::transport::Socket;
+
+/// A socket whose handshake is not finished.
+pub(super) struct Arrival {
+    pub(super) worker: Rc<Worker>,
+    pub(super) socket: Arc<Socket>,
+    pub(super) signal: Arc<Signal>,
+    /// `None` if the listener rejected the client: it does not count as a connection.
+    pub(super) counted: Option<ConnectionGuard>,
+    /// Set if the client will be rejected, whatever its CONNECT contains.
+    pub(super) refusal: Option<Refusal>,
+    pub(super) deadline: Deadline,
+    pub(super) peer: SocketAddr,
+    pub(super) listener: Arc<ListenerInfo>,
+    /// The client's maximum packet size, once CONNECT is read.
+    pub(super) packet_bytes_max: usize,
+    /// The client id from CONNECT; empty until then.
+    pub(super) claimed: ByteStr,
+}
