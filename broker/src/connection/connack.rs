@@ -5,7 +5,7 @@ use flotte_mqtt::codec;
 use flotte_mqtt::packet::ConnAck;
 use flotte_mqtt::property::{Properties, Property};
 use flotte_mqtt::reason::ReasonCode;
-use flotte_mqtt::{ByteStr, QoS};
+use flotte_mqtt::{ByteStr, QoS, Version};
 
 use super::admit::Admitted;
 use crate::config::listener::Config as Listener;
@@ -15,8 +15,17 @@ use crate::state::Shared;
 const ANNOUNCED_MAX: u32 = 268_435_455;
 
 impl Admitted {
+    /// Returns the CONNACK that accepts the client with a new session.
+    pub(super) fn connack(&self, shared: &Shared, listener: &Listener) -> ConnAck {
+        let mut connack = ConnAck::refused(ReasonCode::Success);
+        if self.connect.version == Version::V5 {
+            connack.properties = self.capabilities(shared, listener);
+        }
+        connack
+    }
+
     /// Returns the CONNACK properties. Values that equal the standard's defaults are left out.
-    pub(super) fn capabilities(&self, shared: &Shared, listener: &Listener) -> Properties {
+    fn capabilities(&self, shared: &Shared, listener: &Listener) -> Properties {
         let config = &shared.config.mqtt;
         let mut properties = Properties::new();
         let asked = self.connect.properties.session_expiry().unwrap_or(0);
@@ -82,10 +91,7 @@ impl Admitted {
         let Some(bytes_max) = self.connect.properties.maximum_packet_size() else {
             return true;
         };
-        let connack = ConnAck {
-            properties: self.capabilities(shared, listener),
-            ..ConnAck::refused(ReasonCode::Success)
-        };
+        let connack = self.connack(shared, listener);
         let mut bytes = BytesMut::new();
         let encoded = codec::encode(&connack.into(), self.connect.version, &mut bytes);
         encoded.is_ok() && bytes.len() <= usize::try_from(bytes_max).unwrap_or(usize::MAX)

@@ -12,7 +12,7 @@ use flotte_cluster::eviction::Place;
 use flotte_cluster::handle::Opened;
 use flotte_mqtt::codec::{self, Decoder};
 use flotte_mqtt::packet::{ConnAck, Connect, Packet};
-use flotte_mqtt::property::{Properties, Property};
+use flotte_mqtt::property::Property;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::session::Peer;
 use flotte_mqtt::{ByteStr, PacketType, Version};
@@ -332,15 +332,8 @@ impl Arrival {
         let shared = Arc::clone(&self.worker.shared);
         let version = admitted.connect.version;
         let listener = &self.listener.config;
-        let connack = ConnAck {
-            session_present: present,
-            reason: ReasonCode::Success,
-            properties: if version == Version::V5 {
-                admitted.capabilities(&shared, listener)
-            } else {
-                Properties::new()
-            },
-        };
+        let mut connack = admitted.connack(&shared, listener);
+        connack.session_present = present;
         let link = OutputLink {
             socket: Arc::clone(&self.socket),
             signal: Arc::clone(&self.signal),
@@ -354,10 +347,8 @@ impl Arrival {
             .output()
             .lock()
             .connect(link, peer, &connack.into(), now_ms());
-        if !self
-            .socket
-            .is_still_trusted(Duration::from_millis(wall_ms()))
-        {
+        let wall_time = Duration::from_millis(wall_ms());
+        if !self.socket.is_still_trusted(wall_time) {
             // The certificate was revoked after the TLS handshake, and the reload may have missed this connection.
             self.signal.raise(Wake::UNAUTHORIZED);
         }

@@ -4,17 +4,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use flotte_cluster::handle::Refused;
 use flotte_cluster::wire::RetainedMessage;
-use flotte_mqtt::property::{Context, Properties};
 use flotte_mqtt::session::{Delivery, Message};
 use flotte_mqtt::topic::{TopicFilter, TopicName};
 use flotte_mqtt::{ByteStr, ClientId, QoS};
 use smallvec::SmallVec;
 
-use super::Router;
 use super::access::allowed_qos;
+use super::{Router, properties_from};
 use crate::session::{Replayed, Session, now_ms};
 
 /// Messages read under one lock.
@@ -269,9 +267,4 @@ fn message_of(retained: RetainedMessage, expires_at_ms: Option<u64>) -> Option<M
         publisher: ClientId::try_from(retained.publisher).ok()?,
         expires_at_ms,
     })
-}
-
-/// Decodes properties from the format used between nodes.
-pub(super) fn properties_from(mut bytes: Bytes) -> Option<Properties> {
-    Properties::decode(&mut bytes, Context::Publish).ok()
 }

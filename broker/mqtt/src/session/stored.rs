@@ -236,10 +236,10 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-use crate::session::DropReason;
     use crate::Version;
     use crate::codec::Decoder;
     use crate::packet::{Packet, PacketId};
+    use crate::session::DropReason;
     use crate::session::message::testing::Tag;
     use crate::session::{Message, OutboundConfig, Peer};
     use crate::topic::TopicName;

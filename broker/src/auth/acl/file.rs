@@ -81,7 +81,7 @@ fn written_as(text: &str) -> Option<Format> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-use crate::auth::problem::PROBLEMS_MAX;
+    use crate::auth::problem::PROBLEMS_MAX;
 
     #[test]
     fn an_error_names_the_file_the_line_and_what_is_allowed() {

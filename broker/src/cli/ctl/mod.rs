@@ -24,9 +24,7 @@ use sessions::SessionsCommand;
 
 use crate::config::node;
 use crate::interface::Exit;
-use crate::interface::model::{
-    Client, Drain, LogLevel, Node, Page, Reload, Retained, Routes, Status, Why,
-};
+use crate::interface::model::{Drain, LogLevel, Node, Page, Retained};
 use crate::interface::output::{print, print_payload, tell};
 use crate::visible::{self, Visible};
 
@@ -187,25 +185,20 @@ impl Arguments {
         let place = self.place(|variable| std::env::var_os(variable));
         let api = Api::new(&place, self.token_file.as_deref())?;
         let text = match self.command {
-            Command::Status => {
-                self.answer(&api, "/status", |status: Status| show::status(&status))?
-            }
+            Command::Status => self.shown(api.get("/status", &[])?, show::status)?,
             Command::Ready => return ready(&api, self.json),
             Command::Nodes => {
-                self.answer(&api, "/nodes", |page: Page<Node>| show::nodes(&page.items))?
+                let answer = api.get("/nodes", &[])?;
+                self.shown(answer, |page: &Page<Node>| show::nodes(&page.items))?
             }
             Command::Clients {
                 command: None | Some(ClientsCommand::List),
-            } => {
-                return list(&api, self.json, "/clients", None, |page| {
-                    show::clients(page)
-                });
-            }
+            } => return list(&api, self.json, "/clients", None, show::clients),
             Command::Clients {
                 command: Some(ClientsCommand::Show { ref id }),
             } => {
                 let path = format!("/clients/{}", path_segment(id));
-                self.answer(&api, &path, |client: Client| show::client(&client))?
+                self.shown(api.get(&path, &[])?, show::client)?
             }
             Command::Sessions { command } => return sessions::run(&api, self.json, command),
             Command::Why {
@@ -213,22 +206,23 @@ impl Arguments {
                 ref topic,
             } => {
                 let answer: Value = api.get("/why", &[("client", client), ("topic", topic)])?;
-                self.shown(answer, |why: Why| show::why(&why))?
+                self.shown(answer, show::why)?
             }
             Command::Subscriptions { client } => {
                 let asked = client.map(|client| ("client", client));
-                return list(&api, self.json, "/subscriptions", asked, |page| {
-                    show::subscriptions(page)
-                });
+                return list(
+                    &api,
+                    self.json,
+                    "/subscriptions",
+                    asked,
+                    show::subscriptions,
+                );
             }
             Command::Groups => return list(&api, self.json, "/groups", None, show::groups),
             Command::Shares => return list(&api, self.json, "/shares", None, show::shares),
             Command::Routes {
                 command: RoutesCommand::Match { ref topic },
-            } => {
-                let answer: Value = api.get("/routes", &[("topic", topic)])?;
-                self.shown(answer, |routes: Routes| show::routes(&routes))?
-            }
+            } => self.shown(api.get("/routes", &[("topic", topic)])?, show::routes)?,
             Command::Retained { command } => return retained(&api, self.json, command),
             Command::Join { address, force } => {
                 return joining::join(&api, self.json, address, force);
@@ -236,26 +230,13 @@ impl Arguments {
             Command::Leave { node, force, stay } => {
                 return leaving::leave(&api, self.json, node, force, stay);
             }
-            Command::Drain { stop, undo } => {
-                // Older nodes reject unknown fields, so send `undo` only if it is set.
-                let asked = match undo {
-                    true => json!({ "undo": true }),
-                    false => json!({ "stop": stop }),
-                };
-                let answer: Value = api.post("/drain", &asked)?;
-                self.shown(answer, |drain: Drain| match drain.undo {
-                    true => "the node accepts clients again\n".to_owned(),
-                    false => "the node is draining\n".to_owned(),
-                })?
-            }
+            Command::Drain { stop, undo } => self.drain(&api, stop, undo)?,
             Command::Rebalance => return rebalance::rebalance(&api, self.json),
-            Command::Reload => {
-                let answer: Value = api.post("/reload", &json!({}))?;
-                self.shown(answer, |reload: Reload| show::reload(&reload))?
-            }
+            Command::Reload => self.shown(api.post("/reload", &json!({}))?, show::reload)?,
             Command::Log { ref level } => {
                 let answer: Value = api.post("/log", &json!({ "level": level }))?;
-                self.shown(answer, |log: LogLevel| format!("log level {}\n", log.level))?
+                let show = |log: &LogLevel| format!("log level {}\n", log.level);
+                self.shown(answer, show)?
             }
             Command::Clients {
                 command: Some(ClientsCommand::Kick { id }),
@@ -267,6 +248,19 @@ impl Arguments {
         };
         write(&text)?;
         Ok(Exit::Done)
+    }
+
+    fn drain(&self, api: &Api, stop: bool, undo: bool) -> Result<String, CtlError> {
+        // Older nodes reject unknown fields, so send `undo` only if it is set.
+        let asked = match undo {
+            true => json!({ "undo": true }),
+            false => json!({ "stop": stop }),
+        };
+        let answer: Value = api.post("/drain", &asked)?;
+        self.shown(answer, |drain: &Drain| match drain.undo {
+            true => "the node accepts clients again\n".to_owned(),
+            false => "the node is draining\n".to_owned(),
+        })
     }
 
     /// Selects the node to contact. Flags override the environment.
@@ -286,21 +280,11 @@ impl Arguments {
         }
     }
 
-    /// Gets `path` and formats the response as JSON or with `show`.
-    fn answer<T: serde::de::DeserializeOwned>(
-        &self,
-        api: &Api,
-        path: &str,
-        show: impl FnOnce(T) -> String,
-    ) -> Result<String, CtlError> {
-        self.shown(api.get(path, &[])?, show)
-    }
-
     /// Formats a response as JSON or with `show`.
     fn shown<T: serde::de::DeserializeOwned>(
         &self,
         answer: Value,
-        show: impl FnOnce(T) -> String,
+        show: impl FnOnce(&T) -> String,
     ) -> Result<String, CtlError> {
         if self.json {
             return Ok(pretty(&answer));
@@ -310,7 +294,7 @@ impl Arguments {
                 url: self.url.clone().unwrap_or_else(|| "the node".to_owned()),
                 reason: error.to_string(),
             })?;
-        Ok(show(answer))
+        Ok(show(&answer))
     }
 }
 
@@ -332,13 +316,9 @@ fn ready(api: &Api, json: bool) -> Result<Exit, CtlError> {
 
 fn retained(api: &Api, json: bool, command: Option<RetainedCommand>) -> Result<Exit, CtlError> {
     match command {
-        None | Some(RetainedCommand::List { filter: None }) => {
-            list(api, json, "/retained", None, show::retained)
-        }
-        Some(RetainedCommand::List {
-            filter: Some(filter),
-        }) => {
-            let asked = Some(("filter", filter));
+        None => list(api, json, "/retained", None, show::retained),
+        Some(RetainedCommand::List { filter }) => {
+            let asked = filter.map(|filter| ("filter", filter));
             list(api, json, "/retained", asked, show::retained)
         }
         Some(RetainedCommand::Get { topic }) => {

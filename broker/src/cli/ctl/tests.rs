@@ -11,6 +11,7 @@ use clap::Parser;
 
 use super::*;
 use crate::interface::Failure as _;
+use crate::interface::model::Client;
 use crate::unix_socket::SocketFile;
 
 #[derive(Debug, Parser)]
