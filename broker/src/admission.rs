@@ -4,12 +4,12 @@
 mod arrivals;
 mod descriptors;
 mod flapping;
-mod pace;
+mod rate_limiter;
 mod shortage;
 
 pub use arrivals::Arrivals;
 pub use descriptors::Descriptors;
-pub use pace::Pace;
+pub use rate_limiter::RateLimiter;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -32,7 +32,7 @@ use shortage::Shortage;
 
 /// Maximum number of refused clients that wait for their reason code. Beyond it, the oldest is closed without a reason code. The
 /// limit is needed because some of these clients use file descriptors reserved for the node.
-const TURNED_AWAY_MAX: usize = 256;
+const REJECTIONS_MAX: usize = 256;
 /// Interval between checks of memory use.
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -103,15 +103,15 @@ impl Refusal {
 
 /// A refused client. It holds one of a few slots until it has been sent the reason.
 #[derive(Debug)]
-pub struct TurnedAway {
+pub struct Rejection {
     /// Why the client is refused.
     pub refusal: Refusal,
     admission: Arc<Admission>,
 }
 
-impl Drop for TurnedAway {
+impl Drop for Rejection {
     fn drop(&mut self) {
-        self.admission.turned_away.fetch_sub(1, Ordering::AcqRel);
+        self.admission.rejections.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -120,9 +120,9 @@ impl Drop for TurnedAway {
 pub struct Admission {
     config: RwLock<Config>,
     began: Instant,
-    connects: Mutex<Pace>,
+    connects: Mutex<RateLimiter>,
     flapping: Mutex<Flapping>,
-    turned_away: AtomicUsize,
+    rejections: AtomicUsize,
     /// Refused clients that have not sent their CONNECT yet.
     pub refused: Arc<Line>,
     /// Admitted clients that have not sent their CONNECT yet.
@@ -132,7 +132,7 @@ pub struct Admission {
     /// Tracks whether file descriptors ran short recently.
     pub shortage: Shortage,
     /// Set while publishes are throttled, because a rate limit is configured or memory is short.
-    paces: AtomicBool,
+    throttles: AtomicBool,
     /// Set when memory use reaches the high-water mark, cleared below 90 % of the mark.
     short_of_memory: AtomicBool,
 }
@@ -145,12 +145,12 @@ impl Admission {
             began: Instant::now(),
             connects: Mutex::default(),
             flapping: Mutex::default(),
-            turned_away: AtomicUsize::new(0),
+            rejections: AtomicUsize::new(0),
             refused: Arc::default(),
             arrivals: Arrivals::default(),
             descriptors: Descriptors::default(),
             shortage: Shortage::default(),
-            paces: AtomicBool::new(false),
+            throttles: AtomicBool::new(false),
             short_of_memory: AtomicBool::new(false),
         };
         admission.set(config);
@@ -160,12 +160,12 @@ impl Admission {
     /// Replaces the limits.
     pub fn set(&self, config: &Config) {
         *self.config.write() = config.clone();
-        self.decide_paces();
+        self.update_throttling();
     }
 
     /// Checks a new connection against the limits, given the current number of `connections`. May evict a client whose CONNECT is
     /// overdue. Pass `listener` only if that listener is full: the evicted client is then one of its own.
-    pub fn judge(&self, connections: usize, listener: Option<&Arrivals>) -> Option<Refusal> {
+    pub fn check(&self, connections: usize, listener: Option<&Arrivals>) -> Option<Refusal> {
         let config = self.config.read();
         let max = config.max_connections.map(|max| max as usize);
         let is_full = max.is_some_and(|max| connections >= max);
@@ -193,14 +193,14 @@ impl Admission {
     }
 
     /// Takes a slot for sending a refusal. If none is free, returns `None` and frees a slot for the next client.
-    pub fn turn_away(self: &Arc<Self>, refusal: Refusal) -> Option<TurnedAway> {
-        let taken = self.turned_away.fetch_add(1, Ordering::AcqRel);
-        let turned_away = TurnedAway {
+    pub fn reject(self: &Arc<Self>, refusal: Refusal) -> Option<Rejection> {
+        let taken = self.rejections.fetch_add(1, Ordering::AcqRel);
+        let rejection = Rejection {
             refusal,
             admission: Arc::clone(self),
         };
-        if taken < share(1, TURNED_AWAY_MAX) {
-            return Some(turned_away);
+        if taken < share(1, REJECTIONS_MAX) {
+            return Some(rejection);
         }
         self.refused.make_room(Duration::ZERO);
         None
@@ -221,8 +221,8 @@ impl Admission {
     }
 
     /// Whether publishes have to be paced at all.
-    pub fn paces(&self) -> bool {
-        self.paces.load(Ordering::Relaxed)
+    pub fn throttles(&self) -> bool {
+        self.throttles.load(Ordering::Relaxed)
     }
 
     /// Messages and bytes that a client may publish in a second; 0 = no limit.
@@ -261,7 +261,7 @@ impl Admission {
         if self.short_of_memory.swap(short, Ordering::Relaxed) == short {
             return;
         }
-        self.decide_paces();
+        self.update_throttling();
         if short {
             warn!(
                 used,
@@ -273,9 +273,9 @@ impl Admission {
         }
     }
 
-    fn decide_paces(&self) {
+    fn update_throttling(&self) {
         let rates = self.publish_rates() != (0, 0);
-        self.paces
+        self.throttles
             .store(rates || self.is_short_of_memory(), Ordering::Relaxed);
     }
 
@@ -301,39 +301,39 @@ mod tests {
             ..Config::default()
         };
         let admission = admission(limits);
-        assert_eq!(admission.judge(10, None), Some(Refusal::TooMany));
+        assert_eq!(admission.check(10, None), Some(Refusal::TooMany));
         for _ in 0..3 {
-            assert_eq!(admission.judge(9, None), None);
+            assert_eq!(admission.check(9, None), None);
         }
-        assert_eq!(admission.judge(9, None), Some(Refusal::Rate));
+        assert_eq!(admission.check(9, None), Some(Refusal::Rate));
         admission.set(&Config::default());
-        assert_eq!(admission.judge(1_000_000, None), None);
+        assert_eq!(admission.check(1_000_000, None), None);
     }
 
     #[test]
     fn concurrent_refusals_are_bounded() {
         let admission = admission(Config::default());
-        let mut all: Vec<_> = (0..share(1, TURNED_AWAY_MAX))
-            .map(|_| admission.turn_away(Refusal::Rate).unwrap())
+        let mut all: Vec<_> = (0..share(1, REJECTIONS_MAX))
+            .map(|_| admission.reject(Refusal::Rate).unwrap())
             .collect();
-        assert!(admission.turn_away(Refusal::Rate).is_none());
+        assert!(admission.reject(Refusal::Rate).is_none());
         all.pop();
-        assert!(admission.turn_away(Refusal::Rate).is_some());
+        assert!(admission.reject(Refusal::Rate).is_some());
     }
 
     #[test]
     fn a_memory_shortage_throttles_until_it_ends() {
         let admission = admission(Config::default());
-        assert!(!admission.paces());
+        assert!(!admission.throttles());
         admission.note_memory(Some(99), Some(100));
-        assert!(!admission.paces());
+        assert!(!admission.throttles());
         for used in [100, 90] {
             admission.note_memory(Some(used), Some(100));
-            assert!(admission.paces());
-            assert_eq!(admission.judge(0, None), Some(Refusal::Memory));
+            assert!(admission.throttles());
+            assert_eq!(admission.check(0, None), Some(Refusal::Memory));
         }
         admission.note_memory(Some(89), Some(100));
-        assert!(!admission.paces() && admission.judge(0, None).is_none());
+        assert!(!admission.throttles() && admission.check(0, None).is_none());
         admission.note_memory(Some(11), None);
         assert!(!admission.is_short_of_memory());
     }
@@ -345,9 +345,9 @@ mod tests {
             ..Config::default()
         };
         let admission = admission(limits);
-        assert!(admission.paces());
+        assert!(admission.throttles());
         assert_eq!(admission.publish_rates(), (7, 0));
         admission.set(&Config::default());
-        assert!(!admission.paces());
+        assert!(!admission.throttles());
     }
 }

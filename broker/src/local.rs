@@ -166,7 +166,7 @@ fn outgoing_from(publish: Forward) -> Option<Outgoing> {
             expires_at_ms: expires_in_ms.map(|left| now_ms().saturating_add(left)),
         },
         retain_index: publish.retain_index,
-        will: publish.will,
+        dedup_key: publish.will,
         origin: publish.origin,
     })
 }

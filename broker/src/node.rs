@@ -16,7 +16,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::admin::{Admin, Orders};
+use crate::admin::{Admin, Controls};
 use crate::admission::Admission;
 use crate::auth::Authenticator;
 use crate::auth::acl::Acl;
@@ -64,12 +64,12 @@ pub fn run(loaded: Loaded, sources: Sources, log: log::Handle) -> Exit {
             return Exit::Unreachable;
         }
     };
-    let orders = Orders::default();
+    let controls = Controls::default();
     let exit = runtime
-        .block_on(serve((loaded, sources), log, recorder, orders.clone()))
+        .block_on(serve((loaded, sources), log, recorder, controls.clone()))
         .unwrap_or_else(|early| early);
     runtime.shutdown_timeout(Duration::from_secs(1));
-    match exit == Exit::Done && orders.again.is_cancelled() {
+    match exit == Exit::Done && controls.again.is_cancelled() {
         true => restart(),
         false => exit,
     }
@@ -147,14 +147,14 @@ async fn serve(
     (loaded, sources): (Loaded, Sources),
     log: log::Handle,
     recorder: PrometheusHandle,
-    orders: Orders,
+    controls: Controls,
 ) -> Result<Exit, Exit> {
     // Install the handlers first: process 1 of a container ignores signals that have no handler.
-    let hangup = watch_signals(orders.clone()).map_err(|e| {
+    let hangup = watch_signals(controls.clone()).map_err(|e| {
         error!(error = %e, "cannot install the signal handlers");
         Exit::Unreachable
     })?;
-    let starting = Starting::new(orders.stop.clone());
+    let starting = Starting::new(controls.stop.clone());
     let config = loaded.config;
     let Files {
         auth,
@@ -191,7 +191,7 @@ async fn serve(
         reloader,
         recorder,
         open.clone(),
-        orders.clone(),
+        controls.clone(),
         stop_admin.clone(),
     ));
     let node = Running {
@@ -203,7 +203,7 @@ async fn serve(
         open,
         stop_admin,
         stop_listeners: CancellationToken::new(),
-        orders,
+        controls,
     };
     Ok(node.run().await)
 }
@@ -215,7 +215,7 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     let state = Arc::clone(shared);
     tokio::spawn(async move { state.notices.keep_up().await });
     let ends = Arc::clone(shared);
-    tokio::spawn(async move { ends.listeners.tell_ends().await });
+    tokio::spawn(async move { ends.listeners.warn_of_expiry().await });
     tokio::spawn(legacy_sessions::end_them(Arc::clone(shared)));
     if let Some(sys) = Sys::new(&shared.config.sys, shared) {
         let values = Arc::clone(&sys);
@@ -275,12 +275,12 @@ struct Running {
     stop_admin: CancellationToken,
     /// Stops the listeners. After that, new clients are no longer referred to other nodes.
     stop_listeners: CancellationToken,
-    orders: Orders,
+    controls: Controls,
 }
 
 impl Running {
     async fn run(mut self) -> Exit {
-        let stop = self.orders.stop.clone();
+        let stop = self.controls.stop.clone();
         // Accept clients only once this node is Up.
         let up = tokio::select! {
             () = self.up() => true,
@@ -358,21 +358,21 @@ impl Running {
             self.admin_address
         ));
         self.open.cancel();
-        crate::interface::output::tell(format_args!("{ready}"));
+        crate::interface::output::note(format_args!("{ready}"));
         Ok(Some(workers))
     }
 }
 
 /// Makes SIGTERM and SIGINT stop the node. Returns the SIGHUP stream for [`reload_at`].
-fn watch_signals(orders: Orders) -> std::io::Result<Signal> {
+fn watch_signals(controls: Controls) -> std::io::Result<Signal> {
     let mut term = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     tokio::spawn(async move {
         let mut signalled = false;
         loop {
             tokio::select! {
-                _ = term.recv() => request_stop(&orders, &mut signalled),
-                _ = interrupt.recv() => request_stop(&orders, &mut signalled),
+                _ = term.recv() => request_stop(&controls, &mut signalled),
+                _ = interrupt.recv() => request_stop(&controls, &mut signalled),
             }
         }
     });
@@ -389,10 +389,10 @@ async fn reload_at(mut hangup: Signal, reloader: Arc<Reloader>) {
 }
 
 /// The first signal starts a graceful stop. The second signal cuts the waiting short.
-fn request_stop(orders: &Orders, signalled: &mut bool) {
+fn request_stop(controls: &Controls, signalled: &mut bool) {
     match std::mem::replace(signalled, true) {
-        false => orders.stop.cancel(),
-        true => orders.hurry.cancel(),
+        false => controls.stop.cancel(),
+        true => controls.hurry.cancel(),
     }
 }
 

@@ -70,7 +70,7 @@ pub struct Notices(Mutex<Core>);
 
 /// A line that is due.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Line {
+struct Notice {
     cause: Cause,
     /// Occurrences since the previous line.
     times: u64,
@@ -84,7 +84,7 @@ struct Core {
     /// The clients affected since the previous line.
     clients: BTreeMap<Cause, Clients>,
     /// Lines that are due and wait for the next poll.
-    later: Vec<Line>,
+    later: Vec<Notice>,
 }
 
 #[derive(Debug, Default)]
@@ -97,15 +97,15 @@ struct Clients {
 
 impl Notices {
     /// Reports an event for a client. Calls `detail` only if the result may be logged.
-    pub fn tell<D: Display>(&self, cause: Cause, client: &str, detail: impl FnOnce() -> D) {
+    pub fn log<D: Display>(&self, cause: Cause, client: &str, detail: impl FnOnce() -> D) {
         let line = self.0.lock().handle(cause, client, detail, Instant::now());
         if let Some(line) = line {
             line.log();
         }
     }
 
-    /// Like `tell`, for callers that hold a contended lock. The line is written a few seconds later.
-    pub fn tell_later<D: Display>(&self, cause: Cause, client: &str, detail: impl FnOnce() -> D) {
+    /// Like `log`, for callers that hold a contended lock. The line is written a few seconds later.
+    pub fn log_later<D: Display>(&self, cause: Cause, client: &str, detail: impl FnOnce() -> D) {
         let mut core = self.0.lock();
         let line = core.handle(cause, client, detail, Instant::now());
         core.later.extend(line);
@@ -145,13 +145,13 @@ impl Core {
         client: &str,
         detail: impl FnOnce() -> D,
         now: Instant,
-    ) -> Option<Line> {
+    ) -> Option<Notice> {
         self.clients.entry(cause).or_default().add(client, detail);
         let times = self.limit.handle(cause, now)?;
         Some(self.line(cause, times))
     }
 
-    fn poll(&mut self, now: Instant) -> Option<Line> {
+    fn poll(&mut self, now: Instant) -> Option<Notice> {
         if let Some(line) = self.later.pop() {
             return Some(line);
         }
@@ -159,9 +159,9 @@ impl Core {
         Some(self.line(cause, times))
     }
 
-    fn line(&mut self, cause: Cause, times: u64) -> Line {
+    fn line(&mut self, cause: Cause, times: u64) -> Notice {
         let clients = self.clients.remove(&cause).unwrap_or_default();
-        Line {
+        Notice {
             cause,
             times,
             clients: clients.to_string(),
@@ -205,9 +205,9 @@ impl Display for Clients {
     }
 }
 
-impl Line {
+impl Notice {
     fn log(&self) {
-        let Line { times, clients, .. } = self;
+        let Notice { times, clients, .. } = self;
         match self.cause {
             Cause::Login((method, why)) => {
                 info!(times, method, clients, "clients refused at login: {why}");

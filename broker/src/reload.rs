@@ -195,7 +195,7 @@ fn close_unknown(shared: &Shared) {
         let gone = session.client_info().is_some_and(|info| {
             !shared
                 .auth
-                .still_takes(info.username.as_deref(), info.proof)
+                .user_exists(info.username.as_deref(), info.proof)
         });
         if gone {
             let _ = session.close(Wake::UNAUTHORIZED, Box::new(|| ()));
@@ -256,7 +256,7 @@ fn rules(shared: Arc<Shared>) -> Part {
             let Some(rules) = rules else {
                 return Ok(Vec::new());
             };
-            let warnings = rules.doubts().iter().map(ToString::to_string).collect();
+            let warnings = rules.warnings().iter().map(ToString::to_string).collect();
             shared.router.acl().replace(rules);
             let sessions = shared.registry.all();
             shared.router.rules_changed(&sessions);

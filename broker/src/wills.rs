@@ -55,7 +55,7 @@ fn subject_of(author: WillAuthor, client: ClientId) -> Subject {
 
 async fn route(shared: Arc<Shared>, mut message: Outgoing, wanted: Wanted) -> Option<WillPlaced> {
     if message.retain {
-        let retain = retain_command(&message, RetainRefusal::Untold);
+        let retain = retain_command(&message, RetainRefusal::Silent);
         match shared.cluster().retain(retain, None).await {
             Ok((index, RetainResult::Stored | RetainResult::Deleted)) => {
                 message.retain_index = index
@@ -97,7 +97,7 @@ fn will_message(fired: FiredWill, key: WillKey) -> Option<Outgoing> {
             expires_at_ms,
         },
         retain_index: 0,
-        will: Some(key),
+        dedup_key: Some(key),
         origin: None,
     })
 }

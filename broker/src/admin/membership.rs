@@ -89,7 +89,7 @@ async fn join(
         let detail = format!("`{}`: {error}", asked.address);
         return problem(StatusCode::BAD_REQUEST, "Invalid address", &detail);
     }
-    if context.orders.stop.is_cancelled() {
+    if context.controls.stop.is_cancelled() {
         return problem(StatusCode::CONFLICT, "Refused", "this node is stopping");
     }
     let cluster = context.shared.cluster();
@@ -113,8 +113,8 @@ async fn join(
         return not_joined(&error);
     }
     info!(address = %asked.address, retained, sessions, "asked to join another cluster");
-    context.orders.again.cancel();
-    context.orders.stop.cancel();
+    context.controls.again.cancel();
+    context.controls.stop.cancel();
     let joining = Joining {
         cluster_id: format!("{:016x}", plan.cluster_id),
         addresses: plan.addresses,
@@ -148,9 +148,9 @@ async fn drain(
         Ok(Json(asked)) if asked.undo => undo_drain(&context, asked).await,
         Ok(Json(asked)) => {
             info!(stop = asked.stop, "asked to drain");
-            context.orders.drain.send_replace(true);
+            context.controls.drain.send_replace(true);
             if asked.stop {
-                context.orders.stop.cancel();
+                context.controls.stop.cancel();
             }
             (StatusCode::ACCEPTED, Json(asked)).into_response()
         }
@@ -160,11 +160,11 @@ async fn drain(
 
 async fn undo_drain(context: &Context, asked: Drain) -> Response {
     let refused = |detail: &str| problem(StatusCode::CONFLICT, "Refused", detail);
-    if asked.stop || context.orders.stop.is_cancelled() {
+    if asked.stop || context.controls.stop.is_cancelled() {
         return refused("this node is stopping");
     }
     info!("asked to accept clients again");
-    context.orders.drain.send_replace(false);
+    context.controls.drain.send_replace(false);
     let departures = &context.shared.departures;
     let begin = Instant::now();
     // A node whose leave was cancelled accepts clients again by itself, so keep waiting in that case.

@@ -11,7 +11,7 @@ mod membership;
 mod operations;
 mod origin_guard;
 mod problem;
-mod serving;
+mod server;
 mod sessions;
 mod topics;
 mod why;
@@ -45,7 +45,7 @@ use crate::listener::Port;
 use crate::reload::Reloader;
 use crate::state::Shared;
 use crate::unix_socket::SocketFile;
-use serving::CONNECTIONS_MAX;
+use server::CONNECTIONS_MAX;
 
 /// Only the node's own user may connect to the socket.
 const SOCKET_MODE: u32 = 0o600;
@@ -70,12 +70,12 @@ pub(crate) struct Context {
     recorder: PrometheusHandle,
     /// Cancelled once all listeners accept clients.
     open: CancellationToken,
-    orders: Orders,
+    controls: Controls,
 }
 
 /// Commands for the node, from signals and operators.
 #[derive(Debug, Clone, Default)]
-pub struct Orders {
+pub struct Controls {
     /// While true, the node disconnects its clients and refuses new clients.
     pub drain: watch::Sender<bool>,
     /// Cancelled to stop the node.
@@ -116,7 +116,7 @@ impl Admin {
         reloader: Arc<Reloader>,
         recorder: PrometheusHandle,
         open: CancellationToken,
-        orders: Orders,
+        controls: Controls,
         shutdown: CancellationToken,
     ) {
         let context = Context {
@@ -124,9 +124,9 @@ impl Admin {
             reloader,
             recorder,
             open,
-            orders,
+            controls,
         };
-        let port = serving::serve(
+        let port = server::serve(
             self.listener,
             origin_guard::guarded(self.exposure, &context),
             Places::new(share(2, CONNECTIONS_MAX)),
@@ -136,7 +136,7 @@ impl Admin {
             if let Some((listener, _file)) = self.socket {
                 let routes = origin_guard::guarded_socket(context);
                 let places = Places::new(share(1, CONNECTIONS_MAX));
-                serving::serve(listener, routes, places, shutdown).await;
+                server::serve(listener, routes, places, shutdown).await;
             }
         };
         tokio::join!(port, socket);

@@ -7,8 +7,8 @@
 pub mod acl;
 mod hash;
 mod password_file;
+mod permits;
 mod problem;
-mod turns;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -25,9 +25,9 @@ pub use hash::{Hash, HashError, hash_new};
 pub use password_file::{FILE_BYTES_MAX, PasswordFileError, PasswordTable, ProblemKind, is_blank};
 pub use problem::Problem;
 
-use turns::{Called, Turn, Turns};
+use permits::{Called, Permit, Permits};
 
-/// A longer wait for a verification turn is logged.
+/// A longer wait for a verification permit is logged.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// Decides who may connect. One per node, shared by all listeners.
@@ -35,10 +35,10 @@ pub struct Authenticator {
     config: config::auth::Config,
     /// Set if the password file is in the chain of methods. The lock guards only the pointer.
     passwords: Option<Passwords>,
-    turns: Arc<Turns>,
+    permits: Arc<Permits>,
     /// Rate-limits the warning about long waits.
     limit: Mutex<LogLimit<()>>,
-    /// The timeout for getting a turn. After a flood of wrong passwords, the node must not keep verifying for clients that gave
+    /// The timeout for getting a permit. After a flood of wrong passwords, the node must not keep verifying for clients that gave
     /// up long ago.
     timeout: Duration,
 }
@@ -95,7 +95,7 @@ pub enum AuthError {
 
 impl AuthError {
     /// The deciding method and the result, for the log.
-    pub fn told(self) -> (&'static str, &'static str) {
+    pub fn log_fields(self) -> (&'static str, &'static str) {
         match self {
             AuthError::NoMethod => ("none", "no method could verify the user name"),
             error => error.labels(),
@@ -113,7 +113,7 @@ impl AuthError {
 }
 
 impl Authenticator {
-    /// Reads the password file, if one is configured; blocks. `timeout` is how long a client waits for its turn.
+    /// Reads the password file, if one is configured; blocks. `timeout` is how long a client waits for its permit.
     pub fn new(
         config: &config::auth::Config,
         timeout: Duration,
@@ -135,7 +135,7 @@ impl Authenticator {
         Ok(Self {
             config: config.clone(),
             passwords,
-            turns: Turns::new((cores / 2).max(1)),
+            permits: Permits::new((cores / 2).max(1)),
             limit: Mutex::default(),
             timeout,
         })
@@ -173,7 +173,7 @@ impl Authenticator {
     }
 
     /// Whether the user of a connected client still exists. A changed password applies only at the next CONNECT.
-    pub fn still_takes(&self, username: Option<&str>, proof: Proof) -> bool {
+    pub fn user_exists(&self, username: Option<&str>, proof: Proof) -> bool {
         let (Proof::PasswordFile, Some(passwords)) = (proof, &self.passwords) else {
             return true;
         };
@@ -272,25 +272,25 @@ impl Authenticator {
             return Ok(name);
         }
         let began = Instant::now();
-        let turn = self.turn(username, from, &remembered);
-        let turn = tokio::time::timeout(self.timeout, turn).await;
+        let permit = self.permit(username, from, &remembered);
+        let permit = tokio::time::timeout(self.timeout, permit).await;
         self.record_wait(began);
-        let turn = match turn {
-            Ok(Ok(turn)) => turn,
+        let permit = match permit {
+            Ok(Ok(permit)) => permit,
             Ok(Err(decided)) => return decided,
             Err(_) => return Err(AuthError::Unavailable),
         };
         let (table, password) = (table(), password.to_vec());
         let candidate = table.candidate(username);
         let verified = tokio::task::spawn_blocking(move || {
-            // Hold the turn until the work is done, even if the client has disconnected.
-            let _turn = turn;
+            // Hold the permit until the work is done, even if the client has disconnected.
+            let _permit = permit;
             table.verify(candidate, &password)
         });
         match verified.await {
             Ok(Some(name)) => {
                 if remembered().is_some() {
-                    self.turns.recall(&name);
+                    self.permits.recall(&name);
                 }
                 Ok(name)
             }
@@ -302,21 +302,21 @@ impl Authenticator {
         }
     }
 
-    /// Waits for a turn to verify a password. `Err` holds the final result: the password is now cached, or the queue is full.
-    async fn turn(
+    /// Waits for a permit to verify a password. `Err` holds the final result: the password is now cached, or the queue is full.
+    async fn permit(
         &self,
         username: &str,
         from: IpAddr,
         remembered: impl Fn() -> Option<Arc<str>>,
-    ) -> Result<Turn, Result<Arc<str>, AuthError>> {
+    ) -> Result<Permit, Result<Arc<str>, AuthError>> {
         loop {
-            let called = self.turns.wait(from, username).await;
+            let called = self.permits.wait(from, username).await;
             // Another client of the same user may have been verified during the wait.
             if let Some(name) = remembered() {
                 return Err(Ok(name));
             }
             match called {
-                Called::Turn(turn) => return Ok(turn),
+                Called::Permit(permit) => return Ok(permit),
                 Called::Recheck => {}
                 Called::Full => return Err(Err(AuthError::Unavailable)),
             }
@@ -332,7 +332,7 @@ impl Authenticator {
         let Some(times) = self.limit.lock().handle((), Instant::now()) else {
             return;
         };
-        let (waiting, busiest) = self.turns.crowd();
+        let (waiting, busiest) = self.permits.crowd();
         let (address, from_there) = busiest.unzip();
         tracing::warn!(
             times,
@@ -469,8 +469,8 @@ mod tests {
             .await;
         let error = refused.unwrap_err();
         assert_eq!(error.labels(), AuthError::BadCredentials.labels());
-        let told = ("none", "no method could verify the user name");
-        assert_eq!(error.told(), told);
+        let log_fields = ("none", "no method could verify the user name");
+        assert_eq!(error.log_fields(), log_fields);
     }
 
     #[tokio::test]
@@ -547,7 +547,7 @@ mod tests {
         let bob = hash_new(b"b").unwrap();
         std::fs::write(&path, format!("bob:{bob}\n{text}")).unwrap();
         authenticator.replace(authenticator.read_again().unwrap().unwrap());
-        let _all = all_turns(&authenticator).await;
+        let _all = all_permits(&authenticator).await;
         let mut again = Box::pin(authenticator.authenticate(attempt()));
         assert!(futures::poll!(again.as_mut()).is_ready());
     }
@@ -569,7 +569,7 @@ mod tests {
     async fn a_removed_user_is_no_longer_accepted() {
         let fixture = fixture();
         let authenticator = Authenticator::new(&fixture.config, PATIENCE).unwrap();
-        let takes = |proof| authenticator.still_takes(Some("ann"), proof);
+        let takes = |proof| authenticator.user_exists(Some("ann"), proof);
         let write = |text: String| std::fs::write(fixture.dir.path().join("passwords"), text);
         write(format!("ann:{}\n", hash_new(b"new").unwrap())).unwrap();
         authenticator.replace(authenticator.read_again().unwrap().unwrap());
@@ -586,12 +586,12 @@ mod tests {
     async fn waiting_for_a_turn_times_out() {
         let fixture = fixture();
         let authenticator = Authenticator::new(&fixture.config, PATIENCE).unwrap();
-        let _all = all_turns(&authenticator).await;
+        let _all = all_permits(&authenticator).await;
         let refused = authenticator
             .authenticate(fixture.attempt(Some("ann"), Some(b"a")))
             .await;
         assert_eq!(refused, Err(AuthError::Unavailable));
-        assert_eq!(authenticator.turns.crowd().0, 0);
+        assert_eq!(authenticator.permits.crowd().0, 0);
     }
 
     #[test]
@@ -606,13 +606,13 @@ mod tests {
         ));
     }
 
-    /// Occupies all free turns.
-    async fn all_turns(authenticator: &Authenticator) -> Vec<Turn> {
+    /// Occupies all free permits.
+    async fn all_permits(authenticator: &Authenticator) -> Vec<Permit> {
         let mut all = Vec::new();
         loop {
-            let wait = authenticator.turns.wait([127, 0, 0, 1].into(), "other");
+            let wait = authenticator.permits.wait([127, 0, 0, 1].into(), "other");
             match futures::poll!(Box::pin(wait)) {
-                std::task::Poll::Ready(Called::Turn(turn)) => all.push(turn),
+                std::task::Poll::Ready(Called::Permit(permit)) => all.push(permit),
                 _ => return all,
             }
         }
@@ -622,13 +622,13 @@ mod tests {
     async fn a_client_that_gives_up_waiting_leaves_no_trace() {
         let fixture = fixture();
         let authenticator = Authenticator::new(&fixture.config, PATIENCE).unwrap();
-        let all = all_turns(&authenticator).await;
+        let all = all_permits(&authenticator).await;
         let mut attempt =
             Box::pin(authenticator.authenticate(fixture.attempt(Some("ann"), Some(b"a"))));
         assert!(futures::poll!(attempt.as_mut()).is_pending());
-        assert_eq!(authenticator.turns.crowd().0, 1);
+        assert_eq!(authenticator.permits.crowd().0, 1);
         drop(attempt);
-        assert_eq!(authenticator.turns.crowd().0, 0);
+        assert_eq!(authenticator.permits.crowd().0, 0);
         drop(all);
         authenticator
             .authenticate(fixture.attempt(Some("ann"), Some(b"a")))
@@ -640,12 +640,12 @@ mod tests {
     async fn one_verification_admits_all_waiting_clients_of_a_user() {
         let fixture = fixture();
         let authenticator = Authenticator::new(&fixture.config, PATIENCE).unwrap();
-        let mut all = all_turns(&authenticator).await;
+        let mut all = all_permits(&authenticator).await;
         // Far more than could be verified in time.
         let fleet = (0..4_000).map(|_| fixture.attempt(Some("ann"), Some(b"a")));
         let mut fleet = futures::future::join_all(fleet.map(|one| authenticator.authenticate(one)));
         assert!(futures::poll!(&mut fleet).is_pending());
-        // One turn is enough for all.
+        // One permit is enough for all.
         all.pop();
         let let_in = fleet.await;
         assert!(let_in.iter().all(Result::is_ok));

@@ -12,7 +12,7 @@ use super::written;
 use crate::config::{Config, FILE_VARIABLE, Sources, default_file, effective_values, reference};
 use crate::files::{Files, NOBODY};
 use crate::interface::Exit;
-use crate::interface::output::{print, tell};
+use crate::interface::output::{note, print};
 use crate::transport::Layering;
 
 #[derive(Debug, Subcommand)]
@@ -60,7 +60,7 @@ fn check(file: Option<PathBuf>, no_files: bool) -> Exit {
         Err(errors) => return refused(&errors),
     };
     for warning in &loaded.warnings {
-        tell(format_args!("warning: {warning}"));
+        note(format_args!("warning: {warning}"));
     }
     if no_files {
         return written(print("ok\n"));
@@ -70,19 +70,19 @@ fn check(file: Option<PathBuf>, no_files: bool) -> Exit {
             let path = |path: &Option<PathBuf>| path.clone().unwrap_or_default();
             let users = path(&loaded.config.auth.password_file);
             for problem in files.auth.problems() {
-                tell(format_args!("warning: {}: {problem}", users.display()));
+                note(format_args!("warning: {}: {problem}", users.display()));
             }
             for tls in files.layerings.iter().filter_map(Layering::tls) {
-                for doubt in tls.doubts(SystemTime::now()) {
-                    tell(format_args!("warning: {doubt}"));
+                for warning in tls.warnings(SystemTime::now()) {
+                    note(format_args!("warning: {warning}"));
                 }
             }
             if files.rules_name_nobody() {
-                tell(format_args!("warning: {NOBODY}"));
+                note(format_args!("warning: {NOBODY}"));
             }
-            for doubt in files.acl.rules().iter().flat_map(|rules| rules.doubts()) {
+            for warning in files.acl.rules().iter().flat_map(|rules| rules.warnings()) {
                 let rules = path(&loaded.config.acl.file);
-                tell(format_args!("warning: {}: {doubt}", rules.display()));
+                note(format_args!("warning: {}: {warning}", rules.display()));
             }
             written(print("ok\n"))
         }
@@ -102,14 +102,14 @@ fn make_default_file(path: &Path) -> Exit {
     match made.and_then(|mut file| file.write_all(default_file().as_bytes())) {
         Ok(()) => Exit::Done,
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-            tell(format_args!(
+            note(format_args!(
                 "flotte: {} already exists and was not changed",
                 path.display()
             ));
             Exit::Refused
         }
         Err(error) => {
-            tell(format_args!("flotte: {}: {error}", path.display()));
+            note(format_args!("flotte: {}: {error}", path.display()));
             Exit::DiskFailed
         }
     }

@@ -62,7 +62,7 @@ impl Cli {
 
 fn reported(result: Result<Exit, impl Failure>) -> Exit {
     result.unwrap_or_else(|failure| {
-        output::tell(format_args!("flotte: {failure}"));
+        output::note(format_args!("flotte: {failure}"));
         failure.exit()
     })
 }
@@ -74,7 +74,7 @@ fn written(result: io::Result<()>) -> Exit {
         // `flotte ... | head` is not a failure.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Done,
         Err(error) => {
-            output::tell(format_args!("flotte: cannot write the result: {error}"));
+            output::note(format_args!("flotte: cannot write the result: {error}"));
             Exit::DiskFailed
         }
     }

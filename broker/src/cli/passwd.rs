@@ -10,7 +10,7 @@ use clap::Args;
 use rustix::fs::FlockOperation;
 
 use crate::auth::{FILE_BYTES_MAX, hash_new, is_blank};
-use crate::interface::output::tell;
+use crate::interface::output::note;
 use crate::interface::{Exit, Failure};
 use crate::text_file::{self, TextError};
 
@@ -81,7 +81,7 @@ impl Arguments {
                 path: self.file,
             })?;
             file.replace(&text)?;
-            tell(format_args!("{user} is deleted"));
+            note(format_args!("{user} is deleted"));
             return Ok(Exit::Done);
         }
         // Report an unreadable file before prompting for the password.
@@ -91,7 +91,7 @@ impl Arguments {
         let (_lock, file) = PasswordFile::locked(&self.file)?;
         let (text, done) = file.with(&user, &hash);
         file.replace(&text)?;
-        tell(format_args!("{user} is {done}"));
+        note(format_args!("{user} is {done}"));
         Ok(Exit::Done)
     }
 }

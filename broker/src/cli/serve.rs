@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
 use crate::config::{Config, FILE_VARIABLE, Flag, Loaded, Raw, Sources};
 use crate::interface::Exit;
-use crate::interface::output::tell;
+use crate::interface::output::note;
 use crate::log;
 
 /// A path parser that accepts an empty variable. Clap's own path parser rejects it.
@@ -80,7 +80,7 @@ impl Arguments {
         let log = match log::init(&loaded.config.log) {
             Ok(log) => log,
             Err(error) => {
-                tell(format_args!("flotte: {error}"));
+                note(format_args!("flotte: {error}"));
                 return Exit::BadConfiguration;
             }
         };
@@ -154,7 +154,7 @@ fn run_node(loaded: Loaded, sources: Sources, log: log::Handle) -> Exit {
 /// Prints all configuration errors.
 pub fn refused(errors: &[impl std::fmt::Display]) -> Exit {
     for error in errors {
-        tell(format_args!("flotte: {error}"));
+        note(format_args!("flotte: {error}"));
     }
     Exit::BadConfiguration
 }
@@ -169,7 +169,7 @@ fn follow_dev_parent() -> bool {
         return true;
     };
     if let Err(error) = set_parent_process_death_signal(Some(Signal::TERM)) {
-        tell(format_args!(
+        note(format_args!(
             "flotte: this node will outlive its `flotte dev`: {error}"
         ));
         return true;
@@ -187,7 +187,7 @@ mod tests {
     use crate::config::ConfigError;
 
     #[derive(Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         arguments: Arguments,
     }
@@ -196,7 +196,7 @@ mod tests {
         let words = ["serve"]
             .into_iter()
             .chain(line.split(' ').filter(|word| !word.is_empty()));
-        let arguments = Line::try_parse_from(words).unwrap().arguments;
+        let arguments = CommandLine::try_parse_from(words).unwrap().arguments;
         Config::load(&Sources {
             flags: arguments.flags(),
             ..Sources::default()

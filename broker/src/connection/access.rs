@@ -56,7 +56,7 @@ impl Connection {
         };
         shared
             .notices
-            .tell(Cause::Rules(action), self.session.client.as_str(), || {
+            .log(Cause::Rules(action), self.session.client.as_str(), || {
                 format!("{topic}: {}", why(&rules, &subject))
             });
     }
@@ -108,7 +108,7 @@ pub(super) fn attach(
     shared.router.set_subject(session, Arc::clone(subject));
     let rules = shared.router.acl().rules();
     let may_connect = rules.is_none_or(|rules| rules.may_connect(subject));
-    if !may_connect || !shared.auth.still_takes(subject.username.as_deref(), proof) {
+    if !may_connect || !shared.auth.user_exists(subject.username.as_deref(), proof) {
         // Users or rules changed after the client was admitted, and the reload may have missed this connection.
         signal.raise(Wake::UNAUTHORIZED);
     }
@@ -124,7 +124,7 @@ pub(super) fn check_connect(shared: &Shared, subject: &Subject) -> Result<(), Re
     }
     counter!("flotte_acl_denied_total", "action" => "connect").increment(1);
     let client = subject.client.as_str();
-    shared.notices.tell(Cause::Rules("connect"), client, || {
+    shared.notices.log(Cause::Rules("connect"), client, || {
         let user = subject.username.as_deref().unwrap_or_default();
         format!("user {user}: {}", rules.refusal_to_connect(subject))
     });
@@ -165,7 +165,7 @@ pub fn may_publish_will(
     }
     counter!("flotte_acl_denied_total", "action" => "will").increment(1);
     let client = subject.client.as_str();
-    shared.notices.tell(Cause::Rules("will"), client, || {
+    shared.notices.log(Cause::Rules("will"), client, || {
         let why: Refusal = rules.refusal_to_publish(subject, topic, (qos, retain));
         format!("{}: {why}", topic.as_str())
     });

@@ -81,7 +81,7 @@ impl Arrival {
             peer: self.peer,
         };
         let identity = shared.auth.authenticate(attempt).await.map_err(|e| {
-            self.tell(Cause::Login(e.told()), || match &connect.username {
+            self.log(Cause::Login(e.log_fields()), || match &connect.username {
                 Some(name) => format!("user {}", name.as_str()),
                 None => "no user name".to_owned(),
             });

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use flotte_mqtt::ByteStr;
 
-use super::counted::ConnectionGuard;
+use super::guard::ConnectionGuard;
 use super::{Deadline, Worker};
 use crate::admission::Refusal;
 use crate::session::Signal;

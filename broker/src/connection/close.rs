@@ -14,13 +14,13 @@ use metrics::counter;
 use tokio::task::JoinHandle;
 use tracing::debug;
 
-use super::counted::ConnectionGuard;
+use super::guard::ConnectionGuard;
 use super::{Connection, End};
 use crate::drain;
 use crate::metrics::Count;
 use crate::notices::Cause;
 use crate::session::now_ms;
-use crate::transport::Broken;
+use crate::transport::LayerError;
 
 impl Connection {
     /// Closes the connection and releases everything that depends on it.
@@ -29,12 +29,12 @@ impl Connection {
         counter!("flotte_disconnects_total", "reason" => end.label()).increment(1);
         if let Some(cause) = end.notice() {
             let client = self.session.client.as_str();
-            self.worker.shared.notices.tell(cause, client, || "");
+            self.worker.shared.notices.log(cause, client, || "");
         } else if end == End::Lost
-            && let Some(Broken::Tls(why) | Broken::Above(why)) = self.socket.broken()
+            && let Some(LayerError::Tls(why) | LayerError::WebSocket(why)) = self.socket.failure()
         {
             let (cause, client) = (Cause::Layer, self.session.client.as_str());
-            self.worker.shared.notices.tell(cause, client, || why);
+            self.worker.shared.notices.log(cause, client, || why);
         }
         let shared = Arc::clone(&self.worker.shared);
         if let End::Disconnected {
@@ -85,7 +85,7 @@ impl Connection {
         let (discard_will, expiry_s) = match *end {
             End::Disconnected { expiry_s } => (true, expiry_s),
             // The client should reconnect to another node, so the move does not trigger its will.
-            End::Moved => (!is_put_off, (!self.session.goes_on()).then_some(0)),
+            End::Moved => (!is_put_off, (!self.session.is_resumable()).then_some(0)),
             End::DisconnectedWithWill { expiry_s } => (false, expiry_s),
             End::Lost | End::Refused(_) | End::Unreadable(_) | End::SentAway(_) => (false, None),
             // The cluster has already ended the connection, but the will waits for this report.
@@ -116,7 +116,7 @@ impl Connection {
     }
 
     /// Encodes a DISCONNECT of at most `bytes_max` bytes. Returns an empty buffer if none fits.
-    fn goodbye(&self, reason: ReasonCode, bytes_max: usize) -> BytesMut {
+    fn encode_disconnect(&self, reason: ReasonCode, bytes_max: usize) -> BytesMut {
         let listener = self.counted.as_ref().map(ConnectionGuard::listener);
         let referred =
             listener.and_then(|listener| drain::reference(&self.worker.shared, listener, reason));
@@ -170,14 +170,14 @@ impl Connection {
         output.disconnect();
         drop(output);
         let encoded = match (reason, clean, self.version) {
-            (Some(reason), true, Version::V5) => self.goodbye(reason, bytes_max),
+            (Some(reason), true, Version::V5) => self.encode_disconnect(reason, bytes_max),
             _ => BytesMut::new(),
         };
         if !encoded.is_empty() {
             Count::packets_out(PacketType::Disconnect).add(1);
         }
         if let (End::Moved, Some(commit)) = (end, commit) {
-            let rest = self.take_rest();
+            let rest = self.take_unread();
             let for_good = Close {
                 client: self.session.client.as_bytes().clone(),
                 epoch: self.epoch,

@@ -22,7 +22,7 @@ use tracing::{Span, debug};
 use super::admit::{Admitted, Denied};
 use super::arrival::Arrival;
 use super::timers::Since;
-use super::waiting::WaitingLine;
+use super::wait_queue::WaitQueue;
 use super::worker_state::Accepted;
 use super::{Connection, Worker, access, read_some, resuming};
 use crate::admission::Refusal;
@@ -30,12 +30,14 @@ use crate::config::listener::Protocol;
 use crate::drain;
 use crate::metrics::Count;
 use crate::notices::Cause;
-use crate::session::{Claim, ClientInfo, Kept, OutputLink, Session, Signal, Wake, now_ms, wall_ms};
+use crate::session::{
+    Claim, ClientInfo, Durable, OutputLink, Session, Signal, Wake, now_ms, wall_ms,
+};
 use crate::state::PendingConnect;
-use crate::transport::{Broken, WireProtocol};
+use crate::transport::{LayerError, WireProtocol};
 
 /// How long to wait for the CONNECT of a client that is already rejected. CONNACK can give the reason only after CONNECT.
-const TURNED_AWAY_MS: u64 = 2_000;
+const REJECTED_WAIT_MS: u64 = 2_000;
 
 /// Runs the handshake on an accepted socket, and starts the connection if it succeeds.
 pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
@@ -44,7 +46,7 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
         peer,
         listener,
         counted,
-        turned_away,
+        rejection,
     } = accepted;
     // Allocate the socket here, not before this task is spawned. Otherwise long-lived connection state would take the memory that
     // the previous handshake task freed, and every task would need new memory.
@@ -56,12 +58,10 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
     let (here, theirs) = (Rc::clone(&worker), Arc::clone(&socket));
     let signal = Arc::new(Signal::default());
     let timeout = u64::from(shared.config.mqtt.connect_timeout_s) * 1_000;
-    let least = turned_away.as_ref().map_or(timeout, |_| TURNED_AWAY_MS);
-    let timeout = timeout.min(least);
-    let deadline = worker
-        .wheel
-        .insert(Arc::clone(&signal), worker.wheel.now_ms() + timeout);
-    let refusal = turned_away.as_ref().map(|turned_away| turned_away.refusal);
+    let least = rejection.as_ref().map_or(timeout, |_| REJECTED_WAIT_MS);
+    let due_ms = worker.wheel.now_ms() + timeout.min(least);
+    let deadline = worker.wheel.insert(Arc::clone(&signal), due_ms);
+    let refusal = rejection.as_ref().map(|rejection| rejection.refusal);
     let arrival = Arrival {
         worker,
         socket,
@@ -80,7 +80,7 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
         None => {
             theirs.close(&[]);
             // A rejected client holds its slot until its socket is closed.
-            here.linger_with(theirs, turned_away);
+            here.linger_with(theirs, rejection);
         }
     }
 }
@@ -151,8 +151,8 @@ impl Arrival {
                 Ok(None) => {}
                 Err(e) => {
                     match WireProtocol::Mqtt.mismatch(buffer) {
-                        Some(why) => self.tell(Cause::WrongPort(why), || ""),
-                        None => self.tell(Cause::unreadable(&e), || e.to_string()),
+                        Some(why) => self.log(Cause::WrongPort(why), || ""),
+                        None => self.log(Cause::unreadable(&e), || e.to_string()),
                     }
                     counter!("flotte_connects_total", "result" => "malformed").increment(1);
                     if let Some(version) = e.answer_version().or_else(|| decoder.version()) {
@@ -169,7 +169,7 @@ impl Arrival {
             tokio::select! {
                 biased;
                 wake = self.signal.wait() => if wake.has(Wake::TIMER) {
-                    self.tell(Cause::Refused("no CONNECT arrived in time"), || "");
+                    self.log(Cause::Refused("no CONNECT arrived in time"), || "");
                     self.note_broken_layer();
                     counter!("flotte_connects_total", "result" => "timeout").increment(1);
                     return None;
@@ -190,7 +190,7 @@ impl Arrival {
                     },
                 },
                 () = place.sent_away() => {
-                    self.tell(Cause::Refused("no CONNECT yet, and other clients need the slot"), || "");
+                    self.log(Cause::Refused("no CONNECT yet, and other clients need the slot"), || "");
                     counter!("flotte_connects_total", "result" => "displaced").increment(1);
                     self.socket.cut();
                     return None;
@@ -214,7 +214,7 @@ impl Arrival {
             buffer.extend_from_slice(&chunk);
         } else {
             let why = "pending CONNECTs use too much memory";
-            self.tell(Cause::Refused(why), || "");
+            self.log(Cause::Refused(why), || "");
             counter!("flotte_connects_total", "result" => "pending_full").increment(1);
         }
         has_room
@@ -236,7 +236,7 @@ impl Arrival {
         // A session that the cluster stores has no local state to resume.
         let is_here = opened.session_present && !is_kept;
         let fresh = |client, me: &Weak<Session>| match kept.take() {
-            Some(kept) => Session::of_kept(client, &shared.limits, kept, shared.router.feeder(me)),
+            Some(kept) => Session::stored(client, &shared.limits, kept, shared.router.feeder(me)),
             None => Session::new(client, &shared.limits),
         };
         let claim = shared.registry.opened(
@@ -265,7 +265,7 @@ impl Arrival {
             session.set_overtaking();
         }
         let present = is_here || opened.session_present && is_kept;
-        session.kept().into_iter().for_each(Kept::begin);
+        session.kept().into_iter().for_each(Durable::begin);
         let who = (&admitted.subject, admitted.proof);
         access::attach(&shared, &session, who, &self.signal);
         let subscriptions = subscriptions.unwrap_or_default();
@@ -283,7 +283,7 @@ impl Arrival {
         counter!("flotte_connects_total", "result" => "accepted").increment(1);
         let mut connection =
             self.connected(admitted, session, opened.epoch, present, decoder, rest);
-        connection.waiting = WaitingLine::behind(opened.wills);
+        connection.waiting = WaitQueue::behind(opened.wills);
         connection.go_on_with(replays);
         Some(connection)
     }
@@ -343,10 +343,8 @@ impl Arrival {
         inbound.connect(version);
         inbound.set_topic_alias_maximum(shared.config.topic_alias_maximum(listener));
         drop(inbound);
-        session
-            .output()
-            .lock()
-            .connect(link, peer, &connack.into(), now_ms());
+        let output = session.output();
+        output.lock().connect(link, peer, &connack.into(), now_ms());
         let wall_time = Duration::from_millis(wall_ms());
         if !self.socket.is_still_trusted(wall_time) {
             // The certificate was revoked after the TLS handshake, and the reload may have missed this connection.
@@ -387,14 +385,14 @@ impl Arrival {
     pub(super) fn refuse(&self, version: Version, reason: ReasonCode) {
         let already_logged = [ReasonCode::BadUserNameOrPassword, ReasonCode::NotAuthorized];
         if !already_logged.contains(&reason) {
-            self.tell(Cause::Refused(reason.name()), || "");
+            self.log(Cause::Refused(reason.name()), || "");
         }
         counter!("flotte_connects_total", "result" => "refused").increment(1);
         self.send_refusal(version, reason);
     }
 
     pub(super) fn refuse_for(&self, version: Version, refusal: Refusal, user: Option<&str>) {
-        self.tell(Cause::Refused(refusal.why()), || match user {
+        self.log(Cause::Refused(refusal.why()), || match user {
             Some(user) => format!("user {user}"),
             None => String::new(),
         });
@@ -403,7 +401,7 @@ impl Arrival {
     }
 
     /// Logs a notice about this client.
-    pub(super) fn tell<D: Display>(&self, cause: Cause, detail: impl FnOnce() -> D) {
+    pub(super) fn log<D: Display>(&self, cause: Cause, detail: impl FnOnce() -> D) {
         let peer = self.peer.to_string();
         let client = match self.claimed.as_str() {
             "" => &peer,
@@ -413,17 +411,17 @@ impl Arrival {
             none if none.is_empty() => format!("from {peer}"),
             detail => format!("from {peer}: {detail}"),
         };
-        self.worker.shared.notices.tell(cause, client, detail);
+        self.worker.shared.notices.log(cause, client, detail);
     }
 
     /// Logs the TLS or WebSocket error, if any, of a connection that ended before its CONNECT.
     fn note_broken_layer(&self) {
-        match self.socket.broken() {
-            Some(Broken::Tls(why)) => {
+        match self.socket.failure() {
+            Some(LayerError::Tls(why)) => {
                 counter!("flotte_tls_handshakes_failed_total").increment(1);
-                self.tell(Cause::Tls, || why);
+                self.log(Cause::Tls, || why);
             }
-            Some(Broken::Above(why)) => self.tell(Cause::Malformed, || why),
+            Some(LayerError::WebSocket(why)) => self.log(Cause::Malformed, || why),
             None => {}
         }
     }

@@ -10,10 +10,9 @@ mod arrival;
 mod auth_wait;
 mod close;
 mod connack;
-mod counted;
 mod durable_qos2;
 mod end;
-mod goodbye;
+mod guard;
 mod handshake;
 mod latency;
 mod opening;
@@ -27,13 +26,14 @@ mod retain;
 mod subscribe;
 mod throttle;
 mod timers;
-mod waiting;
+mod unread_disconnect;
+mod wait_queue;
 mod worker;
 mod worker_state;
 
 pub(crate) use access::may_publish_will;
-pub use counted::ConnectionGuard;
 pub use end::End;
+pub use guard::ConnectionGuard;
 pub(crate) use retain::{RetainRefusal, retain_command};
 pub use timers::{Deadline, Wheel};
 pub use worker::Workers;
@@ -60,12 +60,12 @@ use tracing::{Span, debug};
 use crate::auth::acl::Rights;
 use crate::metrics::Count;
 use crate::notices::Cause;
-use crate::router::{MatchCache, Turn};
+use crate::router::{MatchCache, Permit};
 use crate::session::{Session, Signal, Wake, flush_dirty, mark_dirty, now_ms};
 use crate::transport::Socket;
 use throttle::Throttle;
 use timers::Since;
-use waiting::WaitingLine;
+use wait_queue::WaitQueue;
 
 /// The next event for the connection's loop.
 enum Event {
@@ -79,7 +79,7 @@ enum Event {
     /// A request was answered, or its retained messages were sent.
     Requested(Result<(), ReasonCode>),
     /// A waiting SUBSCRIBE may proceed.
-    Turn(Box<(Subscribe, Turn)>),
+    Permit(Box<(Subscribe, Permit)>),
     Room,
 }
 
@@ -110,7 +110,7 @@ pub struct Connection {
     /// The client's publish permissions. `None` without ACL rules, or before the first publish.
     rights: Option<Box<Rights>>,
     /// Publishes that wait behind a retained message. Bounded, because reading pauses when the queue is long.
-    waiting: WaitingLine,
+    waiting: WaitQueue,
     /// Pending SUBSCRIBE and UNSUBSCRIBE requests. Allocated only while there are any.
     requests: Option<Box<requests::Requests>>,
     /// Set when a publish finds a link or session group full. Resolves when there is room again.
@@ -189,9 +189,9 @@ impl Connection {
             return Poll::Ready(Event::Requested(done));
         }
         if let Some(requests) = &mut self.requests
-            && let Poll::Ready(due) = requests.poll_turn(cx)
+            && let Poll::Ready(due) = requests.poll_permit(cx)
         {
-            return Poll::Ready(Event::Turn(due));
+            return Poll::Ready(Event::Permit(due));
         }
         if let Some(full) = &mut self.full
             && full.poll_unpin(cx).is_ready()
@@ -295,8 +295,8 @@ impl Connection {
                 self.drop_requests();
                 self.process()
             }
-            Event::Turn(_) if self.session.epoch() != self.epoch => Err(End::TakenOver),
-            Event::Turn(due) => {
+            Event::Permit(_) if self.session.epoch() != self.epoch => Err(End::TakenOver),
+            Event::Permit(due) => {
                 let (subscribe, turn) = *due;
                 self.subscribe(&subscribe, turn)?;
                 self.process()
@@ -391,7 +391,7 @@ impl Connection {
                 Err(e) => {
                     let client = self.session.client.as_str();
                     let notices = &self.worker.shared.notices;
-                    notices.tell(Cause::unreadable(&e), client, || e.to_string());
+                    notices.log(Cause::unreadable(&e), client, || e.to_string());
                     return Err(End::Unreadable(e.reason()));
                 }
             }

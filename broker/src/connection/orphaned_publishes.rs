@@ -10,36 +10,36 @@ use metrics::counter;
 use tokio::task::JoinHandle;
 
 use super::Worker;
-use super::waiting::{Settled, WaitingLine};
+use super::wait_queue::{Settled, WaitQueue};
 use crate::session::flush_dirty;
 
 /// Limits per worker for disconnected clients with waiting publishes: their number and their total bytes. A single client may
 /// exceed the byte limit. Publishes of further clients are dropped and counted.
-const LEAVING_MAX: usize = 1_024;
-const LEAVING_BYTES_MAX: usize = 64 << 20;
+const CLIENTS_MAX: usize = 1_024;
+const BYTES_MAX: usize = 64 << 20;
 
 /// A worker's current usage of these limits.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Leaving {
+pub(super) struct OrphanUsage {
     clients: usize,
     bytes: usize,
 }
 
-impl Leaving {
+impl OrphanUsage {
     fn has_room(self, bytes: usize) -> bool {
-        let fits = self.bytes.saturating_add(bytes) <= LEAVING_BYTES_MAX;
-        self.clients == 0 || self.clients < LEAVING_MAX && fits
+        let fits = self.bytes.saturating_add(bytes) <= BYTES_MAX;
+        self.clients == 0 || self.clients < CLIENTS_MAX && fits
     }
 
-    fn with(self, bytes: usize) -> Leaving {
-        Leaving {
+    fn with(self, bytes: usize) -> OrphanUsage {
+        OrphanUsage {
             clients: self.clients + 1,
             bytes: self.bytes + bytes,
         }
     }
 
-    fn without(self, bytes: usize) -> Leaving {
-        Leaving {
+    fn without(self, bytes: usize) -> OrphanUsage {
+        OrphanUsage {
             clients: self.clients.saturating_sub(1),
             bytes: self.bytes.saturating_sub(bytes),
         }
@@ -50,18 +50,18 @@ impl Worker {
     /// Spawns a task that places the waiting publishes in order. The task ends after the last publish.
     pub(super) fn place_later(
         self: &Rc<Self>,
-        mut line: WaitingLine,
+        mut line: WaitQueue,
         version: Version,
     ) -> Option<JoinHandle<()>> {
         if line.is_empty() {
             return None;
         }
         let bytes = line.bytes();
-        if !self.leaving.get().has_room(bytes) {
+        if !self.orphans.get().has_room(bytes) {
             counter!("flotte_publishes_abandoned_total").increment(line.len() as u64);
             return None;
         }
-        self.leaving.update(|leaving| leaving.with(bytes));
+        self.orphans.update(|orphans| orphans.with(bytes));
         self.shared.closing.fetch_add(1, Ordering::AcqRel);
         let worker = Rc::clone(self);
         Some(tokio::task::spawn_local(async move {
@@ -69,12 +69,12 @@ impl Worker {
                 poll_fn(|cx| line.poll_placeable(cx)).await;
                 worker.place_first(&mut line, version);
             }
-            worker.leaving.update(|leaving| leaving.without(bytes));
+            worker.orphans.update(|orphans| orphans.without(bytes));
             worker.shared.closing.fetch_sub(1, Ordering::AcqRel);
         }))
     }
 
-    fn place_first(&self, line: &mut WaitingLine, version: Version) {
+    fn place_first(&self, line: &mut WaitQueue, version: Version) {
         let Some(mut waiting) = line.pop_placeable() else {
             return;
         };
@@ -97,10 +97,10 @@ mod tests {
 
     #[test]
     fn orphaned_publishes_are_bounded_by_count_and_bytes() {
-        let one = Leaving::default().with(LEAVING_BYTES_MAX - 1);
+        let one = OrphanUsage::default().with(BYTES_MAX - 1);
         assert!(one.has_room(1) && !one.has_room(2));
-        assert!(one.without(LEAVING_BYTES_MAX - 1).has_room(usize::MAX));
-        let many = (0..LEAVING_MAX).fold(Leaving::default(), |leaving, _| leaving.with(1));
+        assert!(one.without(BYTES_MAX - 1).has_room(usize::MAX));
+        let many = (0..CLIENTS_MAX).fold(OrphanUsage::default(), |orphans, _| orphans.with(1));
         assert!(!many.has_room(1) && many.without(1).has_room(1));
     }
 }

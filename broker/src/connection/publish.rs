@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tracing::debug;
 
 use super::retain::{refusal_of_retain, retain_command};
-use super::waiting::{Settled, Waiting};
+use super::wait_queue::{Settled, Waiting};
 use super::{Connection, End};
 use crate::metrics::Count;
 use crate::router::{Full, Notify, Outgoing, Placing};
@@ -40,7 +40,7 @@ impl Connection {
     pub(super) fn handle_publish(&mut self, publish: Publish) -> Result<(), End> {
         Count::received(publish.qos).add(1);
         Count::PAYLOAD_IN.add(publish.payload.len() as u64);
-        self.pace(publish.payload.len());
+        self.limit_rate(publish.payload.len());
         let topic = self.topic_of(&publish)?;
         self.check_capabilities(&publish, &topic)?;
         let samples = &self.worker.samples;
@@ -198,7 +198,7 @@ impl Connection {
                 expires_at_ms: expiry.map(|seconds| now_ms() + u64::from(seconds) * 1_000),
             },
             retain_index: 0,
-            will: None,
+            dedup_key: None,
             origin: Some(self.session.origin(self.epoch)),
         }
     }
@@ -227,7 +227,7 @@ impl Connection {
     /// Hands the waiting publishes of a closing connection to a background task.
     pub(super) fn leave_waiting(&mut self, end: &End) -> Option<JoinHandle<()>> {
         let mut line = std::mem::take(&mut self.waiting);
-        let resumed = matches!(end, End::TakenOver) || self.session.goes_on();
+        let resumed = matches!(end, End::TakenOver) || self.session.is_resumable();
         if resumed {
             // Drop QoS 2 publishes that the cluster cannot deduplicate, because the client will resend them.
             line.retain(|waiting| {
@@ -245,7 +245,7 @@ impl Connection {
                 Settled::Gone => self.complete(waiting.ticket, ReasonCode::Success),
                 Settled::Refused => {
                     if let Some(ticket) = waiting.ticket {
-                        let key = waiting.message.will.as_ref();
+                        let key = waiting.message.dedup_key.as_ref();
                         let reason = ReasonCode::QuotaExceeded;
                         self.session.complete_kept(key, ticket, reason);
                     }
@@ -264,7 +264,7 @@ impl Connection {
         // Local delivery is immediate. Only other nodes and session groups need tracking.
         let placing = ticket.filter(|_| matched.is_remote()).map(|ticket| {
             let publisher = Notify::Session(Arc::clone(&self.session), ticket);
-            Placing::of(publisher, message.will)
+            Placing::of(publisher, message.dedup_key)
         });
         let outcome = router.route(&message, &matched, placing.as_ref());
         if let Some(full) = outcome.full {
@@ -281,7 +281,7 @@ impl Connection {
                 placing.done();
             }
             None => {
-                if let (Some(key), Some(kept)) = (message.will, self.session.kept()) {
+                if let (Some(key), Some(kept)) = (message.dedup_key, self.session.kept()) {
                     kept.session().posted(key.key);
                 }
                 let nobody = self.version == Version::V5 && !outcome.matched && !matched.is_own;

@@ -15,7 +15,7 @@ use tokio::time::Sleep;
 
 use super::end::reason_of;
 use super::replays::Replays;
-use crate::router::{Replay, Router, Turn};
+use crate::router::{Permit, Replay, Router};
 use crate::session::Output;
 
 /// Reading pauses at this many unanswered requests.
@@ -34,7 +34,7 @@ pub(super) struct Requests {
     /// Unanswered requests in order. Only the first is polled. Bounded by [`REQUESTS_MAX`].
     answers: VecDeque<Answer>,
     /// A SUBSCRIBE that waits for its turn. Reading pauses meanwhile.
-    held: Option<LocalBoxFuture<'static, Box<(Subscribe, Turn)>>>,
+    held: Option<LocalBoxFuture<'static, Box<(Subscribe, Permit)>>>,
     /// Retained messages to be sent.
     replays: Replays,
     /// The running replay. It waits for the client to read, so no request may wait for it.
@@ -64,13 +64,13 @@ impl Requests {
     pub(super) fn hold(
         &mut self,
         subscribe: Subscribe,
-        turn: impl Future<Output = Turn> + 'static,
+        turn: impl Future<Output = Permit> + 'static,
     ) {
         self.held = Some(turn.map(|turn| Box::new((subscribe, turn))).boxed_local());
     }
 
     /// Ready when the held SUBSCRIBE may proceed.
-    pub(super) fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<Box<(Subscribe, Turn)>> {
+    pub(super) fn poll_permit(&mut self, cx: &mut Context<'_>) -> Poll<Box<(Subscribe, Permit)>> {
         let Some(held) = &mut self.held else {
             return Poll::Pending;
         };

@@ -11,18 +11,18 @@ use crate::session::now_ms;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetainRefusal {
     /// The publish is rejected with a reason code and has no effect.
-    Told,
+    Reported,
     /// The message is delivered to subscribers. The topic's previous retained message is now stale and is deleted.
-    Untold,
+    Silent,
 }
 
 /// Chooses what happens if a message cannot be retained. Only an MQTT 5 acknowledgement can report the failure. In all other
 /// cases the message is delivered to subscribers without being retained.
 pub(super) fn refusal_of_retain(version: Version, ticket: Option<Ticket>) -> RetainRefusal {
     if version == Version::V5 && ticket.is_some() {
-        RetainRefusal::Told
+        RetainRefusal::Reported
     } else {
-        RetainRefusal::Untold
+        RetainRefusal::Silent
     }
 }
 
@@ -39,9 +39,9 @@ pub(crate) fn retain_command(message: &Outgoing, refusal: RetainRefusal) -> Reta
             expires_at_ms: 0,
         }),
         expiry_ms: message.expires_at_ms.map(left),
-        will: message.will,
+        will: message.dedup_key,
         origin: message.origin,
-        evict: refusal == RetainRefusal::Untold,
+        evict: refusal == RetainRefusal::Silent,
         ..Retain::default()
     }
 }

@@ -23,8 +23,8 @@ use super::end::reason_of;
 use super::requests::Answer;
 use super::resuming::record_of;
 use super::{Connection, End, Worker};
-use crate::router::{Noted, Replay, Turn};
-use crate::session::{Kept, Session, Subscription, flush_dirty, mark_dirty};
+use crate::router::{Noted, Permit, Replay};
+use crate::session::{Durable, Session, Subscription, flush_dirty, mark_dirty};
 
 /// How often an acknowledgement that waits for the lease checks it again.
 const LEASE_PAUSE: Duration = Duration::from_millis(20);
@@ -46,7 +46,7 @@ impl Connection {
             .worker
             .shared
             .router
-            .turns()
+            .permits()
             .take(subscribe.filters.len())
         {
             Ok(turn) => self.subscribe(&subscribe, turn),
@@ -57,7 +57,7 @@ impl Connection {
         }
     }
 
-    pub(super) fn subscribe(&mut self, subscribe: &Subscribe, turn: Turn) -> Result<(), End> {
+    pub(super) fn subscribe(&mut self, subscribe: &Subscribe, turn: Permit) -> Result<(), End> {
         let id = subscribe.properties.subscription_ids().next().unwrap_or(0);
         let available = self.worker.shared.config.mqtt.subscription_ids_available;
         if id != 0 && !available {
@@ -161,7 +161,7 @@ impl Connection {
         let mut reasons = Vec::with_capacity(filters.len());
         let removed = filters.iter().map(|filter| filter.to_string().into());
         let kept = self.session.kept();
-        kept.into_iter().for_each(Kept::recheck_queue);
+        kept.into_iter().for_each(Durable::recheck_queue);
         let kept = kept.map(|kept| kept.session().subscribe(Vec::new(), removed.collect()));
         for filter in filters {
             self.session.subscriptions().lock().remove(&filter);
@@ -332,7 +332,7 @@ impl Serving {
         &self,
         routes: Vec<impl Future<Output = Result<u64, Refused>>>,
         kept: Option<BoxFuture<'static, Result<Subscribed, Refused>>>,
-        turn: Option<Turn>,
+        turn: Option<Permit>,
     ) -> Result<u64, ReasonCode> {
         let limit = self.worker.shared.barrier_max();
         let cluster = self.worker.shared.cluster();

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::Connection;
-use crate::admission::Pace;
+use crate::admission::RateLimiter;
 use crate::metrics::Count;
 
 /// While memory is low, a client may publish at most once in this time. Reading does not stop completely, because the same
@@ -14,17 +14,17 @@ const MEMORY_HOLD: Duration = Duration::from_secs(1);
 /// A client's usage of its rate limits. Created at the first publish while limits apply.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
-    messages: Pace,
-    bytes: Pace,
+    messages: RateLimiter,
+    bytes: RateLimiter,
     /// Reading is paused until this time on the worker's clock.
     held_until_ms: Option<u64>,
 }
 
 impl Connection {
     /// Counts a publish, and pauses reading if a rate limit is exceeded or memory is low.
-    pub(super) fn pace(&mut self, bytes: usize) {
+    pub(super) fn limit_rate(&mut self, bytes: usize) {
         let admission = &self.worker.shared.admission;
-        if !admission.paces() {
+        if !admission.throttles() {
             self.throttle = None;
             return;
         }

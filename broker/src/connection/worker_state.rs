@@ -11,19 +11,19 @@ use std::time::Duration;
 use bytes::BytesMut;
 use flotte_cluster::wire::Close;
 
-use super::counted::ConnectionGuard;
-use super::goodbye::Rest;
+use super::guard::ConnectionGuard;
 use super::latency::Samples;
-use super::orphaned_publishes::Leaving;
+use super::orphaned_publishes::OrphanUsage;
 use super::timers::Wheel;
-use crate::admission::TurnedAway;
+use super::unread_disconnect::UnreadInput;
+use crate::admission::Rejection;
 use crate::state::{ListenerInfo, Shared};
 use crate::transport::{self, Socket};
 
 /// The space reserved in a worker's read buffer.
 const READ_BYTES: usize = 64 << 10;
 /// How long to wait for a client's DISCONNECT that crosses the broker's DISCONNECT.
-const GOODBYE: Duration = Duration::from_millis(500);
+const DISCONNECT_WAIT: Duration = Duration::from_millis(500);
 /// How many ended connections per worker may wait for the peer to close its side. Further sockets are closed at once. Sockets are
 /// also closed at once when new clients need the file descriptors.
 const LINGERING_MAX: usize = 1_024;
@@ -39,7 +39,7 @@ pub struct Accepted {
     /// Counts the connection. `None` for a rejected client.
     pub counted: Option<ConnectionGuard>,
     /// Set if the client is rejected. The handshake then only sends the reason.
-    pub turned_away: Option<TurnedAway>,
+    pub rejection: Option<Rejection>,
 }
 
 /// The state that the connections of one worker share.
@@ -55,7 +55,7 @@ pub struct Worker {
     /// How many connections linger, at most [`LINGERING_MAX`].
     lingering: Cell<usize>,
     /// Counts disconnected clients whose publishes still wait.
-    pub(super) leaving: Cell<Leaving>,
+    pub(super) orphans: Cell<OrphanUsage>,
 }
 
 impl Worker {
@@ -66,7 +66,7 @@ impl Worker {
             samples: Samples::default(),
             buffer: RefCell::new(BytesMut::new()),
             lingering: Cell::new(0),
-            leaving: Cell::default(),
+            orphans: Cell::default(),
         }
     }
 
@@ -85,7 +85,7 @@ impl Worker {
     }
 
     /// Like `linger`. A rejected client holds its slot (`place`) until the socket is closed.
-    pub(super) fn linger_with(self: &Rc<Self>, socket: Arc<Socket>, place: Option<TurnedAway>) {
+    pub(super) fn linger_with(self: &Rc<Self>, socket: Arc<Socket>, place: Option<Rejection>) {
         if place.is_some() || !self.shared.is_full() {
             self.linger_between(socket, |_| ready(()), place);
         }
@@ -104,7 +104,7 @@ impl Worker {
         self: &Rc<Self>,
         socket: Arc<Socket>,
         before: impl FnOnce(Arc<Socket>) -> F,
-        place: Option<TurnedAway>,
+        place: Option<Rejection>,
     ) {
         if self.lingering.get() >= LINGERING_MAX {
             return;
@@ -128,7 +128,7 @@ impl Worker {
         socket: Arc<Socket>,
         packet: BytesMut,
         commit: tokio::task::JoinHandle<()>,
-        (mut rest, for_good): (Rest, Close),
+        (mut rest, for_good): (UnreadInput, Close),
     ) {
         // Count the client before the task runs, so that the drain waits for it.
         self.shared.departures.falls_silent();
@@ -140,7 +140,7 @@ impl Worker {
             let has_quit = tokio::select! {
                 biased;
                 () = &mut known => false,
-                true = rest.goodbye(&socket, &worker) => true,
+                true = rest.find_disconnect(&socket, &worker) => true,
             };
             if has_quit {
                 drop(worker.shared.commit_close(for_good));
@@ -153,13 +153,14 @@ impl Worker {
                 worker.linger_after(socket, |socket| async move {
                     // The client may have sent its own DISCONNECT before it read ours.
                     let ended = socket.end().await;
-                    let has_quit = tokio::time::timeout(GOODBYE, rest.goodbye(&socket, &here));
+                    let has_quit =
+                        tokio::time::timeout(DISCONNECT_WAIT, rest.find_disconnect(&socket, &here));
                     if ended.is_ok() && has_quit.await == Ok(true) {
                         drop(here.shared.commit_close(for_good));
                     }
                 });
             }
-            departures.told();
+            departures.notified();
         });
     }
 

@@ -26,6 +26,6 @@ pub fn print_payload(payload: &[u8]) -> io::Result<()> {
 }
 
 /// Prints one line for the user to stderr. Write errors are ignored.
-pub fn tell(message: impl fmt::Display) {
+pub fn note(message: impl fmt::Display) {
     let _ = writeln!(io::stderr().lock(), "{}", Visible(message));
 }

@@ -43,18 +43,18 @@ impl Intake {
         } else if admission.shortage.ends() {
             info!("clients can be accepted again");
         }
-        let turned_away = match refusal {
+        let rejection = match refusal {
             None => None,
             Some(refusal) => {
-                let Some(turned_away) = admission.turn_away(refusal) else {
+                let Some(rejection) = admission.reject(refusal) else {
                     counter!("flotte_connects_total", "result" => refusal.label()).increment(1);
                     debug!(%peer, ?refusal, "connection closed without CONNACK");
                     return None;
                 };
-                Some(turned_away)
+                Some(rejection)
             }
         };
-        let counted = turned_away
+        let counted = rejection
             .is_none()
             .then(|| ConnectionGuard::new(&self.shared, &self.info));
         Some(Accepted {
@@ -62,7 +62,7 @@ impl Intake {
             peer,
             listener: Arc::clone(&self.info),
             counted,
-            turned_away,
+            rejection,
         })
     }
 
@@ -91,6 +91,6 @@ impl Intake {
         let is_full = max.is_some_and(|max| info.connections.load(Ordering::Relaxed) >= max);
         let connections = self.shared.connections.load(Ordering::Relaxed);
         let admission = &self.shared.admission;
-        admission.judge(connections, is_full.then_some(&info.arrivals))
+        admission.check(connections, is_full.then_some(&info.arrivals))
     }
 }

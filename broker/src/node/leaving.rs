@@ -22,8 +22,8 @@ impl Running {
     /// drained keeps running without clients until the drain is cancelled.
     pub(super) async fn ordered(&self) -> Departure {
         loop {
-            let stop = &self.orders.stop;
-            let mut drain = self.orders.drain.subscribe();
+            let stop = &self.controls.stop;
+            let mut drain = self.controls.drain.subscribe();
             let departure = tokio::select! {
                 () = stop.cancelled() => Departure::ForNow,
                 Ok(_) = drain.wait_for(|drains| *drains) => Departure::ForNow,
@@ -53,7 +53,7 @@ impl Running {
 
     /// Resolves when every reason for the drain has been cancelled.
     async fn drain_cancelled(&self, departure: Departure) {
-        let mut drain = self.orders.drain.subscribe();
+        let mut drain = self.controls.drain.subscribe();
         loop {
             if drain.wait_for(|drains| !*drains).await.is_err() {
                 return std::future::pending().await;
@@ -61,7 +61,7 @@ impl Running {
             if departure == Departure::ForGood {
                 self.cluster.stays().await;
             }
-            if self.orders.stop.is_cancelled() {
+            if self.controls.stop.is_cancelled() {
                 return std::future::pending().await;
             }
             if !*drain.borrow() {
@@ -86,7 +86,7 @@ impl Running {
     /// Drains all clients. Returns the deadline of this drain.
     async fn drain_clients(&self, departure: Departure) -> Instant {
         info!(?departure, "draining");
-        let hurry = self.orders.hurry.child_token();
+        let hurry = self.controls.hurry.child_token();
         let until = self.deadline();
         self.shared.departures.begin(departure);
         let gone = async {
@@ -105,7 +105,7 @@ impl Running {
 
     /// Cuts the drain of a stopping node short if no other node serves, as the clients have nowhere to go. Never resolves.
     async fn hurries_alone(&self, hurry: &CancellationToken) {
-        self.orders.stop.cancelled().await;
+        self.controls.stop.cancelled().await;
         let me = self.cluster.node_id();
         // Keep checking, because the other nodes may be about to stop too.
         while self.cluster.serving().iter().any(|(id, _)| *id != me) {
@@ -134,7 +134,7 @@ impl Running {
             }
         };
         let limited = tokio::time::timeout_at(until, others_are_done);
-        let _ = self.orders.hurry.run_until_cancelled(limited).await;
+        let _ = self.controls.hurry.run_until_cancelled(limited).await;
     }
 
     /// Shuts down the cluster side of the node. A member that has left keeps responding briefly, so that waiting callers see the
@@ -144,7 +144,7 @@ impl Running {
             tokio::time::sleep(LEFT_LINGER).await;
         } else if departure == Departure::ForGood && !self.cluster.is_leaving() {
             info!("the leave was cancelled: this node stays in the cluster");
-            self.orders.again.cancel();
+            self.controls.again.cancel();
         }
     }
 }

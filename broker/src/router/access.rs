@@ -12,7 +12,7 @@ use super::Router;
 use super::subscriptions::Target;
 use crate::auth::acl::{Acl, Refusal, Rules, Subject};
 use crate::notices::{Cause, Notices};
-use crate::session::{Kept, Session};
+use crate::session::{Durable, Session};
 
 impl Router {
     /// The access control rules.
@@ -27,7 +27,7 @@ impl Router {
         if let Some(rules) = self.acl.rules() {
             for session in sessions {
                 session.reauthorize(&rules);
-                session.kept().into_iter().for_each(Kept::recheck_queue);
+                session.kept().into_iter().for_each(Durable::recheck_queue);
                 let left = self.withdraw_denied(session, &rules);
                 // A member that returned messages receives no more until it joins again.
                 self.join_shares(session, &left);
@@ -121,7 +121,7 @@ pub(super) fn allowed_qos(
     if allowed.is_none() {
         // While a publisher caches the match, only its first message is counted.
         counter!("flotte_acl_denied_total", "action" => "deliver").increment(1);
-        notices.tell_later(Cause::Rules("deliver"), session.client.as_str(), || {
+        notices.log_later(Cause::Rules("deliver"), session.client.as_str(), || {
             let why = subject.map(|subject| rules.refusal_to_receive(subject, topic));
             format!("{}: {}", topic.as_str(), why.unwrap_or(Refusal::Default))
         });

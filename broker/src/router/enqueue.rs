@@ -36,7 +36,7 @@ impl Router {
         let placing = placing.filter(|_| matched.is_kept(message.qos))?;
         // A message with a key always waits for all groups, because a group drops a message whose key is marked done.
         let is_early =
-            message.will.is_none() && self.durability.ack_of(&message.topic) == Ack::Local;
+            message.dedup_key.is_none() && self.durability.ack_of(&message.topic) == Ack::Local;
         Count::ACKED_EARLY.add(is_early.into());
         (!is_early).then_some(placing)
     }
@@ -55,7 +55,7 @@ impl Router {
         let enqueue = Enqueue {
             message: Some(message.publication(now_ms())),
             publisher: message.publisher.as_bytes().clone(),
-            key: message.will,
+            key: message.dedup_key,
             to: None,
             origin: message.origin,
             assembled: None,

@@ -10,7 +10,7 @@ use flotte_mqtt::session::{Delivery, DropReason, Settled, Stage};
 use super::Router;
 use super::access::allowed_qos;
 use crate::auth::acl::Rules;
-use crate::session::{Form, Kept, Output, Session, now_ms};
+use crate::session::{Durable, Form, Output, Session, now_ms};
 
 impl Router {
     /// Creates the follower that feeds `session` whenever its durable queue changes.
@@ -46,7 +46,7 @@ impl Router {
 
     fn put(
         &self,
-        (kept, session): (&Kept, &Session),
+        (kept, session): (&Durable, &Session),
         copy: &KeptCopy,
         rules: Option<&Rules>,
         output: &mut Output,

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::Router;
-use super::node_choice::{Ask, Chooser};
+use super::node_choice::{Chooser, Criteria};
 use super::subscriptions::Target;
 
 /// The most topics and target sessions in a connection's cache. The cache is cleared when either limit is exceeded.
@@ -65,9 +65,9 @@ impl Share {
         members: &[(NodeRef, ShareMembers)],
         tried: &[NodeRef],
         me: NodeId,
-        ask: &Ask,
+        criteria: &Criteria,
     ) -> Option<NodeRef> {
-        self.chooser.lock().choose(members, tried, me, ask)
+        self.chooser.lock().choose(members, tried, me, criteria)
     }
 }
 

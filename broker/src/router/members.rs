@@ -9,7 +9,7 @@ use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::session::{Keeper, Readiness, SharedCopy};
 use flotte_mqtt::topic::SubscriptionFilter;
 
-use super::node_choice::{Ask, Round, key_of, mixed};
+use super::node_choice::{Criteria, Round, key_of, mixed};
 use crate::config::shared::Strategy;
 use crate::session::Session;
 
@@ -179,8 +179,12 @@ impl Members {
 
     /// Offers a message to the members, starting with the preferred member, until one takes it. `offer` receives the worst
     /// acceptable readiness. Returns `false` if no member took the message.
-    pub fn give(&self, ask: &Ask, mut offer: impl FnMut(&Member, Readiness) -> Offered) -> bool {
-        let first = self.first(ask);
+    pub fn give(
+        &self,
+        criteria: &Criteria,
+        mut offer: impl FnMut(&Member, Readiness) -> Offered,
+    ) -> bool {
+        let first = self.first(criteria);
         let mut fallback: Option<(Readiness, &Member)> = None;
         for member in in_order(&self.connected, first).take(ASKED_MAX) {
             match offer(member, Readiness::Ready) {
@@ -191,7 +195,7 @@ impl Members {
                 Offered::Not(_) | Offered::Gone => {}
             }
         }
-        let worst = match ask.round {
+        let worst = match criteria.round {
             Round::First => Readiness::Waiting,
             Round::Last => Readiness::Full,
         };
@@ -201,25 +205,25 @@ impl Members {
         {
             return true;
         }
-        ask.round == Round::Last
+        criteria.round == Round::Last
             && in_order(&self.away, first)
                 .take(ASKED_MAX)
                 .any(|member| offer(member, Readiness::Away) == Offered::Taken)
     }
 
     /// Returns the position of the preferred member, to be taken modulo the member count.
-    fn first(&self, ask: &Ask) -> usize {
+    fn first(&self, criteria: &Criteria) -> usize {
         let turn = || self.turn.fetch_add(1, Ordering::Relaxed) as usize;
-        let draw = usize::try_from(ask.draw >> 32).unwrap_or_default();
+        let draw = usize::try_from(criteria.draw >> 32).unwrap_or_default();
         if self.connected.is_empty() {
             return turn();
         }
-        match ask.strategy {
+        match criteria.strategy {
             Strategy::RoundRobin | Strategy::LocalFirst => turn(),
             Strategy::Random => draw,
             Strategy::LeastInflight => self.least(turn()),
             Strategy::HashClient | Strategy::HashTopic => {
-                let score = |member: &Member| (mixed(ask.key ^ member.key), member.id);
+                let score = |member: &Member| (mixed(criteria.key ^ member.key), member.id);
                 let best = (0..self.connected.len()).max_by_key(|at| score(&self.connected[*at]));
                 best.unwrap_or(0)
             }
@@ -309,8 +313,8 @@ mod tests {
         }
     }
 
-    fn ask(strategy: Strategy, key: u64, draw: u64) -> Ask {
-        Ask {
+    fn criteria(strategy: Strategy, key: u64, draw: u64) -> Criteria {
+        Criteria {
             strategy,
             key,
             draw,
@@ -319,21 +323,21 @@ mod tests {
         }
     }
 
-    fn last() -> Ask {
-        Ask {
+    fn last() -> Criteria {
+        Criteria {
             round: Round::Last,
-            ..ask(Strategy::RoundRobin, 0, 0)
+            ..criteria(Strategy::RoundRobin, 0, 0)
         }
     }
 
     /// Returns the member that takes a message. `of` gives the readiness of each member.
     fn taker(
         members: &Members,
-        ask: &Ask,
+        criteria: &Criteria,
         of: impl Fn(&str) -> Option<Readiness>,
     ) -> Option<String> {
         let mut taker = None;
-        let taken = members.give(ask, |member, worst| {
+        let taken = members.give(criteria, |member, worst| {
             let name = member.subscriber.session.client.as_str();
             match of(name) {
                 None => Offered::Gone,
@@ -357,7 +361,7 @@ mod tests {
         let (members, _sessions) = members(&["a", "b", "c"]);
         let mut count: BTreeMap<String, u32> = BTreeMap::new();
         for _ in 0..9 {
-            let taker = taker(&members, &ask(Strategy::RoundRobin, 0, 0), ready).unwrap();
+            let taker = taker(&members, &criteria(Strategy::RoundRobin, 0, 0), ready).unwrap();
             *count.entry(taker).or_default() += 1;
         }
         assert!(count.values().all(|count| *count == 3), "{count:?}");
@@ -367,8 +371,8 @@ mod tests {
     fn a_key_keeps_its_member_and_few_keys_move_when_a_member_leaves() {
         let (mut members, sessions) = members(&["a", "b", "c", "d"]);
         let of = |members: &Members, number: u64| {
-            let ask = ask(Strategy::HashTopic, key_of(&number.to_string()), 0);
-            taker(members, &ask, ready).unwrap()
+            let criteria = criteria(Strategy::HashTopic, key_of(&number.to_string()), 0);
+            taker(members, &criteria, ready).unwrap()
         };
         let before: Vec<_> = (0..400).map(|number| of(&members, number)).collect();
         for name in ["a", "b", "c", "d"] {
@@ -385,7 +389,7 @@ mod tests {
     fn sticky_keeps_its_member_until_the_member_leaves() {
         let (mut members, sessions) = members(&["a", "b", "c"]);
         let of = |members: &Members, draw: u64| {
-            taker(members, &ask(Strategy::Sticky, 0, draw << 32), ready).unwrap()
+            taker(members, &criteria(Strategy::Sticky, 0, draw << 32), ready).unwrap()
         };
         assert_eq!(of(&members, 1), "b");
         assert_eq!(of(&members, 2), "b");
@@ -402,17 +406,17 @@ mod tests {
             .map(|_| members.copy(&members.connected[0], None))
             .collect();
         let one = members.copy(&members.connected[1], None);
-        let ask = ask(Strategy::LeastInflight, 0, 0);
+        let criteria = criteria(Strategy::LeastInflight, 0, 0);
         for _ in 0..3 {
-            assert_eq!(taker(&members, &ask, ready).unwrap(), "b");
+            assert_eq!(taker(&members, &criteria, ready).unwrap(), "b");
         }
         drop(copies);
         for _ in 0..3 {
-            assert_eq!(taker(&members, &ask, ready).unwrap(), "a");
+            assert_eq!(taker(&members, &criteria, ready).unwrap(), "a");
         }
         drop(one);
         let takers: Vec<_> = (0..2)
-            .map(|_| taker(&members, &ask, ready).unwrap())
+            .map(|_| taker(&members, &criteria, ready).unwrap())
             .collect();
         assert_ne!(takers[0], takers[1], "equals take turns");
     }
@@ -426,7 +430,7 @@ mod tests {
             _ => None,
         };
         for _ in 0..6 {
-            let taker = taker(&members, &ask(Strategy::RoundRobin, 0, 0), of);
+            let taker = taker(&members, &criteria(Strategy::RoundRobin, 0, 0), of);
             assert_eq!(taker.as_deref(), Some("waits"));
         }
     }
@@ -439,7 +443,7 @@ mod tests {
             _ => Some(Readiness::Blocked),
         };
         assert_eq!(
-            taker(&members, &ask(Strategy::RoundRobin, 0, 0), of),
+            taker(&members, &criteria(Strategy::RoundRobin, 0, 0), of),
             None,
             "another node may have a ready member"
         );
@@ -465,7 +469,10 @@ mod tests {
         members.set_connected(&sessions[1], false);
         assert_eq!(counted(&members), (2, true));
         let away = |_: &str| Some(Readiness::Away);
-        assert_eq!(taker(&members, &ask(Strategy::Random, 0, 0), away), None);
+        assert_eq!(
+            taker(&members, &criteria(Strategy::Random, 0, 0), away),
+            None
+        );
         assert!(taker(&members, &last(), away).is_some());
         members.set_connected(&sessions[1], true);
         assert!(!members.insert(subscriber(&sessions[0])), "duplicate");

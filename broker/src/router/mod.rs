@@ -16,10 +16,10 @@ mod placing;
 mod publish;
 mod replay;
 mod share;
+mod share_dedup;
 mod share_queue;
 mod subscribe_limit;
 mod subscriptions;
-mod wills;
 
 use announce::Announcements;
 pub use matched::{MatchCache, Matched, MatchedShare, Share};
@@ -30,10 +30,10 @@ pub(crate) use outgoing::{encode_properties, properties_from, qos_from, topic_fr
 pub use placing::{Notify, Placing};
 pub use publish::{Full, PublishOutcome};
 pub use replay::{Noted, Replay};
+use share_dedup::SharedWills;
 use share_queue::Consumers;
-pub use subscribe_limit::{Turn, Turns};
+pub use subscribe_limit::{Permit, Permits};
 pub use subscriptions::{Change, Subscriptions, Target};
-use wills::SharedWills;
 
 use std::num::NonZeroU32;
 use std::sync::atomic::AtomicBool;
@@ -72,7 +72,7 @@ pub struct Router {
     /// Route changes that are not applied yet.
     announcements: Mutex<Announcements>,
     /// Limits the SUBSCRIBEs in flight.
-    turns: Turns,
+    permits: Permits,
     /// How the member of a shared subscription is chosen.
     strategy: Strategy,
     /// What an acknowledgement promises.
@@ -116,7 +116,7 @@ impl Router {
             subscriptions: RwLock::default(),
             epochs: BranchEpochs::default(),
             announcements: Mutex::default(),
-            turns: Turns::default(),
+            permits: Permits::default(),
             strategy,
             durability,
             shares: Mutex::default(),
@@ -148,8 +148,8 @@ impl Router {
     }
 
     /// The queues in which a SUBSCRIBE waits before it takes effect.
-    pub fn turns(&self) -> &Turns {
-        &self.turns
+    pub fn permits(&self) -> &Permits {
+        &self.permits
     }
 
     /// Adds a subscription, which takes effect on this node at once. When its route is applied, the future resolves to the meta

@@ -24,7 +24,7 @@ pub enum Round {
 
 /// The inputs of one choice.
 #[derive(Debug, Clone, Copy)]
-pub struct Ask {
+pub struct Criteria {
     /// The configured strategy.
     pub strategy: Strategy,
     /// The hash of the publisher or topic, for the hash strategies. It is the same on every node.
@@ -59,22 +59,22 @@ impl Chooser {
         members: &[(NodeRef, ShareMembers)],
         tried: &[NodeRef],
         me: NodeId,
-        ask: &Ask,
+        criteria: &Criteria,
     ) -> Option<NodeRef> {
-        let open = self.open(members, tried, ask);
+        let open = self.open(members, tried, criteria);
         if open.is_empty() {
             return None;
         }
-        let chosen = match ask.strategy {
+        let chosen = match criteria.strategy {
             Strategy::RoundRobin => self.in_turn(&open),
-            Strategy::Random => drawn(&open, ask.draw),
+            Strategy::Random => drawn(&open, criteria.draw),
             Strategy::LeastInflight => self.least(&open),
             Strategy::LocalFirst => match open.iter().find(|(node, _)| node.node == me) {
                 Some((node, _)) => *node,
                 None => self.in_turn(&open),
             },
-            Strategy::HashClient | Strategy::HashTopic => by_key(&open, ask.key),
-            Strategy::Sticky => self.stuck(&open, members, ask.draw),
+            Strategy::HashClient | Strategy::HashTopic => by_key(&open, criteria.key),
+            Strategy::Sticky => self.stuck(&open, members, criteria.draw),
         };
         Some(chosen)
     }
@@ -107,7 +107,7 @@ impl Chooser {
         &self,
         members: &[(NodeRef, ShareMembers)],
         tried: &[NodeRef],
-        ask: &Ask,
+        criteria: &Criteria,
     ) -> SmallVec<[(NodeRef, u32); 4]> {
         let untried = || {
             members
@@ -116,9 +116,9 @@ impl Chooser {
         };
         let weighed = |(node, share): &(NodeRef, ShareMembers)| (*node, share.count);
         let connected = || untried().filter(|(_, share)| !share.away);
-        match ask.round {
+        match criteria.round {
             Round::First => connected()
-                .filter(|(node, _)| !self.has_refused(node.node, ask.now_ms))
+                .filter(|(node, _)| !self.has_refused(node.node, criteria.now_ms))
                 .map(weighed)
                 .collect(),
             Round::Last if connected().next().is_some() => connected().map(weighed).collect(),
@@ -249,8 +249,8 @@ mod tests {
         (node(id), ShareMembers { count, away: true })
     }
 
-    fn ask(strategy: Strategy) -> Ask {
-        Ask {
+    fn criteria(strategy: Strategy) -> Criteria {
+        Criteria {
             strategy,
             key: 0,
             draw: 0,
@@ -259,10 +259,10 @@ mod tests {
         }
     }
 
-    fn last(strategy: Strategy) -> Ask {
-        Ask {
+    fn last(strategy: Strategy) -> Criteria {
+        Criteria {
             round: Round::Last,
-            ..ask(strategy)
+            ..criteria(strategy)
         }
     }
 
@@ -270,7 +270,7 @@ mod tests {
     fn spread(
         members: &[(NodeRef, ShareMembers)],
         count: u64,
-        ask_of: impl Fn(u64) -> Ask,
+        ask_of: impl Fn(u64) -> Criteria,
     ) -> BTreeMap<u64, u64> {
         let (mut chooser, mut spread) = (Chooser::default(), BTreeMap::new());
         for number in 0..count {
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn round_robin_is_even_across_all_members_of_the_cluster() {
         let members = [has(1, 1), has(2, 3)];
-        let spread = spread(&members, 400, |_| ask(Strategy::RoundRobin));
+        let spread = spread(&members, 400, |_| criteria(Strategy::RoundRobin));
         assert_eq!(spread, BTreeMap::from([(1, 100), (2, 300)]));
     }
 
@@ -293,10 +293,10 @@ mod tests {
     fn random_and_hash_weight_nodes_by_member_count() {
         let members = [has(1, 1), has(2, 3)];
         for strategy in [Strategy::Random, Strategy::HashClient, Strategy::HashTopic] {
-            let spread = spread(&members, 4_000, |number| Ask {
+            let spread = spread(&members, 4_000, |number| Criteria {
                 key: key_of(&number.to_string()),
                 draw: mixed(number),
-                ..ask(strategy)
+                ..criteria(strategy)
             });
             assert!(spread[&1].abs_diff(1_000) < 150, "{strategy:?}: {spread:?}");
         }
@@ -307,13 +307,13 @@ mod tests {
         let (before, after) = ([has(1, 2), has(2, 2), has(3, 2)], [has(1, 2), has(3, 2)]);
         let mut chooser = Chooser::default();
         for number in 0..1_000 {
-            let ask = Ask {
+            let criteria = Criteria {
                 key: key_of(&number.to_string()),
-                ..ask(Strategy::HashTopic)
+                ..criteria(Strategy::HashTopic)
             };
-            let first = chooser.choose(&before, &[], ME, &ask);
-            assert_eq!(chooser.choose(&before, &[], NodeId(3), &ask), first);
-            let then = chooser.choose(&after, &[], ME, &ask);
+            let first = chooser.choose(&before, &[], ME, &criteria);
+            assert_eq!(chooser.choose(&before, &[], NodeId(3), &criteria), first);
+            let then = chooser.choose(&after, &[], ME, &criteria);
             assert!(first == Some(node(2)) || then == first);
         }
     }
@@ -324,21 +324,21 @@ mod tests {
         for id in [1, 2] {
             chooser.handle_given(NodeId(id));
         }
-        let ask = ask(Strategy::LeastInflight);
-        assert_eq!(chooser.choose(&members, &[], ME, &ask), Some(node(2)));
+        let criteria = criteria(Strategy::LeastInflight);
+        assert_eq!(chooser.choose(&members, &[], ME, &criteria), Some(node(2)));
         chooser.handle_given(NodeId(2));
         chooser.handle_given(NodeId(2));
-        assert_eq!(chooser.choose(&members, &[], ME, &ask), Some(node(1)));
+        assert_eq!(chooser.choose(&members, &[], ME, &criteria), Some(node(1)));
         chooser.handle_done(NodeId(2));
         chooser.handle_done(NodeId(2));
         chooser.handle_done(NodeId(2));
-        assert_eq!(chooser.choose(&members, &[], ME, &ask), Some(node(2)));
+        assert_eq!(chooser.choose(&members, &[], ME, &criteria), Some(node(2)));
     }
 
     #[test]
     fn without_a_load_least_inflight_takes_turns() {
         let spread = spread(&[has(1, 1), has(2, 1)], 10, |_| {
-            ask(Strategy::LeastInflight)
+            criteria(Strategy::LeastInflight)
         });
         assert_eq!(spread, BTreeMap::from([(1, 5), (2, 5)]));
     }
@@ -346,14 +346,14 @@ mod tests {
     #[test]
     fn local_members_come_first_where_there_are_any() {
         let strategy = Strategy::LocalFirst;
-        let spread_with = spread(&[has(1, 1), has(2, 9)], 10, |_| ask(strategy));
+        let spread_with = spread(&[has(1, 1), has(2, 9)], 10, |_| criteria(strategy));
         assert_eq!(spread_with, BTreeMap::from([(1, 10)]));
-        let spread_without = spread(&[has(2, 1), has(3, 1)], 10, |_| ask(strategy));
+        let spread_without = spread(&[has(2, 1), has(3, 1)], 10, |_| criteria(strategy));
         assert_eq!(spread_without, BTreeMap::from([(2, 5), (3, 5)]));
         let mut chooser = Chooser::default();
         let members = [away(1, 1), has(2, 1)];
         assert_eq!(
-            chooser.choose(&members, &[], ME, &ask(strategy)),
+            chooser.choose(&members, &[], ME, &criteria(strategy)),
             Some(node(2)),
             "a connected remote member"
         );
@@ -362,9 +362,9 @@ mod tests {
     #[test]
     fn sticky_changes_only_when_its_node_has_no_member_left() {
         let (mut chooser, members) = (Chooser::default(), [has(1, 1), has(2, 1), has(3, 1)]);
-        let drawn = |draw| Ask {
+        let drawn = |draw| Criteria {
             draw,
-            ..ask(Strategy::Sticky)
+            ..criteria(Strategy::Sticky)
         };
         let stuck = chooser.choose(&members, &[], ME, &drawn(1));
         assert_eq!(stuck, Some(node(2)));
@@ -382,10 +382,10 @@ mod tests {
     fn a_node_that_refused_is_skipped_for_a_while() {
         let (mut chooser, members) = (Chooser::default(), [has(1, 1), has(2, 1)]);
         chooser.handle_refused(NodeId(2), 0);
-        let at = |now_ms, round| Ask {
+        let at = |now_ms, round| Criteria {
             now_ms,
             round,
-            ..ask(Strategy::RoundRobin)
+            ..criteria(Strategy::RoundRobin)
         };
         for _ in 0..4 {
             let chosen = chooser.choose(&members, &[], ME, &at(REFUSED_MS - 1, Round::First));
@@ -408,7 +408,7 @@ mod tests {
     fn a_node_with_only_offline_members_is_the_last_resort() {
         let mut chooser = Chooser::default();
         let members = [away(1, 5), has(2, 1)];
-        let first = ask(Strategy::RoundRobin);
+        let first = criteria(Strategy::RoundRobin);
         let second = last(Strategy::RoundRobin);
         assert_eq!(chooser.choose(&members, &[], ME, &first), Some(node(2)));
         assert_eq!(chooser.choose(&members, &[], ME, &second), Some(node(2)));

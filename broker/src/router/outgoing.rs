@@ -21,7 +21,7 @@ pub struct Outgoing {
     /// The meta index of its Retain command; 0 if the message is not retained.
     pub retain_index: u64,
     /// The deduplication key of a message that may be published again: a will, or QoS 2 from a durable session.
-    pub will: Option<WillKey>,
+    pub dedup_key: Option<WillKey>,
     /// The publisher's connection, for fencing. A message without an origin is never fenced.
     pub origin: Option<Origin>,
 }
@@ -31,7 +31,7 @@ impl From<Message> for Outgoing {
         Outgoing {
             content,
             retain_index: 0,
-            will: None,
+            dedup_key: None,
             origin: None,
         }
     }
@@ -73,7 +73,7 @@ impl Outgoing {
             publisher: self.publisher.as_bytes().clone(),
             shares: Vec::new(),
             all: true,
-            will: self.will,
+            will: self.dedup_key,
             expires_in_ms: sent.expiry_ms.unwrap_or(0),
             retain_index: self.retain_index,
             large: None,

@@ -167,7 +167,7 @@ impl Router {
         let enqueue = Enqueue {
             message: Some(pick.message.publication(now_ms())),
             publisher: pick.message.publisher.as_bytes().clone(),
-            key: pick.message.will,
+            key: pick.message.dedup_key,
             to: None,
             share: pick.share.text.clone(),
             origin: pick.message.origin,

@@ -111,7 +111,7 @@ impl Router {
             return;
         }
         // Hold the lock during delivery: a thread that finds the key assumes that the message is already queued.
-        let mut keys = message.will.map(|key| (self.keys.lock(), key));
+        let mut keys = message.dedup_key.map(|key| (self.keys.lock(), key));
         if keys.as_mut().is_none_or(|(keys, key)| keys.insert(key)) {
             self.deliver_here(message, targets);
         }
@@ -138,7 +138,7 @@ impl Router {
         let (mut frames, mut framed) = (Frames::default(), 0);
         let mut shared: Option<Arc<Message>> = None;
         // The node's own `$SYS` messages never go through a session group.
-        let is_of_client = message.origin.is_some() || message.will.is_some();
+        let is_of_client = message.origin.is_some() || message.dedup_key.is_some();
         let keeps_qos0 = self.queue.qos0 && is_of_client;
         for target in targets {
             let qos = message.qos.min(target.qos);

@@ -32,7 +32,7 @@ use smallvec::SmallVec;
 
 use super::matched::{MatchedShare, Share};
 use super::member_delivery::Handoff;
-use super::node_choice::{Ask, Round, Tried, key_of};
+use super::node_choice::{Criteria, Round, Tried, key_of};
 use super::pick::Pick;
 use super::placing::Placing;
 use super::publish::Frames;
@@ -68,13 +68,13 @@ impl Router {
         matched: &MatchedShare,
         placing: Option<&Arc<Placing>>,
     ) -> Option<(Pushed, NodeRef)> {
-        let (share, ask) = (&matched.share, self.ask(message, Round::First));
+        let (share, criteria) = (&matched.share, self.criteria(message, Round::First));
         let mut tried = Tried::new();
         let me = self.cluster().node_id();
-        let mut chosen = share.choose(&matched.members, &tried, me, &ask);
+        let mut chosen = share.choose(&matched.members, &tried, me, &criteria);
         if let Some(node) = chosen.filter(|node| node.node == me) {
             let keeper = self.given(share, me).map(|given| Arc::new(given) as Keeper);
-            if self.give(message, &share.filter, &ask, keeper) {
+            if self.give(message, &share.filter, &criteria, keeper) {
                 return None;
             }
             tried.push(node);
@@ -95,7 +95,7 @@ impl Router {
         round: Round,
         keeper: Option<Keeper>,
     ) -> bool {
-        self.give(message, filter, &self.ask(message, round), keeper)
+        self.give(message, filter, &self.criteria(message, round), keeper)
     }
 
     /// Gives a member's undelivered messages to other members. `placing` waits for each message.
@@ -209,9 +209,9 @@ impl Router {
         }
         loop {
             let members = self.members_now(&pick.share.filter, round);
-            let ask = self.ask(&pick.message, round);
+            let criteria = self.criteria(&pick.message, round);
             let me = self.cluster().node_id();
-            let Some(node) = pick.share.choose(&members, &tried, me, &ask) else {
+            let Some(node) = pick.share.choose(&members, &tried, me, &criteria) else {
                 if round == Round::Last {
                     pick.fail();
                     return None;
@@ -222,7 +222,7 @@ impl Router {
             };
             if node.node == me {
                 let keeper = pick.keeper();
-                if self.give(&pick.message, &pick.share.filter, &ask, keeper) {
+                if self.give(&pick.message, &pick.share.filter, &criteria, keeper) {
                     pick.succeed();
                     return None;
                 }
@@ -295,12 +295,12 @@ impl Router {
             .any(|(_, share)| share.count > 0 && !share.away)
     }
 
-    fn ask(&self, message: &Outgoing, round: Round) -> Ask {
+    fn criteria(&self, message: &Outgoing, round: Round) -> Criteria {
         let strategy = self.strategy;
-        if let Some(will) = &message.will {
+        if let Some(key) = &message.dedup_key {
             // Choose by key. If a new leader publishes the will again, it reaches the same node, which drops the duplicate.
-            let text = format!("{}/{}", will.group, will.key);
-            return Ask {
+            let text = format!("{}/{}", key.group, key.key);
+            return Criteria {
                 strategy: Strategy::HashTopic,
                 key: key_of(&text),
                 draw: 0,
@@ -308,7 +308,7 @@ impl Router {
                 now_ms: now_ms(),
             };
         }
-        Ask {
+        Criteria {
             strategy,
             key: match strategy {
                 Strategy::HashClient => key_of(message.publisher.as_str()),
@@ -339,21 +339,21 @@ impl Router {
         &self,
         message: &Outgoing,
         filter: &SubscriptionFilter,
-        ask: &Ask,
+        criteria: &Criteria,
         keeper: Option<Keeper>,
     ) -> bool {
         if self.is_overtaken(message) {
             return true;
         }
-        let Some(will) = &message.will else {
-            return self.give_one(message, filter, ask, keeper);
+        let Some(key) = &message.dedup_key else {
+            return self.give_one(message, filter, criteria, keeper);
         };
-        if !self.shared_wills.lock().insert(will, filter) {
+        if !self.shared_wills.lock().insert(key, filter) {
             return true;
         }
-        let given = self.give_one(message, filter, ask, keeper);
+        let given = self.give_one(message, filter, criteria, keeper);
         if !given {
-            self.shared_wills.lock().remove(will, filter);
+            self.shared_wills.lock().remove(key, filter);
         }
         given
     }
@@ -362,7 +362,7 @@ impl Router {
         &self,
         message: &Outgoing,
         filter: &SubscriptionFilter,
-        ask: &Ask,
+        criteria: &Criteria,
         keeper: Option<Keeper>,
     ) -> bool {
         let mut handoff = Handoff {
@@ -375,8 +375,8 @@ impl Router {
         };
         let subscriptions = self.subscriptions.read();
         subscriptions.members(filter).is_some_and(|members| {
-            members.give(ask, |member, worst| {
-                handoff.offer(members, member, worst, ask.now_ms)
+            members.give(criteria, |member, worst| {
+                handoff.offer(members, member, worst, criteria.now_ms)
             })
         })
     }

@@ -226,9 +226,8 @@ impl Router {
         if let Some(known) = known.filter(|known| known.is_of(session)) {
             return Some(Arc::clone(known));
         }
-        let part = self
-            .cluster()
-            .share_part(filter, session.client.as_bytes(), session.epoch())?;
+        let client = session.client.as_bytes();
+        let part = self.cluster().share_part(filter, client, session.epoch())?;
         let moved = Mutex::default();
         let consumer = Arc::new_cyclic(|me| ShareConsumer {
             me: Weak::clone(me),
@@ -254,9 +253,8 @@ impl Router {
         let Some(all) = consumers.get_mut(filter) else {
             return;
         };
-        let is_it = all
-            .get(&session.client)
-            .is_some_and(|one| one.is_of(session));
+        let known = all.get(&session.client);
+        let is_it = known.is_some_and(|one| one.is_of(session));
         let stopped = is_it.then(|| all.remove(&session.client)).flatten();
         if all.is_empty() {
             consumers.remove(filter);

@@ -1,4 +1,4 @@
-//! Limits how many filters this node commits at once. A SUBSCRIBE waits for its turn, and reading from its client pauses
+//! Limits how many filters this node commits at once. A SUBSCRIBE waits for its permit, and reading from its client pauses
 //! meanwhile. So a burst of subscriptions takes longer, but no client is disconnected.
 
 use std::sync::Arc;
@@ -12,15 +12,15 @@ const FEW: usize = 16;
 
 /// The two queues in which SUBSCRIBEs wait: one for small requests and one for large requests.
 #[derive(Debug)]
-pub struct Turns {
+pub struct Permits {
     few: Arc<Semaphore>,
     many: Arc<Semaphore>,
 }
 
 /// Held until the routes of a SUBSCRIBE are committed.
-pub type Turn = OwnedSemaphorePermit;
+pub type Permit = OwnedSemaphorePermit;
 
-impl Default for Turns {
+impl Default for Permits {
     fn default() -> Self {
         let line = || Arc::new(Semaphore::new(FILTERS_MAX));
         Self {
@@ -30,9 +30,9 @@ impl Default for Turns {
     }
 }
 
-impl Turns {
-    /// Takes a turn for a SUBSCRIBE with this many filters. If none is free, returns a future that waits for the turn.
-    pub fn take(&self, filters: usize) -> Result<Turn, impl Future<Output = Turn> + use<>> {
+impl Permits {
+    /// Takes a permit for a SUBSCRIBE with this many filters. If none is free, returns a future that waits for the permit.
+    pub fn take(&self, filters: usize) -> Result<Permit, impl Future<Output = Permit> + use<>> {
         let line = Arc::clone(if filters <= FEW {
             &self.few
         } else {
@@ -57,11 +57,12 @@ mod tests {
 
     #[test]
     fn large_subscribes_queue_and_small_ones_bypass_them() {
-        let turns = Turns::default();
-        let (Ok(first), Err(second)) = (turns.take(10 * FILTERS_MAX), turns.take(FEW + 1)) else {
+        let permits = Permits::default();
+        let (Ok(first), Err(second)) = (permits.take(10 * FILTERS_MAX), permits.take(FEW + 1))
+        else {
             panic!("only the first request gets a permit");
         };
-        assert!(turns.take(FEW).is_ok());
+        assert!(permits.take(FEW).is_ok());
         drop(first);
         assert!(second.now_or_never().is_some());
     }

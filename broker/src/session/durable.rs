@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::{Session, now_ms};
 
 /// A connection's handle to its durable session.
-pub struct Kept {
+pub struct Durable {
     session: DurableSession,
     /// Notified of new messages. The cluster holds only weak references to it.
     follower: Arc<dyn Follower>,
@@ -25,15 +25,15 @@ pub struct Kept {
     consumers: Mutex<Vec<Weak<ShareMember>>>,
 }
 
-impl std::fmt::Debug for Kept {
+impl std::fmt::Debug for Durable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Kept").field(&self.session).finish()
+        f.debug_tuple("Durable").field(&self.session).finish()
     }
 }
 
-impl Kept {
+impl Durable {
     pub(super) fn new(session: DurableSession, follower: Arc<dyn Follower>) -> Self {
-        Kept {
+        Durable {
             session,
             follower,
             check_before: AtomicU64::new(0),

@@ -10,7 +10,7 @@ mod retained_dedup;
 mod signal;
 mod subscriptions;
 
-pub use durable::{Kept, ShareMember};
+pub use durable::{Durable, ShareMember};
 pub use flush::{flush_dirty, mark_dirty};
 pub use output::{Output, OutputLink};
 pub use registry::{Claim, Registry};
@@ -94,7 +94,7 @@ pub struct Session {
     /// Until when publishes of previous connections may be in flight, in seconds on the clock of [`now_ms`]; 0 if none are.
     overtakes_until_s: AtomicU32,
     /// Set if the cluster stores the session. This `Session` is then only the local part, and ends with the connection.
-    kept: Option<Box<Kept>>,
+    kept: Option<Box<Durable>>,
 }
 
 /// A session's connection, for callers that close or describe it.
@@ -190,8 +190,8 @@ impl Session {
         }
     }
 
-    /// Creates the local part of a durable session. Call [`Kept::begin`] afterwards.
-    pub fn of_kept(
+    /// Creates the local part of a durable session. Call [`Durable::begin`] afterwards.
+    pub fn stored(
         client: ClientId,
         limits: &Limits,
         kept: DurableSession,
@@ -201,7 +201,7 @@ impl Session {
         Session {
             output: Mutex::new(Output::new(Outbound::stored(Arc::clone(&limits.outbound)))),
             inbound: Mutex::new(Inbound::resumed(limits.inbound, begun)),
-            kept: Some(Box::new(Kept::new(kept, follower))),
+            kept: Some(Box::new(Durable::new(kept, follower))),
             ..Session::new(client, limits)
         }
     }
@@ -223,7 +223,7 @@ impl Session {
     }
 
     /// Returns the handle to the durable session, if the cluster stores one.
-    pub fn kept(&self) -> Option<&Kept> {
+    pub fn kept(&self) -> Option<&Durable> {
         self.kept.as_deref()
     }
 
@@ -330,7 +330,7 @@ impl Session {
     }
 
     /// Tells whether the client can resume the session, on this node or another.
-    pub fn goes_on(&self) -> bool {
+    pub fn is_resumable(&self) -> bool {
         self.is_durable() && !self.doomed.load(Ordering::Acquire)
     }
 

@@ -66,7 +66,7 @@ impl Departures {
     }
 
     /// Records that a silent client has been notified.
-    pub fn told(&self) {
+    pub fn notified(&self) {
         self.silent.fetch_sub(1, Ordering::AcqRel);
     }
 

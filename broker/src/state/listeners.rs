@@ -41,20 +41,20 @@ impl Listeners {
         if !errors.is_empty() {
             return Err(errors.join("; "));
         }
-        let (now, mut doubts) = (SystemTime::now(), Vec::new());
+        let (now, mut warnings) = (SystemTime::now(), Vec::new());
         for (tls, read) in loaded {
             tls.replace(read);
-            tls.tell_ends(now);
-            doubts.extend(tls.doubts(now));
+            tls.warn_of_expiry(now);
+            warnings.extend(tls.warnings(now));
         }
-        Ok(doubts)
+        Ok(warnings)
     }
 
     /// Periodically logs the certificates and revocation lists that have expired.
-    pub async fn tell_ends(&self) {
+    pub async fn warn_of_expiry(&self) {
         let all = || self.0.iter().filter_map(|info| info.layering.tls());
         while all().next().is_some() {
-            all().for_each(|tls| tls.tell_ends(SystemTime::now()));
+            all().for_each(|tls| tls.warn_of_expiry(SystemTime::now()));
             tokio::time::sleep(TELL_ENDS_EVERY).await;
         }
     }

@@ -138,7 +138,7 @@ impl Shared {
                 .refused(client, topic, config.dollar_topics)
         {
             let notices = &self.notices;
-            notices.tell(Cause::DollarTopics, client, || topic.as_str().to_owned());
+            notices.log(Cause::DollarTopics, client, || topic.as_str().to_owned());
         }
         refuses
     }

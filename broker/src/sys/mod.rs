@@ -4,7 +4,7 @@
 
 mod census;
 mod load;
-mod reading;
+mod snapshot;
 
 pub use census::Census;
 
@@ -23,7 +23,7 @@ use crate::config::sys::Config;
 use crate::session::flush_dirty;
 use crate::state::Shared;
 use load::Loads;
-use reading::Reading;
+use snapshot::Reading;
 
 /// How long a reading is reused for new subscribers, because collecting it scans all sessions.
 const FRESH: Duration = Duration::from_secs(1);

@@ -28,10 +28,10 @@ thread_local! {
 
 /// The layer that failed, with the error message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Broken {
+pub enum LayerError {
     Tls(Box<str>),
     /// WebSocket.
-    Above(Box<str>),
+    WebSocket(Box<str>),
 }
 
 /// A socket and the layers above it.
@@ -204,18 +204,18 @@ impl Layered<'_> {
     }
 
     /// Which layer failed, and why. A normal close by the peer is not a failure.
-    pub fn broken(&self) -> Option<Broken> {
+    pub fn failure(&self) -> Option<LayerError> {
         let layers = self.layers.lock();
         let Some(why) = layers.ended.as_deref().cloned() else {
             let gave_up = layers.tls.as_ref().is_some_and(|tls| tls.is_handshaking());
             let why = "the client gave up; it may not trust the certificate";
-            return gave_up.then(|| Broken::Tls(why.into()));
+            return gave_up.then(|| LayerError::Tls(why.into()));
         };
         match &layers.tls {
-            Some(tls) if tls.has_failed() => Some(Broken::Tls(why)),
+            Some(tls) if tls.has_failed() => Some(LayerError::Tls(why)),
             Some(tls) if tls.has_ended() => None,
             _ if layers.left => None,
-            _ => Some(Broken::Above(why)),
+            _ => Some(LayerError::WebSocket(why)),
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use super::{Broken, Socket};
+use super::{LayerError, Socket};
 
 /// How long a peer may take to close its side.
 const LINGER: Duration = Duration::from_secs(1);
@@ -41,8 +41,8 @@ impl Socket {
     }
 
     /// The layer that failed, if any.
-    pub fn broken(&self) -> Option<Broken> {
-        self.layered()?.broken()
+    pub fn failure(&self) -> Option<LayerError> {
+        self.layered()?.failure()
     }
 
     /// Waits until the peer has closed its side, within bounds of time and bytes.

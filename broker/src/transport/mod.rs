@@ -21,7 +21,7 @@ use rustls::pki_types::UnixTime;
 use crate::config;
 use crate::config::listener::Protocol;
 pub use detect::WireProtocol;
-pub use layered::Broken;
+pub use layered::LayerError;
 use layered::{Layered, Layers};
 pub use stream::{Accepted, Stream};
 pub use tls::{Loaded, Session, Tls, TlsError, private_key};

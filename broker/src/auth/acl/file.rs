@@ -49,14 +49,14 @@ pub fn read(path: &Path, format: Format, default: Effect) -> Result<Rules, AclFi
     }
     match rules {
         Ok(rules) => {
-            let doubts = match format {
+            let warnings = match format {
                 Format::Flotte => Vec::new(),
-                Format::Mosquitto => mosquitto::doubts(text),
+                Format::Mosquitto => mosquitto::warnings(text),
             };
-            for Problem { line, why } in &doubts {
+            for Problem { line, why } in &warnings {
                 tracing::warn!(file = %path.display(), line, why, "a line of the ACL file may not work as intended");
             }
-            Ok(Rules::new(rules, default, wide).doubted(doubts))
+            Ok(Rules::new(rules, default, wide).with_warnings(warnings))
         }
         Err(problems) => Err(AclFileError::Malformed {
             path: path.to_owned(),

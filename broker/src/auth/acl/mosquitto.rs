@@ -72,8 +72,8 @@ pub(super) fn parse(text: &str) -> Result<Vec<Rule>, Vec<Problem>> {
 }
 
 /// Returns warnings for the first few patterns with `%u` or `%c` inside a level. Mosquitto does not substitute those.
-pub(super) fn doubts(text: &str) -> Vec<Problem> {
-    let mut doubts = Problems::default();
+pub(super) fn warnings(text: &str) -> Vec<Problem> {
+    let mut warnings = Problems::default();
     for (number, line) in (1..).zip(text.lines()) {
         let (word, rest) = split(line.trim());
         let is_partial = |level: &str| {
@@ -82,10 +82,10 @@ pub(super) fn doubts(text: &str) -> Vec<Problem> {
         };
         if word.eq_ignore_ascii_case("pattern") && rest.split(['/', ' ', '\t']).any(is_partial) {
             let why = "`%u` and `%c` are replaced only as a whole level, as in Mosquitto: here they are literal text";
-            doubts.add(number, why);
+            warnings.add(number, why);
         }
     }
-    doubts.into_found()
+    warnings.into_found()
 }
 
 /// Deny rules for clients with `+` or `#` in their user name or identifier. They block even patterns without `%u` and `%c`.
@@ -311,7 +311,7 @@ mod tests {
     #[test]
     fn a_placeholder_inside_a_level_causes_a_warning() {
         let text = "pattern read up/%c/x\npattern deny %u/dev-%c/#\ntopic a-%c\n# pattern a-%u\nPATTERN a%ub\n";
-        let lines: Vec<usize> = doubts(text).iter().map(|doubt| doubt.line).collect();
+        let lines: Vec<usize> = warnings(text).iter().map(|warning| warning.line).collect();
         assert_eq!(lines, [2, 5]);
     }
 

@@ -81,7 +81,7 @@ pub struct Rules {
     /// The version of the rules on this node, starting at 1.
     generation: u32,
     /// Warnings about lines that may not work as intended.
-    doubts: Vec<Problem>,
+    warnings: Vec<Problem>,
 }
 
 type Index = HashMap<Box<str>, Vec<u32>, RandomState>;
@@ -111,18 +111,18 @@ impl Rules {
             by_client,
             others,
             generation: 0,
-            doubts: Vec::new(),
+            warnings: Vec::new(),
         }
     }
 
     /// Attaches the warnings about the ACL file.
-    pub(super) fn doubted(self, doubts: Vec<Problem>) -> Self {
-        Self { doubts, ..self }
+    pub(super) fn with_warnings(self, warnings: Vec<Problem>) -> Self {
+        Self { warnings, ..self }
     }
 
     /// Warnings about the first few lines that may not work as intended.
-    pub fn doubts(&self) -> &[Problem] {
-        &self.doubts
+    pub fn warnings(&self) -> &[Problem] {
+        &self.warnings
     }
 
     /// Whether any rule has a condition on a non-empty user name.

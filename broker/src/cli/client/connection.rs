@@ -16,8 +16,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::options::ConnectOptions;
-use super::{ClientError, Said, tls};
-use crate::transport::{Broken, Socket, Stream};
+use super::{ClientError, Reason, tls};
+use crate::transport::{LayerError, Socket, Stream};
 
 /// The timeout for connecting up to the CONNACK, and for a PINGRESP.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -120,10 +120,8 @@ impl Connection {
                 connection.accepted(&answer, keep_alive_s)
             }
             Packet::ConnAck(answer) => {
-                return Err(ClientError::ConnectionRefused(said(
-                    answer.reason,
-                    &answer.properties,
-                )));
+                let reason = reason_of(answer.reason, &answer.properties);
+                return Err(ClientError::ConnectionRefused(reason));
             }
             _ => return Err(ClientError::Protocol("the first packet is not a CONNACK")),
         }
@@ -164,7 +162,7 @@ impl Connection {
     /// Queues a packet. [`exchange`](Self::exchange) writes it.
     pub fn queue(&mut self, packet: &Packet) -> Result<(), ClientError> {
         if encoded_len(packet, self.version) > self.limits.packet_bytes {
-            return Err(ClientError::NotTaken(
+            return Err(ClientError::Unsupported(
                 "it exceeds the broker's maximum packet size",
             ));
         }
@@ -187,7 +185,8 @@ impl Connection {
             match self.decoder.decode(&mut self.input)? {
                 Some(Packet::PingResp) => self.ping = None,
                 Some(Packet::Disconnect(end)) => {
-                    return Err(ClientError::Disconnected(said(end.reason, &end.properties)));
+                    let reason = reason_of(end.reason, &end.properties);
+                    return Err(ClientError::Disconnected(reason));
                 }
                 packet => return Ok(packet),
             }
@@ -223,8 +222,8 @@ impl Connection {
     fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ClientError>> {
         if let Poll::Ready(read) = self.socket.poll_read(cx, &mut self.input) {
             return Poll::Ready(match read.map_err(ClientError::Lost)? {
-                0 => Err(match self.socket.broken() {
-                    Some(Broken::Tls(why) | Broken::Above(why)) => {
+                0 => Err(match self.socket.failure() {
+                    Some(LayerError::Tls(why) | LayerError::WebSocket(why)) => {
                         ClientError::Lost(io::Error::other(String::from(why)))
                     }
                     None => ClientError::Closed,
@@ -301,8 +300,8 @@ async fn dial(options: &ConnectOptions) -> io::Result<Stream> {
     Ok(Stream::Tcp(stream))
 }
 
-fn said(reason: ReasonCode, properties: &Properties) -> Said {
-    Said {
+fn reason_of(reason: ReasonCode, properties: &Properties) -> Reason {
+    Reason {
         reason,
         text: properties.reason_string().map(ToString::to_string),
         server: properties.server_reference().map(ToString::to_string),

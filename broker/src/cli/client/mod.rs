@@ -49,15 +49,15 @@ pub enum ClientError {
     #[error("cannot encode the packet: {0}")]
     Encode(#[from] EncodeError),
     #[error("the broker refused the connection: {0}")]
-    ConnectionRefused(Said),
+    ConnectionRefused(Reason),
     #[error("the broker ended the connection: {0}")]
-    Disconnected(Said),
+    Disconnected(Reason),
     #[error("the broker refused the subscription: {0}")]
     SubscriptionRefused(ReasonCode),
     #[error("the broker refused a message: {0}")]
     PublishRefused(ReasonCode),
     #[error("the broker does not accept this message: {0}")]
-    NotTaken(&'static str),
+    Unsupported(&'static str),
     #[error("setup failed: {0}")]
     Setup(#[source] io::Error),
     #[error("the result cannot be written: {0}")]
@@ -66,14 +66,14 @@ pub enum ClientError {
 
 /// A reason code with the broker's reason string.
 #[derive(Debug)]
-pub struct Said {
+pub struct Reason {
     pub reason: ReasonCode,
     pub text: Option<String>,
     /// The server that the broker redirects to.
     pub server: Option<String>,
 }
 
-impl std::fmt::Display for Said {
+impl std::fmt::Display for Reason {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(out, "{}", self.reason)?;
         if let Some(text) = &self.text {
@@ -105,7 +105,7 @@ impl Failure for ClientError {
             | Self::Disconnected(_)
             | Self::SubscriptionRefused(_)
             | Self::PublishRefused(_)
-            | Self::NotTaken(_)
+            | Self::Unsupported(_)
             | Self::Setup(_) => Exit::Refused,
             Self::Output(_) => Exit::DiskFailed,
         }

@@ -228,14 +228,14 @@ mod tests {
 
     #[derive(Debug, Parser)]
     #[command(disable_help_flag = true)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         options: ConnectOptions,
     }
 
     fn options(line: &str) -> ConnectOptions {
         let words = ["flotte"].into_iter().chain(line.split_whitespace());
-        Line::try_parse_from(words).unwrap().options
+        CommandLine::try_parse_from(words).unwrap().options
     }
 
     #[test]

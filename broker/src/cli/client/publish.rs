@@ -15,7 +15,7 @@ use super::options::{ConnectOptions, parse_qos};
 use super::source::Source;
 use super::{ClientError, block_on};
 use crate::interface::Exit;
-use crate::interface::output::tell;
+use crate::interface::output::note;
 
 /// The maximum number of QoS 1 and 2 messages in flight, even if the broker accepts more.
 const IN_FLIGHT_MAX: u16 = 100;
@@ -123,12 +123,12 @@ impl Publisher {
     ) -> Result<Self, ClientError> {
         let limits = connection.limits();
         if qos > limits.qos {
-            return Err(ClientError::NotTaken(
+            return Err(ClientError::Unsupported(
                 "its QoS is higher than the broker's maximum",
             ));
         }
         if retain && !limits.retain {
-            return Err(ClientError::NotTaken("the broker retains no messages"));
+            return Err(ClientError::Unsupported("the broker retains no messages"));
         }
         let window = usize::from(limits.receive_maximum.clamp(1, IN_FLIGHT_MAX));
         Ok(Self {
@@ -240,7 +240,7 @@ impl Publisher {
         self.in_flight.remove(&id);
         if reason.is_error() {
             self.refused += 1;
-            tell(format_args!(
+            note(format_args!(
                 "flotte: the broker refused a message: {reason}"
             ));
         }

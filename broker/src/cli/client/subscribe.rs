@@ -18,7 +18,7 @@ use super::connection::Connection;
 use super::options::{ConnectOptions, parse_qos, parse_seconds};
 use super::{ClientError, block_on};
 use crate::interface::Exit;
-use crate::interface::output::{print_payload, tell};
+use crate::interface::output::{note, print_payload};
 use crate::visible::Visible;
 
 /// The timeout for finishing pending handshakes after the message count is reached.
@@ -84,7 +84,7 @@ impl SubArguments {
 }
 
 fn timed_out() -> Exit {
-    tell("flotte: timed out");
+    note("flotte: timed out");
     Exit::TimedOut
 }
 
@@ -229,7 +229,7 @@ impl Subscriber {
             .zip(&answer.reasons)
             .filter(|(_, reason)| reason.is_error())
         {
-            tell(format_args!(
+            note(format_args!(
                 "flotte: the broker refused the subscription to {filter}: {reason}"
             ));
         }

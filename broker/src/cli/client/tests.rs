@@ -10,21 +10,21 @@ use tokio::net::{TcpListener, TcpStream};
 use super::*;
 
 #[derive(Debug, Parser)]
-enum Line {
+enum CommandLine {
     Pub(PubArguments),
     Sub(SubArguments),
 }
 
-fn parse(line: &str) -> Line {
-    Line::try_parse_from(["flotte"].into_iter().chain(line.split(' '))).unwrap()
+fn parse(line: &str) -> CommandLine {
+    CommandLine::try_parse_from(["flotte"].into_iter().chain(line.split(' '))).unwrap()
 }
 
 /// Runs a client against `address`. It needs a separate thread because it creates its own runtime.
 fn start(line: &str, address: SocketAddr) -> tokio::task::JoinHandle<Result<Exit, ClientError>> {
     let line = parse(&format!("{line} -h 127.0.0.1 -p {}", address.port()));
     tokio::task::spawn_blocking(move || match line {
-        Line::Pub(arguments) => arguments.run(),
-        Line::Sub(arguments) => arguments.run(),
+        CommandLine::Pub(arguments) => arguments.run(),
+        CommandLine::Sub(arguments) => arguments.run(),
     })
 }
 
@@ -131,7 +131,7 @@ async fn a_message_above_the_maximum_qos_is_not_sent() {
     let mut broker = Broker::accept(&listener, &[0x20, 5, 0, 0, 2, 0x24, 1]).await;
     assert_eq!(broker.stream.read(&mut [0]).await.unwrap(), 0);
     let error = client.await.unwrap().unwrap_err();
-    assert!(matches!(error, ClientError::NotTaken(_)));
+    assert!(matches!(error, ClientError::Unsupported(_)));
     assert_eq!(error.exit(), Exit::Refused);
 }
 
@@ -271,8 +271,8 @@ fn missing_files_and_invalid_options_exit_with_2() {
         "pub -t a -f does/not/exist",
     ] {
         let result = match parse(line) {
-            Line::Pub(arguments) => arguments.run(),
-            Line::Sub(arguments) => arguments.run(),
+            CommandLine::Pub(arguments) => arguments.run(),
+            CommandLine::Sub(arguments) => arguments.run(),
         };
         assert_eq!(result.unwrap_err().exit(), Exit::Usage, "{line}");
     }
@@ -288,7 +288,7 @@ fn missing_files_and_invalid_options_exit_with_2() {
         "sub -t a --unix a --ws",
     ] {
         assert!(
-            Line::try_parse_from(["flotte"].into_iter().chain(line.split(' '))).is_err(),
+            CommandLine::try_parse_from(["flotte"].into_iter().chain(line.split(' '))).is_err(),
             "{line}"
         );
     }

@@ -36,7 +36,7 @@ pub enum CtlError {
     #[error("{0}")]
     Unknown(String),
     #[error("{url} does not answer like a Flotte node: {reason}")]
-    Strange { url: String, reason: String },
+    Unexpected { url: String, reason: String },
     #[error("invalid URL {url:?}: {reason}")]
     BadUrl { url: String, reason: String },
     #[error("{}: the token cannot be read: {reason}", path.display())]
@@ -48,7 +48,7 @@ pub enum CtlError {
 impl Failure for CtlError {
     fn exit(&self) -> Exit {
         match self {
-            Self::Unreachable { .. } | Self::Strange { .. } => Exit::Unreachable,
+            Self::Unreachable { .. } | Self::Unexpected { .. } => Exit::Unreachable,
             Self::Refused(_) | Self::Unknown(_) => Exit::Refused,
             Self::BadUrl { .. } | Self::Token { .. } => Exit::Usage,
             Self::Output(_) => Exit::DiskFailed,
@@ -58,7 +58,7 @@ impl Failure for CtlError {
 
 /// The node to send requests to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum Target {
     /// The node with this admin URL.
     Url(String),
     /// The node that uses this data directory, without a fallback.
@@ -83,15 +83,15 @@ pub struct Api {
 
 impl Api {
     /// Creates a client. No request is sent yet.
-    pub fn new(place: &Place, token_file: Option<&Path>) -> Result<Self, CtlError> {
+    pub fn new(target: &Target, token_file: Option<&Path>) -> Result<Self, CtlError> {
         let authorization = token_file
             .map(read_token)
             .transpose()?
             .map(|token| format!("Bearer {token}"));
-        let (url, no_socket) = match place {
-            Place::Url(url) => (url.as_str(), None),
-            Place::DataDir(dir) => return Ok(Self::at_socket(dir.join(SOCKET), authorization)),
-            Place::Near(dir) => {
+        let (url, no_socket) = match target {
+            Target::Url(url) => (url.as_str(), None),
+            Target::DataDir(dir) => return Ok(Self::at_socket(dir.join(SOCKET), authorization)),
+            Target::Near(dir) => {
                 let path = dir.join(SOCKET);
                 match unix_socket::connect(&path) {
                     Ok(_) => return Ok(Self::at_socket(path, authorization)),
@@ -121,7 +121,7 @@ impl Api {
     }
 
     /// The socket path or URL, for display.
-    pub fn place(&self) -> String {
+    pub fn target(&self) -> String {
         match &self.socket {
             Some(path) => path.display().to_string(),
             None => self.url.clone(),
@@ -132,7 +132,7 @@ impl Api {
     pub fn ready(&self) -> Result<Ready, CtlError> {
         let answer = self.agent.get(format!("{}/readyz", self.url)).call();
         let (_, text) = self.read(answer)?;
-        serde_json::from_str(&text).map_err(|error| self.strange(&error))
+        serde_json::from_str(&text).map_err(|error| self.unexpected(&error))
     }
 
     /// `GET /api/v1{path}`.
@@ -149,7 +149,7 @@ impl Api {
             request = request.header("Authorization", authorization);
         }
         let text = self.answer(request.call())?;
-        serde_json::from_str(&text).map_err(|error| self.strange(&error))
+        serde_json::from_str(&text).map_err(|error| self.unexpected(&error))
     }
 
     /// `POST /api/v1{path}` with a JSON document.
@@ -175,7 +175,7 @@ impl Api {
             request = request.header("Authorization", authorization);
         }
         let text = self.answer(request.send(body.to_string()))?;
-        serde_json::from_str(&text).map_err(|error| self.strange(&error))
+        serde_json::from_str(&text).map_err(|error| self.unexpected(&error))
     }
 
     /// `DELETE /api/v1{path}`.
@@ -207,7 +207,7 @@ impl Api {
                 ..
             }) => format!("{title}: {detail}"),
             Ok(Problem { title, .. }) => title,
-            Err(_) => format!("{} answers {status}", self.place()),
+            Err(_) => format!("{} answers {status}", self.target()),
         };
         Err(match status {
             StatusCode::NOT_FOUND => CtlError::Unknown(why),
@@ -225,9 +225,9 @@ impl Api {
                 url: self.url.clone(),
                 reason: error.to_string(),
             },
-            ureq::Error::Protocol(_) => self.strange(&error),
+            ureq::Error::Protocol(_) => self.unexpected(&error),
             _ => CtlError::Unreachable {
-                url: self.place(),
+                url: self.target(),
                 reason: match &self.no_socket {
                     Some(why) => format!("{error} (also tried {why})"),
                     None => error.to_string(),
@@ -241,9 +241,9 @@ impl Api {
     }
 
     /// Builds the error for a response that does not look like a Flotte node's.
-    pub fn strange(&self, reason: &dyn std::fmt::Display) -> CtlError {
-        CtlError::Strange {
-            url: self.place(),
+    pub fn unexpected(&self, reason: &dyn std::fmt::Display) -> CtlError {
+        CtlError::Unexpected {
+            url: self.target(),
             reason: reason.to_string(),
         }
     }

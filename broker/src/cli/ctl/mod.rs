@@ -1,8 +1,8 @@
 //! `flotte ctl`: queries a running node through its socket or admin port, and prints the response as text or JSON.
 
 mod http;
-mod joining;
-mod leaving;
+mod join;
+mod leave;
 mod rebalance;
 mod sessions;
 mod show;
@@ -19,13 +19,13 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 pub use http::CtlError;
-use http::{Api, Place, path_segment};
+use http::{Api, Target, path_segment};
 use sessions::SessionsCommand;
 
 use crate::config::node;
 use crate::interface::Exit;
 use crate::interface::model::{Drain, LogLevel, Node, Page, Retained};
-use crate::interface::output::{print, print_payload, tell};
+use crate::interface::output::{note, print, print_payload};
 use crate::visible::{self, Visible};
 
 /// The page size of list requests.
@@ -182,8 +182,8 @@ enum RetainedCommand {
 impl Arguments {
     /// Sends the request and prints the response.
     pub fn run(self) -> Result<Exit, CtlError> {
-        let place = self.place(|variable| std::env::var_os(variable));
-        let api = Api::new(&place, self.token_file.as_deref())?;
+        let target = self.target(|variable| std::env::var_os(variable));
+        let api = Api::new(&target, self.token_file.as_deref())?;
         let text = match self.command {
             Command::Status => self.shown(api.get("/status", &[])?, show::status)?,
             Command::Ready => return ready(&api, self.json),
@@ -225,10 +225,10 @@ impl Arguments {
             } => self.shown(api.get("/routes", &[("topic", topic)])?, show::routes)?,
             Command::Retained { command } => return retained(&api, self.json, command),
             Command::Join { address, force } => {
-                return joining::join(&api, self.json, address, force);
+                return join::join(&api, self.json, address, force);
             }
             Command::Leave { node, force, stay } => {
-                return leaving::leave(&api, self.json, node, force, stay);
+                return leave::leave(&api, self.json, node, force, stay);
             }
             Command::Drain { stop, undo } => self.drain(&api, stop, undo)?,
             Command::Rebalance => return rebalance::rebalance(&api, self.json),
@@ -242,7 +242,7 @@ impl Arguments {
                 command: Some(ClientsCommand::Kick { id }),
             } => {
                 api.delete(&format!("/clients/{}", path_segment(&id)))?;
-                tell(format_args!("{id} was kicked"));
+                note(format_args!("{id} was kicked"));
                 return Ok(Exit::Done);
             }
         };
@@ -264,18 +264,18 @@ impl Arguments {
     }
 
     /// Selects the node to contact. Flags override the environment.
-    fn place(&self, variable: impl Fn(&str) -> Option<OsString>) -> Place {
+    fn target(&self, variable: impl Fn(&str) -> Option<OsString>) -> Target {
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
         let url = variable("FLOTTE_URL").map(|url| url.to_string_lossy().into_owned());
         match (&self.url, &self.data_dir) {
-            (Some(url), _) => Place::Url(url.clone()),
-            (None, Some(dir)) => Place::DataDir(dir.clone()),
+            (Some(url), _) => Target::Url(url.clone()),
+            (None, Some(dir)) => Target::DataDir(dir.clone()),
             (None, None) => url.map_or_else(
                 || {
                     let dir = variable("FLOTTE_NODE__DATA_DIR").map(PathBuf::from);
-                    Place::Near(dir.unwrap_or_else(|| node::Config::default().data_dir))
+                    Target::Near(dir.unwrap_or_else(|| node::Config::default().data_dir))
                 },
-                Place::Url,
+                Target::Url,
             ),
         }
     }
@@ -290,7 +290,7 @@ impl Arguments {
             return Ok(pretty(&answer));
         }
         let answer =
-            serde_json::from_value(readable(answer)).map_err(|error| CtlError::Strange {
+            serde_json::from_value(readable(answer)).map_err(|error| CtlError::Unexpected {
                 url: self.url.clone().unwrap_or_else(|| "the node".to_owned()),
                 reason: error.to_string(),
             })?;
@@ -330,13 +330,13 @@ fn retained(api: &Api, json: bool, command: Option<RetainedCommand>) -> Result<E
             let encoded = message.payload_base64.unwrap_or_default();
             let payload = STANDARD
                 .decode(encoded)
-                .map_err(|error| api.strange(&error))?;
+                .map_err(|error| api.unexpected(&error))?;
             written(print_payload(&payload))?;
             Ok(Exit::Done)
         }
         Some(RetainedCommand::Delete { topic }) => {
             api.delete(&format!("/retained?topic={}", path_segment(&topic)))?;
-            tell(format_args!("{topic} is deleted"));
+            note(format_args!("{topic} is deleted"));
             Ok(Exit::Done)
         }
     }
@@ -363,7 +363,7 @@ fn list<T: serde::de::DeserializeOwned>(
         } else {
             let items = page.items.into_iter().map(readable);
             let items: Result<Vec<T>, _> = items.map(serde_json::from_value).collect();
-            write(&show(&items.map_err(|error| api.strange(&error))?))?;
+            write(&show(&items.map_err(|error| api.unexpected(&error))?))?;
         }
         missing.extend(page.missing);
         // Stop on a repeated cursor, to avoid an endless loop.
@@ -373,7 +373,7 @@ fn list<T: serde::de::DeserializeOwned>(
         cursor = page.next;
     }
     for why in &missing {
-        tell(format_args!("the list is incomplete: {why}"));
+        note(format_args!("the list is incomplete: {why}"));
     }
     if json {
         let mut answer = json!({ "items": all, "next": null });

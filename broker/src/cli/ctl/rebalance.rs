@@ -20,7 +20,7 @@ pub(super) fn rebalance(api: &Api, json: bool) -> Result<Exit, CtlError> {
     let begin = Instant::now();
     let state = loop {
         let state: Rebalance =
-            serde_json::from_value(answer.clone()).map_err(|error| api.strange(&error))?;
+            serde_json::from_value(answer.clone()).map_err(|error| api.unexpected(&error))?;
         if !state.running || begin.elapsed() >= WAIT_MAX {
             break state;
         }

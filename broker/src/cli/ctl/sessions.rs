@@ -9,7 +9,7 @@ use super::table::Table;
 use super::{PAGE, list, pretty, write};
 use crate::interface::Exit;
 use crate::interface::model::{Page, Queue, Session};
-use crate::interface::output::tell;
+use crate::interface::output::note;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SessionsCommand {
@@ -66,7 +66,7 @@ fn purge_all(api: &Api, json: bool, ids: Vec<String>) -> Result<Exit, CtlError> 
     for id in ids {
         match api.delete(&format!("/sessions/{}", path_segment(&id))) {
             Ok(()) => {
-                tell(format_args!("purged the session of {id}"));
+                note(format_args!("purged the session of {id}"));
                 ended.push(id);
             }
             Err(CtlError::Unknown(why)) => unknown.push((id, why)),
@@ -96,7 +96,7 @@ fn purge_user(api: &Api, json: bool, user: &str) -> Result<Exit, CtlError> {
         for session in page.items.iter().filter(|session| !session.connected) {
             ended += usize::from(purge_offline(api, &session.client_id)?);
         }
-        tell(format_args!("{ended} sessions purged"));
+        note(format_args!("{ended} sessions purged"));
         if page.next.is_none() || page.next == cursor {
             break;
         }

@@ -15,7 +15,7 @@ use crate::interface::model::Client;
 use crate::unix_socket::SocketFile;
 
 #[derive(Debug, Parser)]
-struct Line {
+struct CommandLine {
     #[command(flatten)]
     arguments: Arguments,
 }
@@ -59,7 +59,7 @@ fn serve<S: Read + Write>(
 
 fn run(url: &str, line: &str) -> Result<Exit, CtlError> {
     let words = ["ctl", "--url", url].into_iter().chain(line.split(' '));
-    Line::try_parse_from(words).unwrap().arguments.run()
+    CommandLine::try_parse_from(words).unwrap().arguments.run()
 }
 
 fn client(id: &str) -> Client {
@@ -156,7 +156,7 @@ fn the_forced_removal_timeout_covers_the_worst_case() {
         member("n1", 2_000),
         member("n2", 60_000)
     );
-    let limit = super::leaving::removal_max(&serde_json::from_str(&text).unwrap());
+    let limit = super::leave::removal_max(&serde_json::from_str(&text).unwrap());
     assert!(limit.as_secs() >= 2 * (2 * 60 + 2) + 60, "{limit:?}");
     let (url, served) = node(vec![("200 OK", text), ("200 OK", "{}".into())]);
     let done = run(&url, "leave --force n2").unwrap();
@@ -236,7 +236,7 @@ fn a_drain_can_be_undone() {
     assert_eq!(run(&url, "drain --undo").unwrap(), Exit::Done);
     assert!(served.join().unwrap()[0].starts_with("POST /api/v1/drain"));
     let both = ["ctl", "drain", "--stop", "--undo"];
-    assert!(Line::try_parse_from(both).is_err());
+    assert!(CommandLine::try_parse_from(both).is_err());
 }
 
 #[test]
@@ -373,27 +373,27 @@ fn a_closed_port_or_foreign_server_exits_as_unreachable() {
 
 #[test]
 fn the_node_is_selected_by_flags_then_environment_then_default() {
-    let place = |line: &str, variables: &[(&str, &str)]| {
+    let target = |line: &str, variables: &[(&str, &str)]| {
         let words = format!("ctl {line} status");
-        let arguments = Line::try_parse_from(words.split_whitespace())
+        let arguments = CommandLine::try_parse_from(words.split_whitespace())
             .unwrap()
             .arguments;
         let found = |name: &str| variables.iter().find(|(known, _)| *known == name);
-        arguments.place(|name| found(name).map(|(_, value)| value.into()))
+        arguments.target(|name| found(name).map(|(_, value)| value.into()))
     };
-    let url = |url: &str| Place::Url(url.to_owned());
+    let url = |url: &str| Target::Url(url.to_owned());
     let variables = [("FLOTTE_URL", "http://a"), ("FLOTTE_NODE__DATA_DIR", "/d")];
     let empty = [("FLOTTE_URL", ""), ("FLOTTE_NODE__DATA_DIR", "")];
     for nothing in [&[][..], &empty] {
-        assert_eq!(place("", nothing), Place::Near("./flotte-data".into()));
+        assert_eq!(target("", nothing), Target::Near("./flotte-data".into()));
     }
-    assert_eq!(place("", &variables[1..]), Place::Near("/d".into()));
-    assert_eq!(place("", &variables), url("http://a"));
+    assert_eq!(target("", &variables[1..]), Target::Near("/d".into()));
+    assert_eq!(target("", &variables), url("http://a"));
     assert_eq!(
-        place("--data-dir /e", &variables),
-        Place::DataDir("/e".into())
+        target("--data-dir /e", &variables),
+        Target::DataDir("/e".into())
     );
-    assert_eq!(place("--url http://b", &variables), url("http://b"));
+    assert_eq!(target("--url http://b", &variables), url("http://b"));
 }
 
 #[test]
@@ -417,7 +417,7 @@ fn requests_work_over_the_admin_socket() {
             |s| s.try_clone().unwrap(),
         )
     });
-    let api = Api::new(&Place::DataDir(dir.path().into()), None).unwrap();
+    let api = Api::new(&Target::DataDir(dir.path().into()), None).unwrap();
     assert_eq!(ready(&api, false).unwrap(), Exit::Done);
     let error = ready(&api, false).unwrap_err();
     assert_eq!(
@@ -431,7 +431,9 @@ fn requests_work_over_the_admin_socket() {
 fn the_unreachable_error_names_the_socket() {
     let dir = tempfile::tempdir().unwrap();
     let line = format!("ctl --data-dir {} status", dir.path().display());
-    let arguments = Line::try_parse_from(line.split(' ')).unwrap().arguments;
+    let arguments = CommandLine::try_parse_from(line.split(' '))
+        .unwrap()
+        .arguments;
     let error = arguments.run().unwrap_err();
     assert_eq!(error.exit(), Exit::Unreachable);
     assert!(error.to_string().contains("admin.sock"), "{error}");

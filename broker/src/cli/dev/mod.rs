@@ -15,7 +15,7 @@ use clap::Args;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::interface::output::{print, tell};
+use crate::interface::output::{note, print};
 use crate::interface::{Exit, Failure};
 use nodes::{Ended, Nodes};
 use plan::{NODES_MAX, Plan};
@@ -145,7 +145,7 @@ async fn supervise(plan: &Plan) -> Result<Exit, DevError> {
             () = signals.recv() => break,
             Some(ended) = nodes.next_end() => {
                 if nodes.is_empty() {
-                    tell(format_args!("flotte dev: {ended}; no node is left"));
+                    note(format_args!("flotte dev: {ended}; no node is left"));
                     let exit = nodes.exit_of_ended();
                     nodes.finish_logs().await;
                     return Ok(exit);
@@ -159,7 +159,7 @@ async fn supervise(plan: &Plan) -> Result<Exit, DevError> {
             () = &mut deadline, if !is_ready && !is_late => {
                 is_late = true;
                 for missing in ready::missing(plan).await {
-                    tell(format_args!("flotte dev: still waiting for {missing}"));
+                    note(format_args!("flotte dev: still waiting for {missing}"));
                 }
             }
         }
@@ -170,13 +170,13 @@ async fn supervise(plan: &Plan) -> Result<Exit, DevError> {
 
 /// Stops all nodes with SIGTERM, and with SIGKILL after a timeout or a second signal.
 async fn stop(mut nodes: Nodes, signals: &mut Signals) {
-    tell("flotte dev: stopping all nodes; press Ctrl-C again to kill them");
+    note("flotte dev: stopping all nodes; press Ctrl-C again to kill them");
     nodes.terminate();
     let mut limit = std::pin::pin!(sleep(STOP_TIMEOUT));
     loop {
         tokio::select! {
             ended = nodes.next_end() => match ended {
-                Some(ended) if !ended.is_success() => tell(format_args!("flotte dev: {ended}")),
+                Some(ended) if !ended.is_success() => note(format_args!("flotte dev: {ended}")),
                 Some(_) => {}
                 None => break,
             },
@@ -188,9 +188,9 @@ async fn stop(mut nodes: Nodes, signals: &mut Signals) {
 }
 
 fn report(plan: &Plan, ended: &Ended) {
-    tell(format_args!("flotte dev: {ended}; the others continue"));
+    note(format_args!("flotte dev: {ended}; the others continue"));
     if let Some(node) = plan.nodes.iter().find(|node| node.name == ended.name) {
-        tell(format_args!(
+        note(format_args!(
             "flotte dev: to start it again: {}",
             plan.command_line(node)
         ));

@@ -220,7 +220,7 @@ impl Drop for ScratchDirectory {
     fn drop(&mut self) {
         match std::fs::remove_dir_all(&self.0) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                super::tell(format_args!(
+                super::note(format_args!(
                     "flotte dev: cannot remove {}: {error}",
                     self.0.display()
                 ));
@@ -239,7 +239,7 @@ mod tests {
     use crate::interface::{Exit, Failure as _};
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         arguments: Arguments,
     }
@@ -248,7 +248,7 @@ mod tests {
         let words = ["dev"]
             .into_iter()
             .chain(line.split(' ').filter(|word| !word.is_empty()));
-        Plan::make(&Line::try_parse_from(words).unwrap().arguments)
+        Plan::make(&CommandLine::try_parse_from(words).unwrap().arguments)
     }
 
     #[test]
@@ -348,7 +348,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let given = dir.path().join("data dir");
         let arguments = ["dev", "--data-dir", given.to_str().unwrap()];
-        let plan = Plan::make(&Line::try_parse_from(arguments).unwrap().arguments).unwrap();
+        let plan = Plan::make(&CommandLine::try_parse_from(arguments).unwrap().arguments).unwrap();
         assert!(
             plan.command_line(&plan.nodes[0])
                 .contains("/data dir/dev-1'")

@@ -28,7 +28,7 @@ pub enum Fault {
     /// The broker lost a client's session.
     SessionLost,
     /// A delivered message was not sent by any publisher.
-    Strange,
+    Unexpected,
 }
 
 /// When and at which address something was seen.
@@ -216,7 +216,7 @@ impl History {
             .filter(|(stream, number)| *number < self.streams[*stream].next);
         let Some((stream, number)) = sent else {
             let message = Some((topic.to_owned(), number.unwrap_or_default()));
-            return self.add(Fault::Strange, subscriber, message, Some(moment));
+            return self.add(Fault::Unexpected, subscriber, message, Some(moment));
         };
         let Some(heard) = &mut self.subscribers[subscriber].heard else {
             // SUBACK may come later than the first message.

@@ -25,8 +25,8 @@ use super::client::options::{Access, parse_qos, parse_seconds, parse_version};
 use super::client::{ClientError, block_on};
 use super::written;
 use crate::interface::Exit;
-use crate::interface::output::{print, tell};
-use publisher::{Line, Publisher};
+use crate::interface::output::{note, print};
+use publisher::{Publisher, Series};
 use roam::{Phase, Roamer, Session, World};
 use subscriber::Subscriber;
 
@@ -135,12 +135,12 @@ impl Arguments {
         let root = format!("{}/{}", self.topic, world.run);
         for number in 0..usize::from(self.publishers) {
             let name = format!("p{number}");
-            let mut lines = Vec::new();
+            let mut series = Vec::new();
             for qos in &self.qos {
                 let topic = format!("{root}/{name}/{}", qos.value());
                 let stream = history.add_stream(topic.clone(), *qos);
                 let topic = topic_text(&topic)?;
-                lines.push(Line {
+                series.push(Series {
                     stream,
                     topic,
                     qos: *qos,
@@ -148,7 +148,7 @@ impl Arguments {
             }
             let roamer = Roamer::new(world, name, number, version(number));
             let pause = Duration::from_secs(1) / u32::from(self.rate);
-            clients.push(Box::pin(Publisher::new(roamer, lines, pause).run()));
+            clients.push(Box::pin(Publisher::new(roamer, series, pause).run()));
         }
         let filter = topic_text(&format!("{root}/#"))?;
         let durable = (0..self.subscribers).map(|number| (number, "s", Session::Durable));
@@ -176,7 +176,7 @@ impl Arguments {
         }
         world.phase.send_replace(Phase::Load);
         progress.clear();
-        tell(format_args!(
+        note(format_args!(
             "flotte: publishers: {}, subscribers: {}, addresses: {}; kill any node now, Ctrl-C ends the run",
             self.publishers,
             self.subscribers + self.live,

@@ -26,7 +26,7 @@ pub async fn all(world: &World, root: &str, qos: QoS, version: Version) -> Resul
         packet.client_id = topic_text(&format!("{}-probe{number}", world.run))?;
         let mut connection = Connection::open_with(options, packet).await?;
         if connection.limits().qos < qos {
-            return Err(ClientError::NotTaken(
+            return Err(ClientError::Unsupported(
                 "its QoS is higher than the broker's maximum: see -q",
             ));
         }

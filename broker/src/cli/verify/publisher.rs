@@ -19,7 +19,7 @@ const WINDOW: u16 = 20;
 
 /// A publisher's stream for one QoS.
 #[derive(Debug)]
-pub struct Line {
+pub struct Series {
     /// The stream's index in the history.
     pub stream: usize,
     pub topic: ByteStr,
@@ -30,8 +30,8 @@ pub struct Line {
 #[derive(Debug)]
 struct Flight {
     id: PacketId,
-    /// The index in `lines`.
-    line: usize,
+    /// The index in `series`.
+    series: usize,
     number: u64,
     /// PUBREC has arrived, and PUBCOMP is pending.
     is_received: bool,
@@ -40,7 +40,7 @@ struct Flight {
 #[derive(Debug)]
 pub struct Publisher<'w> {
     roamer: Roamer<'w>,
-    lines: Vec<Line>,
+    series: Vec<Series>,
     ticks: Interval,
     /// In the order in which they were sent.
     flights: Vec<Flight>,
@@ -49,13 +49,13 @@ pub struct Publisher<'w> {
 }
 
 impl<'w> Publisher<'w> {
-    /// Creates a publisher that sends one message every `pause`, using `lines` in turn.
-    pub fn new(roamer: Roamer<'w>, lines: Vec<Line>, pause: Duration) -> Self {
+    /// Creates a publisher that sends one message every `pause`, using `series` in turn.
+    pub fn new(roamer: Roamer<'w>, series: Vec<Series>, pause: Duration) -> Self {
         let mut ticks = interval(pause);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             roamer,
-            lines,
+            series,
             ticks,
             flights: Vec::new(),
             sent: 0,
@@ -102,27 +102,27 @@ impl<'w> Publisher<'w> {
                 connection.queue(&Packet::PubRel(release))?;
                 continue;
             }
-            let line = &self.lines[flight.line];
+            let series = &self.series[flight.series];
             if !is_known {
                 let mut history = self.roamer.world.history.borrow_mut();
-                history.send_anew(line.stream, flight.number);
+                history.send_anew(series.stream, flight.number);
             }
-            connection.queue(&packet(line, flight, is_known))?;
+            connection.queue(&packet(series, flight, is_known))?;
         }
         Ok(())
     }
 
     fn publish(&mut self, connection: &mut Connection) -> Result<(), ClientError> {
-        let line = self.sent % self.lines.len();
+        let series = self.sent % self.series.len();
         self.sent += 1;
         let mut history = self.roamer.world.history.borrow_mut();
         let flight = Flight {
             id: self.free_id(),
-            line,
-            number: history.send(self.lines[line].stream),
+            series,
+            number: history.send(self.series[series].stream),
             is_received: false,
         };
-        let packet = packet(&self.lines[line], &flight, false);
+        let packet = packet(&self.series[series], &flight, false);
         self.flights.push(flight);
         connection.queue(&packet)
     }
@@ -150,7 +150,7 @@ impl<'w> Publisher<'w> {
             return Ok(());
         };
         let flight = &mut self.flights[at];
-        let (line, number) = (&self.lines[flight.line], flight.number);
+        let (series, number) = (&self.series[flight.series], flight.number);
         let is_completion = matches!(packet, Packet::PubComp(_));
         if is_completion != flight.is_received && !matches!(packet, Packet::PubRec(_)) {
             return Err(ClientError::Protocol("acknowledgement out of order"));
@@ -159,11 +159,11 @@ impl<'w> Publisher<'w> {
         if is_completion {
             self.flights.remove(at);
         } else if reason.is_error() {
-            history.refused(line.stream, number);
+            history.refused(series.stream, number);
             self.flights.remove(at);
         } else {
-            history.acknowledged(line.stream, number, self.roamer.moment());
-            if line.qos == QoS::AtLeastOnce {
+            history.acknowledged(series.stream, number, self.roamer.moment());
+            if series.qos == QoS::AtLeastOnce {
                 self.flights.remove(at);
             } else {
                 flight.is_received = true;
@@ -174,14 +174,14 @@ impl<'w> Publisher<'w> {
     }
 }
 
-fn packet(line: &Line, flight: &Flight, dup: bool) -> Packet {
+fn packet(series: &Series, flight: &Flight, dup: bool) -> Packet {
     Packet::Publish(Publish {
         dup,
-        qos: line.qos,
+        qos: series.qos,
         retain: false,
-        topic: line.topic.clone(),
+        topic: series.topic.clone(),
         packet_id: Some(flight.id),
         properties: Properties::new(),
-        payload: Bytes::from(payload(&line.topic, flight.number)),
+        payload: Bytes::from(payload(&series.topic, flight.number)),
     })
 }

@@ -31,7 +31,7 @@ const FAULTS: [(Fault, &str, &str); 5] = [
         "sessions lost: the session was gone when the client reconnected",
     ),
     (
-        Fault::Strange,
+        Fault::Unexpected,
         "strange",
         "strange: delivered but never sent",
     ),

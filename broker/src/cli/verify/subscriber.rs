@@ -133,6 +133,6 @@ pub fn granted(answer: &SubAck, qos: QoS) -> Result<(), ClientError> {
     match answer.reasons.first() {
         Some(reason) if reason.is_error() => Err(ClientError::SubscriptionRefused(*reason)),
         Some(reason) if *reason as u8 >= qos.value() => Ok(()),
-        _ => Err(ClientError::NotTaken("it grants a lower QoS: see -q")),
+        _ => Err(ClientError::Unsupported("it grants a lower QoS: see -q")),
     }
 }

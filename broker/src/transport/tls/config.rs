@@ -146,7 +146,7 @@ impl Tls {
     }
 
     /// Exports the expiry times of the certificate and revocation lists, and logs each file that is not valid at `now`.
-    pub fn tell_ends(&self, now: SystemTime) {
+    pub fn warn_of_expiry(&self, now: SystemTime) {
         let current = Arc::clone(&self.current.read());
         let Files { listener, .. } = &self.files;
         for (name, end) in [
@@ -158,24 +158,24 @@ impl Tls {
                 gauge!(name, "listener" => listener.clone()).set(seconds.as_secs_f64());
             }
         }
-        for doubt in self.doubts(now) {
-            warn!(%listener, "{doubt}");
+        for warning in self.warnings(now) {
+            warn!(%listener, "{warning}");
         }
     }
 
     /// Warnings about files that are expired or not yet valid at `now`, with the consequences.
-    pub fn doubts(&self, now: SystemTime) -> Vec<String> {
+    pub fn warnings(&self, now: SystemTime) -> Vec<String> {
         let current = Arc::clone(&self.current.read());
         let Files { cert, crl, .. } = &self.files;
         let name = |file: &Option<PathBuf>| file.clone().unwrap_or_default().display().to_string();
-        let mut doubts = Vec::new();
+        let mut warnings = Vec::new();
         if current.certificate_begin.is_some_and(|begin| begin > now) {
             let text = "the certificate is not valid yet: clients refuse it";
-            doubts.push(format!("{}: {text}", name(cert)));
+            warnings.push(format!("{}: {text}", name(cert)));
         }
         if current.certificate_end.is_some_and(|end| end < now) {
             let text = "the certificate has expired: clients refuse it";
-            doubts.push(format!("{}: {text}", name(cert)));
+            warnings.push(format!("{}: {text}", name(cert)));
         }
         if current.crl_end.is_some_and(|end| end < now) {
             let what_now = match self.files.crl_expired {
@@ -183,9 +183,9 @@ impl Tls {
                 CrlExpired::Refuse => "clients of its authority are refused",
             };
             let text = "a revocation list has expired: replace it and reload";
-            doubts.push(format!("{}: {text}; {what_now}", name(crl)));
+            warnings.push(format!("{}: {text}; {what_now}", name(crl)));
         }
-        doubts
+        warnings
     }
 }
 

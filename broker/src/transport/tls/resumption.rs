@@ -49,7 +49,7 @@ impl Opening {
     }
 
     /// Verifies the certificate of a resumed session. Returns `true` once it is certain that no restart is needed.
-    pub fn judge(&mut self, connection: &UnbufferedServerConnection) -> bool {
+    pub fn verify(&mut self, connection: &UnbufferedServerConnection) -> bool {
         match connection.handshake_kind() {
             None => return false,
             // After a HelloRetryRequest the client may still resume, until its second hello is answered.

@@ -283,7 +283,7 @@ impl Session {
         loop {
             // Verify before the next step, which may finish the handshake and deliver data at the same time.
             if let (Some(opening), Side::Server(connection)) = (&mut self.opening, &self.connection)
-                && opening.judge(connection)
+                && opening.verify(connection)
             {
                 self.opening = None;
             }

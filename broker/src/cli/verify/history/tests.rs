@@ -137,7 +137,7 @@ fn a_message_that_was_never_sent_is_a_fault() {
     history.hear(0, &[0, 1]);
     history.heard(0, TOPIC[0], b"t/2 0", moment(0));
     history.heard(0, "t/3", b"t/3 0", moment(0));
-    assert_eq!(history.faults(), [(Fault::Strange, vec![1, 0, 0])]);
+    assert_eq!(history.faults(), [(Fault::Unexpected, vec![1, 0, 0])]);
 }
 
 #[test]

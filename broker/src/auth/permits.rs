@@ -1,4 +1,4 @@
-//! Limits concurrent password verifications; a turn is the permit for one. Each verification occupies a core, and 19 MiB with
+//! Limits concurrent password verifications with permits. Each verification occupies a core, and 19 MiB with
 //! argon2id, so only a few run at a time. A client that stops waiting leaves the queue and causes no work.
 
 mod queue;
@@ -16,9 +16,9 @@ use queue::{Key, Queue, network};
 /// packet. `mqtt.pending_connect_bytes` limits the memory of these packets.
 const WAITING_MAX: usize = 4096;
 
-/// All turns of a node.
+/// All permits of a node.
 #[derive(Debug)]
-pub struct Turns {
+pub struct Permits {
     state: Mutex<State>,
     /// Hashes user names. It is seeded randomly, so clients cannot choose colliding names.
     hasher: foldhash::quality::RandomState,
@@ -26,7 +26,7 @@ pub struct Turns {
 
 #[derive(Debug)]
 struct State {
-    /// The number of unused turns.
+    /// The number of unused permits.
     free: usize,
     queue: Queue<oneshot::Sender<Call>>,
 }
@@ -34,63 +34,63 @@ struct State {
 /// The message that wakes a waiting client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Call {
-    Turn,
+    Permit,
     Recheck,
     Full,
 }
 
-/// The result of waiting for a turn.
+/// The result of waiting for a permit.
 #[derive(Debug)]
 pub enum Called {
     /// A password may be verified until this is dropped.
-    Turn(Turn),
+    Permit(Permit),
     /// Another client with the same user name was verified. Check the password cache, and wait again on a miss.
     Recheck,
-    /// The queue is full. This client was evicted because it was unlikely to get a turn.
+    /// The queue is full. This client was evicted because it was unlikely to get a permit.
     Full,
 }
 
 /// The right to verify a password.
 #[derive(Debug)]
-pub struct Turn(Arc<Turns>);
+pub struct Permit(Arc<Permits>);
 
-impl Drop for Turn {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.0.give_back();
     }
 }
 
 /// A client's entry in the queue. Dropping it leaves the queue.
-struct Place {
-    turns: Arc<Turns>,
+struct Waiter {
+    permits: Arc<Permits>,
     number: u64,
     call: oneshot::Receiver<Call>,
 }
 
-impl Turns {
+impl Permits {
     /// Allows `at_a_time` concurrent verifications.
-    pub fn new(at_a_time: usize) -> Arc<Turns> {
+    pub fn new(at_a_time: usize) -> Arc<Permits> {
         let state = State {
             free: at_a_time,
             queue: Queue::default(),
         };
-        Arc::new(Turns {
+        Arc::new(Permits {
             state: Mutex::new(state),
             hasher: Default::default(),
         })
     }
 
-    /// Waits for a turn. Cancel safe.
+    /// Waits for a permit. Cancel safe.
     pub async fn wait(self: &Arc<Self>, from: IpAddr, username: &str) -> Called {
-        let mut place = self.join(from, username);
-        match (&mut place.call).await {
-            Ok(Call::Turn) => Called::Turn(Turn(Arc::clone(self))),
+        let mut waiter = self.join(from, username);
+        match (&mut waiter.call).await {
+            Ok(Call::Permit) => Called::Permit(Permit(Arc::clone(self))),
             Ok(Call::Recheck) => Called::Recheck,
             Ok(Call::Full) | Err(_) => Called::Full,
         }
     }
 
-    fn join(self: &Arc<Self>, from: IpAddr, username: &str) -> Place {
+    fn join(self: &Arc<Self>, from: IpAddr, username: &str) -> Waiter {
         let (sender, call) = oneshot::channel();
         let mut state = self.state.lock();
         let address = Key::Address(network(from));
@@ -102,14 +102,14 @@ impl Turns {
             let _ = one.send(Call::Full);
         }
         state.hand_out();
-        Place {
-            turns: Arc::clone(self),
+        Waiter {
+            permits: Arc::clone(self),
             number,
             call,
         }
     }
 
-    /// Wakes all waiting clients of a user whose password was just verified. They can check the cache without a turn.
+    /// Wakes all waiting clients of a user whose password was just verified. They can check the cache without a permit.
     pub fn recall(&self, username: &str) {
         let waiting = self.state.lock().queue.take_user(self.user(username));
         for one in waiting {
@@ -139,8 +139,8 @@ impl State {
         while self.free > 0
             && let Some(next) = self.queue.next()
         {
-            // A client that has gone does not use up a turn.
-            if next.send(Call::Turn).is_ok() {
+            // A client that has gone does not use up a permit.
+            if next.send(Call::Permit).is_ok() {
                 self.free -= 1;
             }
         }
@@ -148,11 +148,11 @@ impl State {
     }
 }
 
-impl Drop for Place {
+impl Drop for Waiter {
     fn drop(&mut self) {
-        let mut state = self.turns.state.lock();
-        // The client may have just received a turn. Release it.
-        if state.queue.leave(self.number).is_none() && self.call.try_recv() == Ok(Call::Turn) {
+        let mut state = self.permits.state.lock();
+        // The client may have just received a permit. Release it.
+        if state.queue.leave(self.number).is_none() && self.call.try_recv() == Ok(Call::Permit) {
             state.free += 1;
         }
         state.hand_out();
@@ -168,7 +168,7 @@ mod tests {
 
     const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    impl Turns {
+    impl Permits {
         fn is_unused(&self, at_a_time: usize) -> bool {
             let state = self.state.lock();
             state.free == at_a_time && state.queue.len() == 0
@@ -177,47 +177,52 @@ mod tests {
 
     #[tokio::test]
     async fn a_turn_passes_on_even_if_its_client_has_gone() {
-        let turns = Turns::new(1);
-        let first = turns.wait(HERE, "a").await;
-        let (mut second, mut third) =
-            (turns.wait(HERE, "b").boxed(), turns.wait(HERE, "c").boxed());
+        let permits = Permits::new(1);
+        let first = permits.wait(HERE, "a").await;
+        let (mut second, mut third) = (
+            permits.wait(HERE, "b").boxed(),
+            permits.wait(HERE, "c").boxed(),
+        );
         assert!(poll!(&mut second).is_pending() && poll!(&mut third).is_pending());
         drop(first);
-        // One of the two has received the turn, but neither was polled since.
+        // One of the two has received the permit, but neither was polled since.
         drop(second);
-        assert!(matches!(third.await, Called::Turn(_)));
-        assert!(turns.is_unused(1));
+        assert!(matches!(third.await, Called::Permit(_)));
+        assert!(permits.is_unused(1));
     }
 
     #[tokio::test]
     async fn a_verification_wakes_waiting_clients_of_the_same_user() {
-        let turns = Turns::new(1);
-        let first = turns.wait(HERE, "a").await;
-        let (mut same, mut other) = (turns.wait(HERE, "a").boxed(), turns.wait(HERE, "b").boxed());
+        let permits = Permits::new(1);
+        let first = permits.wait(HERE, "a").await;
+        let (mut same, mut other) = (
+            permits.wait(HERE, "a").boxed(),
+            permits.wait(HERE, "b").boxed(),
+        );
         assert!(poll!(&mut same).is_pending() && poll!(&mut other).is_pending());
-        turns.recall("a");
+        permits.recall("a");
         assert!(matches!(same.await, Called::Recheck));
         assert!(poll!(&mut other).is_pending());
         drop((first, other));
-        assert!(turns.is_unused(1));
+        assert!(permits.is_unused(1));
     }
 
     #[tokio::test]
     async fn one_address_cannot_lock_others_out_of_the_queue() {
-        let turns = Turns::new(1);
-        let first = turns.wait(HERE, "a").await;
+        let permits = Permits::new(1);
+        let first = permits.wait(HERE, "a").await;
         let mut crowd: Vec<_> = (0..WAITING_MAX)
-            .map(|_| turns.wait(HERE, "a").boxed())
+            .map(|_| permits.wait(HERE, "a").boxed())
             .collect();
         for one in &mut crowd {
             assert!(poll!(one).is_pending());
         }
-        let mut other = turns.wait([10, 0, 0, 1].into(), "b").boxed();
+        let mut other = permits.wait([10, 0, 0, 1].into(), "b").boxed();
         assert!(poll!(&mut other).is_pending());
         let oldest = crowd.remove(0);
         assert!(matches!(oldest.await, Called::Full));
         drop((first, crowd));
-        assert!(matches!(other.await, Called::Turn(_)));
-        assert!(turns.is_unused(1));
+        assert!(matches!(other.await, Called::Permit(_)));
+        assert!(permits.is_unused(1));
     }
 }

@@ -19,7 +19,7 @@ pub(super) fn join(api: &Api, json: bool, address: String, force: bool) -> Resul
     let asked = Join { address, force };
     let answer: Value = api.post("/cluster/join", &json!(asked))?;
     let joining: Joining =
-        serde_json::from_value(answer.clone()).map_err(|error| api.strange(&error))?;
+        serde_json::from_value(answer.clone()).map_err(|error| api.unexpected(&error))?;
     let status = wait(api, &joining)?;
     let text = match json {
         true => pretty(&answer),

@@ -62,7 +62,7 @@ impl Waiting {
     fn handle_posted(&mut self, posted: Result<Posted, Refused>) {
         match posted {
             Ok(Posted { key, retained }) => {
-                self.message.will = key;
+                self.message.dedup_key = key;
                 self.is_known = key.is_none();
                 self.retained = retained.map(Ok);
             }
@@ -79,7 +79,7 @@ impl Waiting {
             }
             Some(Ok((_, RetainResult::Quota))) => {
                 counter!("flotte_retained_refused_total", "reason" => "quota").increment(1);
-                if refusal_of_retain(version, self.ticket) == RetainRefusal::Told {
+                if refusal_of_retain(version, self.ticket) == RetainRefusal::Reported {
                     return Settled::Refused;
                 }
             }
@@ -96,25 +96,25 @@ impl Waiting {
 
 /// The queue of a connection's waiting publishes. It is allocated only while something is pending.
 #[derive(Default)]
-pub(super) struct WaitingLine(Option<Box<Line>>);
+pub(super) struct WaitQueue(Option<Box<Queue>>);
 
 #[derive(Default)]
-struct Line {
+struct Queue {
     /// Resolves when the wills of the client's previous connections are routed. No PUBLISH is handled before that.
     wills: Option<oneshot::Receiver<Result<(), Refused>>>,
     publishes: VecDeque<Waiting>,
 }
 
-impl WaitingLine {
+impl WaitQueue {
     /// Creates the queue of a new connection, which first waits for `wills`.
-    pub(super) fn behind(wills: Option<oneshot::Receiver<Result<(), Refused>>>) -> WaitingLine {
+    pub(super) fn behind(wills: Option<oneshot::Receiver<Result<(), Refused>>>) -> WaitQueue {
         let line = |wills| {
-            Box::new(Line {
+            Box::new(Queue {
                 wills: Some(wills),
                 publishes: VecDeque::new(),
             })
         };
-        WaitingLine(wills.map(line))
+        WaitQueue(wills.map(line))
     }
 
     /// Tells whether wills of previous connections are still pending.
@@ -136,7 +136,7 @@ impl WaitingLine {
     }
 
     fn drop_if_idle(&mut self) {
-        let is_idle = |line: &Line| line.wills.is_none() && line.publishes.is_empty();
+        let is_idle = |line: &Queue| line.wills.is_none() && line.publishes.is_empty();
         if self.0.as_deref().is_some_and(is_idle) {
             self.0 = None;
         }

@@ -8,7 +8,7 @@ use super::http::{ANSWER_TIMEOUT, Api, CtlError};
 use super::{pretty, write};
 use crate::interface::Exit;
 use crate::interface::model::{Leave, Node, Status};
-use crate::interface::output::tell;
+use crate::interface::output::note;
 
 /// The polling interval. A node keeps answering for one second after it has left.
 const ASK_EVERY: Duration = Duration::from_millis(200);
@@ -42,7 +42,7 @@ pub(super) fn leave(
     };
     let answer: Value = api.post_within("/cluster/leave", &json!(asked), limit)?;
     if !is_forced && !stay {
-        tell_if_interrupted(name.clone());
+        note_if_interrupted(name.clone());
         wait(api, &name, down_max(&status))?;
     }
     let text = match (json, is_forced, stay) {
@@ -142,7 +142,7 @@ fn wait(api: &Api, name: &str, down_max: Duration) -> Result<(), CtlError> {
             Seen::Leaves(progress) => {
                 was_leaving = true;
                 if reported != progress {
-                    tell(&progress);
+                    note(&progress);
                     reported = progress;
                 }
             }
@@ -161,7 +161,7 @@ fn wait(api: &Api, name: &str, down_max: Duration) -> Result<(), CtlError> {
 }
 
 /// On Ctrl-C, tells the user that only the wait has stopped and that the node is still leaving.
-fn tell_if_interrupted(name: String) {
+fn note_if_interrupted(name: String) {
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -169,7 +169,7 @@ fn tell_if_interrupted(name: String) {
         // Without a runtime, Ctrl-C still ends the process, but without the message.
         let Ok(runtime) = runtime else { return };
         if runtime.block_on(tokio::signal::ctrl_c()).is_ok() {
-            tell(format_args!(
+            note(format_args!(
                 "{name} is still leaving: check with `flotte ctl nodes`, or cancel with `flotte ctl leave --stay {name}`"
             ));
             std::process::exit(INTERRUPTED);

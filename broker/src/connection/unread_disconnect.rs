@@ -14,12 +14,14 @@ impl Connection {
     /// Tells whether a DISCONNECT has arrived behind packets that were not handled. Does not wait. The task budget of tokio bounds the
     /// number of reads.
     pub(super) fn has_unread_disconnect(&mut self) -> bool {
-        let mut rest = self.take_rest();
-        rest.goodbye(&self.socket, &self.worker).now_or_never() == Some(true)
+        let mut rest = self.take_unread();
+        rest.find_disconnect(&self.socket, &self.worker)
+            .now_or_never()
+            == Some(true)
     }
 
-    pub(super) fn take_rest(&mut self) -> Rest {
-        Rest {
+    pub(super) fn take_unread(&mut self) -> UnreadInput {
+        UnreadInput {
             decoder: self.decoder.clone(),
             partial: std::mem::take(&mut self.partial),
         }
@@ -27,15 +29,15 @@ impl Connection {
 }
 
 /// The input that a connection has not handled.
-pub(super) struct Rest {
+pub(super) struct UnreadInput {
     decoder: Decoder,
     /// Bytes that were read but not decoded.
     partial: BytesMut,
 }
 
-impl Rest {
+impl UnreadInput {
     /// Skips packets up to a DISCONNECT. Returns true if that packet discards the will, and false if the input ends before.
-    pub(super) async fn goodbye(&mut self, socket: &Socket, worker: &Worker) -> bool {
+    pub(super) async fn find_disconnect(&mut self, socket: &Socket, worker: &Worker) -> bool {
         loop {
             match self.decoder.decode(&mut self.partial) {
                 Ok(Some(Packet::Disconnect(last))) => return last.reason == ReasonCode::Success,

@@ -5,11 +5,11 @@ const BURST_US: u64 = 1_000_000;
 
 /// The used budget of one rate limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Pace {
+pub struct RateLimiter {
     paid_until_us: u64,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Consumes `amount` and returns `true` if that stays within `rate` per second.
     pub fn take(&mut self, now_us: u64, amount: u64, rate: u64) -> bool {
         let mut next = *self;
@@ -39,10 +39,10 @@ mod tests {
 
     #[test]
     fn a_burst_of_one_second_is_allowed() {
-        let mut pace = Pace::default();
+        let mut limiter = RateLimiter::default();
         let mut taken = 0;
         for ms in 0..10_000 {
-            while pace.take(ms * 1_000, 1, 20) {
+            while limiter.take(ms * 1_000, 1, 20) {
                 taken += 1;
             }
         }
@@ -51,25 +51,25 @@ mod tests {
 
     #[test]
     fn exceeding_the_rate_causes_a_pause() {
-        let mut pace = Pace::default();
-        assert_eq!(pace.add(5, 100, 100), 0);
-        assert_eq!(pace.add(5, 50, 100), SECOND / 2);
+        let mut limiter = RateLimiter::default();
+        assert_eq!(limiter.add(5, 100, 100), 0);
+        assert_eq!(limiter.add(5, 50, 100), SECOND / 2);
         // After exactly that pause, the debt is paid.
-        assert_eq!(pace.add(5 + SECOND / 2, 0, 100), 0);
-        assert!(pace.add(5 + SECOND / 2, 1, 100) > 0);
+        assert_eq!(limiter.add(5 + SECOND / 2, 0, 100), 0);
+        assert!(limiter.add(5 + SECOND / 2, 1, 100) > 0);
     }
 
     #[test]
     fn an_amount_above_the_rate_is_paid_off_over_time() {
-        let mut pace = Pace::default();
-        assert_eq!(pace.add(0, 10_000, 1_000), 9 * SECOND);
-        assert_eq!(pace.add(9 * SECOND, 0, 1_000), 0);
+        let mut limiter = RateLimiter::default();
+        assert_eq!(limiter.add(0, 10_000, 1_000), 9 * SECOND);
+        assert_eq!(limiter.add(9 * SECOND, 0, 1_000), 0);
     }
 
     #[test]
     fn no_rate_is_no_limit_and_nothing_overflows() {
-        let mut pace = Pace::default();
-        assert_eq!(pace.add(0, u64::MAX, 0), 0);
-        assert!(pace.add(u64::MAX - 1, u64::MAX, 1) > 0 || pace.paid_until_us == u64::MAX);
+        let mut limiter = RateLimiter::default();
+        assert_eq!(limiter.add(0, u64::MAX, 0), 0);
+        assert!(limiter.add(u64::MAX - 1, u64::MAX, 1) > 0 || limiter.paid_until_us == u64::MAX);
     }
 }
