@@ -8,7 +8,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use flotte_proto::{Batch, GroupEntry};
+use flotte_proto::GroupEntry;
 use metrics::counter;
 use parking_lot::Mutex;
 use prost::Message;
@@ -16,7 +16,6 @@ use prost::Message;
 use crate::id::GroupId;
 use crate::level::FeatureLevel;
 use crate::log_limit::LogLimit;
-use crate::{group, meta};
 
 /// Why a command is not applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -52,15 +51,6 @@ pub fn level_of(entry: &GroupEntry) -> FeatureLevel {
     }
 }
 
-/// Checks that all replicas can apply the batch in an entry of this level.
-pub fn check(id: GroupId, batch: &Batch, level: FeatureLevel) -> Result<(), InvalidCommand> {
-    let mut commands = batch.commands.iter().cloned();
-    match id {
-        GroupId::META => commands.try_for_each(|one| meta::read_command(one, level).map(drop)),
-        _ => commands.try_for_each(|one| group::read_command(one, level).map(drop)),
-    }
-}
-
 /// Builds the error for an unknown command. A command is a protobuf message with one field set, and the error names its tag.
 pub fn unknown_command(command: &Bytes) -> InvalidCommand {
     let field = prost::encoding::decode_key(&mut command.clone());
@@ -88,9 +78,6 @@ impl Voids {
         }
     }
 }
-
-#[cfg(test)]
-mod garbage;
 
 #[cfg(test)]
 mod tests {

@@ -6,10 +6,12 @@ mod operators;
 mod sessions;
 mod shares;
 
+use crate::clients::commands;
+use crate::runtime::Runtime;
+use crate::runtime::caught_up;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter};
 use flotte_proto::{Forward, Retain, retain_reply};
 use futures::future::BoxFuture;
@@ -20,22 +22,21 @@ use crate::id::{NodeId, NodeRef};
 use crate::lease::Lease;
 use crate::level::FeatureLevel;
 use crate::link::{Lane, Placed, Pushed};
-use crate::meta::{Destinations, NodeWants, Retained, ShareMembers};
+use crate::meta::{Destinations, Retained, ShareMembers};
 use crate::runtime::{Life, Node, retaining};
 
 pub use crate::assemblies::PART_BYTES;
+pub use crate::clients::open::Arrived;
 pub use crate::config::Config;
 pub use crate::group::{FiredWill, Follower, KeptCopy, NEVER_S, ShareQueue};
-pub use crate::link::Kept;
-pub use crate::port::{
-    Kick, Load, Local, Placement, Progress, Refused, Shed, Unanswered, Wanted, WillPlaced,
-};
+pub use crate::link::{Kept, Placement};
+pub use crate::port::{Kick, Load, Local, Progress, Refused, Shed, Unanswered, Wanted, WillPlaced};
 pub use crate::raft::{Death, Role};
 pub use crate::runtime::{
-    GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, NodeStatus, StartError, State,
-    Status,
+    GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, Membership, NodeStatus, StartError,
+    State, Status,
 };
-pub use clients::{Arrived, Opened};
+pub use clients::Opened;
 pub use sessions::{DurableSession, Subscribed};
 pub use shares::{ShareMembership, ShareTerms};
 
@@ -43,6 +44,7 @@ pub use shares::{ShareMembership, ShareTerms};
 #[derive(Clone)]
 pub struct Cluster {
     node: Arc<Node>,
+    runtime: Arc<Runtime>,
 }
 
 impl Cluster {
@@ -52,8 +54,9 @@ impl Cluster {
         local: Arc<dyn Local>,
         shutdown: CancellationToken,
     ) -> Result<Cluster, StartError> {
-        let node = crate::runtime::start(config, local, shutdown).await?;
-        Ok(Cluster { node })
+        let runtime = crate::runtime::start(config, local, shutdown).await?;
+        let node = Arc::clone(&runtime.node);
+        Ok(Cluster { node, runtime })
     }
 
     #[cfg(test)]
@@ -63,12 +66,12 @@ impl Cluster {
 
     /// The serve lease: checked after each read and before each acknowledgement.
     pub fn lease(&self) -> &Arc<Lease> {
-        self.node.lease()
+        &self.node.lease
     }
 
     /// Tells whether this node's disk is full. The node then rejects requests that need disk space.
     pub fn is_full(&self) -> bool {
-        self.node.disk().is_full()
+        self.node.disk.is_full()
     }
 
     /// This node and its current incarnation, or `None` while the node is not Up.
@@ -78,7 +81,7 @@ impl Cluster {
 
     /// The longest time that a barrier or a commit takes in a healthy cluster.
     pub fn barrier_max(&self) -> Duration {
-        self.node.config().barrier_max()
+        self.node.config.barrier_max()
     }
 
     /// Waits until this node is Up and holds its lease.
@@ -88,28 +91,28 @@ impl Cluster {
 
     /// Waits until this node is Up and each local replica has applied the commit index that its leader reported.
     pub async fn caught_up(&self) {
-        self.node.caught_up().await;
+        caught_up(&self.node).await;
     }
 
     /// The host:port at which other nodes reach this node.
     pub fn advertise(&self) -> String {
-        self.node.advertise()
+        self.node.identity.hello().advertise
     }
 
     /// This node's id.
     pub fn node_id(&self) -> NodeId {
-        self.node.id()
+        self.node.id
     }
 
     /// Changes whenever a route that this topic might match changes. Read it before [`Cluster::destinations`].
     pub fn route_epoch(&self, topic: &str) -> u64 {
-        self.node.meta().epochs().of_topic(topic)
+        self.node.meta.epochs().of_topic(topic)
     }
 
     /// The remote destinations of a topic. The result may also include this node.
     pub fn destinations(&self, topic: &str) -> Destinations {
-        let meta = self.node.meta().read();
-        if meta.routes().lead_beyond(self.node.id()) {
+        let meta = self.node.meta.read();
+        if meta.routes().lead_beyond(self.node.id) {
             meta.routes().destinations(topic)
         } else {
             Destinations::default()
@@ -118,7 +121,7 @@ impl Cluster {
 
     /// All destinations of a topic according to the local replica, including this node.
     pub fn routes(&self, topic: &str) -> Destinations {
-        self.node.meta().read().routes().destinations(topic)
+        self.node.meta.read().routes().destinations(topic)
     }
 
     /// The nodes with members of a shared subscription, sorted. This node appears only once its route is committed.
@@ -127,7 +130,7 @@ impl Cluster {
         group: &ShareName,
         filter: &TopicFilter,
     ) -> SmallVec<[(NodeRef, ShareMembers); 2]> {
-        let meta = self.node.meta().read();
+        let meta = self.node.meta.read();
         meta.routes().share_members(group, filter)
     }
 
@@ -160,50 +163,21 @@ impl Cluster {
     /// members as bits (0 if there is no route), and the meta index that set it. Returns `None` while the node is not Up.
     pub fn own_route(&self, filter: &SubscriptionFilter) -> Option<(u32, u64)> {
         let me = self.me()?;
-        let meta = self.node.meta().read();
+        let meta = self.node.meta.read();
         Some(meta.routes().route_of(filter, me))
     }
 
-    /// Announces or withdraws this node's route for a filter, within what all members understand. Calls take effect in order. The
+    /// Announces or withdraws this node's route with a value as in [`Cluster::own_route`]. Calls take effect in order. The
     /// future resolves to the meta index of the change, once this node has applied it.
     pub fn set_route(
         &self,
-        filter: &TopicFilter,
-        wants: NodeWants,
-    ) -> BoxFuture<'static, Result<u64, Refused>> {
-        let filter = Bytes::copy_from_slice(filter.as_str().as_bytes());
-        let command = flotte_proto::meta_command::Command::SetRoute(flotte_proto::SetRoute {
-            filter,
-            present: wants != NodeWants::Nothing,
-            qos0_only: wants == NodeWants::Qos0,
-        });
-        self.propose_meta(command)
-    }
-
-    /// Announces this node's members of a shared subscription. Works like [`Cluster::set_route`].
-    pub fn set_share(
-        &self,
-        group: &str,
-        filter: &TopicFilter,
-        members: ShareMembers,
-    ) -> BoxFuture<'static, Result<u64, Refused>> {
-        let command = flotte_proto::meta_command::Command::SetShare(flotte_proto::SetShare {
-            group: Bytes::copy_from_slice(group.as_bytes()),
-            filter: Bytes::copy_from_slice(filter.as_str().as_bytes()),
-            members: members.count,
-            away: members.away,
-        });
-        self.propose_meta(command)
-    }
-
-    fn propose_meta(
-        &self,
-        command: flotte_proto::meta_command::Command,
+        filter: &SubscriptionFilter,
+        value: u32,
     ) -> BoxFuture<'static, Result<u64, Refused>> {
         let Some(life) = self.node.life() else {
             return Box::pin(async { Err(Refused::NotServing) });
         };
-        let reply = life.propose_meta(command);
+        let reply = life.proposers.meta(commands::set_node_route(filter, value));
         let node = Arc::clone(&self.node);
         Box::pin(async move {
             let (index, _) = reply.await?;
@@ -215,7 +189,7 @@ impl Cluster {
     /// Waits until every Up node, including this node, has applied a meta index.
     pub async fn barrier(&self, index: u64) -> Result<(), Refused> {
         let life = self.life()?;
-        let limit = self.node.config().barrier_max();
+        let limit = self.node.config.barrier_max();
         let passed = async {
             self.node.meta_applied(index).await;
             life.barrier.wait(index).await
@@ -236,7 +210,7 @@ impl Cluster {
         let Some(life) = self.node.life() else {
             return Box::pin(async { Err(Refused::NotServing) });
         };
-        let config = self.node.config();
+        let config = &self.node.config;
         let retain = Retain {
             messages_max: config.retained.messages_max,
             bytes_max: config.retained.bytes_max,
@@ -248,7 +222,7 @@ impl Cluster {
         let message = retain.message.as_ref();
         let bytes = message.map_or(0, |message| message.payload.len());
         let properties = message.map_or(0, |message| message.properties.len());
-        let needs_room = bytes > 0 && self.node.disk().is_full();
+        let needs_room = bytes > 0 && self.node.disk.is_full();
         let is_large =
             bytes > config.retained_payload_max || properties > retaining::PROPERTIES_MAX;
         if is_large || needs_room {
@@ -277,7 +251,7 @@ impl Cluster {
         limit: usize,
         visit: &mut dyn FnMut(&Retained, Option<u64>),
     ) -> Option<String> {
-        let meta = self.node.meta();
+        let meta = &self.node.meta;
         let now = meta.time().now_ms();
         let visit = |retained: &Retained| match retained.left_ms(now) {
             Some(0) => {}
@@ -291,17 +265,17 @@ impl Cluster {
 
     /// The feature level that all members support. It never decreases. Features of higher levels must not be used yet.
     pub fn feature_level(&self) -> FeatureLevel {
-        self.node.meta().read().feature_level()
+        self.node.meta.read().feature_level()
     }
 
     /// This node's view of the cluster, for operators and dashboards.
     pub fn status(&self) -> Status {
-        self.node.status()
+        self.runtime.outages.reporter.status()
     }
 
     /// Waits for a fatal error, such as a storage failure or an unsupported log entry. The process must then exit.
     pub async fn fatal(&self) -> Death {
-        self.node.fatal().await
+        self.node.host.fatal.raised().await
     }
 
     fn life(&self) -> Result<Arc<Life>, Refused> {

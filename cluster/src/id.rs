@@ -24,6 +24,14 @@ pub struct NodeRef {
     pub incarnation: u64,
 }
 
+impl NodeRef {
+    /// Creates a reference from the two numbers in a protobuf message.
+    pub fn new(node_id: u64, incarnation: u64) -> Self {
+        let node = NodeId(node_id);
+        NodeRef { node, incarnation }
+    }
+}
+
 impl From<u64> for NodeId {
     fn from(id: u64) -> Self {
         NodeId(id)

@@ -4,8 +4,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use flotte_proto::{Batch, ProposerRecord};
+use flotte_proto::session_command::Command;
+use flotte_proto::{Batch, BatchReply, ProposerRecord, batch_reply};
+use prost::Message;
 
+use crate::entries::InvalidCommand;
 use crate::id::{NodeId, NodeRef};
 
 /// Maximum number of batches in flight per proposer. The same number of replies is stored for retries.
@@ -27,6 +30,14 @@ impl Line {
         match batch.messages {
             true => Line::Messages,
             false => Line::Usual,
+        }
+    }
+
+    /// The line on which a session command is proposed.
+    pub fn of_command(command: &Command) -> Line {
+        match command {
+            Command::Enqueue(_) | Command::Post(_) | Command::Part(_) => Line::Messages,
+            _ => Line::Usual,
         }
     }
 }
@@ -98,6 +109,32 @@ impl Ledger {
         }
     }
 
+    /// Admits the next batch of a proposer and decodes its commands with `read`. For any other batch, returns the reply. The
+    /// reason for a void batch is added to `void`.
+    pub fn open<C>(
+        &self,
+        batch: &Batch,
+        index: u64,
+        read: impl Fn(Bytes) -> Result<C, InvalidCommand>,
+        void: &mut Vec<String>,
+    ) -> Result<Vec<C>, BatchReply> {
+        let from = NodeRef::new(batch.node_id, batch.incarnation);
+        let result = match self.admit(from, Line::of(batch), batch.sequence) {
+            // Decoding cannot fail, because a replica encoded the reply.
+            Admission::Repeat(reply) => return Err(BatchReply::decode(reply).unwrap_or_default()),
+            Admission::Gap(last) => batch_reply::Result::Gap(last),
+            Admission::Stale => batch_reply::Result::Stale(true),
+            Admission::Take => match batch.commands.iter().cloned().map(read).collect() {
+                Ok(commands) => return Ok(commands),
+                Err(why) => {
+                    void.push(format!("of node {}: {why}", from.node));
+                    batch_reply::Result::Refused(why.to_string())
+                }
+            },
+        };
+        Err(reply_at(index, result))
+    }
+
     /// The newest incarnation of `node` that has proposed a batch, or 0 if there is none.
     pub fn incarnation_of(&self, node: NodeId) -> u64 {
         let of_node = (node, Line::Usual)..=(node, Line::Messages);
@@ -153,6 +190,12 @@ impl Ledger {
         };
         self.lines.insert((NodeId(record.node_id), line), slot);
     }
+}
+
+/// The reply to a batch in the entry with this index. Index 0 means that the batch did not enter the log.
+pub fn reply_at(index: u64, result: batch_reply::Result) -> BatchReply {
+    let result = Some(result);
+    BatchReply { index, result }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 mod assemblies;
 mod barrier;
 mod beat;
+pub mod clients;
 pub mod config;
 pub mod descriptors;
 mod dirs;
@@ -35,6 +36,7 @@ mod sim;
 mod snapshot;
 mod state_time;
 pub mod store;
+mod task;
 mod will_keys;
 
 /// The messages between nodes that the broker fills in or reads.

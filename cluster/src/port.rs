@@ -5,8 +5,8 @@ use flotte_proto::{ClientsRequest, ClientsResponse, Forward, KeptLimit, WillKey}
 use futures::future::BoxFuture;
 
 use crate::group::FiredWill;
-use crate::id::{NodeId, NodeRef};
-use crate::link::{Kept, Placed};
+use crate::id::NodeId;
+use crate::link::Kept;
 
 /// How the cluster acts on the clients of this node. Calls must not block.
 pub trait Local: Send + Sync + 'static {
@@ -48,15 +48,6 @@ pub struct Kick {
     pub epoch: u64,
     /// End the session too.
     pub session: bool,
-}
-
-/// A waiter for a QoS 1/2 publish that was forwarded to another node.
-pub trait Placement: Send + Sync {
-    /// Called once for each target node. For a share pick it is called again, with [`Placed::Lost`], if the node fails before the
-    /// member acknowledges the message. Must not block.
-    fn placed(&self, node: NodeRef, placed: Placed);
-    /// Called when more of a large message has arrived at the target node. Must not block.
-    fn progressed(&self) {}
 }
 
 /// Receives progress reports from a slow operation.

@@ -2,17 +2,17 @@
 //! time with their own monotonic clocks. A wrong or adjusted wall clock changes its speed by at most 10 %.
 //!
 //! A replica *carries* the time after receiving it from a process that carries it, and until its own process ends. A leader must
-//! carry the time before it stamps an entry, so it asks the other replicas if necessary ([`Survey`]). The time jumps only if no
+//! carry the time before it stamps an entry, so it asks the other replicas if necessary ([`sync`]). The time jumps only if no
 //! replica carries it, which means that all replicas were down.
 
 mod survey;
+pub mod sync;
 
 use std::time::{Duration, Instant};
 
+use flotte_proto::TimeResponse;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-
-pub use survey::{Survey, Told, Verdict};
 
 /// To approach the leader's wall clock, state time may run this many tenths slower or faster than its monotonic clock.
 const SPEED_TENTHS: u64 = 1;
@@ -86,6 +86,15 @@ impl StateTime {
         self.carried.borrow().then(|| self.last()).flatten()
     }
 
+    /// The answer to a node that asks for the time. This replica has applied the index `applied`.
+    pub fn response(&self, applied: u64, wall_ms: u64, now: Instant) -> TimeResponse {
+        TimeResponse {
+            wall_ms,
+            time_ms: self.carried().map_or(0, |carried| carried.ms_at(now)),
+            applied,
+        }
+    }
+
     /// Resolves once this process carries the time.
     pub async fn wait_carried(&self) {
         // The sender lives as long as `self`.
@@ -144,9 +153,26 @@ pub struct LeaderClock {
 }
 
 impl LeaderClock {
+    /// Returns the time for the next entry, or `None` until this process carries the time. If this node leads in no term, resets
+    /// the clock and returns 0: the log will reject the entry.
+    pub fn poll(
+        &mut self,
+        term_led: Option<u64>,
+        carried: Option<Stamp>,
+        wall_ms: u64,
+        now: Instant,
+    ) -> Option<u64> {
+        let Some(term) = term_led else {
+            *self = Self::default();
+            return Some(0);
+        };
+        self.lead(term);
+        Some(self.stamp(wall_ms, now, carried?))
+    }
+
     /// Sets the term in which this node leads. A stamp from an earlier term is discarded: other nodes may have led since, and the
     /// stamp may never have been committed.
-    pub fn lead(&mut self, term: u64) {
+    fn lead(&mut self, term: u64) {
         if self.term != term {
             *self = LeaderClock { term, last: None };
         }
@@ -154,7 +180,7 @@ impl LeaderClock {
 
     /// Returns the time for the next entry in ms. It follows the wall clock, but never goes backwards and stays within 10 % of
     /// the monotonic clock's speed. The base is this clock's last stamp or `carried`, whichever is later.
-    pub fn stamp(&mut self, wall_ms: u64, now: Instant, carried: Stamp) -> u64 {
+    fn stamp(&mut self, wall_ms: u64, now: Instant, carried: Stamp) -> u64 {
         let wall_us = wall_ms.saturating_mul(1_000);
         let base = match self.last {
             Some(own) if carried.us_at(now) <= own.us_at(now) => own,

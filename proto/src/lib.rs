@@ -1,10 +1,28 @@
-//! What Flotte nodes say to each other and agree on: the generated code of `proto/*.proto`. After a change there make it anew by
-//! `FLOTTE_GENERATE=1 cargo test -p flotte-proto`.
-//! It holds no logic; Only `flotte-cluster` and the tests use it.
+//! The messages between Flotte nodes and their replicated state, generated from `proto/*.proto`. After a change there, run
+//! `FLOTTE_GENERATE=1 cargo test -p flotte-proto`. Only `flotte-cluster` and the tests use this crate.
 #![allow(
     clippy::doc_lazy_continuation,
     clippy::large_enum_variant,
     rustdoc::all
 )]
 
+use prost::Message as _;
+use prost::bytes::Bytes;
+
 include!("gen/flotte.v1.rs");
+
+impl meta_command::Command {
+    /// Encodes the command for a [`Batch`].
+    pub fn into_bytes(self) -> Bytes {
+        let command = Some(self);
+        MetaCommand { command }.encode_to_vec().into()
+    }
+}
+
+impl session_command::Command {
+    /// Encodes the command for a [`Batch`].
+    pub fn into_bytes(self) -> Bytes {
+        let command = Some(self);
+        SessionCommand { command }.encode_to_vec().into()
+    }
+}

@@ -47,8 +47,8 @@ async fn leave(
     let (force, stay) = (asked.force, asked.stay);
     let result = tokio::spawn(async move {
         match stay {
-            true => cluster.stay(&name).await,
-            false => cluster.leave(&name, force).await,
+            true => cluster.membership().stay(&name).await,
+            false => cluster.membership().leave(&name, force).await,
         }
     });
     match result.await {
@@ -93,7 +93,7 @@ async fn join(
         return problem(StatusCode::CONFLICT, "Refused", "this node is stopping");
     }
     let cluster = context.shared.cluster();
-    let plan = match cluster.plan_join(&asked.address).await {
+    let plan = match cluster.membership().plan_join(&asked.address).await {
         Ok(plan) => plan,
         Err(error) => return not_joined(&error),
     };
@@ -109,7 +109,7 @@ async fn join(
         );
         return problem(StatusCode::CONFLICT, "Refused", &detail);
     }
-    if let Err(error) = cluster.mark_join(&plan) {
+    if let Err(error) = cluster.membership().mark_join(&plan) {
         return not_joined(&error);
     }
     info!(address = %asked.address, retained, sessions, "asked to join another cluster");
@@ -170,7 +170,7 @@ async fn undo_drain(context: &Context, asked: Drain) -> Response {
     // A node whose leave was cancelled accepts clients again by itself, so keep waiting in that case.
     let leaves = || {
         departures.reason() == Some(ReasonCode::ServerMoved)
-            && context.shared.cluster().is_leaving()
+            && context.shared.cluster().membership().is_leaving()
     };
     while departures.reason().is_some() && !leaves() && begin.elapsed() < UNDO_MAX {
         tokio::time::sleep(UNDO_POLL).await;

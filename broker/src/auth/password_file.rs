@@ -430,7 +430,7 @@ mod tests {
         assert_eq!(
             shown(table.problems()),
             "line 2: not a `user:hash` line; line 3: no user name, or one that is too long; \
-             line 4: user \"ann\" stands in line 1 already, which counts; \
+             line 4: user \"ann\" is already defined in line 1, which takes precedence; \
              line 5: user \"bob\" cannot log in: not a hash of a known kind: expected $argon2id$, $2a$, $2b$ or $2y$ (bcrypt), $6$ or $7$ (mosquitto_passwd); \
              line 6: user \"carl\" cannot log in: a $6$ hash that is not well-formed"
         );

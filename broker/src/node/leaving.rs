@@ -27,7 +27,7 @@ impl Running {
             let departure = tokio::select! {
                 () = stop.cancelled() => Departure::ForNow,
                 Ok(_) = drain.wait_for(|drains| *drains) => Departure::ForNow,
-                () = self.cluster.may_go() => Departure::ForGood,
+                () = self.cluster.membership().may_go() => Departure::ForGood,
             };
             let gone = async {
                 let until = self.drain_clients(departure).await;
@@ -38,7 +38,7 @@ impl Running {
                         self.stay_for_others(until).await;
                         Departure::ForNow
                     }
-                    () = self.cluster.may_go() => Departure::ForGood,
+                    () = self.cluster.membership().may_go() => Departure::ForGood,
                 }
             };
             tokio::select! {
@@ -59,7 +59,7 @@ impl Running {
                 return std::future::pending().await;
             }
             if departure == Departure::ForGood {
-                self.cluster.stays().await;
+                self.cluster.membership().stays().await;
             }
             if self.controls.stop.is_cancelled() {
                 return std::future::pending().await;
@@ -142,7 +142,7 @@ impl Running {
     pub(super) async fn shut_down_cluster(&self, departure: Departure) {
         if self.cluster.shutdown().await {
             tokio::time::sleep(LEFT_LINGER).await;
-        } else if departure == Departure::ForGood && !self.cluster.is_leaving() {
+        } else if departure == Departure::ForGood && !self.cluster.membership().is_leaving() {
             info!("the leave was cancelled: this node stays in the cluster");
             self.controls.again.cancel();
         }

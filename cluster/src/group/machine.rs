@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use flotte_proto::{AssemblyRecord, Batch, BatchReply, GroupRecord};
+use flotte_proto::{AssemblyRecord, GroupRecord};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
@@ -19,8 +19,7 @@ use super::state::{Effects, GroupState};
 use super::users::Users;
 use crate::assemblies::Held;
 use crate::entries::Voids;
-use crate::id::{GroupId, NodeId, NodeRef};
-use crate::ledger::{Admission, Line};
+use crate::id::{GroupId, NodeRef};
 use crate::raft::{Fatal, FrozenState, Machine, RestoreError};
 use crate::snapshot;
 use crate::state_time::StateTime;
@@ -118,22 +117,6 @@ impl GroupMachine {
     /// Locks the state for reading. Hold the lock briefly, because it blocks apply.
     pub fn read(&self) -> RwLockReadGuard<'_, GroupState> {
         self.state.read()
-    }
-
-    /// Returns the reply to an applied batch. The reply is stored for as long as the proposer may retry the batch.
-    pub fn stored_reply(&self, batch: &Batch) -> Option<BatchReply> {
-        let from = NodeRef {
-            node: NodeId(batch.node_id),
-            incarnation: batch.incarnation,
-        };
-        match self
-            .read()
-            .ledger
-            .admit(from, Line::of(batch), batch.sequence)
-        {
-            Admission::Repeat(reply) => prost::Message::decode(reply).ok(),
-            Admission::Take | Admission::Gap(_) | Admission::Stale => None,
-        }
     }
 
     /// The running state time of the group.

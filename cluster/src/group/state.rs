@@ -26,6 +26,7 @@ use flotte_proto::{
     Batch, BatchReply, Close, EntryReply, Owner, Purge, PurgeReply, Replies, Will, batch_reply,
 };
 use prost::Message;
+use timers::{end_due, next_due};
 
 use super::clients::Clients;
 use super::commands::read_command;
@@ -37,11 +38,10 @@ use crate::assemblies::Assemblies;
 use crate::entries;
 use crate::fences::{FENCED_MS, Fences};
 use crate::id::{GroupId, NodeId, NodeRef};
-use crate::ledger::{Admission, Ledger, Line};
+use crate::ledger::{Admission, Ledger, Line, reply_at};
 use crate::level::FeatureLevel;
 use crate::meta::UnknownEntry;
 use crate::will_keys::WillKeys;
-use timers::{end_due, next_due};
 
 /// Byte budget for wills in a batch's replies; the last will may exceed it. Replies are stored as state and sent in one piece.
 pub(super) const REPLIED_WILLS_MAX: usize = 1 << 20;
@@ -172,31 +172,13 @@ impl GroupState {
         level: FeatureLevel,
         effects: &mut Effects,
     ) -> BatchReply {
-        use batch_reply::Result as R;
-        let from = NodeRef {
-            node: NodeId(batch.node_id),
-            incarnation: batch.incarnation,
-        };
-        let answer = |index, result| BatchReply {
-            index,
-            result: Some(result),
-        };
+        let from = NodeRef::new(batch.node_id, batch.incarnation);
         let line = Line::of(&batch);
-        match self.ledger.admit(from, line, batch.sequence) {
-            // Decoding cannot fail, because this function encoded the reply.
-            Admission::Repeat(reply) => return BatchReply::decode(reply).unwrap_or_default(),
-            Admission::Gap(last) => return answer(self.index, R::Gap(last)),
-            Admission::Stale => return answer(self.index, R::Stale(true)),
-            Admission::Take => {}
-        }
-        let commands = batch.commands.into_iter();
-        let commands = commands.map(|command| read_command(command, level));
-        let commands = match commands.collect::<Result<Vec<_>, _>>() {
+        let read = |command| read_command(command, level);
+        let void = &mut effects.void;
+        let commands = match self.ledger.open(&batch, self.index, read, void) {
             Ok(commands) => commands,
-            Err(why) => {
-                effects.void.push(format!("of node {}: {why}", from.node));
-                return answer(self.index, R::Refused(why.to_string()));
-            }
+            Err(reply) => return reply,
         };
         if from.incarnation > self.ledger.incarnation_of(from.node) {
             self.assemblies.drop_of(from.node);
@@ -206,7 +188,7 @@ impl GroupState {
             let reply = self.apply_command(from, command, effects, &mut room);
             replies.replies.push(reply);
         }
-        let reply = answer(self.index, R::Replies(replies));
+        let reply = reply_at(self.index, batch_reply::Result::Replies(replies));
         let encoded = reply.encode_to_vec().into();
         self.ledger.record(from, line, batch.sequence, encoded);
         reply
@@ -230,10 +212,7 @@ impl GroupState {
             Command::End(end) => self.end_due(&end.client, end.epoch, effects),
             Command::TakeWills(take) => return self.take_wills(take, room).encode_to_vec().into(),
             Command::Told(t) => self.untold.heard(NodeId(t.node_id), &t.client, t.epoch),
-            Command::HomeGone(gone) => self.home_gone(NodeRef {
-                node: NodeId(gone.node_id),
-                incarnation: gone.incarnation,
-            }),
+            Command::HomeGone(gone) => self.home_gone(NodeRef::new(gone.node_id, gone.incarnation)),
             Command::Purge(purge) => {
                 let found = self.purge(&purge, effects);
                 return PurgeReply { found }.encode_to_vec().into();
@@ -439,6 +418,21 @@ impl GroupState {
         self.clients.get(id)
     }
 
+    /// The durable session of a connection. Returns `None` if the client has a newer connection, or if its session has ended.
+    pub fn session_of(&self, id: &[u8], epoch: u64) -> Option<SessionNo> {
+        let client = self.client(id)?;
+        client.session.filter(|_| client.epoch == epoch)
+    }
+
+    /// Returns the reply to an applied batch. The reply is stored for as long as the proposer may retry the batch.
+    pub fn stored_reply(&self, batch: &Batch) -> Option<BatchReply> {
+        let from = NodeRef::new(batch.node_id, batch.incarnation);
+        match self.ledger.admit(from, Line::of(batch), batch.sequence) {
+            Admission::Repeat(reply) => prost::Message::decode(reply).ok(),
+            Admission::Take | Admission::Gap(_) | Admission::Stale => None,
+        }
+    }
+
     /// The durable sessions of the group.
     pub fn sessions(&self) -> &Sessions {
         &self.sessions
@@ -485,8 +479,5 @@ pub(super) fn owner(node: NodeRef, epoch: u64) -> Owner {
 
 /// The node that a record names.
 pub fn node_ref(owner: Owner) -> NodeRef {
-    NodeRef {
-        node: NodeId(owner.node_id),
-        incarnation: owner.incarnation,
-    }
+    NodeRef::new(owner.node_id, owner.incarnation)
 }

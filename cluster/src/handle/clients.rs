@@ -1,29 +1,20 @@
 //! The broker's requests to the session groups: admit a client, close its connection, or end its session.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use flotte_proto::session_command::Command;
-use flotte_proto::{Close, KeptLimit, Open, OpenReply, Purge, PurgeReply};
+use flotte_proto::{Close, Open, OpenReply, Purge, PurgeReply};
 use futures::future::BoxFuture;
 use prost::Message;
 use tokio::sync::oneshot;
 
 use super::{Cluster, DurableSession};
-use crate::level::FeatureLevel;
+use crate::clients::commands;
+use crate::clients::open::{Arrived, KICK_WAIT, OpenAttempt, Order};
 use crate::port::Refused;
-use crate::runtime::{Opening, Returned};
-
-/// The arrival time of a CONNECT, and the highest epoch that this node had seen by then. Higher epochs are newer connections.
-#[derive(Debug, Clone, Copy)]
-pub struct Arrived {
-    displaces: u64,
-    at: Instant,
-}
-
-/// For this long after its arrival, a CONNECT may still displace a connection that its node had not seen yet.
-const CONTEST: Duration = Duration::from_secs(2);
+use crate::runtime::{Opening, limits_of, publish_wills};
 
 /// A committed CONNECT.
 #[derive(Debug)]
@@ -50,9 +41,9 @@ impl Cluster {
     /// Records the arrival of a client's CONNECT.
     pub fn arrived(&self, client: &[u8]) -> Arrived {
         let life = self.node.life();
-        let seen = life.and_then(|life| self.node.last_epoch(life.group_of(client)));
+        let machine = life.and_then(|life| self.node.machine_of(life.group_of(client)));
         Arrived {
-            displaces: seen.unwrap_or(0),
+            displaces: machine.map_or(0, |machine| machine.last_epoch()),
             at: Instant::now(),
         }
     }
@@ -61,49 +52,36 @@ impl Cluster {
     /// new proposal displaces a connection on another node. An earlier proposal may still be committed.
     pub async fn open(
         &self,
-        open: Open,
+        mut open: Open,
         arrived: Arrived,
         wanted: impl Fn() -> bool,
     ) -> Result<Opened, Refused> {
         let life = self.life()?;
         let group = life.group_of(&open.client);
-        let level = self.feature_level();
-        let mut open = Open {
-            up_index: life.up_index,
-            displaces: if wanted() { arrived.displaces } else { 0 },
-            wills_first: level >= FeatureLevel::RETURNED_WILLS,
-            ..open
-        };
-        if level >= FeatureLevel::OWNED_CLIENTS {
-            let user = open.user.as_deref();
-            open.limits = Some(self.node.limits_of(&life, group, user));
-        } else {
-            (open.user, open.owned) = (None, false);
-            open.will.iter_mut().for_each(|will| will.author = None);
-        }
-        open.queue.take_if(|_| level < FeatureLevel::KEPT_SESSIONS);
-        let opening = Opening::begin(&life, group, &open);
-        let (index, reply) = loop {
-            let command = Command::Open(open.clone());
-            let (index, reply) = life.propose_session(group, command).await?;
+        open.up_index = life.up_index;
+        open.limits = Some(limits_of(&self.node, &life, group, open.user.as_deref()));
+        let mut attempt = OpenAttempt::new(group, open, arrived, self.feature_level(), &wanted);
+        let opening = Opening::begin(&life, group, &attempt.open);
+        let (index, reply, kicked) = loop {
+            let (index, reply) = life.proposers.session(group, attempt.command()).await?;
             let reply = OpenReply::decode(reply).map_err(|_| Refused::NotServing)?;
-            if reply.taken {
-                return Err(Refused::Taken);
+            match attempt.handle_reply(&reply, &wanted, Instant::now()) {
+                Order::Propose => {}
+                Order::Refuse(why) => return Err(why),
+                Order::Accept {
+                    connection,
+                    session,
+                } => {
+                    drop(session.map(|kick| life.kicks.kick(kick)));
+                    break (index, reply, connection.map(|kick| life.kicks.kick(kick)));
+                }
             }
-            if reply.full() != KeptLimit::None {
-                return Err(Refused::Full(reply.full()));
-            }
-            if reply.conflict == 0 {
-                break (index, reply);
-            }
-            if !wanted() || arrived.at.elapsed() >= CONTEST {
-                return Err(Refused::Overtaken);
-            }
-            open.displaces = reply.conflict;
         };
         drop(opening);
-        // Kick even if this CONNECT is no longer wanted: the committed Open has already displaced the previous connection.
-        let former = life.kicks.former(group, &open.client, &reply).await;
+        if let Some(kicked) = kicked.clone() {
+            let _ = tokio::time::timeout(KICK_WAIT, kicked).await;
+        }
+        let open = attempt.open;
         let kept = match reply.kept {
             true => {
                 let (here, who) = ((&self.node, &life), (&open.client, reply.epoch));
@@ -115,14 +93,8 @@ impl Cluster {
             false => None,
         };
         let wills = reply.wills.map(|wills| {
-            let returned = Returned {
-                node: Arc::clone(&self.node),
-                life: Arc::clone(&life),
-                group,
-                client: open.client,
-                epoch: reply.epoch,
-            };
-            returned.publish(wills, former)
+            let (local, life) = (Arc::clone(&self.node.local), Arc::clone(&life));
+            publish_wills(local, life, open.client, reply.epoch, wills, kicked)
         });
         Ok(Opened {
             wills,
@@ -136,17 +108,15 @@ impl Cluster {
     }
 
     /// Commits the end of a connection. Retries until the commit succeeds or this incarnation ends.
-    pub fn close(&self, mut close: Close) -> BoxFuture<'static, Result<(), Refused>> {
-        if self.feature_level() < FeatureLevel::KEPT_SESSIONS {
-            (close.sent_end, close.unsettled) = (None, false);
-        }
+    pub fn close(&self, close: Close) -> BoxFuture<'static, Result<(), Refused>> {
         let Some(life) = self.node.life() else {
             return Box::pin(async { Err(Refused::NotServing) });
         };
         let group = life.group_of(&close.client);
         // Propose pending acknowledgements first, so that acknowledged messages are not sent again.
-        life.settle_now(group);
-        let reply = life.propose_session(group, Command::Close(close));
+        life.acks.flush(group);
+        let close = commands::close(close, self.feature_level());
+        let reply = life.proposers.session(group, close);
         Box::pin(async move { reply.await.map(|_| ()) })
     }
 
@@ -173,7 +143,7 @@ impl Cluster {
     async fn end_session(&self, purge: Purge) -> Result<bool, Refused> {
         let life = self.life()?;
         let group = life.group_of(&purge.client);
-        let reply = life.propose_session(group, Command::Purge(purge));
+        let reply = life.proposers.session(group, Command::Purge(purge));
         let (_, reply) = reply.await?;
         let reply = PurgeReply::decode(reply).map_err(|_| Refused::NotServing)?;
         Ok(reply.found)

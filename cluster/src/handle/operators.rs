@@ -8,26 +8,27 @@ use super::Cluster;
 use crate::group::Usage;
 use crate::id::{GroupId, NodeId};
 use crate::port::{Load, Shed, Unanswered};
+use crate::runtime::{ask_clients, kept_page, load, others_leaving, serving, usage};
 
 impl Cluster {
     /// The ids and names of the nodes that are Up and neither draining nor leaving, sorted by id.
     pub fn serving(&self) -> Vec<(NodeId, String)> {
-        self.node.serving()
+        serving(&self.node)
     }
 
     /// The other Up nodes that are draining or leaving.
     pub fn others_leaving(&self) -> Vec<NodeId> {
-        self.node.others_leaving()
+        others_leaving(&self.node)
     }
 
     /// Returns the load of any node, or `None` if it does not answer. With `shed`, the node starts to disconnect clients.
     pub async fn load(&self, node: NodeId, shed: Option<Shed>) -> Option<Load> {
-        self.node.load(node, shed).await
+        load(&self.node, node, shed).await
     }
 
     /// The nodes that hold a replica of each session group.
     pub fn replicas(&self) -> BTreeMap<GroupId, Vec<NodeId>> {
-        let meta = self.node.meta().read();
+        let meta = self.node.meta.read();
         let placement = meta.placement().iter();
         placement
             .map(|(group, placed)| (*group, placed.members.clone()))
@@ -36,12 +37,12 @@ impl Cluster {
 
     /// The quota usage of all clients in the local replicas of the session groups.
     pub fn usage(&self) -> Usage {
-        self.node.usage()
+        usage(&self.node)
     }
 
     /// Lists a page of the clients in the local replicas. May block for a while if there are many clients.
     pub fn kept(&self, page: &KeptPage) -> ClientsResponse {
-        self.node.kept_page(page)
+        kept_page(&self.node, page)
     }
 
     /// The subscriptions of a durable session, if a local replica stores that session.
@@ -59,6 +60,6 @@ impl Cluster {
         node: NodeId,
         request: ClientsRequest,
     ) -> Result<ClientsResponse, Unanswered> {
-        self.node.ask_clients(node, request).await
+        ask_clients(&self.node, node, request).await
     }
 }

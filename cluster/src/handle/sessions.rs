@@ -4,23 +4,23 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_proto::meta_command::Command as MetaCommand;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
     Addressee, Enqueue, EnqueueReply, Fate, GroupWants, Post, PostReply, Publication, Release,
-    ReleaseReply, ReplayStep, Replayed, SetGroupRoute, Subscribe, SubscribeReply, Subscription,
-    Wants,
+    ReleaseReply, ReplayStep, Replayed, Subscribe, SubscribeReply, Subscription, Wants,
 };
 use futures::future::{BoxFuture, join_all};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
 use super::{Cluster, LedSessions};
+use crate::clients::acks::QueueKey;
+use crate::clients::commands::{group_route, set_group_route};
 use crate::group::{Follower, GroupMachine, KeptCopy, parse_filter};
 use crate::id::GroupId;
 use crate::link::Lane;
 use crate::port::{Progress, Refused};
-use crate::runtime::{InitialState, Life, Message, Node, QueueKey, RemoteReader};
+use crate::runtime::{Due, InitialState, Life, Message, Node, RemoteReader, led};
 
 /// The limits of one page: copies and bytes.
 const PAGE: (usize, u64) = (256, 256 << 10);
@@ -114,7 +114,7 @@ impl DurableSession {
 
     /// Registers `follower` to be notified of new messages for the client.
     pub fn follow(&self, follower: Weak<dyn Follower>) {
-        let followers = self.node.followers(self.group);
+        let followers = self.node.remote.followers(self.group);
         followers.insert(&self.client, self.epoch, follower);
     }
 
@@ -124,10 +124,7 @@ impl DurableSession {
             return self.afar().page(from);
         };
         let state = machine.read();
-        let client = state.client(&self.client);
-        let session = client
-            .filter(|client| client.epoch == self.epoch)
-            .and_then(|client| client.session);
+        let session = state.session_of(&self.client, self.epoch);
         session.map_or(Vec::new(), |number| {
             state.sessions().page(number, from, PAGE)
         })
@@ -175,15 +172,17 @@ impl DurableSession {
     }
 
     fn afar(&self) -> &Arc<RemoteReader> {
-        self.afar.get_or_init(|| {
-            let whose = QueueKey {
-                client: self.client.clone(),
-                epoch: self.epoch,
-                share: Bytes::new(),
-            };
-            let from = (self.group, self.index);
-            Arc::new(RemoteReader::new((&self.node, &self.life), from, whose))
-        })
+        let (here, from) = ((&self.node, &self.life), (self.group, self.index));
+        let reader = || Arc::new(RemoteReader::new(here, from, self.key()));
+        self.afar.get_or_init(reader)
+    }
+
+    fn key(&self) -> QueueKey {
+        QueueKey {
+            client: self.client.clone(),
+            epoch: self.epoch,
+            share: Bytes::new(),
+        }
     }
 
     /// The ms left until this state time. Copies read from another node already hold their remaining lifetime.
@@ -194,16 +193,18 @@ impl DurableSession {
 
     /// Records acknowledged or dropped messages. `follower` is notified once the group has committed the received QoS 2 ones.
     pub fn settle(&self, settled: &[(u64, Fate)], follower: &Weak<dyn Follower>) {
-        let who = (&self.client, self.epoch);
-        self.life
-            .settling()
-            .add(self.group, who, settled, self.reach, follower);
+        self.life.acks.add(self.group, |acks| {
+            let is_urgent = acks.handle_settled(self.key(), settled, self.reach, follower);
+            if is_urgent { Due::Now } else { Due::Later }
+        });
     }
 
     /// Records how far the client has received the retained replay of each subscription.
     pub fn replayed(&self, replayed: impl Iterator<Item = Replayed>) {
-        let who = (&self.client, self.epoch);
-        self.life.settling().add_replayed(self.group, who, replayed);
+        self.life.acks.add(self.group, |acks| {
+            acks.handle_replayed(self.key(), replayed);
+            Due::Later
+        });
     }
 
     /// Queues a retained message for a subscription. Resolves to one past its sequence, or `None` if the caller must retry.
@@ -236,7 +237,7 @@ impl DurableSession {
             }),
         };
         // No backpressure is needed: the caller has only a few messages in flight.
-        let _ = self.life.enqueue(self.group, message);
+        let _ = self.life.enqueuing.enqueue(self.group, message);
         Box::pin(async move {
             let reply = reply.await.map_err(|_| Refused::NotServing)?;
             match reply.unmatched {
@@ -260,7 +261,7 @@ impl DurableSession {
             removed,
         };
         let (node, life, group) = (Arc::clone(&self.node), Arc::clone(&self.life), self.group);
-        let reply = life.propose_session(group, Command::Subscribe(subscribe));
+        let reply = life.proposers.session(group, Command::Subscribe(subscribe));
         Box::pin(async move {
             let (index, reply) = reply.await?;
             let reply = SubscribeReply::decode(reply).map_err(|_| Refused::NotServing)?;
@@ -295,7 +296,7 @@ impl DurableSession {
             assembled: None,
         };
         let group = self.group;
-        let reply = self.life.post(group, post, progress);
+        let reply = self.life.enqueuing.post(group, post, progress);
         Box::pin(async move {
             let (_, reply) = reply.await?;
             let reply = PostReply::decode(reply).map_err(|_| Refused::NotServing)?;
@@ -313,15 +314,15 @@ impl DurableSession {
 
     /// Returns a future if the backlog for the group is full. Do not read from the client until it resolves.
     pub fn room(&self) -> Option<BoxFuture<'static, ()>> {
-        let (life, group) = (Arc::clone(&self.life), self.group);
-        life.is_full(group)
-            .then(|| Box::pin(async move { life.message_room(group).await }) as _)
+        let proposer = self.life.proposers.messages(self.group);
+        let full = proposer.filter(|one| one.is_full())?.clone();
+        Some(Box::pin(async move { full.room().await }))
     }
 
     /// Reports that the QoS 2 publish with this key is placed.
     pub fn posted(&self, key: u64) {
         let done = Command::WillDone(flotte_proto::WillDone { key });
-        drop(self.life.propose_session(self.group, done));
+        drop(self.life.proposers.session(self.group, done));
     }
 
     /// Cancels a rejected QoS 2 publish, so that it goes to no more subscribers. Calls `done` after the commit, because only then
@@ -334,7 +335,9 @@ impl DurableSession {
             packet_ids: vec![packet_id.into()],
         };
         let release = Command::Release(release);
-        self.life.propose_session_then(self.group, release, done);
+        self.life
+            .proposers
+            .session_then(self.group, release, |_| done());
     }
 
     /// Commits the PUBREL for these packet ids, so that the client may reuse them. Never resolves if the connection was taken
@@ -347,7 +350,8 @@ impl DurableSession {
         };
         let reply = self
             .life
-            .propose_session(self.group, Command::Release(release));
+            .proposers
+            .session(self.group, Command::Release(release));
         Box::pin(async move {
             let (_, reply) = reply.await?;
             let reply = ReleaseReply::decode(reply).map_err(|_| Refused::NotServing)?;
@@ -362,7 +366,7 @@ impl DurableSession {
 
 impl Drop for DurableSession {
     fn drop(&mut self) {
-        let followers = self.node.followers(self.group);
+        let followers = self.node.remote.followers(self.group);
         followers.remove(&self.client, self.epoch);
         if let Some(afar) = self.afar.get() {
             afar.end();
@@ -371,30 +375,19 @@ impl Drop for DurableSession {
 }
 
 /// Sets a filter's route to a session group if needed, and returns its meta index. This node may not have applied it yet.
-async fn route(
+pub(super) async fn route(
     node: &Node,
     life: &Life,
     group: GroupId,
     filter: Bytes,
-    wanted: GroupWants,
+    wants: GroupWants,
 ) -> Result<u64, Refused> {
-    let known = {
-        let filter = parse_filter(filter.clone()).map_err(|_| Refused::NotServing)?;
-        let meta = node.meta().read();
-        meta.routes().index_serving(&filter.filter, group, &wanted)
-    };
-    if let Some(index) = known {
+    let filter = parse_filter(filter).map_err(|_| Refused::NotServing)?;
+    if let Some(index) = group_route(node.meta.read().routes(), &filter, group, wants) {
         return Ok(index);
     }
-    let route = SetGroupRoute {
-        group: group.0,
-        filter,
-        share: None,
-        wants: wanted.wants,
-        version: wanted.version,
-    };
-    let (index, _) = life.propose_meta(MetaCommand::SetGroupRoute(route)).await?;
-    Ok(index)
+    let command = set_group_route(&filter, group, wants);
+    Ok(life.proposers.meta(command).await?.0)
 }
 
 impl Cluster {
@@ -415,13 +408,13 @@ impl Cluster {
             progress,
             done: Box::new(done),
         };
-        self.node.life()?.enqueue(group, message)
+        self.node.life()?.enqueuing.enqueue(group, message)
     }
 
     /// Resolves when a lane to a session group takes messages again.
     pub async fn group_room(&self, group: GroupId, lane: Lane) {
         if let Some(life) = self.node.life() {
-            life.enqueue_room(group, lane).await;
+            life.enqueuing.room(group, lane).await;
         }
     }
 
@@ -429,12 +422,12 @@ impl Cluster {
     pub fn has_moving_backlog(&self) -> bool {
         self.node
             .life()
-            .is_some_and(|life| life.has_moving_backlog())
+            .is_some_and(|life| life.proposers.has_moving_backlog())
     }
 
     /// Session statistics for each group that this node leads. The sum over all nodes covers the whole cluster.
     pub fn led_sessions(&self) -> Vec<LedSessions> {
-        self.node.led()
+        led(&self.node)
     }
 
     /// The session group of a client.

@@ -12,10 +12,12 @@ use futures::future::BoxFuture;
 use prost::Message;
 
 use super::Cluster;
+use super::sessions::route;
+use crate::clients::acks::QueueKey;
 use crate::group::{Follower, GroupMachine, KeptCopy, ShareQueue, Shares};
 use crate::id::GroupId;
 use crate::port::Refused;
-use crate::runtime::{Life, Node, QueueKey, RemoteReader};
+use crate::runtime::{Due, Life, Node, RemoteReader};
 
 /// The limits of one page: copies and bytes.
 const PAGE: (usize, u64) = (256, 256 << 10);
@@ -83,7 +85,7 @@ impl ShareMembership {
 
     /// Registers `follower` to be notified of new messages for this member.
     pub fn follow(&self, follower: Weak<dyn Follower>) {
-        let followers = self.node.followers(self.group);
+        let followers = self.node.remote.followers(self.group);
         followers.insert(&self.follower(), self.epoch, follower);
     }
 
@@ -92,18 +94,17 @@ impl ShareMembership {
     }
 
     fn afar(&self) -> &Arc<RemoteReader> {
-        self.afar.get_or_init(|| {
-            let whose = QueueKey {
-                client: self.client.clone(),
-                epoch: self.epoch,
-                share: self.share.clone(),
-            };
-            Arc::new(RemoteReader::new(
-                (&self.node, &self.life),
-                (self.group, 0),
-                whose,
-            ))
-        })
+        let (here, from) = ((&self.node, &self.life), (self.group, 0));
+        let reader = || Arc::new(RemoteReader::new(here, from, self.key()));
+        self.afar.get_or_init(reader)
+    }
+
+    fn key(&self) -> QueueKey {
+        QueueKey {
+            client: self.client.clone(),
+            epoch: self.epoch,
+            share: self.share.clone(),
+        }
     }
 
     fn follower(&self) -> Arc<[u8]> {
@@ -127,21 +128,23 @@ impl ShareMembership {
             strategy: terms.strategy.into(),
         };
         // Messages that the member has returned must reach the group before the join.
-        self.life.settle_now(self.group);
+        self.life.acks.flush(self.group);
         let reply = self
             .life
-            .propose_session(self.group, Command::JoinShare(join));
+            .proposers
+            .session(self.group, Command::JoinShare(join));
         let (node, life, group) = (Arc::clone(&self.node), Arc::clone(&self.life), self.group);
-        let filter = self.filter.clone();
+        let share = self.share.clone();
         Box::pin(async move {
             let (_, reply) = reply.await?;
             let reply = JoinShareReply::decode(reply).map_err(|_| Refused::NotServing)?;
             match reply.wants {
                 _ if reply.elsewhere => Err(Refused::Overtaken),
-                Some(wants) => life
-                    .route_share(&node, &filter, group, wants)
-                    .await
-                    .map(Some),
+                Some(wants) => {
+                    let index = route(&node, &life, group, share, wants).await?;
+                    node.meta_applied(index).await;
+                    Ok(Some(index))
+                }
                 None => Ok(None),
             }
         })
@@ -176,9 +179,10 @@ impl ShareMembership {
             return;
         }
         let is_urgent = self.is_narrow.load(Ordering::Relaxed) || fate == Fate::Returned;
-        let whose = (&self.share, &self.client, self.epoch);
-        let settling = self.life.settling();
-        settling.add_shared(self.group, whose, (number, fate), is_urgent);
+        self.life.acks.add(self.group, |acks| {
+            acks.handle_shared(self.key(), number, fate);
+            if is_urgent { Due::Now } else { Due::Soon }
+        });
     }
 
     /// Leaves after an UNSUBSCRIBE. The client still completes the deliveries in flight [MQTT-3.10.4-3].
@@ -195,13 +199,13 @@ impl ShareMembership {
         if !self.leaves.swap(false, Ordering::AcqRel) {
             return;
         }
-        let followers = self.node.followers(self.group);
+        let followers = self.node.remote.followers(self.group);
         followers.remove(&self.follower(), self.epoch);
         if let Some(afar) = self.afar.get() {
             afar.end();
         }
         // Settle first, so that acknowledged messages do not go to another member.
-        self.life.settle_now(self.group);
+        self.life.acks.flush(self.group);
         let leave = LeaveShare {
             share: self.share.clone(),
             client: self.client.clone(),
@@ -212,7 +216,8 @@ impl ShareMembership {
         };
         drop(
             self.life
-                .propose_session(self.group, Command::LeaveShare(leave)),
+                .proposers
+                .session(self.group, Command::LeaveShare(leave)),
         );
     }
 }
@@ -252,7 +257,7 @@ impl Cluster {
 
     /// The session group that keeps the queue of a shared subscription, if any, and whether the queue also takes QoS 0.
     pub fn share_keeper(&self, filter: &SubscriptionFilter) -> Option<(GroupId, bool)> {
-        let meta = self.node.meta().read();
+        let meta = self.node.meta.read();
         let keeper = meta.routes().keeper(filter.share.as_ref()?, &filter.filter);
         keeper.map(|(group, wants, _, _)| (group, wants == flotte_proto::Wants::All))
     }
@@ -273,6 +278,6 @@ impl Cluster {
 
     /// Waits for shared subscriptions whose replicated queue was created or ended. Supports only one caller.
     pub async fn changed_shares(&self) -> Vec<SubscriptionFilter> {
-        self.node.meta().changed_shares().await
+        self.node.meta.changed_shares().await
     }
 }

@@ -3,8 +3,10 @@
 mod clock;
 mod cuts;
 mod keeper;
+mod leader;
+mod relay;
 mod renewer;
 
 pub use clock::{Lease, boot_ns};
-pub use keeper::{Answer, Keeper, Renewal, Served, Timing};
-pub use renewer::Renewer;
+pub(crate) use leader::LeaseLeader;
+pub(crate) use renewer::{Renewed, Renewer};

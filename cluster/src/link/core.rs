@@ -222,6 +222,7 @@ impl<T: Clone> Sender<T> {
     }
 
     /// Whether all messages are sent and acknowledged.
+    #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -353,6 +354,7 @@ impl<T: Clone> Sender<T> {
     }
 
     /// Number of shared deliveries that are placed but not settled.
+    #[cfg(test)]
     pub fn kept(&self) -> usize {
         self.kept.len()
     }

@@ -1,15 +1,22 @@
-//! Forwards published messages between nodes.
+//! Forwards published messages between nodes. `service` runs the outgoing links; the other files do no IO.
 
 mod core;
+mod frames;
+mod inbox;
 mod large;
 mod meter;
 mod parts;
 mod receiver;
+mod service;
 mod settlements;
+mod table;
 
-pub use self::core::{Lane, LinkLimits, Placed, Pushed, Queued, Sender, bytes_of};
-pub use self::meter::{Meter, received_bytes};
-pub use self::parts::PartError;
-pub use self::receiver::{Arrival, Receiver};
+pub(crate) use self::core::bytes_of;
+pub use self::core::{Lane, Placed, Pushed, Queued};
+pub(crate) use self::inbox::{Caller, Inbox};
+pub(crate) use self::meter::received_bytes;
+pub(crate) use self::service::Links;
+pub use self::service::Placement;
 pub use self::settlements::Kept;
-pub(crate) use self::settlements::{Connection, Resumed, Settlements};
+#[cfg(test)]
+pub(crate) use self::{core::Sender, service::LIMITS, table::LinkTable};

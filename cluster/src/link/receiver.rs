@@ -92,15 +92,6 @@ impl Receiver {
         held.collect()
     }
 
-    /// The newest incarnation of every known sender.
-    pub fn senders(&self) -> Vec<NodeRef> {
-        let of = |(node, incoming): (&NodeId, &Incoming)| NodeRef {
-            node: *node,
-            incarnation: incoming.incarnation,
-        };
-        self.senders.iter().map(of).collect()
-    }
-
     /// Marks an incarnation as gone. Drops its incomplete messages, because the remaining parts will never arrive.
     pub fn handle_gone(&mut self, from: NodeRef) {
         if let Some(incoming) = self.incoming(from) {

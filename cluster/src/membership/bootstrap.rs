@@ -8,6 +8,7 @@
 //! counts that attempt's grants again. A release frees only the grant with the same number. So delayed, duplicated or reordered
 //! messages are harmless: a late release only frees a grant that no node relies on.
 
+use flotte_proto::probe_request::Ask;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::NodeId;
@@ -51,6 +52,15 @@ pub enum Step {
     Conflict(String),
 }
 
+/// An action for the runtime. Run the orders of a step in sequence, and before any answer. If a write fails, undo the step.
+#[derive(Debug, Clone, Copy)]
+pub enum GrantOrder {
+    SaveAttempt(u64),
+    SaveGrant(Option<Grant>),
+    /// Send a request with an attempt number to a node.
+    Send(NodeId, Ask, u64),
+}
+
 /// The bootstrap of one empty node.
 #[derive(Debug, Clone)]
 pub struct Bootstrap {
@@ -90,8 +100,52 @@ impl Bootstrap {
         self.seen.clear();
     }
 
-    /// Handles a request for this node's grant, possibly from itself. Persist the grant before answering.
-    pub fn handle_ask(&mut self, asked: Grant, asker_expect: u32) -> Result<Grant, String> {
+    /// Carries out [`Step::Ask`]. This node's own grant comes first: if another node holds it, no other node is asked.
+    pub fn request_grants(&mut self, nodes: &BTreeSet<NodeId>) -> Result<Vec<GrantOrder>, String> {
+        let mut orders = match nodes.contains(&self.me) {
+            true => self.handle_request(Ask::Grant, self.asks_for(), self.expect)?,
+            false => Vec::new(),
+        };
+        let others = nodes.iter().filter(|node| **node != self.me);
+        orders.extend(others.map(|node| GrantOrder::Send(*node, Ask::Grant, self.attempt)));
+        Ok(orders)
+    }
+
+    /// Carries out [`Step::Release`]. The attempt ends on disk before any grant is released.
+    pub fn release_grants(&mut self, grants: &BTreeMap<NodeId, u64>) -> Vec<GrantOrder> {
+        self.handle_giving_back(grants);
+        let mut orders = vec![GrantOrder::SaveAttempt(self.attempt)];
+        orders.push(GrantOrder::SaveGrant(self.grant));
+        let others = grants.iter().filter(|(node, _)| **node != self.me);
+        orders
+            .extend(others.map(|(node, attempt)| GrantOrder::Send(*node, Ask::Release, *attempt)));
+        orders
+    }
+
+    /// Handles a node that asks for this node's grant or releases it. That node expects `expect` founders.
+    pub fn handle_request(
+        &mut self,
+        ask: Ask,
+        grant: Grant,
+        expect: u32,
+    ) -> Result<Vec<GrantOrder>, String> {
+        let before = self.grant;
+        match ask {
+            Ask::Grant => drop(self.handle_ask(grant, expect)?),
+            Ask::Release => self.handle_release(grant),
+            Ask::Nothing | Ask::Join => {}
+        }
+        let save = (self.grant != before).then_some(GrantOrder::SaveGrant(self.grant));
+        Ok(save.into_iter().collect())
+    }
+
+    /// Tells whether this node granted its bootstrap to the founder of a cluster. The cluster id is the founder's id.
+    pub fn has_granted(&self, cluster_id: u64) -> bool {
+        self.grant.is_some_and(|grant| grant.holder.0 == cluster_id)
+    }
+
+    /// Handles a request for this node's grant, possibly from itself.
+    fn handle_ask(&mut self, asked: Grant, asker_expect: u32) -> Result<Grant, String> {
         if asker_expect != self.expect {
             return Err(format!(
                 "it expects {asker_expect} nodes, this node {}",
@@ -112,16 +166,15 @@ impl Bootstrap {
         }
     }
 
-    /// Frees the current grant if it equals `released`. Persist the change before answering.
-    pub fn handle_release(&mut self, released: Grant) {
+    /// Frees the current grant if it equals `released`.
+    fn handle_release(&mut self, released: Grant) {
         if self.grant == Some(released) {
             self.grant = None;
         }
     }
 
-    /// Ends the attempt of the grants that this node is about to release. Before sending any release, persist the new attempt and
-    /// then this node's own grant.
-    pub fn handle_giving_back(&mut self, grants: &BTreeMap<NodeId, u64>) {
+    /// Ends the attempt of the grants that this node is about to release.
+    fn handle_giving_back(&mut self, grants: &BTreeMap<NodeId, u64>) {
         let latest = grants.values().max().copied().unwrap_or(0);
         self.attempt = self.attempt.max(latest.saturating_add(1));
         if let Some(attempt) = grants.get(&self.me) {
@@ -138,7 +191,7 @@ impl Bootstrap {
     }
 
     /// The grant that this node currently asks for.
-    pub fn asks_for(&self) -> Grant {
+    fn asks_for(&self) -> Grant {
         Grant {
             holder: self.me,
             attempt: self.attempt,

@@ -6,8 +6,8 @@ mod placement;
 mod plan;
 mod steps;
 
-pub use bootstrap::{Bootstrap, Grant, Probed, Step};
+pub use bootstrap::{Bootstrap, Grant, GrantOrder, Probed, Step};
 pub use leaders::{Handovers, preferred_leader};
 pub use placement::place;
 pub use plan::{Voting, holds_nothing, needed_by, next_move, voter_count};
-pub use steps::{Goal, Members, Next};
+pub use steps::{Goal, Next, next_step};

@@ -1,9 +1,11 @@
 //! Chooses the next commit that moves a consensus group towards its target members. Pure: the leader calls it after each commit.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotte_proto::Member;
 
 use crate::id::NodeId;
-use crate::raft::Joint;
+use crate::raft::{GroupStatus, Joint};
 
 /// The members of a group as its leader knows them.
 #[derive(Debug, Clone, Copy)]
@@ -85,6 +87,25 @@ impl Members<'_> {
         let mut heirs = voters.intersection(self.voters);
         Next::HandOver(heirs.find(|id| self.ready.contains(id)).copied())
     }
+}
+
+/// The next step of the leader `me` towards `goal`. The `ready` replicas have caught up; `members` are those of the cluster.
+pub fn next_step(
+    me: NodeId,
+    status: &GroupStatus,
+    ready: &BTreeSet<NodeId>,
+    goal: &Goal,
+    members: &BTreeMap<NodeId, Member>,
+) -> Next {
+    let group = Members {
+        me,
+        voters: &status.voters.iter().copied().collect(),
+        joint: status.joint.as_deref(),
+        learners: &status.learners.iter().copied().collect(),
+        ready,
+        is_changing: status.is_changing,
+    };
+    group.next(goal, |id| members.get(id).is_some_and(|member| member.up))
 }
 
 #[cfg(test)]

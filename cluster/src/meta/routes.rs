@@ -358,10 +358,7 @@ impl Routes {
     pub fn restore(&mut self, record: RouteRecord) -> Result<(), String> {
         let filter = parse_filter(record.filter)?;
         for route in record.nodes {
-            let node = NodeRef {
-                node: NodeId(route.node_id),
-                incarnation: route.incarnation,
-            };
+            let node = NodeRef::new(route.node_id, route.incarnation);
             let wants = match route.qos0_only {
                 true => NodeWants::Qos0,
                 false => NodeWants::All,
@@ -380,10 +377,7 @@ impl Routes {
         }
         for share in record.shares {
             let group = parse_share_name(share.group)?;
-            let node = NodeRef {
-                node: NodeId(share.node_id),
-                incarnation: share.incarnation,
-            };
+            let node = NodeRef::new(share.node_id, share.incarnation);
             let members = ShareMembers {
                 count: share.members,
                 away: share.away,

@@ -22,8 +22,7 @@ use crate::assemblies::Assemblies;
 use crate::entries;
 use crate::fences::Fences;
 use crate::id::{GroupId, NodeId, NodeRef};
-use crate::lease::Served;
-use crate::ledger::{Admission, Ledger, Line};
+use crate::ledger::{Ledger, Line, reply_at};
 use crate::level::FeatureLevel;
 use crate::will_keys::WillKeys;
 
@@ -118,37 +117,19 @@ impl MetaState {
         level: FeatureLevel,
         effects: &mut Effects,
     ) -> BatchReply {
-        use batch_reply::Result as R;
-        let from = NodeRef {
-            node: NodeId(batch.node_id),
-            incarnation: batch.incarnation,
-        };
-        let answer = |index, result| BatchReply {
-            index,
-            result: Some(result),
-        };
+        let from = NodeRef::new(batch.node_id, batch.incarnation);
         if let Some(refusal) = self.turns_away(from, &batch) {
-            return answer(self.index, refusal);
+            return reply_at(self.index, refusal);
         }
         let line = Line::of(&batch);
-        match self.ledger.admit(from, line, batch.sequence) {
-            // Decoding cannot fail, because this function encoded the reply.
-            Admission::Repeat(reply) => return BatchReply::decode(reply).unwrap_or_default(),
-            Admission::Gap(last) => return answer(self.index, R::Gap(last)),
-            Admission::Stale => return answer(self.index, R::Stale(true)),
-            Admission::Take => {}
-        }
-        let commands = batch.commands.into_iter();
-        let commands = commands.map(|command| read_command(command, level));
-        let commands = match commands.collect::<Result<Vec<_>, _>>() {
+        let read = |command| read_command(command, level);
+        let void = &mut effects.void;
+        let commands = match self.ledger.open(&batch, self.index, read, void) {
             Ok(commands) => commands,
-            Err(why) => {
-                effects.void.push(format!("of node {}: {why}", from.node));
-                return answer(self.index, R::Refused(why.to_string()));
-            }
+            Err(reply) => return reply,
         };
         if let Some(refusal) = self.judge(from, batch.sequence, &commands) {
-            return answer(self.index, refusal);
+            return reply_at(self.index, refusal);
         }
         let mut replies = Replies::default();
         for command in commands {
@@ -159,10 +140,7 @@ impl MetaState {
                 Bytes::new()
             }));
         }
-        let reply = BatchReply {
-            index: self.index,
-            result: Some(R::Replies(replies)),
-        };
+        let reply = reply_at(self.index, batch_reply::Result::Replies(replies));
         // Store no reply for a removed member, because it never retries.
         if self.members.contains_key(&from.node) {
             let encoded = reply.encode_to_vec().into();
@@ -248,10 +226,7 @@ impl MetaState {
     }
 
     fn go_down(&mut self, from: NodeRef, down: &flotte_proto::Down, effects: &mut Effects) {
-        let node = NodeRef {
-            node: NodeId(down.node_id),
-            incarnation: down.incarnation,
-        };
+        let node = NodeRef::new(down.node_id, down.incarnation);
         // Ignore a Down that one leader decided but a later leader logged. The later leader may have renewed the node's lease in
         // the meantime, so the node may be serving.
         let valid = match down.term {
@@ -390,26 +365,23 @@ impl MetaState {
         &self.members
     }
 
-    /// All nodes that are Up.
-    pub fn up_nodes(&self) -> impl Iterator<Item = NodeRef> {
+    /// All members that are Up, each with its incarnation.
+    pub fn up_members(&self) -> impl Iterator<Item = (NodeRef, &Member)> {
         let up = self.members.iter().filter(|(_, member)| member.up);
-        up.map(|(id, member)| NodeRef {
-            node: *id,
-            incarnation: member.incarnation,
-        })
+        up.map(|(id, member)| (NodeRef::new(id.0, member.incarnation), member))
     }
 
-    /// All nodes that are Up, each with its own T.
-    pub fn served(&self) -> Vec<Served> {
-        let up = self.members.iter().filter(|(_, member)| member.up);
-        let served = up.map(|(id, member)| Served {
-            node: NodeRef {
-                node: *id,
-                incarnation: member.incarnation,
-            },
-            down_after_ns: u64::from(member.down_after_ms) * 1_000_000,
-        });
-        served.collect()
+    /// The Up nodes, other than `me`, for which `is_reached` returns false.
+    pub fn unreached(&self, me: NodeId, is_reached: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+        let up = self.up_members().map(|(up, _)| up.node);
+        up.filter(|id| *id != me && !is_reached(*id)).collect()
+    }
+
+    /// The node that `me` must reach before it comes Up again. A node that went Down for a cut link waits for every Up node.
+    /// Otherwise it would be declared Down again after T.
+    pub fn awaited_by(&self, me: NodeId, is_reached: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        self.members.get(&me).filter(|member| member.cut)?;
+        self.unreached(me, is_reached).first().copied()
     }
 
     /// The longest T of all members in ms, or 0 if no member has reported its T.

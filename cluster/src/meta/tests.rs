@@ -377,7 +377,11 @@ fn session_groups_refuse_batches_of_an_incarnation_that_is_gone() {
             commands: Vec::new(),
             messages: false,
         };
-        crate::leader::refusal(GroupId(group), &batch, &rig.state)
+        let screening = crate::leader::Screening::new(GroupId(group), &batch, &rig.state);
+        screening
+            .finish(&batch, None)
+            .err()
+            .flatten()
             .and_then(|refusal| refusal.result)
     };
     assert_eq!(refusal(&rig, 3, node(2, 1)), None, "it is Up");

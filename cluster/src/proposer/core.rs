@@ -2,14 +2,16 @@
 //! Pure: `push`, `handle_*` are inputs, `poll_send` is the output. It reads no clock and does no IO.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_proto::{Batch, BatchReply, batch_reply};
 
-use super::queue::Pending;
 use crate::id::NodeRef;
 use crate::ledger::{Line, WINDOW};
 
+/// Pause before a batch without an answer is sent again.
+const RETRY: Duration = Duration::from_millis(20);
 /// Bounds of one batch.
 const BATCH_COMMANDS_MAX: usize = 1_024;
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -27,6 +29,15 @@ pub struct Waiting<T> {
     pub ticket: T,
 }
 
+/// The number and size of pending commands.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Pending {
+    /// Number of commands.
+    pub commands: usize,
+    /// Their encoded size.
+    pub bytes: usize,
+}
+
 /// The outcome of a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome<T> {
@@ -34,6 +45,8 @@ pub enum Outcome<T> {
     Applied(u64, Vec<(T, Bytes)>),
     /// Nothing to report: the batch will be resent, or its reply was already handled.
     Nothing,
+    /// The batch got no reply. Nothing is sent until the caller reports [`Core::handle_retry`], after this delay.
+    Pause(Duration),
     /// This incarnation may no longer propose: it is Down or superseded.
     Stale,
     /// The group refuses this node.
@@ -61,6 +74,7 @@ pub struct Core<T> {
     /// Sent or to be sent, in order of sequence; at most [`WINDOW`].
     under_way: VecDeque<Flight<T>>,
     next_sequence: u64,
+    is_paused: bool,
     /// Totals of `queue` and `under_way`.
     pending: Pending,
 }
@@ -84,6 +98,7 @@ impl<T> Core<T> {
             queue: VecDeque::new(),
             under_way: VecDeque::new(),
             next_sequence: 1,
+            is_paused: false,
             pending: Pending::default(),
         }
     }
@@ -95,8 +110,21 @@ impl<T> Core<T> {
         self.queue.push_back(waiting);
     }
 
-    /// Handles the reply to a batch.
-    pub fn handle_reply(&mut self, sequence: u64, reply: BatchReply) -> Outcome<T> {
+    /// Handles the end of the call that carried a batch.
+    pub fn handle_answer(&mut self, sequence: u64, reply: Option<BatchReply>) -> Outcome<T> {
+        let Some(reply) = reply else {
+            self.handle_lost(sequence);
+            self.is_paused = true;
+            return Outcome::Pause(RETRY);
+        };
+        self.handle_reply(sequence, reply)
+    }
+
+    pub fn handle_retry(&mut self) {
+        self.is_paused = false;
+    }
+
+    fn handle_reply(&mut self, sequence: u64, reply: BatchReply) -> Outcome<T> {
         match reply.result {
             Some(batch_reply::Result::Replies(replies)) => {
                 self.applied(sequence, reply.index, replies.replies)
@@ -116,12 +144,15 @@ impl<T> Core<T> {
     }
 
     /// Resends a batch that got no reply, and all later batches. This is safe, because duplicates get the stored reply.
-    pub fn handle_lost(&mut self, sequence: u64) {
+    fn handle_lost(&mut self, sequence: u64) {
         self.resend_after(sequence.saturating_sub(1));
     }
 
     /// The next batch to be sent, if there is one.
     pub fn poll_send(&mut self) -> Option<Batch> {
+        if self.is_paused {
+            return None;
+        }
         if let Some(flight) = self.under_way.iter_mut().find(|flight| !flight.sent) {
             flight.sent = true;
             return Some(batch((self.node, self.line), flight));

@@ -4,10 +4,14 @@ mod budget;
 mod core;
 mod queue;
 mod service;
+mod set;
+mod target;
 
 pub use self::budget::Budget;
-pub use self::core::Refusal;
 #[cfg(test)]
 pub use self::core::{Core, Outcome, Waiting};
-pub use self::queue::Pending;
-pub use self::service::{Proposer, Reply, Route};
+pub use self::core::{Pending, Refusal};
+pub use self::queue::Reply;
+pub use self::service::{Proposer, Route};
+pub use self::set::Proposers;
+pub use self::target::{CALL_TIMEOUT, Target};

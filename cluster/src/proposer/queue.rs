@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use bytes::Bytes;
 use metrics::counter;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::core::{Core, Waiting};
-use super::service::Reply;
+use super::core::{Core, Pending, Waiting};
 
 /// Maximum number of queued commands. Further commands are rejected. Each caller waits for its earlier proposals, so the limit is
 /// reached only if callers keep coming and going while the group has no leader.
@@ -27,6 +27,9 @@ const FULL_COMMANDS: usize = 1 << 17;
 /// A backlog counts as moving if it has at least `BACKLOG_BYTES` and the last reply is newer than `MOVING`.
 const BACKLOG_BYTES: usize = 256 << 10;
 const MOVING: Duration = Duration::from_secs(3);
+
+/// Index of the entry and the command's reply.
+pub type Reply = (u64, Bytes);
 
 /// Receives the reply to a command. Dropping the ticket means that no reply will come.
 pub(super) enum Ticket {
@@ -58,26 +61,6 @@ pub(super) struct Queue {
     news: Notify,
     /// Notified when the queue is no longer full.
     room: Notify,
-}
-
-/// The number and size of pending commands.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Pending {
-    /// Number of commands.
-    pub commands: usize,
-    /// Their encoded size.
-    pub bytes: usize,
-}
-
-impl std::ops::Add for Pending {
-    type Output = Pending;
-
-    fn add(self, other: Pending) -> Pending {
-        Pending {
-            commands: self.commands + other.commands,
-            bytes: self.bytes + other.bytes,
-        }
-    }
 }
 
 #[derive(Debug, Default)]

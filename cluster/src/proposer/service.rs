@@ -1,7 +1,6 @@
 //! The task that moves one proposer's batches to the group's leader and its replies back.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_proto::{Batch, BatchReply};
@@ -12,17 +11,11 @@ use tokio::sync::oneshot;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::budget::{Budget, Share};
-use super::core::{Core, Outcome, Refusal, Waiting};
-use super::queue::{Pending, Queue, Ticket};
+use super::core::{Core, Outcome, Pending, Refusal, Waiting};
+use super::queue::{Queue, Reply, Ticket};
 use crate::id::NodeRef;
 use crate::ledger::Line;
 use crate::port::Refused;
-
-/// Pause before a batch without an answer is sent again.
-const RETRY: Duration = Duration::from_millis(20);
-
-/// Index of the entry and the command's reply.
-pub type Reply = (u64, Bytes);
 
 /// Sends a batch to the current leader of its group.
 pub trait Route: Send + Sync + 'static {
@@ -116,28 +109,24 @@ struct Service {
 
 impl Service {
     async fn run(mut self) {
-        let mut retry_at: Option<tokio::time::Instant> = None;
+        let mut pause = std::pin::pin!(Fuse::terminated());
         loop {
             self.queue.drain_into(&mut self.core);
-            if retry_at.is_none() {
-                self.send_all();
-            }
+            self.send_all();
             tokio::select! {
                 () = self.queue.news() => {}
                 (batch, share) = &mut self.next, if !self.next.is_terminated() => self.send(batch, share),
-                Some((sequence, reply)) = self.calls.next() => match reply {
-                    Some(reply) => {
-                        let outcome = self.core.handle_reply(sequence, reply);
-                        if !self.settle(outcome) {
-                            return;
-                        }
+                Some((sequence, reply)) = self.calls.next() => match self.core.handle_answer(sequence, reply) {
+                    Outcome::Applied(index, replies) => {
+                        self.queue.note_answer();
+                        replies.into_iter().for_each(|(ticket, reply)| ticket.settle((index, reply)));
                     }
-                    None => {
-                        self.core.handle_lost(sequence);
-                        retry_at = Some(tokio::time::Instant::now() + RETRY);
-                    }
+                    Outcome::Nothing => {}
+                    Outcome::Pause(delay) => pause.set(tokio::time::sleep(delay).fuse()),
+                    Outcome::Stale => return self.route.ended(None),
+                    Outcome::Refused(why) => return self.route.ended(Some(why)),
                 },
-                () = sleep_until(retry_at), if retry_at.is_some() => retry_at = None,
+                () = &mut pause, if !pause.is_terminated() => self.core.handle_retry(),
             }
         }
     }
@@ -162,40 +151,12 @@ impl Service {
         self.calls
             .push(Box::pin(async move { (sequence, call.await) }));
     }
-
-    /// Passes an outcome to the callers. Returns `false` if the task must stop.
-    fn settle(&self, outcome: Outcome<Ticket>) -> bool {
-        match outcome {
-            Outcome::Applied(index, replies) => {
-                self.queue.note_answer();
-                for (ticket, reply) in replies {
-                    ticket.settle((index, reply));
-                }
-                true
-            }
-            Outcome::Nothing => true,
-            Outcome::Stale => {
-                self.route.ended(None);
-                false
-            }
-            Outcome::Refused(why) => {
-                self.route.ended(Some(why));
-                false
-            }
-        }
-    }
 }
 
 impl Drop for Service {
     /// Closes the queue however the task ended, so no caller waits forever.
     fn drop(&mut self) {
         self.queue.close();
-    }
-}
-
-async fn sleep_until(at: Option<tokio::time::Instant>) {
-    if let Some(at) = at {
-        tokio::time::sleep_until(at).await;
     }
 }
 

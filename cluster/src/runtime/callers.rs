@@ -14,6 +14,7 @@ use flotte_proto::envelope::Body;
 use flotte_proto::raft_request::Request;
 use flotte_proto::{Hello, RaftRequest};
 
+use super::members::probes::Membership;
 use super::node::Node;
 use crate::id::{GroupId, NodeId};
 use crate::net::{NO_MEMBER_YET, PeerIdentity};
@@ -23,7 +24,7 @@ const KNOWN_WITHIN: Duration = Duration::from_secs(1);
 
 /// The membership status of a caller, as this node sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub enum Standing {
     Member,
     /// The caller's id is banned permanently.
     Removed,
@@ -33,91 +34,84 @@ pub(super) enum Standing {
     Unknown,
 }
 
-impl Node {
-    pub(super) fn standing(&self, id: NodeId) -> Standing {
-        let meta = self.meta.read();
-        // The founder counts as a member, because it must propose the first member list.
-        let founds = meta.cluster_id() == 0 && id.0 == self.identity.cluster_id();
-        if founds || meta.members().contains_key(&id) {
-            Standing::Member
-        } else if meta.is_banned(id) {
-            Standing::Removed
-        } else if self.lease.held() {
-            Standing::Stranger
-        } else {
-            Standing::Unknown
-        }
-    }
-
-    /// Checks whether a node may open streams to this node. The cluster ids were already compared if both are known.
-    pub(super) fn accept(&self, hello: &Hello) -> Result<(), String> {
-        let id = NodeId(hello.node_id);
-        if self.identity.cluster_id() != 0 {
-            return match self.standing(id) {
-                Standing::Stranger => Err(format!("node {id} {NO_MEMBER_YET}")),
-                // Accept a removed member, so that the replies to its proposals can report the removal.
-                Standing::Member | Standing::Removed | Standing::Unknown => Ok(()),
-            };
-        }
-        let grant = self.bootstrap.lock().grant();
-        if grant.is_none_or(|grant| grant.holder.0 != hello.cluster_id) {
-            return Err(format!(
-                "node {} belongs to no cluster yet and granted nothing to cluster {:016x}",
-                self.id, hello.cluster_id
-            ));
-        }
-        // Other founding members may call first, but only a call from the founder confirms the founding.
-        match hello.node_id == hello.cluster_id {
-            true => self.adopt(hello.cluster_id).map_err(|e| e.to_string()),
-            false => Ok(()),
-        }
-    }
-
-    /// Decides whether a request is answered, is rejected, or waits until its sender is known.
-    pub(super) fn judge(&self, from: &PeerIdentity, request: &Body) -> Judged {
-        if self.identity.cluster_id() == 0 {
-            return Judged::Refused("this node belongs to no cluster yet");
-        }
-        if !speaks_for_itself(from, request) {
-            return Judged::Refused("a node speaks for itself alone");
-        }
-        let standing = self.standing(from.node_id);
-        let in_group = || self.has_in_group(from.node_id, group_of(request));
-        match (standing, request) {
-            (Standing::Member, _) | (Standing::Removed, Body::ProposeRequest(_)) => Judged::Allowed,
-            (Standing::Unknown, Body::RaftRequest(_) | Body::TimeRequest(_)) => Judged::Allowed,
-            (_, Body::RaftRequest(_) | Body::TimeRequest(_)) if in_group() => Judged::Allowed,
-            (Standing::Removed, _) => Judged::Refused("the sender is no member any more"),
-            (_, Body::RaftRequest(_)) => Judged::Refused(STRANGER),
-            (Standing::Stranger | Standing::Unknown, _) => Judged::Waits,
-        }
-    }
-
-    /// Waits until the local replica lists a node as a member. Returns false on timeout.
-    pub(super) async fn becomes_member(&self, id: NodeId) -> bool {
-        let mut membership = self.meta.membership();
-        let known = membership.wait_for(|_| self.meta.read().members().contains_key(&id));
-        matches!(tokio::time::timeout(KNOWN_WITHIN, known).await, Ok(Ok(_)))
-    }
-
-    /// Tells whether the local replica of a group lists a node as a voter or learner.
-    fn has_in_group(&self, id: NodeId, group: GroupId) -> bool {
-        let status = match group {
-            GroupId::META => self.meta_group.status(),
-            _ => match self.groups.read().get(&group) {
-                Some(replica) => replica.group.status(),
-                None => return false,
-            },
-        };
-        status.voters.contains(&id) || status.learners.contains(&id)
+pub fn standing(node: &Node, id: NodeId) -> Standing {
+    let meta = node.meta.read();
+    // The founder counts as a member, because it must propose the first member list.
+    let founds = meta.cluster_id() == 0 && id.0 == node.identity.cluster_id();
+    if founds || meta.members().contains_key(&id) {
+        Standing::Member
+    } else if meta.is_banned(id) {
+        Standing::Removed
+    } else if node.lease.held() {
+        Standing::Stranger
+    } else {
+        Standing::Unknown
     }
 }
 
+/// Checks whether a node may open streams to this node. The cluster ids were already compared if both are known.
+pub fn accept(node: &Node, membership: &Membership, hello: &Hello) -> Result<(), String> {
+    let id = NodeId(hello.node_id);
+    if node.identity.cluster_id() != 0 {
+        return match standing(node, id) {
+            Standing::Stranger => Err(format!("node {id} {NO_MEMBER_YET}")),
+            // Accept a removed member, so that the replies to its proposals can report the removal.
+            Standing::Member | Standing::Removed | Standing::Unknown => Ok(()),
+        };
+    }
+    if !membership.bootstrap.lock().has_granted(hello.cluster_id) {
+        return Err(format!(
+            "node {} belongs to no cluster yet and granted nothing to cluster {:016x}",
+            node.id, hello.cluster_id
+        ));
+    }
+    // Other founding members may call first, but only a call from the founder confirms the founding.
+    match hello.node_id == hello.cluster_id {
+        true => membership
+            .adopt(hello.cluster_id)
+            .map_err(|e| e.to_string()),
+        false => Ok(()),
+    }
+}
+
+/// Decides whether a request is answered, is rejected, or waits until its sender is known.
+pub fn judge(node: &Node, from: &PeerIdentity, request: &Body) -> Judged {
+    if node.identity.cluster_id() == 0 {
+        return Judged::Refused("this node belongs to no cluster yet");
+    }
+    if !speaks_for_itself(from, request) {
+        return Judged::Refused("a node speaks for itself alone");
+    }
+    let standing = standing(node, from.node_id);
+    let in_group = || has_in_group(node, from.node_id, group_of(request));
+    match (standing, request) {
+        (Standing::Member, _) | (Standing::Removed, Body::ProposeRequest(_)) => Judged::Allowed,
+        (Standing::Unknown, Body::RaftRequest(_) | Body::TimeRequest(_)) => Judged::Allowed,
+        (_, Body::RaftRequest(_) | Body::TimeRequest(_)) if in_group() => Judged::Allowed,
+        (Standing::Removed, _) => Judged::Refused("the sender is no member any more"),
+        (_, Body::RaftRequest(_)) => Judged::Refused(STRANGER),
+        (Standing::Stranger | Standing::Unknown, _) => Judged::Waits,
+    }
+}
+
+/// Waits until the local replica lists a node as a member. Returns false on timeout.
+pub async fn becomes_member(node: &Node, id: NodeId) -> bool {
+    let mut membership = node.meta.membership();
+    let known = membership.wait_for(|_| node.meta.read().members().contains_key(&id));
+    matches!(tokio::time::timeout(KNOWN_WITHIN, known).await, Ok(Ok(_)))
+}
+
+/// Tells whether the local replica of a group lists a node as a voter or learner.
+fn has_in_group(node: &Node, id: NodeId, group: GroupId) -> bool {
+    let status = node.group(group).map(|group| group.status());
+    status.is_some_and(|status| status.voters.contains(&id) || status.learners.contains(&id))
+}
+
 /// The error text for a request from a non-member.
-pub(super) const STRANGER: &str = "the sender is no member of this cluster";
+pub const STRANGER: &str = "the sender is no member of this cluster";
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Judged {
+pub enum Judged {
     Allowed,
     /// The request waits until its sender is known as a member.
     Waits,

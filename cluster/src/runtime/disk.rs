@@ -1,21 +1,19 @@
 //! Keeps the journal short and the node alive when the disk is full. All groups share the journal's segments, so one old entry of
 //! a quiet group would keep all later segments. The groups with the oldest entries are therefore snapshotted and purged.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use flotte_proto::{LoadRequest, envelope};
 use metrics::gauge;
-use parking_lot::Mutex;
 use tracing::{debug, error, info, warn};
 
+use super::members::draining::{correct_draining, serving, tell_draining};
 use super::node::Node;
 use crate::beat;
 use crate::disk_space::{Room, Usage};
-use crate::id::{GroupId, NodeId};
-use crate::meta::Placed;
+use crate::id::NodeId;
 use crate::port::Shed;
 use crate::raft::Group;
 
@@ -34,187 +32,133 @@ const MARGIN: u64 = 256 << 10;
 /// The minimum saving for a snapshot that is written only to free space.
 const SHRUNK_BYTES: u64 = 64 << 20;
 
-/// The state of this node's disk at the last check.
-#[derive(Debug, Default)]
-pub(crate) struct Disk {
-    is_full: AtomicBool,
-    /// This node is sending its clients to other nodes that have disk space.
-    sends_on: AtomicBool,
-    usage: Mutex<Usage>,
-}
-
-impl Disk {
-    /// Tells whether requests that need disk space must be rejected.
-    pub(crate) fn is_full(&self) -> bool {
-        self.is_full.load(Ordering::Relaxed)
-    }
-
-    /// Tells whether clients and leaderships should move to other nodes because this disk is full.
-    pub(super) fn sends_on(&self) -> bool {
-        self.sends_on.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn usage(&self) -> Usage {
-        *self.usage.lock()
+/// Runs until the process ends.
+pub async fn run_upkeep(node: Arc<Node>) {
+    let mut room = Room::default();
+    // The next time to ask whether other nodes have space.
+    let mut ask = None;
+    loop {
+        look_at_disk(&node, &mut room).await;
+        if !room.is_full() {
+            ask = None;
+            keep_clients(&node).await;
+        } else if Instant::now() >= *ask.get_or_insert_with(|| Instant::now() + PATIENCE) {
+            ask = Some(Instant::now() + ASK_EVERY);
+            send_on(&node).await;
+        }
+        correct_draining(&node).await;
+        wait_for_look(&node).await;
     }
 }
 
-impl Node {
-    /// Runs until the process ends.
-    pub(super) async fn run_upkeep(self: Arc<Self>) {
-        let forever = async {
-            let mut room = Room::default();
-            // The next time to ask whether other nodes have space.
-            let mut ask = None;
-            loop {
-                self.look_at_disk(&mut room).await;
-                if !room.is_full() {
-                    ask = None;
-                    self.keep_clients().await;
-                } else if Instant::now() >= *ask.get_or_insert_with(|| Instant::now() + PATIENCE) {
-                    ask = Some(Instant::now() + ASK_EVERY);
-                    self.send_on().await;
-                }
-                self.correct_draining().await;
-                self.wait_for_look().await;
-            }
-        };
-        self.shutdown.run_until_cancelled(forever).await;
-    }
-
-    /// Waits for the next disk check. The wait is shorter if the disk may soon be full or the journal is too long.
-    async fn wait_for_look(&self) {
-        let (usage, limits) = (self.disk.usage(), &self.config.disk);
-        let has_plenty = usage.free > limits.enough(&usage) + PLENTY;
-        let seldom = Instant::now() + LOOK_SELDOM;
-        loop {
-            let next = Instant::now() + LOOK_EVERY;
-            tokio::time::sleep_until(beat::at_or_after(next.into())).await;
-            let is_long = self.host.journal.stats().bytes > limits.journal_max(&usage);
-            if !has_plenty || is_long || next >= seldom {
-                return;
-            }
-        }
-    }
-
-    async fn look_at_disk(&self, room: &mut Room) {
-        let groups = self.all_groups();
-        let snapshots = groups.iter().map(Group::snapshot_bytes);
-        let is_here = |id| groups.iter().any(|group| group.id() == id);
-        let files = self.host.snapshots.bytes_of(is_here);
-        let former: u64 = groups.iter().map(Group::former_snapshot_bytes).sum();
-        // Read the free space after the file sizes, so that a file deleted in between counts as free.
-        let (free, total) = match self.store.space() {
-            Ok(space) => space,
-            Err(error) => return debug!(%error, "the disk does not say how much room there is"),
-        };
-        let usage = Usage {
-            free,
-            staged: files.saturating_sub(snapshots.clone().sum()) + former,
-            total,
-            journal: self.host.journal.stats().bytes,
-            snapshots: snapshots.sum(),
-            live: groups.iter().map(Group::live_bytes).sum(),
-            largest: groups.iter().map(Group::live_bytes).max().unwrap_or(0),
-        };
-        *self.disk.usage.lock() = usage;
-        let limits = &self.config.disk;
-        if room.handle_usage(&usage, limits) {
-            self.disk.is_full.store(room.is_full(), Ordering::Relaxed);
-            let (needed, dir) = (limits.reserve(&usage), self.store.dir().display());
-            if room.is_full() {
-                error!(free, needed, %dir, "the disk is full: retained messages and new clients are refused until there is room");
-            } else {
-                info!(free, needed, %dir, "there is room on the disk again: everything is taken");
-            }
-        }
-        show(&usage, room);
-        shrink_snapshots(&groups, room).await;
-        self.shorten_journal(&groups, &usage).await;
-        // Leave space for snapshots. Otherwise the reserve would be lent out again at once.
-        let spare = free.saturating_sub(2 * (usage.largest + MARGIN));
-        if let Err(error) = self.store.keep_reserve((free, total), spare) {
-            debug!(%error, "no room is reserved");
-        }
-    }
-
-    /// Shortens the journal to half of its limit, so that the next snapshots are not due at once.
-    async fn shorten_journal(&self, groups: &[Group], usage: &Usage) {
-        let max = self.config.disk.journal_max(usage);
-        if usage.journal <= max {
+/// Waits for the next disk check. The wait is shorter if the disk may soon be full or the journal is too long.
+async fn wait_for_look(node: &Node) {
+    let (usage, limits) = (node.disk.usage(), &node.config.disk);
+    let has_plenty = usage.free > limits.enough(&usage) + PLENTY;
+    let seldom = Instant::now() + LOOK_SELDOM;
+    loop {
+        let next = Instant::now() + LOOK_EVERY;
+        tokio::time::sleep_until(beat::at_or_after(next.into())).await;
+        let is_long = node.host.journal.stats().bytes > limits.journal_max(&usage);
+        if !has_plenty || is_long || next >= seldom {
             return;
         }
-        let missing = (usage.largest + MARGIN).saturating_sub(usage.kept_free());
-        if missing > 0 && self.store.lend_reserve(missing) {
-            warn!("a part of the reserved room on the disk is used for snapshots");
-        }
-        for (id, upto) in self.host.journal.pinning(max / 2) {
-            if let Some(group) = groups.iter().find(|group| group.id() == id) {
-                debug!(group = %id, upto, bytes = usage.journal, max, "its entries keep the journal long");
-                // If the group has stopped, the code that stopped it cleans up.
-                let _ = group.release(upto).await;
-            }
+    }
+}
+
+async fn look_at_disk(node: &Node, room: &mut Room) {
+    let groups = node.all_groups();
+    let snapshots = groups.iter().map(Group::snapshot_bytes);
+    let is_here = |id| groups.iter().any(|group| group.id() == id);
+    let files = node.host.snapshots.bytes_of(is_here);
+    let former: u64 = groups.iter().map(Group::former_snapshot_bytes).sum();
+    // Read the free space after the file sizes, so that a file deleted in between counts as free.
+    let (free, total) = match node.store.space() {
+        Ok(space) => space,
+        Err(error) => return debug!(%error, "the disk does not say how much room there is"),
+    };
+    let usage = Usage {
+        free,
+        staged: files.saturating_sub(snapshots.clone().sum()) + former,
+        total,
+        journal: node.host.journal.stats().bytes,
+        snapshots: snapshots.sum(),
+        live: groups.iter().map(Group::live_bytes).sum(),
+        largest: groups.iter().map(Group::live_bytes).max().unwrap_or(0),
+    };
+    *node.disk.usage.lock() = usage;
+    let limits = &node.config.disk;
+    if room.handle_usage(&usage, limits) {
+        node.disk.is_full.store(room.is_full(), Ordering::Relaxed);
+        let (needed, dir) = (limits.reserve(&usage), node.store.dir().display());
+        if room.is_full() {
+            error!(free, needed, %dir, "the disk is full: retained messages and new clients are refused until there is room");
+        } else {
+            info!(free, needed, %dir, "there is room on the disk again: everything is taken");
         }
     }
-
-    /// Sends this node's clients to nodes that have disk space. If there is no such node, the clients stay.
-    async fn send_on(&self) {
-        let others = self.serving().into_iter().map(|(id, _)| id);
-        let others = others.filter(|id| *id != self.id);
-        let asked = others.map(|id| async move { self.has_room(id).await.then_some(id) });
-        let to: Vec<NodeId> = futures::future::join_all(asked)
-            .await
-            .into_iter()
-            .flatten()
-            .collect();
-        if to.is_empty() {
-            return self.keep_clients().await;
-        }
-        if !self.disk.sends_on.swap(true, Ordering::Relaxed) {
-            warn!(
-                nodes = to.len(),
-                "the disk is full here and not elsewhere: clients and leaderships go there"
-            );
-            self.tell_draining().await;
-        }
-        self.local.load(Some(Shed { keep: 0, to }));
+    show(&usage, room);
+    shrink_snapshots(&groups, room).await;
+    shorten_journal(node, &groups, &usage).await;
+    // Leave space for snapshots. Otherwise the reserve would be lent out again at once.
+    let spare = free.saturating_sub(2 * (usage.largest + MARGIN));
+    if let Err(error) = node.store.keep_reserve((free, total), spare) {
+        debug!(%error, "no room is reserved");
     }
+}
 
-    async fn has_room(&self, node: NodeId) -> bool {
-        let request = envelope::Body::LoadRequest(LoadRequest { shed: None });
-        let answer = self.network.call(node, request, ANSWER_MAX).await;
-        matches!(answer, Ok(envelope::Body::LoadResponse(load)) if !load.full)
+/// Shortens the journal to half of its limit, so that the next snapshots are not due at once.
+async fn shorten_journal(node: &Node, groups: &[Group], usage: &Usage) {
+    let max = node.config.disk.journal_max(usage);
+    if usage.journal <= max {
+        return;
     }
-
-    /// Stops sending clients and leaderships to other nodes.
-    async fn keep_clients(&self) {
-        if self.disk.sends_on.swap(false, Ordering::Relaxed) {
-            self.tell_draining().await;
+    let missing = (usage.largest + MARGIN).saturating_sub(usage.kept_free());
+    if missing > 0 && node.store.lend_reserve(missing) {
+        warn!("a part of the reserved room on the disk is used for snapshots");
+    }
+    for (id, upto) in node.host.journal.pinning(max / 2) {
+        if let Some(group) = groups.iter().find(|group| group.id() == id) {
+            debug!(group = %id, upto, bytes = usage.journal, max, "its entries keep the journal long");
+            // If the group has stopped, the code that stopped it cleans up.
+            let _ = group.release(upto).await;
         }
     }
+}
 
-    /// Deletes the logs of replicas that have moved away. Nothing else would ever purge them.
-    pub(super) async fn clear_leftovers(&self, placement: &BTreeMap<GroupId, Placed>) {
-        // Before this node is Up, its meta replica may be far out of date.
-        if self.life().is_none() {
-            return;
-        }
-        for (id, placed) in placement {
-            let is_here = placed.moving
-                || placed.members.contains(&self.id)
-                || self.groups.read().contains_key(id);
-            if is_here || self.host.journal.first_index(*id).is_none() {
-                continue;
-            }
-            // The caller may have read the placement before this node was Up, from a time before the replica came here.
-            if self.meta.read().placement().get(id) != Some(placed) {
-                continue;
-            }
-            match self.host.clear(*id).await {
-                Ok(()) => info!(group = %id, "the log of its former replica is removed"),
-                Err(error) => warn!(group = %id, %error, "the log of its former replica stays"),
-            }
-        }
+/// Sends this node's clients to nodes that have disk space. If there is no such node, the clients stay.
+async fn send_on(node: &Node) {
+    let others = serving(node).into_iter().map(|(id, _)| id);
+    let others = others.filter(|id| *id != node.id);
+    let asked = others.map(|id| async move { has_room(node, id).await.then_some(id) });
+    let to: Vec<NodeId> = futures::future::join_all(asked)
+        .await
+        .into_iter()
+        .flatten()
+        .collect();
+    if to.is_empty() {
+        return keep_clients(node).await;
+    }
+    if !node.disk.sends_on.swap(true, Ordering::Relaxed) {
+        warn!(
+            nodes = to.len(),
+            "the disk is full here and not elsewhere: clients and leaderships go there"
+        );
+        tell_draining(node).await;
+    }
+    node.local.load(Some(Shed { keep: 0, to }));
+}
+
+async fn has_room(node: &Node, peer: NodeId) -> bool {
+    let request = envelope::Body::LoadRequest(LoadRequest { shed: None });
+    let answer = node.network.call(peer, request, ANSWER_MAX).await;
+    matches!(answer, Ok(envelope::Body::LoadResponse(load)) if !load.full)
+}
+
+/// Stops sending clients and leaderships to other nodes.
+async fn keep_clients(node: &Node) {
+    if node.disk.sends_on.swap(false, Ordering::Relaxed) {
+        tell_draining(node).await;
     }
 }
 

@@ -1,104 +1,158 @@
 //! The life cycle of a node: it comes Up with a new incarnation, serves until it is declared Down, and starts again.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotte_proto::{Up, meta_command};
+use futures::future::join;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::ack_batching::Settling;
-use super::barriers::Barriers;
-use super::enqueuing::Enqueuing;
-use super::incarnation::{Life, ToLeader};
-use super::join_requests::BANNED;
-use super::kicks::Kicks;
-use super::large_messages::Parting;
-use super::leases::{Condemned, RenewerTask};
-use super::links::Links;
+use super::clients::duties::ClientDuties;
+use super::disk::run_upkeep;
+use super::incarnation::Life;
+use super::incarnation::ack_batching::AckBatcher;
+use super::incarnation::enqueuing::Enqueuing;
+use super::incarnation::kicks::Kicker;
+use super::incarnation::large_messages::Parting;
+use super::incarnation::read_index::Reads;
+use super::leases::Leases;
+use super::members::catching_up::catch_up;
+use super::members::discovery::Discovery;
+use super::members::draining::{Successors, hand_over};
+use super::members::join_requests::BANNED;
+use super::members::leader_balance::spread_leaders;
+use super::members::meta_leader::run_care;
+use super::members::probes::Membership;
+use super::members::replicas::run_groups;
 use super::node::Node;
-use super::read_index::Reads;
-use super::session_leader::DutiesTask;
-use super::share_leader::ShareLeader;
+use super::proposals::ToLeader;
+use super::status::outages::Outages;
+use super::status::reporter::Reporter;
+use super::times::sync_time;
+use crate::barrier::Barriers;
 use crate::beat;
-use crate::group::Users;
-use crate::id::{GroupId, NodeId, NodeRef};
+use crate::clients::kicks::Kicks;
+use crate::group::PayloadDir;
+use crate::id::{GroupId, NodeRef};
+use crate::leader::wall_ms;
 use crate::ledger::Line;
-use crate::link::Receiver;
+use crate::link::Links;
+use crate::membership::Bootstrap;
+use crate::net::Names;
 use crate::port::Refused;
-use crate::proposer::{Budget, Proposer};
+use crate::proposer::{Budget, Proposer, Proposers};
 use crate::raft::Death;
+use crate::task::{Tasks, spawn_until};
 
 /// How often a node checks its lease. After this long without a lease, it asks other nodes whether it is still a member.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Pause before a node that could not come Up tries again.
 const AGAIN: Duration = Duration::from_millis(200);
 
-impl Node {
+/// All parts of a running node.
+pub struct Runtime {
+    pub node: Arc<Node>,
+    pub membership: Arc<Membership>,
+    pub leases: Leases,
+    pub outages: Outages,
+}
+
+impl Runtime {
+    pub fn new(node: Arc<Node>, names: Names, bootstrap: Bootstrap) -> Self {
+        let membership = Arc::new(Membership {
+            node: Arc::clone(&node),
+            discovery: Discovery::new(&node.config, names),
+            bootstrap: Mutex::new(bootstrap),
+            newcomers: Default::default(),
+            left: Default::default(),
+        });
+        let outages = Outages::new(Reporter {
+            node: Arc::clone(&node),
+            membership: Arc::clone(&membership),
+            started_ms: wall_ms(),
+        });
+        Runtime {
+            leases: Leases::start(Arc::clone(&node)),
+            node,
+            membership,
+            outages,
+        }
+    }
+
+    /// Starts the tasks that run until the process ends.
+    pub fn spawn_tasks(self: &Arc<Self>, payloads: PayloadDir) {
+        let (node, end, this) = (&self.node, &self.node.shutdown, Arc::clone(self));
+        let time = Arc::clone(node.meta.time());
+        sync_time(node, node.meta_group.clone(), time, end);
+        tokio::spawn(run_groups(Arc::clone(node), payloads));
+        tokio::spawn(run_care(Arc::clone(node), Arc::clone(&self.membership)));
+        spawn_until(end, spread_leaders(Arc::clone(node)));
+        spawn_until(end, run_upkeep(Arc::clone(node)));
+        spawn_until(end, async move {
+            join(
+                this.outages.watch_quorums(),
+                this.outages.reporter.tell_waits(),
+            )
+            .await;
+        });
+        let this = Arc::clone(self);
+        spawn_until(end, async move { this.live().await });
+    }
+
     /// Runs incarnations until shutdown begins. An incarnation after the node's final command would be Up but never serve.
-    pub(super) async fn live(self: Arc<Self>, downs: mpsc::Receiver<Condemned>) {
-        let time = Arc::clone(self.meta.time());
-        self.keep_time(self.meta_group.clone(), time, self.shutdown.clone());
-        let (waits, shutdown) = (Arc::clone(&self).tell_waits(), self.shutdown.clone());
-        tokio::spawn(async move { shutdown.run_until_cancelled(waits).await });
-        tokio::spawn(Arc::clone(&self).run_groups());
-        tokio::spawn(Arc::clone(&self).run_downs(downs));
-        tokio::spawn(Arc::clone(&self).run_care());
-        tokio::spawn(Arc::clone(&self).spread_leaders());
-        tokio::spawn(Arc::clone(&self).run_upkeep());
-        if let Err(e) = self.enter().await {
-            return self.die(Death::Disk(e.to_string()));
+    async fn live(&self) {
+        if let Err(e) = self.membership.enter().await {
+            return self.node.die(Death::Disk(e.to_string()));
         }
         // The nodes at the configured addresses may belong to another cluster, or may have moved.
-        let looking = Arc::clone(&self);
+        let looking = Arc::clone(&self.membership);
         tokio::spawn(async move { looking.find_again().await });
-        self.progress("waiting for the cluster to take this node in");
-        if !self.meta_group.is_initialized().await.unwrap_or(true) {
-            self.ask_to_join().await;
+        self.node
+            .progress("waiting for the cluster to take this node in");
+        if !self.node.meta_group.is_initialized().await.unwrap_or(true) {
+            self.membership.ask_to_join().await;
         }
         // A leader may exist before the founding is committed. An Up at that time would come from a non-member.
         if self.founded_without_it().await {
-            return self.die_banned(BANNED);
+            return self.node.die_banned(BANNED);
         }
         // The first incarnation was allocated at process start, because peers use it to recognize the newest address.
-        let mut incarnation = self.identity.incarnation();
+        let mut incarnation = self.node.identity.incarnation();
         loop {
-            let me = NodeRef {
-                node: self.id,
-                incarnation,
-            };
-            let shutdown = self.shutdown.child_token();
+            let me = NodeRef::new(self.node.id.0, incarnation);
+            let shutdown = self.node.shutdown.child_token();
             let begun = async {
                 self.reach_all().await;
-                self.progress("coming up: waiting for a quorum of the meta group");
+                self.node
+                    .progress("coming up: waiting for a quorum of the meta group");
                 self.begin(me, shutdown.clone()).await
             };
             let begun = tokio::select! {
                 begun = begun => begun,
-                () = self.outcast() => return self.die_banned(BANNED),
+                () = self.outcast() => return self.node.die_banned(BANNED),
             };
             match begun {
-                Ok((life, lowest)) => self.serve(life, lowest).await,
+                Ok(life) => self.serve(Arc::new(life)).await,
                 Err(_) => tokio::time::sleep(AGAIN).await,
             }
             shutdown.cancel();
-            if self.leaving.is_cancelled() {
+            if self.node.leaving.is_cancelled() {
                 return;
             }
             incarnation = loop {
-                match self.store.next_incarnation() {
+                match self.node.store.next_incarnation() {
                     Ok(incarnation) => break incarnation,
                     Err(e) if e.is_full() => {
-                        self.progress("there is no room on the disk");
+                        self.node.progress("there is no room on the disk");
                         tokio::time::sleep(AGAIN).await;
                     }
-                    Err(e) => return self.die(Death::Disk(e.to_string())),
+                    Err(e) => return self.node.die(Death::Disk(e.to_string())),
                 }
             };
-            self.identity.set_incarnation(incarnation);
+            self.node.identity.set_incarnation(incarnation);
         }
     }
 
@@ -109,8 +163,12 @@ impl Node {
         let mut unleased = 0;
         loop {
             look.tick().await;
-            unleased = if self.lease.held() { 0 } else { unleased + 1 };
-            if unleased > 1 && self.is_banned().await {
+            unleased = if self.node.lease.held() {
+                0
+            } else {
+                unleased + 1
+            };
+            if unleased > 1 && self.membership.is_banned().await {
                 return;
             }
         }
@@ -121,8 +179,8 @@ impl Node {
     async fn founded_without_it(&self) -> bool {
         loop {
             tokio::select! {
-                () = self.meta.founded() => return false,
-                () = tokio::time::sleep(AGAIN) => if self.is_banned().await {
+                () = self.node.meta.founded() => return false,
+                () = tokio::time::sleep(AGAIN) => if self.membership.is_banned().await {
                     return true;
                 },
             }
@@ -132,28 +190,20 @@ impl Node {
     /// After a Down for a cut link, waits until every other node is either Down or connected in both directions. With only one
     /// direction, this node would be declared Down again after T.
     async fn reach_all(&self) {
-        let mut connections = self.network.changes();
-        let mut callers = self.network.caller_changes();
-        let mut membership = self.meta.membership();
+        let mut connections = self.node.network.changes();
+        let mut callers = self.node.network.caller_changes();
+        let mut membership = self.node.meta.membership();
         loop {
             connections.borrow_and_update();
             callers.borrow_and_update();
             membership.borrow_and_update();
-            let missing = {
-                let meta = self.meta.read();
-                if !meta.members().get(&self.id).is_some_and(|me| me.cut) {
-                    return;
-                }
-                let is_whole =
-                    |id: NodeId| self.network.connected(id) && self.network.is_called_by(id);
-                let up = meta.up_nodes().map(|up| up.node);
-                let mut missing = up.filter(|id| *id != self.id && !is_whole(*id));
-                missing.next()
-            };
+            let is_whole =
+                |id| self.node.network.connected(id) && self.node.network.is_called_by(id);
+            let missing = self.node.meta.read().awaited_by(self.node.id, is_whole);
             let Some(missing) = missing else { return };
-            self.progress(format!(
+            self.node.progress(format!(
                 "this node was taken down as it and another one did not reach each other: it waits until it and node {} do",
-                self.name_of(missing)
+                self.node.name_of(missing)
             ));
             tokio::select! {
                 changed = connections.changed() => if changed.is_err() { return },
@@ -164,207 +214,144 @@ impl Node {
     }
 
     /// Commits an Up, waits until it is applied locally, and creates the parts of the new incarnation.
-    async fn begin(
-        self: &Arc<Self>,
-        me: NodeRef,
-        shutdown: CancellationToken,
-    ) -> Result<(Arc<Life>, watch::Sender<u64>), Refused> {
-        let budget = Budget::default();
-        let proposer = |group, line| self.proposer((group, line), me, &budget, &shutdown);
+    async fn begin(&self, me: NodeRef, end: CancellationToken) -> Result<Life, Refused> {
+        let (node, budget, mut proposers) = (&self.node, Budget::default(), Proposers::default());
+        let proposer = |group, line| {
+            let route = Arc::new(ToLeader::new(node, group, end.clone()));
+            Proposer::start(me, line, budget.clone(), route, end.clone())
+        };
         let meta_proposer = proposer(GroupId::META, Line::Usual);
+        proposers.insert(GroupId::META, Line::Usual, meta_proposer);
         let up = Up {
-            name: self.config.node_name.clone(),
-            advertise: self.identity.hello().advertise,
-            draining: self.is_draining() || self.disk.sends_on(),
-            endpoints: self.config.endpoints.clone(),
-            feature_level: self.config.feature_level.number(),
-            process: self.identity.process(),
-            down_after_ms: self.config.down_after_ms(),
+            name: self.node.config.node_name.clone(),
+            advertise: self.node.identity.hello().advertise,
+            draining: self.node.is_draining(),
+            endpoints: self.node.config.endpoints.clone(),
+            feature_level: self.node.config.feature_level.number(),
+            process: self.node.identity.process(),
+            down_after_ms: self.node.config.down_after_ms(),
         };
-        let up = flotte_proto::MetaCommand {
-            command: Some(meta_command::Command::Up(up)),
-        };
-        let (up_index, _) = meta_proposer
-            .propose(prost::Message::encode_to_vec(&up).into())
-            .await?;
-        self.meta_applied(up_index).await;
-        let session_groups = self.meta.read().settings().session_groups;
-        let groups = || (1..=session_groups).map(GroupId);
-        let of_line = |line| groups().map(move |group| (group, proposer(group, line)));
-        let mut proposers: BTreeMap<GroupId, Proposer> = of_line(Line::Usual).collect();
-        proposers.insert(GroupId::META, meta_proposer);
-        let (lowest, lowest_seen) = watch::channel(0);
-        let (meta, network) = (Arc::clone(&self.meta), self.network.clone());
-        let life = Life {
+        let (up_index, _) = proposers.meta(meta_command::Command::Up(up)).await?;
+        node.meta_applied(up_index).await;
+        let session_groups = node.meta.read().settings().session_groups;
+        let groups: Vec<GroupId> = (1..=session_groups).map(GroupId).collect();
+        for group in &groups {
+            for line in [Line::Usual, Line::Messages] {
+                proposers.insert(*group, line, proposer(*group, line));
+            }
+        }
+        let (proposers, tasks) = (Arc::new(proposers), Tasks::new(end.clone()));
+        let (meta, network) = (|| Arc::clone(&node.meta), || node.network.clone());
+        Ok(Life {
             me,
             up_index,
-            links: Links::new(network.clone(), Arc::clone(&meta), shutdown.clone()),
-            barrier: Barriers::start(
-                me,
-                Arc::clone(&meta),
-                network.clone(),
-                lowest_seen,
-                shutdown.clone(),
-            ),
-            reads: Reads::start(Arc::clone(self), shutdown.clone()),
-            kicks: Kicks::new(me, network, meta, Arc::clone(&self.local), shutdown.clone()),
+            links: Links::new(network(), meta(), end),
+            barrier: Barriers::start(me, meta(), network(), &tasks),
+            reads: Reads::start(node.id, network(), node.meta_group.clone(), &tasks),
+            kicks: Arc::new(Kicker {
+                core: Mutex::new(Kicks::new(me)),
+                network: network(),
+                meta: meta(),
+                local: Arc::clone(&node.local),
+                tasks: tasks.clone(),
+            }),
             retaining: Parting::new(),
-            enqueuing: Enqueuing::new(),
-            receiver: Mutex::new(Receiver::default()),
-            keeps: Mutex::default(),
-            messages: of_line(Line::Messages).collect(),
-            settling: Settling::new(groups()),
+            enqueuing: Arc::new(Enqueuing::new(Arc::clone(&proposers), tasks.clone())),
+            inbox: Mutex::default(),
+            acks: AckBatcher::start(&groups, Arc::clone(&proposers), tasks.clone()),
             proposers,
             session_groups,
-            opening: groups()
-                .map(|group| (group, Arc::new(Users::default())))
-                .collect(),
-            caught_up: watch::channel(BTreeSet::new()).0,
-            shutdown,
-        };
-        Ok((Arc::new(life), lowest))
-    }
-
-    fn proposer(
-        self: &Arc<Self>,
-        (group, line): (GroupId, Line),
-        me: NodeRef,
-        budget: &Budget,
-        shutdown: &CancellationToken,
-    ) -> Proposer {
-        let route = ToLeader {
-            node: Arc::clone(self),
-            group,
-            hint: Arc::default(),
-            life: shutdown.clone(),
-        };
-        Proposer::start(me, line, budget.clone(), Arc::new(route), shutdown.clone())
+            opening: groups.iter().map(|id| (*id, Arc::default())).collect(),
+            caught_up: watch::Sender::default(),
+            tasks,
+        })
     }
 
     /// Serves until this incarnation ends, then stops everything that belonged to it.
-    async fn serve(self: &Arc<Self>, life: Arc<Life>, lowest: watch::Sender<u64>) {
+    async fn serve(&self, life: Arc<Life>) {
         info!(
-            node = self.config.node_name,
+            node = self.node.config.node_name,
             incarnation = life.me.incarnation,
             "up"
         );
-        self.progress("up");
-        *self.life.write() = Some(Arc::clone(&life));
-        self.lives.send_modify(|lives| *lives += 1);
-        let duties = self.spawn_session_duties(&life);
-        tokio::spawn(Arc::clone(&life).run_settling());
-        self.follow_groups(&life);
-        tokio::spawn(Arc::clone(self).catch_up(Arc::clone(&life)));
-        let renewer = RenewerTask {
-            node: Arc::clone(self),
-            me: life.me,
-            lease: Arc::clone(&self.lease),
-            lowest,
-            kicks: life.kicks.clone(),
+        self.node.progress("up");
+        *self.node.life.write() = Some(Arc::clone(&life));
+        self.node.lives.send_modify(|lives| *lives += 1);
+        let duties = ClientDuties {
+            node: Arc::clone(&self.node),
+            life: Arc::clone(&life),
         };
+        duties.start();
+        life.tasks
+            .spawn(catch_up(Arc::clone(&self.node), Arc::clone(&life)));
         tokio::select! {
-            () = renewer.run() => {}
-            () = life.shutdown.cancelled() => {}
+            () = self.leases.renew(&life, &self.outages) => {}
+            () = life.tasks.end.cancelled() => {}
             () = self.superseded(&life) => {}
-            () = self.outcast() => self.die_banned(BANNED),
+            () = self.outcast() => self.node.die_banned(BANNED),
         }
-        self.lease.give_up();
-        *self.life.write() = None;
-        life.shutdown.cancel();
+        self.node.lease.give_up();
+        *self.node.life.write() = None;
+        life.tasks.end.cancel();
         life.links.end();
-        duties.abort();
-        self.lives.send_modify(|lives| *lives += 1);
-        if !self.leaving.is_cancelled() {
+        self.node.lives.send_modify(|lives| *lives += 1);
+        if !self.node.leaving.is_cancelled() {
             warn!("this start of the node is over: all clients are closed");
-            self.local.reset().await;
+            self.node.local.reset().await;
         }
     }
 
     /// Resolves when the local replica no longer lists this incarnation as Up. Until then, ends the links to gone nodes.
     async fn superseded(&self, life: &Life) {
-        let mut membership = self.meta.membership();
+        let mut membership = self.node.meta.membership();
         loop {
             membership.borrow_and_update();
-            if !self.meta.read().is_up(life.me) {
+            if !self.node.meta.read().is_up(life.me) {
                 return;
             }
-            life.handle_members(&self.meta);
+            life.links.handle_members();
+            life.inbox.lock().handle_meta(&self.node.meta.read());
             if membership.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Runs the leader duties for every current and future local replica of a session group.
-    fn spawn_session_duties(self: &Arc<Self>, life: &Arc<Life>) -> tokio::task::JoinHandle<()> {
-        let (node, life) = (Arc::clone(self), Arc::clone(life));
-        tokio::spawn(async move {
-            let mut membership = node.meta.membership();
-            let mut running = BTreeMap::new();
-            loop {
-                membership.borrow_and_update();
-                let held = node.groups.read().clone();
-                let tokens = held.iter().map(|(group, replica)| (*group, replica.token));
-                let came = newcomers(&mut running, tokens.collect());
-                for (group, replica) in held {
-                    if came.contains(&group) {
-                        let (node, life) = (Arc::clone(&node), Arc::clone(&life));
-                        let shutdown = life.shutdown.clone();
-                        let sharing = ShareLeader {
-                            node: Arc::clone(&node),
-                            life: Arc::clone(&life),
-                            group,
-                            replica: replica.clone(),
-                        };
-                        tokio::spawn(sharing.run());
-                        tokio::spawn(
-                            DutiesTask {
-                                node,
-                                life,
-                                group,
-                                replica,
-                                shutdown,
-                            }
-                            .run(),
-                        );
-                    }
-                }
-                if membership.changed().await.is_err() {
-                    return;
-                }
+    /// Shuts down gracefully, after the clients are gone. Returns whether this node has left the cluster permanently.
+    pub async fn shutdown(&self) -> bool {
+        self.node.leaving.cancel();
+        if let Some(life) = self.node.life() {
+            hand_over(&self.node, self.node.all_groups(), Successors::Any).await;
+            // Stop serving any remaining clients. Other nodes rely on this once the Down is committed.
+            self.node.lease.retire();
+            if self.membership.leave_for_good().await {
+                self.stop().await;
+                return true;
             }
-        })
+            let down = flotte_proto::Down {
+                node_id: life.me.node.0,
+                incarnation: life.me.incarnation,
+                term: 0,
+                cut: false,
+            };
+            let gone = life
+                .proposers
+                .meta(flotte_proto::meta_command::Command::Down(down));
+            // A committed Down saves the other nodes from waiting for T. A single node need not wait for the commit.
+            if self.node.meta.read().members().len() > 1 {
+                let _ = tokio::time::timeout(Duration::from_secs(1), gone).await;
+            }
+        }
+        self.node.lease.retire();
+        self.stop().await;
+        false
     }
-}
 
-/// The groups whose local replica is new since the last check. This includes replicas that were removed and added again.
-fn newcomers(
-    running: &mut BTreeMap<GroupId, u64>,
-    held: BTreeMap<GroupId, u64>,
-) -> BTreeSet<GroupId> {
-    let is_new = |(group, token): &(&GroupId, &u64)| running.get(group) != Some(*token);
-    let came = held.iter().filter(is_new).map(|(group, _)| *group);
-    let came = came.collect();
-    *running = held;
-    came
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_replica_that_goes_and_comes_back_between_two_looks_is_a_new_one() {
-        let mut running = BTreeMap::new();
-        let mut look = |held: &[(u32, u64)]| {
-            let held = held.iter().map(|(group, token)| (GroupId(*group), *token));
-            let came = newcomers(&mut running, held.collect());
-            came.into_iter().map(|group| group.0).collect::<Vec<_>>()
-        };
-        assert_eq!(look(&[(1, 10), (2, 11)]), [1, 2]);
-        assert_eq!(look(&[(1, 10), (2, 11)]), Vec::<u32>::new());
-        assert_eq!(look(&[(1, 12), (2, 11)]), [1], "it was away");
-        assert_eq!(look(&[(2, 11)]), Vec::<u32>::new());
-        assert_eq!(look(&[(1, 13), (2, 11)]), [1]);
+    async fn stop(&self) {
+        self.node.shutdown.cancel();
+        for group in self.node.all_groups() {
+            group.shutdown().await;
+        }
+        self.node.host.journal.shutdown();
     }
 }

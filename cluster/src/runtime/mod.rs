@@ -1,56 +1,41 @@
 //! The tasks, timers and calls that drive the pure cores. This module does the IO and ordering; the cores decide.
+//!
+//! Each layer uses only the layers before it: `incarnation`, `node`, then `members` and `clients`, then `status`, `lifecycle`,
+//! `inbound` and `start`.
 
-mod ack_batching;
-mod address_check;
-mod barriers;
 mod callers;
-mod catching_up;
 mod clients;
-mod discovery;
 mod disk;
-mod draining;
-mod enqueuing;
 mod inbound;
 mod incarnation;
-mod join_requests;
-mod kicks;
-mod large_messages;
-mod leader_balance;
 mod leases;
-mod leaving;
 mod lifecycle;
-mod links;
-mod meta_leader;
+mod members;
 mod node;
-mod outages;
-mod problems;
-mod quotas;
-mod read_index;
+mod proposals;
 mod receiving;
-mod relay;
-mod remote_read_server;
-mod remote_reader;
-mod replicas;
-pub(crate) mod retaining;
-mod session_leader;
-mod session_listing;
-mod share_leader;
+mod remote_replicas;
 mod start;
-mod startup_log;
 mod status;
-mod switch_cluster;
 mod times;
-mod voter_change;
-mod wills;
 
-pub(crate) use enqueuing::Message;
+pub use clients::queries::ask_clients;
+pub use clients::quotas::{Opening, limits_of};
+pub use clients::remote_reader::{InitialState, RemoteReader};
+pub use clients::retaining;
+pub use clients::session_listing::{LedSessions, kept_page, led, usage};
+pub use clients::wills::publish_wills;
+#[cfg(test)]
+pub use inbound::Inbound;
 pub use incarnation::Life;
-pub use leaving::LeaveError;
+pub use incarnation::ack_batching::Due;
+pub use incarnation::enqueuing::Message;
+pub use lifecycle::Runtime;
+pub use members::catching_up::caught_up;
+pub use members::draining::{drain, elsewhere, load, others_leaving, serving, undrain};
+pub use members::leaving::LeaveError;
+pub use members::probes::Membership;
+pub use members::switch_cluster::{JoinError, JoinPlan};
 pub use node::Node;
-pub use quotas::Opening;
-pub use remote_reader::{InitialState, QueueKey, RemoteReader};
-pub use session_listing::LedSessions;
 pub use start::{StartError, start};
-pub use status::{GroupStatus, NodeStatus, State, Status};
-pub use switch_cluster::{JoinError, JoinPlan};
-pub use wills::Returned;
+pub use status::model::{GroupStatus, NodeStatus, State, Status};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use flotte_proto::{Member, ProbeRequest};
@@ -11,42 +11,36 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::address_check::Newcomers;
-use super::discovery::Discovery;
-use super::disk::Disk;
-use super::draining::Drains;
 use super::incarnation::Life;
-use super::leases::Leases;
-use super::outages::Outages;
-use super::remote_reader::RemoteReads;
+use super::remote_replicas::RemoteReads;
 use crate::config::Config;
-use crate::group::{GroupMachine, PayloadDir};
+use crate::disk_space::Usage;
+use crate::group::GroupMachine;
 use crate::id::{GroupId, NodeId};
 use crate::leader::Leader;
 use crate::lease::Lease;
 use crate::log_limit::LogLimit;
-use crate::membership::Bootstrap;
 use crate::meta::MetaMachine;
 use crate::net::{Identity, Network};
 use crate::port::Local;
-use crate::raft::{Death, Group, GroupStatus, Host};
+use crate::raft::{Death, Group, Host};
 use crate::store::Store;
 
 /// A session group of which this node holds a replica.
 #[derive(Clone)]
 pub struct Replica {
-    pub(super) group: Group,
-    pub(super) machine: Arc<GroupMachine>,
-    pub(super) leader: Leader,
+    pub group: Group,
+    pub machine: Arc<GroupMachine>,
+    pub leader: Leader,
     /// Cancelled when the replica is removed from this node.
-    pub(super) stop: CancellationToken,
+    pub stop: CancellationToken,
     /// A random id that distinguishes this replica from later local replicas of the same group.
-    pub(super) token: u64,
+    pub token: u64,
 }
 
 /// Keys of rate-limited log lines, which repeat while their cause lasts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Line {
+pub enum Line {
     /// The membership change of a group is stuck.
     Unchanged(GroupId),
     /// A cluster cannot be founded, for this reason.
@@ -61,98 +55,66 @@ pub(super) enum Line {
     LinkRefused(NodeId),
 }
 
-/// One node's part in the cluster.
+/// The state of this node's disk at the last check.
+#[derive(Debug, Default)]
+pub struct Disk {
+    pub is_full: AtomicBool,
+    /// This node is sending its clients to other nodes that have disk space.
+    pub sends_on: AtomicBool,
+    pub usage: Mutex<Usage>,
+}
+
+impl Disk {
+    /// Tells whether requests that need disk space must be rejected.
+    pub fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
+    }
+
+    pub fn usage(&self) -> Usage {
+        *self.usage.lock()
+    }
+}
+
+/// The state that all tasks of a node share. Membership, client duties and status build on it.
 pub struct Node {
-    pub(super) config: Config,
-    pub(super) id: NodeId,
-    pub(super) identity: Arc<Identity>,
-    pub(super) store: Store,
+    pub config: Config,
+    pub id: NodeId,
+    pub identity: Arc<Identity>,
+    pub store: Store,
     /// Resources that all groups of this node share.
-    pub(super) host: Host,
-    /// The directory for the payloads of long queues.
-    pub(super) payloads: PayloadDir,
-    pub(super) network: Network,
-    pub(super) meta: Arc<MetaMachine>,
-    pub(super) meta_group: Group,
-    pub(super) meta_leader: Leader,
-    pub(super) leases: Leases,
-    pub(super) lease: Arc<Lease>,
-    pub(super) local: Arc<dyn Local>,
+    pub host: Host,
+    pub network: Network,
+    pub meta: Arc<MetaMachine>,
+    pub meta_group: Group,
+    pub meta_leader: Leader,
+    pub lease: Arc<Lease>,
+    pub local: Arc<dyn Local>,
     /// The current incarnation, while the node is Up.
-    pub(super) life: RwLock<Option<Arc<Life>>>,
-    pub(super) groups: RwLock<BTreeMap<GroupId, Replica>>,
+    pub life: RwLock<Option<Arc<Life>>>,
+    pub groups: RwLock<BTreeMap<GroupId, Replica>>,
     /// Lets local clients read their durable sessions.
-    pub(super) afar: RemoteReads,
-    /// Provides the addresses to probe for a cluster.
-    pub(super) discovery: Discovery,
-    /// Decides who founds the cluster while this node is empty.
-    pub(super) bootstrap: Mutex<Bootstrap>,
-    pub(super) newcomers: Newcomers,
+    pub remote: RemoteReads,
     /// What the node is doing or waiting for, as text for operators.
-    pub(super) progress: Mutex<String>,
-    pub(super) lines: Mutex<LogLimit<Line>>,
+    pub progress: Mutex<String>,
+    pub lines: Mutex<LogLimit<Line>>,
     /// Incremented whenever an incarnation comes Up or ends.
-    pub(super) lives: watch::Sender<u64>,
-    pub(super) drains: Drains,
-    /// Recent losses of the lease or of a quorum, for logging.
-    pub(super) outages: Outages,
-    /// This node has left the cluster permanently.
-    pub(super) left: AtomicBool,
-    pub(super) disk: Disk,
+    pub lives: watch::Sender<u64>,
+    /// An operator has asked this process to drain. The flag outlives incarnations.
+    pub draining: AtomicBool,
+    pub disk: Disk,
     /// Cancelled before this node proposes its final command, so that no new incarnation comes Up afterwards.
-    pub(super) leaving: CancellationToken,
-    pub(super) started_ms: AtomicU64,
-    pub(super) shutdown: CancellationToken,
+    pub leaving: CancellationToken,
+    pub shutdown: CancellationToken,
 }
 
 impl Node {
-    pub(crate) fn id(&self) -> NodeId {
-        self.id
-    }
-
-    pub(crate) fn advertise(&self) -> String {
-        self.identity.hello().advertise
-    }
-
-    pub(crate) fn config(&self) -> &Config {
-        &self.config
-    }
-
-    pub(crate) fn lease(&self) -> &Arc<Lease> {
-        &self.lease
-    }
-
-    pub(crate) fn meta(&self) -> &Arc<MetaMachine> {
-        &self.meta
-    }
-
-    pub(crate) fn meta_group(&self) -> &Group {
-        &self.meta_group
-    }
-
-    pub(crate) fn network(&self) -> &Network {
-        &self.network
-    }
-
-    pub(crate) fn disk(&self) -> &Disk {
-        &self.disk
-    }
-
-    pub(crate) fn local(&self) -> &Arc<dyn Local> {
-        &self.local
-    }
-
-    pub(crate) fn leases(&self) -> &Leases {
-        &self.leases
-    }
-
     /// The current incarnation, while the node is Up.
-    pub(crate) fn life(&self) -> Option<Arc<Life>> {
+    pub fn life(&self) -> Option<Arc<Life>> {
         self.life.read().clone()
     }
 
     /// Resolves when this node is Up and holds its lease.
-    pub(crate) async fn up(&self) {
+    pub async fn up(&self) {
         let mut lives = self.lives.subscribe();
         loop {
             lives.borrow_and_update();
@@ -166,44 +128,53 @@ impl Node {
     }
 
     /// Resolves when this node has applied a meta index.
-    pub(crate) async fn meta_applied(&self, index: u64) {
+    pub async fn meta_applied(&self, index: u64) {
         if self.meta_group.wait_applied(index).await.is_err() {
             // The meta group has stopped, so the process is exiting.
             futures::future::pending::<()>().await;
         }
     }
 
-    /// Returns the group's leader according to the local replica, and the local handle that accepts the group's batches.
-    pub(super) fn leader_of(&self, group: GroupId) -> (Option<NodeId>, Option<Leader>) {
-        if group == GroupId::META {
-            return (
-                self.meta_group.status().leader,
-                Some(self.meta_leader.clone()),
-            );
-        }
-        match self.groups.read().get(&group) {
-            Some(replica) => (replica.group.status().leader, Some(replica.leader.clone())),
-            None => (None, None),
+    /// The local replica of a session group.
+    pub fn replica(&self, id: GroupId) -> Option<Replica> {
+        self.groups.read().get(&id).cloned()
+    }
+
+    /// The local part of the meta group or of a session group.
+    pub fn group(&self, id: GroupId) -> Option<Group> {
+        match id {
+            GroupId::META => Some(self.meta_group.clone()),
+            _ => Some(self.groups.read().get(&id)?.group.clone()),
         }
     }
 
-    /// The highest epoch that this node has seen in a session group, or `None` without a local replica.
-    pub(crate) fn last_epoch(&self, group: GroupId) -> Option<u64> {
-        let groups = self.groups.read();
+    /// The session groups that have a local replica.
+    pub fn session_groups(&self) -> Vec<Group> {
+        let held = self.groups.read();
+        held.values().map(|replica| replica.group.clone()).collect()
+    }
+
+    /// The local session groups and the meta group.
+    pub fn all_groups(&self) -> Vec<Group> {
+        let mut groups = self.session_groups();
+        groups.push(self.meta_group.clone());
         groups
-            .get(&group)
-            .map(|replica| replica.machine.last_epoch())
+    }
+
+    /// Tells whether clients and leaderships should move away, on an operator's request or because the disk is full.
+    pub fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::Acquire) || self.disk.sends_on.load(Ordering::Relaxed)
     }
 
     /// Returns a session group's local state once it has applied `index`, or `None` without a local replica.
-    pub(crate) async fn replica_at(&self, group: GroupId, index: u64) -> Option<Arc<GroupMachine>> {
+    pub async fn replica_at(&self, group: GroupId, index: u64) -> Option<Arc<GroupMachine>> {
         let replica = self.groups.read().get(&group).cloned()?;
         replica.group.wait_applied(index).await.ok()?;
         Some(replica.machine)
     }
 
     /// Like `replica_at`, but does not wait: returns `None` if the replica has not applied `index` yet.
-    pub(crate) fn replica_beyond(&self, group: GroupId, index: u64) -> Option<Arc<GroupMachine>> {
+    pub fn replica_beyond(&self, group: GroupId, index: u64) -> Option<Arc<GroupMachine>> {
         let groups = self.groups.read();
         let replica = groups.get(&group)?;
         let is_there = replica.group.applied() >= index;
@@ -211,69 +182,26 @@ impl Node {
     }
 
     /// The state of a session group's local replica, if there is one.
-    pub(crate) fn machine_of(&self, group: GroupId) -> Option<Arc<GroupMachine>> {
-        let groups = self.groups.read();
-        groups
-            .get(&group)
-            .map(|replica| Arc::clone(&replica.machine))
+    pub fn machine_of(&self, group: GroupId) -> Option<Arc<GroupMachine>> {
+        Some(Arc::clone(&self.groups.read().get(&group)?.machine))
     }
 
     /// The states of all local replicas of session groups.
-    pub(crate) fn machines(&self) -> Vec<Arc<GroupMachine>> {
+    pub fn machines(&self) -> Vec<Arc<GroupMachine>> {
         let groups = self.groups.read();
         let machines = groups.values().map(|replica| &replica.machine);
         machines.cloned().collect()
     }
 
-    /// Resolves when the local replica sees a leader other than `leader`.
-    pub(super) fn succeeded(
-        &self,
-        group: GroupId,
-        leader: NodeId,
-    ) -> impl Future<Output = ()> + Send + use<> {
-        let status = match group {
-            GroupId::META => Some(self.meta_group.watch()),
-            _ => self
-                .groups
-                .read()
-                .get(&group)
-                .map(|replica| replica.group.watch()),
-        };
-        async move {
-            let is_other = |known: &GroupStatus| known.leader.is_some_and(|other| other != leader);
-            if let Some(mut status) = status
-                && status.wait_for(is_other).await.is_ok()
-            {
-                return;
-            }
-            std::future::pending().await
-        }
-    }
-
-    /// Picks a random other node with a replica of the group. Used if the local replica is missing or knows no leader.
-    pub(super) fn any_replica_of(&self, group: GroupId) -> Option<NodeId> {
-        let meta = self.meta.read();
-        let members: Vec<NodeId> = match group {
-            GroupId::META => meta.members().keys().copied().collect(),
-            _ => meta.placement().get(&group)?.members.clone(),
-        };
-        let others: Vec<NodeId> = members
-            .into_iter()
-            .filter(|node| *node != self.id)
-            .collect();
-        let turn = usize::try_from(rand::random::<u32>()).unwrap_or(0);
-        others.get(turn % others.len().max(1)).copied()
-    }
-
     /// Gives up the lease and raises a fatal error, because this node can no longer act correctly.
-    pub(crate) fn die(&self, death: Death) {
+    pub fn die(&self, death: Death) {
         self.lease.retire();
         self.host.fatal.raise(death);
     }
 
     /// Stops a permanently banned node and marks its data directory as unusable. Otherwise each restart would raise the
     /// incarnation, until the cluster might mistake it for a newer one.
-    pub(super) fn die_banned(&self, why: impl Into<String>) {
+    pub fn die_banned(&self, why: impl Into<String>) {
         if self.leaving.is_cancelled() {
             // During shutdown this is expected: proposals after the node's final command are rejected too.
             return;
@@ -285,31 +213,27 @@ impl Node {
         self.die(Death::Refused(why));
     }
 
-    pub(crate) async fn fatal(&self) -> Death {
-        self.host.fatal.raised().await
-    }
-
-    pub(super) fn progress(&self, what: impl Into<String>) {
+    pub fn progress(&self, what: impl Into<String>) {
         *self.progress.lock() = what.into();
     }
 
     /// Rate-limits a repeating log line. Returns the number of occurrences if the line should be logged now.
-    pub(super) fn is_due(&self, line: Line) -> Option<u64> {
+    pub fn is_due(&self, line: Line) -> Option<u64> {
         self.lines.lock().handle(line, Instant::now())
     }
 
     /// The display name of a member, or the id of a non-member.
-    pub(super) fn name_of(&self, id: NodeId) -> String {
+    pub fn name_of(&self, id: NodeId) -> String {
         self.meta.read().name_of(id)
     }
 
-    pub(super) fn names_of<'a>(&self, ids: impl IntoIterator<Item = &'a NodeId>) -> String {
+    pub fn names_of<'a>(&self, ids: impl IntoIterator<Item = &'a NodeId>) -> String {
         let names: Vec<String> = ids.into_iter().map(|id| self.name_of(*id)).collect();
         names.join(", ")
     }
 
     /// A request that only introduces this node.
-    pub(super) fn introduction(&self) -> ProbeRequest {
+    pub fn introduction(&self) -> ProbeRequest {
         let bootstrap_expect = self.config.expect();
         ProbeRequest {
             hello: Some(self.identity.hello()),
@@ -320,7 +244,7 @@ impl Node {
 
     /// Passes the members' addresses to the network and saves them for the next start. Forgets removed members, because other
     /// nodes may now use their addresses.
-    pub(super) fn take_addresses<'a>(&self, members: impl Iterator<Item = &'a Member>) {
+    pub fn take_addresses<'a>(&self, members: impl Iterator<Item = &'a Member>) {
         let mut known: BTreeMap<NodeId, String> = self
             .store
             .addresses()
@@ -354,10 +278,5 @@ impl Node {
                 Ok(()) => {}
             }
         }
-    }
-
-    /// The wall-clock time at which this node started, in ms.
-    pub(super) fn started_ms(&self) -> u64 {
-        self.started_ms.load(Ordering::Relaxed)
     }
 }

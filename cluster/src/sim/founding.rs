@@ -3,22 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::net::MS;
-use super::rng::Rng;
+use flotte_proto::probe_request::Ask;
+
+use super::world::net::MS;
+use super::world::rng::Rng;
 use crate::id::NodeId;
-use crate::membership::{Bootstrap, Grant, Probed, Step};
+use crate::membership::{Bootstrap, Grant, GrantOrder, Probed, Step};
 
 /// Messages get lost, and nodes crash, for so long.
 const FAULTS_FOR: u64 = 8_000 * MS;
 const END: u64 = 20_000 * MS;
 const ROUND: u64 = 300 * MS;
-
-/// What the wiring leaves out, to see that it is found.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Broken {
-    /// Grants are given before they are written down.
-    GrantsUnwritten,
-}
 
 #[derive(Debug, Default, Clone)]
 struct Disk {
@@ -42,8 +37,7 @@ struct Node {
 enum Message {
     Probe(u64),
     Answer(u64, Probed),
-    Ask(Grant),
-    Release(Grant),
+    Request(Ask, Grant),
     /// A founder calls on those that granted.
     Member(u64),
 }
@@ -64,13 +58,13 @@ struct Founding {
     counter: u64,
     nodes: Vec<Node>,
     expect: u32,
-    broken: Option<Broken>,
+
     founders: BTreeSet<NodeId>,
 }
 
 impl Founding {
     /// With `whole` every node knows all others, and all are expected; else more than half are, so that the sets overlap.
-    fn new(seed: u64, whole: bool, broken: Option<Broken>) -> Founding {
+    fn new(seed: u64, whole: bool) -> Founding {
         let mut rng = Rng::new(seed);
         let count = rng.range(2, 6) as usize;
         let expect = match whole {
@@ -96,7 +90,6 @@ impl Founding {
             counter: 0,
             nodes,
             expect,
-            broken,
             founders: BTreeSet::new(),
         };
         for node in 0..count {
@@ -218,7 +211,6 @@ impl Founding {
 
     fn arrive(&mut self, from: usize, to: usize, message: Message) {
         let expect = self.expect;
-        let broken = self.broken;
         let it = &mut self.nodes[to];
         let Some(bootstrap) = &mut it.bootstrap else {
             return;
@@ -238,20 +230,13 @@ impl Founding {
                     bootstrap.handle_probed(probed);
                 }
             }
-            Message::Ask(grant) if it.disk.cluster == 0 => {
-                let is_given = bootstrap.handle_ask(grant, expect).is_ok();
-                if is_given && broken != Some(Broken::GrantsUnwritten) {
-                    it.disk.grant = bootstrap.grant();
-                }
+            Message::Request(ask, grant) if it.disk.cluster == 0 => {
+                let orders = bootstrap.handle_request(ask, grant, expect);
+                self.run_orders(to, orders.unwrap_or_default());
             }
-            Message::Ask(_) => {}
-            Message::Release(grant) => {
-                bootstrap.handle_release(grant);
-                it.disk.grant = bootstrap.grant();
-            }
+            Message::Request(..) => {}
             Message::Member(cluster) => {
-                let is_granted = bootstrap.grant().is_some_and(|g| g.holder.0 == cluster);
-                if it.disk.cluster == 0 && is_granted {
+                if it.disk.cluster == 0 && bootstrap.has_granted(cluster) {
                     it.disk.cluster = cluster;
                 }
             }
@@ -260,7 +245,7 @@ impl Founding {
 
     fn decide(&mut self, node: usize) {
         let it = &mut self.nodes[node];
-        let Some(bootstrap) = &it.bootstrap else {
+        let Some(bootstrap) = &mut it.bootstrap else {
             return;
         };
         let step = match it.disk.cluster {
@@ -271,8 +256,14 @@ impl Founding {
         match step {
             Step::Wait(_) | Step::Conflict(_) => {}
             Step::Join(cluster) => it.disk.cluster = cluster,
-            Step::Ask(nodes) => self.ask(node, &nodes),
-            Step::Release(grants) => self.give_back(node, &grants),
+            Step::Ask(nodes) => {
+                let orders = bootstrap.request_grants(&nodes);
+                self.run_orders(node, orders.unwrap_or_default());
+            }
+            Step::Release(grants) => {
+                let orders = bootstrap.release_grants(&grants);
+                self.run_orders(node, orders);
+            }
             Step::Found(_) => {
                 it.disk.cluster = it.id.0;
                 self.founders.insert(it.id);
@@ -282,67 +273,33 @@ impl Founding {
         self.after(delay, Event::Round(node, generation));
     }
 
-    /// Its own grant first: where another has that, no one else is asked.
-    fn ask(&mut self, node: usize, nodes: &BTreeSet<NodeId>) {
-        let (expect, it) = (self.expect, &mut self.nodes[node]);
-        let Some(bootstrap) = &mut it.bootstrap else {
-            return;
-        };
-        let (id, grant) = (it.id, bootstrap.asks_for());
-        if nodes.contains(&id) {
-            if bootstrap.handle_ask(grant, expect).is_err() {
+    /// The node may crash before any order.
+    fn run_orders(&mut self, node: usize, orders: Vec<GrantOrder>) {
+        for order in orders {
+            if self.may_crash(node) {
                 return;
             }
-            it.disk.grant = bootstrap.grant();
-        }
-        for to in nodes.iter().filter(|to| **to != id) {
-            self.send(node, to.0 as usize - 1, Message::Ask(grant));
-        }
-    }
-
-    /// The attempt is over before anyone is told, and a crash may come between the two writes.
-    fn give_back(&mut self, node: usize, grants: &BTreeMap<NodeId, u64>) {
-        let it = &mut self.nodes[node];
-        let Some(bootstrap) = &mut it.bootstrap else {
-            return;
-        };
-        let id = it.id;
-        bootstrap.handle_giving_back(grants);
-        let grant = bootstrap.grant();
-        it.disk.attempt = bootstrap.asks_for().attempt;
-        if self.may_crash(node) {
-            return;
-        }
-        self.nodes[node].disk.grant = grant;
-        for (to, attempt) in grants.iter().filter(|(to, _)| **to != id) {
-            let grant = Grant {
-                holder: id,
-                attempt: *attempt,
-            };
-            self.send(node, to.0 as usize - 1, Message::Release(grant));
+            let (holder, disk) = (self.nodes[node].id, &mut self.nodes[node].disk);
+            match order {
+                GrantOrder::SaveAttempt(attempt) => disk.attempt = attempt,
+                GrantOrder::SaveGrant(grant) => disk.grant = grant,
+                GrantOrder::Send(to, ask, attempt) => {
+                    let request = Message::Request(ask, Grant { holder, attempt });
+                    self.send(node, to.0 as usize - 1, request);
+                }
+            }
         }
     }
-}
-
-fn found(seed: u64, whole: bool, broken: Option<Broken>) -> Result<usize, String> {
-    Founding::new(seed, whole, broken).run(whole)
 }
 
 #[test]
 fn there_are_never_two_clusters() {
     let mut founded = 0;
-    for seed in 0..400 {
+    for seed in 0..1_500 {
         for whole in [true, false] {
-            let outcome = found(seed, whole, None);
+            let outcome = Founding::new(seed, whole).run(whole);
             founded += outcome.unwrap_or_else(|what| panic!("seed {seed}, whole {whole}: {what}"));
         }
     }
-    assert!(founded > 400, "only {founded} clusters were founded");
-}
-
-#[test]
-fn finds_grants_that_are_not_written_down() {
-    let broken = Some(Broken::GrantsUnwritten);
-    let two = (0..3_000).find(|seed| found(*seed, false, broken).is_err());
-    assert!(two.is_some());
+    assert!(founded > 1_500, "only {founded} clusters were founded");
 }

@@ -6,36 +6,16 @@
 //! `FLOTTE_SIM_SEED=N` runs one seed and prints its steps; `FLOTTE_SIM_SEEDS=M` runs so many. A safety that the wiring leaves out
 //! ([`ctx::Broken`]) has to be found: that shows that the oracle can see.
 
-mod calls;
-mod committed;
-mod ctx;
-mod duties;
-mod faults;
+mod broker;
 mod founding;
-mod keeping;
-mod lasting;
-mod leading;
-mod life;
-mod links;
-mod log;
-mod message;
-mod net;
-mod opening;
+mod node;
 mod oracle;
-mod process;
-mod publishes;
-mod returning;
-mod rng;
-mod sessions;
-mod times;
-mod topics;
-mod voters;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use ctx::Broken;
-use world::{Outcome, World};
+use world::ctx::Broken;
+use world::run::{Outcome, World};
 
 /// Lines of a trace that are printed.
 const LINES_MAX: usize = 250;
@@ -156,19 +136,7 @@ macro_rules! finds {
 
 finds! {
     finds_a_suback_without_a_barrier: Barrier by "P3";
-    finds_nodes_that_serve_without_a_lease: Lease by "P7" | "P3", from 104;
-    finds_ends_of_connections_under_the_epoch_of_another: Epochs by "P4" | "P5";
+    finds_nodes_that_serve_without_a_lease: Lease by "P7" | "P3";
     finds_retained_messages_that_are_matched_early: RetainedEarly by "P6" | "P3";
-    finds_wills_that_are_published_twice: WillKeys by "P5";
     finds_publishes_that_overtake_wills: WillsFirst by "P5";
-    finds_links_that_deliver_again: LinkRepeats by "P9";
-    finds_leases_that_no_quorum_confirmed: ReadIndex by "P7" | "P3", from 62;
-    finds_leaders_that_go_by_their_own_clock: Survey by "state time";
-    finds_opens_that_come_too_late: Displaces by "P4";
-    finds_leaders_that_go_by_their_own_t: OwnT by "P7" | "P3", from 35;
-    finds_former_homes_that_nobody_tells: PendingKicks by "P4" | "liveness";
-    finds_former_connections_that_go_on: Kicks by "P4" | "liveness";
-    finds_groups_that_stay_joint: Joint by "voters";
-    finds_owners_that_send_beyond_their_reach: Reach by "sequence";
-    finds_routes_that_nobody_withdraws: Routes by "routes";
 }

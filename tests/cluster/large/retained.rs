@@ -163,7 +163,9 @@ fn last_message_of_a_publisher_is_retained() {
 fn large_retained_message_over_the_quota_is_refused_at_once() {
     let launch = Launch::new("full").env("FLOTTE_RETAINED__MAX_BYTES", 5 * MIB);
     let node = with_large_packets(launch).start();
-    let committed = || gauge(&node, "flotte_raft_commit_index{group=\"0\"}").expect("a metric");
+    // This counter rises before the PUBACK. The gauge of the commit index may lag.
+    let name = r#"flotte_raft_proposals_total{group="0",result="committed"}"#;
+    let committed = || gauge(&node, name).expect("a metric");
     block_on(async {
         let mut publisher = Client::connect(node.mqtt(), Version::V5, connect("p")).await;
         let large = |topic: &str| publish(topic).retain().payload(vec![b'x'; 3 * MIB]);
@@ -172,7 +174,7 @@ fn large_retained_message_over_the_quota_is_refused_at_once() {
         publisher.send(large("b").qos1(2)).await;
         let answer = publisher.recv_kind(4).await;
         assert_eq!(answer.reason(), 0x97, "{answer:?}");
-        assert!(committed() < before + 3.0, "parts of it were sent");
+        assert_eq!(committed(), before, "parts of it were sent");
         // The message fits if it replaces the previous one, or after that one is deleted.
         publisher.publish(large("a").qos1(3)).await;
         publisher.publish(publish("a").qos1(4).retain()).await;

@@ -11,12 +11,6 @@ use crate::group::sessions::{SessionNo, To, parse};
 use crate::id::NodeId;
 
 impl GroupState {
-    /// The durable session of a connection. Returns `None` if there is none, or if the client is gone or has a newer connection.
-    fn session_of(&self, client: &[u8], epoch: u64) -> Option<SessionNo> {
-        let client = self.clients.get(client)?;
-        client.session.filter(|_| client.epoch == epoch)
-    }
-
     /// Ends the client's durable session, if it has one.
     pub(super) fn end_session(&mut self, client: &mut Client, effects: &mut Effects) {
         if let Some(number) = client.session.take() {

@@ -393,7 +393,6 @@ fn a_sender_that_is_gone_leaves_nothing_and_begins_nothing() {
     let late = bench.sender.poll_part().expect("a part");
     bench.send();
     bench.receive();
-    assert_eq!(bench.receiver.senders(), [FROM]);
     bench.receiver.handle_gone(FROM);
     assert_eq!(bench.receiver.handle_part(FROM, &late), Ok(None));
     assert!(bench.receiver.taken(FROM).is_empty());

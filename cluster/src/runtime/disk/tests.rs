@@ -12,9 +12,12 @@ use tokio_util::sync::CancellationToken;
 use super::*;
 use crate::config::{Config, DiskLimits, KeptLimits, RetainedLimits, Usage};
 use crate::handle::{Cluster, FiredWill, Kept};
+use crate::id::GroupId;
 use crate::journal::{Journal, JournalConfig};
 use crate::level::FeatureLevel;
 use crate::port::{Kick, Load, Local, Wanted, WillPlaced};
+use crate::runtime::members::catching_up::caught_up;
+use crate::runtime::members::replicas::clear_leftovers;
 
 const MB: u64 = 1 << 20;
 const LIMIT: Duration = Duration::from_secs(30);
@@ -151,11 +154,11 @@ async fn a_placement_of_long_ago_removes_no_log() {
     let dir = tempfile::tempdir().unwrap();
     let alone = node(dir.path(), &CancellationToken::new()).await;
     let (node, id) = (alone.node(), GroupId(1));
-    tokio::time::timeout(LIMIT, node.caught_up()).await.unwrap();
+    tokio::time::timeout(LIMIT, caught_up(node)).await.unwrap();
     let mut outdated = node.meta.read().placement().clone();
     outdated.get_mut(&id).unwrap().members.clear();
     let not_started = node.groups.write().remove(&id).unwrap();
-    node.clear_leftovers(&outdated).await;
+    clear_leftovers(node, &outdated).await;
     assert!(
         node.host.journal.first_index(id).is_some(),
         "the log is gone"

@@ -1,0 +1,421 @@
+//! The outgoing links of one incarnation. They transport messages and never make routing decisions.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flotte_proto::{Forward, LinkFrame, LinkReply};
+use metrics::counter;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, mpsc};
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, debug, info, info_span};
+
+use super::core::{Lane, LinkLimits, Placed, Pushed, Queued, Sender};
+use super::frames::Affected;
+use super::meter::Meter;
+use super::table::LinkTable;
+use crate::id::{NodeId, NodeRef};
+use crate::log_limit::LogLimit;
+use crate::meta::MetaMachine;
+use crate::net::{Network, OutboundLink};
+
+/// How much a link holds before it applies backpressure.
+pub const LIMITS: LinkLimits = LinkLimits {
+    messages: 100_000,
+    bytes: 64 << 20,
+    // Room for exactly one message of the maximum size.
+    large_bytes: 256 << 20,
+    // More than a member's default queue limit, so a member that never acknowledges fills only its own queue.
+    kept_messages: 100_000,
+    kept_bytes: 128 << 20,
+};
+/// When a node is gone, its waiters are notified in batches of this size.
+const TOLD_AT_ONCE: usize = 256;
+/// How often progress is reported to publishers that wait behind other publishers' large messages.
+const WAITING: Duration = Duration::from_secs(1);
+/// Pause between attempts to connect.
+const RETRY: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_secs(1);
+
+/// A waiter for a QoS 1/2 publish that was forwarded to another node.
+pub trait Placement: Send + Sync {
+    /// Called once for each target node. For a share pick it is called again, with [`Placed::Lost`], if the node fails before the
+    /// member acknowledges the message. Must not block.
+    fn placed(&self, node: NodeRef, placed: Placed);
+    /// Called when more of a large message has arrived at the target node. Must not block.
+    fn progressed(&self) {}
+}
+
+/// All outgoing links of one incarnation.
+pub struct Links {
+    network: Network,
+    meta: Arc<MetaMachine>,
+    /// Lock it after the meta state.
+    peers: RwLock<LinkTable<Arc<Peer>>>,
+    /// Worker threads push messages, but the link tasks run on the cluster's runtime.
+    runtime: tokio::runtime::Handle,
+    shutdown: CancellationToken,
+}
+
+/// Waits until a QoS 1/2 message is placed.
+type Waiter = Arc<dyn Placement>;
+
+struct Peer {
+    node: NodeRef,
+    sender: Mutex<Sender<Waiter>>,
+    meter: Meter,
+    /// Signals that there is something to send.
+    work: Notify,
+    /// Signals that a full lane has room again, or that the link has ended.
+    room: Notify,
+    ended: CancellationToken,
+    /// When progress was last reported to the waiters in the lane for large messages.
+    told: Mutex<Option<Instant>>,
+}
+
+impl Links {
+    pub fn new(network: Network, meta: Arc<MetaMachine>, shutdown: CancellationToken) -> Self {
+        Links {
+            network,
+            meta,
+            peers: RwLock::new(LinkTable::new()),
+            runtime: tokio::runtime::Handle::current(),
+            shutdown,
+        }
+    }
+
+    /// Queues a message on the link to one incarnation of a node. Creates the link if needed.
+    pub fn push(
+        &self,
+        to: NodeRef,
+        message: Forward,
+        waiter: Option<Arc<dyn Placement>>,
+    ) -> Pushed {
+        if let Some(peer) = self.peer(to) {
+            let mut sender = peer.sender.lock();
+            if !peer.ended.is_cancelled() {
+                let pushed = sender.push(message, waiter);
+                drop(sender);
+                peer.work.notify_one();
+                return pushed;
+            }
+        }
+        if let Some(waiter) = waiter {
+            waiter.placed(to, Placed::NodeGone);
+        }
+        Pushed::Dropped
+    }
+
+    /// Waits until a lane of the link has room, or the link has ended.
+    pub async fn room(&self, to: NodeRef, lane: Lane) {
+        let Some(peer) = self.peers.read().get(to).cloned() else {
+            return;
+        };
+        loop {
+            let changed = peer.room.notified();
+            if peer.ended.is_cancelled() || !peer.sender.lock().handle_waiting(lane) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Handles a membership change: ends the links to gone nodes and notifies their waiters.
+    pub fn handle_members(&self) {
+        let meta = self.meta.read();
+        let gone = self.peers.write().handle_meta(&meta);
+        drop(meta);
+        gone.iter().for_each(|peer| peer.end());
+    }
+
+    /// Ends all links.
+    pub fn end(&self) {
+        let peers = std::mem::replace(&mut *self.peers.write(), LinkTable::new());
+        peers.iter().for_each(|peer| peer.end());
+    }
+
+    /// The backlog of each link, for metrics.
+    pub fn queued(&self) -> Vec<(NodeId, Queued)> {
+        let queued = |peer: &Arc<Peer>| (peer.node.node, peer.sender.lock().queued());
+        self.peers.read().iter().map(queued).collect()
+    }
+
+    fn peer(&self, to: NodeRef) -> Option<Arc<Peer>> {
+        let known = self.peers.read().get(to).cloned();
+        if known.is_some() || self.shutdown.is_cancelled() {
+            return known;
+        }
+        let meta = self.meta.read();
+        let older = self.peers.write().open(to, &meta, || {
+            let peer = Peer::new(to, LIMITS, self.shutdown.child_token());
+            let task = run(Arc::clone(&peer), self.network.clone());
+            let span = info_span!("link", to = meta.name_of(to.node));
+            self.runtime.spawn(task.instrument(span));
+            peer
+        });
+        drop(meta);
+        older.inspect(|older| older.end());
+        self.peers.read().get(to).cloned()
+    }
+}
+
+impl Peer {
+    fn new(node: NodeRef, limits: LinkLimits, ended: CancellationToken) -> Arc<Peer> {
+        Arc::new(Peer {
+            node,
+            sender: Mutex::new(Sender::new(limits)),
+            meter: Meter::new(node.node),
+            work: Notify::new(),
+            room: Notify::new(),
+            ended,
+            told: Mutex::default(),
+        })
+    }
+
+    fn end(&self) {
+        self.ended.cancel();
+        let waiters = self.sender.lock().end();
+        self.room.notify_waiters();
+        let node = self.node;
+        if waiters.len() <= TOLD_AT_ONCE {
+            waiters
+                .into_iter()
+                .for_each(|(waiter, placed)| waiter.placed(node, placed));
+            return;
+        }
+        // Each shared delivery must find another member. Yield in between, so that other tasks on this thread can run.
+        tokio::spawn(async move {
+            for (number, (waiter, placed)) in waiters.into_iter().enumerate() {
+                waiter.placed(node, placed);
+                if number % TOLD_AT_ONCE == 0 {
+                    tokio::task::yield_now().await;
+                }
+            }
+        });
+    }
+
+    fn poll_frame(&self) -> Option<LinkFrame> {
+        let mut sender = self.sender.lock();
+        let frame = sender.next_frame();
+        // QoS 0 is never acknowledged, so the room that it frees must be detected here.
+        let has_room = sender.poll_room();
+        drop(sender);
+        if has_room {
+            self.room.notify_waiters();
+        }
+        frame
+    }
+
+    /// Passes a reply to `step`, releases the lock, and notifies the affected waiters.
+    fn settle(
+        &self,
+        reply: &LinkReply,
+        step: fn(&mut Sender<Waiter>, &LinkReply) -> Affected<Waiter>,
+    ) {
+        self.meter.acknowledged(reply.acked);
+        let mut sender = self.sender.lock();
+        let (placed, progressed) = step(&mut sender, reply);
+        let (unkept, has_room) = (sender.poll_unkept(), sender.poll_room());
+        let waiting = if sender.has_moved() && self.tells_waiting() {
+            sender.poll_waiting()
+        } else {
+            Vec::new()
+        };
+        drop(sender);
+        waiting.iter().for_each(|waiter| waiter.progressed());
+        progressed.iter().for_each(|waiter| waiter.progressed());
+        if unkept > 0 {
+            counter!("flotte_share_unkept_total").increment(unkept);
+        }
+        for (waiter, placed) in placed {
+            waiter.placed(self.node, placed);
+        }
+        if has_room {
+            self.room.notify_waiters();
+        }
+    }
+
+    /// Rate-limits the progress reports to waiting publishers, because there may be many of them.
+    fn tells_waiting(&self) -> bool {
+        let mut told = self.told.lock();
+        let is_due = told.is_none_or(|at| at.elapsed() >= WAITING);
+        if is_due {
+            *told = Some(Instant::now());
+        }
+        is_due
+    }
+}
+
+async fn run(peer: Arc<Peer>, network: Network) {
+    let ended = peer.ended.clone();
+    let (mut pause, mut lines) = (RETRY, LogLimit::default());
+    let forever = async {
+        loop {
+            match network.open_link(peer.node.node).await {
+                Ok(stream) => {
+                    let why = converse(&peer, stream, &mut pause).await;
+                    peer.sender.lock().handle_disconnected();
+                    peer.meter.disconnected();
+                    if let Some(times) = lines.handle((), Instant::now()) {
+                        info!(times, %why, "link lost");
+                    }
+                }
+                Err(e) => debug!(error = %e, "link not possible yet"),
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(RETRY_MAX);
+        }
+    };
+    ended.run_until_cancelled(forever).await;
+    // Notify the waiters of any push that raced with the end of the link.
+    peer.end();
+}
+
+/// Sends frames and handles replies until the stream fails. Returns the reason for the failure.
+async fn converse(peer: &Peer, mut stream: OutboundLink, pause: &mut Duration) -> String {
+    if stream.peer.incarnation != peer.node.incarnation {
+        return format!(
+            "the node is in its incarnation {} now",
+            stream.peer.incarnation
+        );
+    }
+    let first = LinkFrame {
+        to_incarnation: peer.node.incarnation,
+        ..LinkFrame::default()
+    };
+    if stream.frames.send(first).await.is_err() {
+        return "closed".into();
+    }
+    match stream.replies.message().await {
+        Ok(Some(reply)) if !reply.refused.is_empty() => return reply.refused,
+        Ok(Some(reply)) => peer.settle(&reply, Sender::handle_first_reply),
+        Ok(None) => return "closed".into(),
+        Err(status) => return status.message().to_owned(),
+    }
+    *pause = RETRY;
+    let OutboundLink {
+        frames,
+        mut replies,
+        ..
+    } = stream;
+    loop {
+        tokio::select! {
+            reply = replies.message() => match reply {
+                Ok(Some(reply)) => peer.settle(&reply, Sender::handle_reply),
+                Ok(None) => return "closed".into(),
+                Err(status) => return status.message().to_owned(),
+            },
+            sent = send_waiting(peer, &frames) => if !sent {
+                return "closed".into();
+            },
+        }
+    }
+}
+
+/// Waits for room in the stream, then for something to send, and sends one frame. Cancel safe: a frame is taken from the
+/// sender only when it is handed over.
+async fn send_waiting(peer: &Peer, frames: &mpsc::Sender<LinkFrame>) -> bool {
+    let Ok(permit) = frames.reserve().await else {
+        return false;
+    };
+    loop {
+        let changed = peer.work.notified();
+        if let Some(frame) = peer.poll_frame() {
+            peer.meter.sent(&frame);
+            permit.send(frame);
+            return true;
+        }
+        changed.await;
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::meta::a_founded_machine;
+    use crate::net::{Claims, Identity, NetConfig};
+    use crate::runtime::Inbound;
+
+    #[derive(Default)]
+    struct Told(Mutex<Vec<(NodeRef, Placed)>>);
+
+    impl Placement for Told {
+        fn placed(&self, node: NodeRef, placed: Placed) {
+            self.0.lock().push((node, placed));
+        }
+    }
+
+    async fn network(shutdown: &CancellationToken) -> Network {
+        let bind = ([127, 0, 0, 1], 0).into();
+        let claims = Claims {
+            cluster_id: 1,
+            incarnation: 1,
+        };
+        let identity = Arc::new(Identity::new(NodeId(1), "n1", "127.0.0.1:1", claims));
+        let listener = Network::bind(bind).await.unwrap();
+        let handler = Arc::new(Inbound::default());
+        Network::start(
+            NetConfig::new(bind),
+            listener,
+            identity,
+            handler,
+            shutdown.clone(),
+        )
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_waits_for_room_goes_on_as_soon_as_sent_qos_0_has_made_it() {
+        let shutdown = CancellationToken::new();
+        let meta = Arc::new(a_founded_machine(2));
+        let links = Links::new(network(&shutdown).await, meta, shutdown.clone());
+        let to = NodeRef {
+            node: NodeId(3),
+            incarnation: 0,
+        };
+        let limits = LinkLimits {
+            messages: 8,
+            ..LIMITS
+        };
+        let peer = Peer::new(to, limits, CancellationToken::new());
+        links
+            .peers
+            .write()
+            .open(to, &links.meta.read(), || Arc::clone(&peer));
+        while links.push(to, Forward::default(), None) == Pushed::Room {}
+        let waiter = || Some(Arc::new(Told::default()) as Arc<dyn Placement>);
+        let full = links.push(to, Forward::default(), waiter());
+        assert_eq!(full, Pushed::Full(Lane::Main));
+        let mut room = Box::pin(links.room(to, Lane::Main));
+        assert!(futures::poll!(room.as_mut()).is_pending(), "it is full");
+        assert!(peer.poll_frame().is_some());
+        let in_time = tokio::time::timeout(Duration::from_secs(60), room).await;
+        assert!(
+            in_time.is_ok(),
+            "nothing was acknowledged, and all was sent"
+        );
+        shutdown.cancel();
+    }
+
+    #[tokio::test]
+    async fn a_push_that_comes_after_the_down_of_its_node_waits_for_nothing() {
+        let shutdown = CancellationToken::new();
+        // Node 2 is a member that will never be Up with incarnation 0. Node 3 is not known yet, so it is not gone.
+        let meta = Arc::new(a_founded_machine(2));
+        let links = Links::new(network(&shutdown).await, meta, shutdown.clone());
+        let (gone, on_its_way) = (NodeId(2), NodeId(3));
+        for node in [gone, on_its_way] {
+            let to = NodeRef {
+                node,
+                incarnation: 0,
+            };
+            let told = Arc::new(Told::default());
+            links.push(to, Forward::default(), Some(told.clone()));
+            let answer = told.0.lock().first().copied();
+            let expected = (node == gone).then_some((to, Placed::NodeGone));
+            assert_eq!(answer, expected, "{node}");
+        }
+        assert_eq!(links.queued().len(), 1, "no link to what is gone");
+        shutdown.cancel();
+    }
+}

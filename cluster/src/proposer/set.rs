@@ -1,0 +1,82 @@
+//! All proposers of one incarnation: one for the meta group, and one for each line of each session group.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use flotte_proto::meta_command;
+use flotte_proto::session_command::Command;
+use futures::future::BoxFuture;
+use tracing::error;
+
+use super::core::Pending;
+use super::queue::Reply;
+use super::service::Proposer;
+use crate::id::GroupId;
+use crate::ledger::Line;
+use crate::port::Refused;
+
+type Proposed = BoxFuture<'static, Result<Reply, Refused>>;
+
+/// Proposals for groups that do not exist are refused.
+#[derive(Default)]
+pub struct Proposers(BTreeMap<(GroupId, Line), Proposer>);
+
+impl Proposers {
+    pub fn insert(&mut self, group: GroupId, line: Line, proposer: Proposer) {
+        self.0.insert((group, line), proposer);
+    }
+
+    /// Proposes to the meta group, like [`Proposer::propose`].
+    pub fn meta(&self, command: meta_command::Command) -> Proposed {
+        if let Err(why) = crate::meta::check(&command) {
+            error!(why, "a command that cannot be applied: not proposed");
+            return Box::pin(async { Err(Refused::NotServing) });
+        }
+        self.propose(GroupId::META, Line::Usual, command.into_bytes())
+    }
+
+    /// Proposes to a session group, like [`Proposer::propose`].
+    pub fn session(&self, group: GroupId, command: Command) -> Proposed {
+        self.propose(group, Line::of_command(&command), command.into_bytes())
+    }
+
+    /// Proposes to a session group, like [`Proposer::propose_then`].
+    pub fn session_then(
+        &self,
+        group: GroupId,
+        command: Command,
+        done: impl FnOnce(Reply) + Send + 'static,
+    ) -> bool {
+        let proposer = self.0.get(&(group, Line::of_command(&command)));
+        proposer.is_some_and(|proposer| proposer.propose_then(command.into_bytes(), done))
+    }
+
+    fn propose(&self, group: GroupId, line: Line, command: Bytes) -> Proposed {
+        match self.0.get(&(group, line)) {
+            Some(proposer) => proposer.propose(command),
+            None => Box::pin(async { Err(Refused::NotServing) }),
+        }
+    }
+
+    /// The proposer of the messages for a session group.
+    pub fn messages(&self, group: GroupId) -> Option<&Proposer> {
+        self.0.get(&(group, Line::Messages))
+    }
+
+    /// Tells whether there is a message backlog for a session group that is still making progress.
+    pub fn has_moving_backlog(&self) -> bool {
+        let mut all = self.0.iter();
+        all.any(|((_, line), one)| *line == Line::Messages && one.has_moving_backlog())
+    }
+
+    /// The unanswered proposals of each group, for metrics.
+    pub fn pending(&self) -> Vec<(GroupId, Pending)> {
+        let mut sums = BTreeMap::<GroupId, Pending>::new();
+        for ((group, _), proposer) in &self.0 {
+            let (sum, pending) = (sums.entry(*group).or_default(), proposer.pending());
+            sum.commands += pending.commands;
+            sum.bytes += pending.bytes;
+        }
+        sums.into_iter().collect()
+    }
+}

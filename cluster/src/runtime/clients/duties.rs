@@ -1,0 +1,155 @@
+//! The background tasks that one incarnation runs for clients.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use flotte_proto::NewsAsked;
+use flotte_proto::sessions_request::Ask;
+use futures::FutureExt;
+use futures::future::join;
+
+use super::remote_read_server::NEWS_EVERY;
+use super::remote_reader::AGAIN;
+use super::session_leader::Leading;
+use crate::id::GroupId;
+use crate::level::FeatureLevel;
+use crate::runtime::incarnation::Life;
+use crate::runtime::node::Node;
+
+/// Notifies local connections of new messages, and runs the leader duties of the local replicas.
+pub struct ClientDuties {
+    pub node: Arc<Node>,
+    pub life: Arc<Life>,
+}
+
+impl ClientDuties {
+    /// Starts the tasks. They end with the incarnation.
+    pub fn start(self) {
+        let (tasks, this) = (self.life.tasks.clone(), Arc::new(self));
+        for group in (1..=this.life.session_groups).map(GroupId) {
+            let this = Arc::clone(&this);
+            tasks.spawn(
+                async move { join(this.notify_watchers(group), this.poll_news(group)).await },
+            );
+        }
+        tasks.spawn(async move { this.lead_groups().await });
+    }
+
+    /// Runs the leader duties for every current and future local replica of a session group.
+    async fn lead_groups(&self) {
+        let (mut membership, mut running) = (self.node.meta.membership(), BTreeMap::new());
+        membership.mark_changed();
+        while membership.changed().await.is_ok() {
+            let held = self.node.groups.read().clone();
+            let tokens = held.iter().map(|(group, replica)| (*group, replica.token));
+            for group in newcomers(&mut running, tokens.collect()) {
+                let leader = Leading {
+                    node: Arc::clone(&self.node),
+                    life: Arc::clone(&self.life),
+                    group,
+                    replica: held[&group].clone(),
+                };
+                let stop = leader.replica.stop.clone();
+                for duty in [
+                    leader.clone().run_sessions().boxed(),
+                    leader.run_shares().boxed(),
+                ] {
+                    let duty = stop.clone().run_until_cancelled_owned(duty);
+                    self.life.tasks.spawn(duty);
+                }
+            }
+        }
+    }
+
+    async fn notify_watchers(&self, group: GroupId) {
+        let followers = self.node.remote.followers(group);
+        loop {
+            followers.wait().await;
+            let told = followers.take();
+            told.iter().for_each(|follower| follower.news());
+            self.node.local.flush();
+        }
+    }
+
+    /// Polls other nodes for news of a group while no local replica has caught up.
+    async fn poll_news(&self, group: GroupId) {
+        let reads = self.node.remote.of(group);
+        let mut caught_up = self.life.caught_up.subscribe();
+        let (mut begins, mut was_near) = (true, false);
+        loop {
+            let is_near = caught_up.borrow_and_update().contains(&group);
+            if is_near && !was_near {
+                // A connection may have got remote news and read the local replica before it had those messages.
+                reads.followers.note_all();
+            }
+            (was_near, begins) = (is_near, begins || is_near);
+            let is_idle =
+                is_near || self.node.meta.read().feature_level() < FeatureLevel::KEPT_SESSIONS;
+            let ask = Ask::News(NewsAsked { begins });
+            let answered = async {
+                match is_idle {
+                    true => std::future::pending().await,
+                    false => {
+                        self.node
+                            .remote
+                            .ask_replica(group, (0, ask), NEWS_EVERY)
+                            .await
+                    }
+                }
+            };
+            let answer = tokio::select! {
+                answer = answered => answer,
+                changed = caught_up.changed() => match changed {
+                    Ok(()) => continue,
+                    Err(_) => return,
+                },
+                () = tokio::time::sleep(NEWS_EVERY), if is_idle && !is_near => continue,
+            };
+            begins = answer.is_none();
+            match answer {
+                None => tokio::time::sleep(AGAIN).await,
+                Some(news) => {
+                    reads.seen.fetch_max(news.index, Ordering::AcqRel);
+                    if news.all {
+                        reads.followers.note_all();
+                    }
+                    let clients = news.clients.iter().map(|client| (&**client).into());
+                    reads.followers.note(clients.collect());
+                }
+            }
+        }
+    }
+}
+
+/// The groups whose local replica is new since the last check. This includes replicas that were removed and added again.
+fn newcomers(
+    running: &mut BTreeMap<GroupId, u64>,
+    held: BTreeMap<GroupId, u64>,
+) -> BTreeSet<GroupId> {
+    let is_new = |(group, token): &(&GroupId, &u64)| running.get(group) != Some(*token);
+    let came = held.iter().filter(is_new).map(|(group, _)| *group);
+    let came = came.collect();
+    *running = held;
+    came
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_that_goes_and_comes_back_between_two_looks_is_a_new_one() {
+        let mut running = BTreeMap::new();
+        let mut look = |held: &[(u32, u64)]| {
+            let held = held.iter().map(|(group, token)| (GroupId(*group), *token));
+            let came = newcomers(&mut running, held.collect());
+            came.into_iter().map(|group| group.0).collect::<Vec<_>>()
+        };
+        assert_eq!(look(&[(1, 10), (2, 11)]), [1, 2]);
+        assert_eq!(look(&[(1, 10), (2, 11)]), Vec::<u32>::new());
+        assert_eq!(look(&[(1, 12), (2, 11)]), [1], "it was away");
+        assert_eq!(look(&[(2, 11)]), Vec::<u32>::new());
+        assert_eq!(look(&[(1, 13), (2, 11)]), [1]);
+    }
+}

@@ -1,0 +1,12 @@
+//! The work of a node for clients: leader duties of session groups, remote reads, retained messages, wills and queries.
+
+pub mod duties;
+pub mod queries;
+pub mod quotas;
+pub mod remote_read_server;
+pub mod remote_reader;
+pub mod retaining;
+pub mod session_leader;
+pub mod session_listing;
+pub mod share_leader;
+pub mod wills;

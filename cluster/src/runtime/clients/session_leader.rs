@@ -1,0 +1,153 @@
+//! Runs the [`Duties`] of a session group's leader: passes events to them and executes their orders.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flotte_proto::{WillKey, meta_command};
+use futures::future::{BoxFuture, join_all};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+
+use super::wills::finish_will;
+use crate::beat;
+use crate::clients::kicks::end_session;
+use crate::duties::{Done, Duties, Order, View};
+use crate::group::FiredWill;
+use crate::id::{GroupId, NodeRef};
+use crate::port::WillPlaced;
+use crate::runtime::incarnation::Life;
+use crate::runtime::node::{Node, Replica};
+
+/// The maximum delay of a timer.
+const TICK: Duration = Duration::from_millis(100);
+
+/// Runs the duties for one group during one incarnation.
+#[derive(Clone)]
+pub struct Leading {
+    pub node: Arc<Node>,
+    pub life: Arc<Life>,
+    pub group: GroupId,
+    pub replica: Replica,
+}
+
+/// Orders in flight.
+type UnderWay = FuturesUnordered<BoxFuture<'static, Step>>;
+
+enum Step {
+    Done(Done),
+    /// A will is routed, but not yet placed everywhere.
+    Sent(u64, WillPlaced),
+}
+
+impl Leading {
+    pub async fn run_sessions(self) {
+        let began = Instant::now();
+        let settled_after = self.node.config.barrier_max();
+        let settled_after_ms = u64::try_from(settled_after.as_millis()).unwrap_or(u64::MAX);
+        let mut duties = Duties::new(self.group, self.life.me, settled_after_ms);
+        let mut membership = self.node.meta.membership();
+        let mut tick = beat::interval(TICK);
+        let mut under_way = UnderWay::new();
+        loop {
+            let leads = self.serves();
+            duties.handle_leadership(leads);
+            let applied = self.replica.machine.take_applied();
+            duties.handle_applied(applied, |node| self.is_gone(node));
+            let orders = self.poll(&mut duties, began);
+            under_way.extend(orders.into_iter().filter_map(|order| self.begin(order)));
+            tokio::select! {
+                _ = tick.tick() => {
+                    let orders = self.poll_tick(&mut duties);
+                    under_way.extend(orders.into_iter().filter_map(|order| self.begin(order)));
+                }
+                () = self.replica.machine.work(), if leads => {}
+                Ok(()) = membership.changed() => duties.handle_members(),
+                Some(step) = under_way.next() => match step {
+                    Step::Done(done) => duties.handle_done(done),
+                    Step::Sent(key, placed) => {
+                        duties.handle_done(Done::Sent(key));
+                        let finished = finish_will(Arc::clone(&self.life), self.group, key, placed);
+                        under_way.push(finished.map(move |()| Step::Done(Done::Published(key))).boxed());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Only the leader acts, and only while its node is Up and holds the lease.
+    pub fn serves(&self) -> bool {
+        self.replica.group.status().leader == Some(self.node.id) && self.node.lease.held()
+    }
+
+    fn is_gone(&self, node: NodeRef) -> bool {
+        self.node.meta.read().is_gone(node)
+    }
+
+    fn poll(&self, duties: &mut Duties, began: Instant) -> Vec<Order> {
+        let meta = &self.node.meta;
+        // Take both times from the meta group, because the state times of two groups may differ.
+        let meta_now_ms = meta.time().now_ms();
+        let open_ms = meta_now_ms.saturating_sub(meta.read().open_since_ms());
+        let now_ms = self.replica.machine.time().now_ms();
+        duties.poll(&View {
+            state: &self.replica.machine.read(),
+            now_ms,
+            up_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
+            open_ms,
+            is_gone: &|node| self.is_gone(node),
+        })
+    }
+
+    fn poll_tick(&self, duties: &mut Duties) -> Vec<Order> {
+        let now_ms = self.replica.machine.time().now_ms();
+        let state = self.replica.machine.read();
+        let meta = self.node.meta.read();
+        duties.poll_tick(&state, meta.routes(), now_ms)
+    }
+
+    /// Starts an order. Returns `None` if its completion needs no report.
+    fn begin(&self, order: Order) -> Option<BoxFuture<'static, Step>> {
+        // Proposal errors are ignored: they mean that this incarnation has ended.
+        match order {
+            Order::Propose(commands) => {
+                let commands = commands.into_iter();
+                let replies =
+                    commands.map(|command| self.life.proposers.session(self.group, command));
+                let replies = join_all(replies);
+                Some(replies.map(|_| Step::Done(Done::Proposed)).boxed())
+            }
+            Order::Route(routes) => {
+                let routes = routes.into_iter().map(meta_command::Command::SetGroupRoute);
+                let replies = join_all(routes.map(|route| self.life.proposers.meta(route)));
+                Some(replies.map(|_| Step::Done(Done::Routed)).boxed())
+            }
+            Order::Publish(key, fired) => Some(self.publish(key, fired)),
+            Order::Tell(ended) => {
+                let told = self.life.kicks.kick(end_session(self.group, &ended));
+                Some(told.map(|_| Step::Done(Done::Told(ended))).boxed())
+            }
+            Order::End(ended) => {
+                drop(self.life.kicks.kick(end_session(self.group, &ended)));
+                None
+            }
+        }
+    }
+
+    fn publish(&self, will_key: WillKey, fired: FiredWill) -> BoxFuture<'static, Step> {
+        let key = will_key.key;
+        let machine = Arc::clone(&self.replica.machine);
+        // If the client has reconnected in the meantime, its new node publishes the will.
+        let wanted = move || {
+            let now = machine.time().now_ms();
+            machine.read().outbox().is_left_to_leader(key, now)
+        };
+        let local = &self.node.local;
+        let sent = local.publish_will(fired, will_key, Box::new(wanted));
+        Box::pin(async move {
+            match sent.await {
+                Some(placed) => Step::Sent(key, placed),
+                None => Step::Done(Done::Published(key)),
+            }
+        })
+    }
+}

@@ -1,0 +1,153 @@
+//! Statistics and paged lists of the clients in the session groups, for operators.
+
+use bytes::Bytes;
+use flotte_proto::{ClientsResponse, KeptClient, KeptPage};
+use prost::Message;
+
+use crate::group::{Client, Counts, GroupMachine, GroupState, Sums, Usage};
+use crate::id::GroupId;
+use crate::runtime::node::Node;
+use crate::runtime::node::Replica;
+
+/// How many clients are scanned under one lock. The replica cannot apply entries during the scan.
+const LOOK: usize = 1_000;
+/// The maximum number of clients per page.
+const PAGE_MAX: usize = 1_000;
+/// The byte limit of a page, not counting its last client. Pages share the stream with consensus.
+const PAGE_BYTES_MAX: usize = 128 << 10;
+
+/// Session statistics of one group.
+#[derive(Debug, Clone, Copy)]
+pub struct LedSessions {
+    /// The session group.
+    pub group: GroupId,
+    /// Message copies, counted since the group was created.
+    pub copies: Counts,
+    /// Totals over the sessions and their contents.
+    pub sums: Sums,
+    /// The number and bytes of partly received large messages.
+    pub coming: (usize, u64),
+    /// The number of sessions.
+    pub sessions: usize,
+    /// The approximate size of the group's state. A message counts once for each queue that holds it.
+    pub bytes: u64,
+    /// Entries that the slowest replica lacks.
+    pub lag: u64,
+}
+
+/// The quota usage of all clients in the local replicas.
+pub fn usage(node: &Node) -> Usage {
+    let mut all = Usage::default();
+    let machines = node.machines();
+    machines
+        .iter()
+        .for_each(|machine| all += machine.users().all());
+    all
+}
+
+/// Session statistics for each group that this node leads. Each group has one leader, so the nodes' figures add up.
+pub fn led(node: &Node) -> Vec<LedSessions> {
+    let groups = node.groups.read().clone();
+    let is_led = |replica: &Replica| replica.group.status().leader == Some(node.id);
+    let led = groups
+        .into_values()
+        .filter(|one| is_led(one) && node.lease.held());
+    led.map(|replica| {
+        let lags = replica.group.lagging(0).into_iter().map(|(_, lag)| lag);
+        let state = replica.machine.read();
+        LedSessions {
+            group: replica.machine.group(),
+            copies: *state.sessions().counts(),
+            sums: state.sessions().sums(),
+            coming: state.assembling(),
+            sessions: state.sessions().len(),
+            bytes: state.bytes(),
+            lag: lags.max().unwrap_or(0),
+        }
+    })
+    .collect()
+}
+
+/// Lists a page of the clients in the local replicas. May be slow if few clients belong to the requested user.
+pub fn kept_page(node: &Node, page: &KeptPage) -> ClientsResponse {
+    if let Some(id) = &page.client {
+        let machines = node.machines();
+        let mut found = machines.iter().filter_map(|machine| {
+            let state = machine.read();
+            let client = state.client(id).filter(|client| !client.is_trace())?;
+            Some(kept((machine, &state), id, client))
+        });
+        return ClientsResponse {
+            kept: found.next().into_iter().collect(),
+            ..ClientsResponse::default()
+        };
+    }
+    let limit = (page.limit as usize).clamp(1, PAGE_MAX);
+    let mut all: Vec<KeptClient> = Vec::new();
+    let mut more = false;
+    for machine in node.machines() {
+        let (kept, has_more) = page_of(&machine, page, limit);
+        more |= has_more;
+        all.extend(kept);
+    }
+    all.sort_unstable_by(|a, b| a.client.cmp(&b.client));
+    let mut bytes = 0;
+    let fits = all.iter().take_while(|one| {
+        let has_room = bytes < PAGE_BYTES_MAX;
+        bytes += one.encoded_len();
+        has_room
+    });
+    let count = fits.count().min(limit);
+    more |= all.len() > count;
+    all.truncate(count);
+    ClientsResponse {
+        kept: all,
+        more,
+        ..ClientsResponse::default()
+    }
+}
+
+/// Returns the first matching clients of a group, and whether there are more.
+fn page_of(machine: &GroupMachine, page: &KeptPage, limit: usize) -> (Vec<KeptClient>, bool) {
+    // An empty name selects the clients without a user.
+    let user = page.user.as_deref().filter(|name| !name.is_empty());
+    let is_wanted = |client: &Client| page.user.is_none() || client.user.as_deref() == user;
+    let (mut found, mut after) = (Vec::new(), page.after.to_vec());
+    let mut bytes = 0;
+    loop {
+        let state = machine.read();
+        let (mut looked, mut last) = (0, None);
+        for (id, client) in state.clients_after(&after).take(LOOK) {
+            (looked, last) = (looked + 1, Some(id));
+            if !is_wanted(client) || client.is_trace() {
+                continue;
+            }
+            if found.len() == limit || bytes >= PAGE_BYTES_MAX {
+                return (found, true);
+            }
+            let client = kept((machine, &state), id, client);
+            bytes += client.encoded_len();
+            found.push(client);
+        }
+        match last.map(<[u8]>::to_vec) {
+            Some(id) if looked == LOOK => after = id,
+            _ => return (found, false),
+        }
+    }
+}
+
+fn kept((machine, state): (&GroupMachine, &GroupState), id: &[u8], client: &Client) -> KeptClient {
+    let session = client.session;
+    KeptClient {
+        group: machine.group().0,
+        queue: session.and_then(|session| state.sessions().holds(session)),
+        client: Bytes::copy_from_slice(id),
+        user: client.user.as_deref().map(Into::into),
+        home: client.home.map_or(0, |home| home.node.0),
+        expiry_s: client.expiry_s,
+        offline_since_ms: client.offline_since_ms,
+        will_bytes: client.will.as_ref().map_or(0, |will| {
+            (will.topic.len() + will.properties.len() + will.payload.len()) as u64
+        }),
+    }
+}

@@ -1,0 +1,295 @@
+//! Sends messages to the session groups. A small message is a single command. A large message is sent in parts, followed by its
+//! command. Later messages from the same publisher to the same group wait here behind it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use flotte_proto::message_part_reply::Result as Answer;
+use flotte_proto::session_command::Command;
+use flotte_proto::{Assembled, Enqueue, EnqueueReply, MessagePart, MessagePartReply, Post};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::sync::Notify;
+
+use super::large_messages::{Parting, detach};
+use crate::assemblies::PART_BYTES;
+use crate::clients::commands::split;
+use crate::id::GroupId;
+use crate::link::Lane;
+use crate::port::{Progress, Refused};
+use crate::proposer::{Proposers, Reply};
+use crate::task::Tasks;
+
+/// The backlog, in messages and bytes, at which publishers of large messages get backpressure.
+const WAITING_MAX: (usize, usize) = (1 << 16, 256 << 20);
+/// The retry delay when a group has no room for a large message.
+const AGAIN: Duration = Duration::from_millis(100);
+
+/// A message for the sessions of a group.
+pub struct Message {
+    pub enqueue: Enqueue,
+    pub since: Instant,
+    /// Is notified while the parts of a large message are sent.
+    pub progress: Option<Arc<dyn Progress>>,
+    /// Called once a majority of the group has the message on stable storage. Never called if this incarnation ends first.
+    pub done: Box<dyn FnOnce(EnqueueReply) + Send>,
+}
+
+impl Message {
+    fn bytes(&self) -> usize {
+        let message = self.enqueue.message.as_ref();
+        message.map_or(0, |message| {
+            message.properties.len() + message.payload.len()
+        })
+    }
+
+    fn is_large(&self) -> bool {
+        self.bytes() > PART_BYTES
+    }
+
+    /// Copies a small message, so that it does not keep the whole read buffer alive while it waits.
+    fn compact(&mut self) {
+        let is_large = self.is_large();
+        if let Some(message) = self.enqueue.message.as_mut().filter(|_| !is_large) {
+            message.topic = Bytes::copy_from_slice(&message.topic);
+            message.payload = Bytes::copy_from_slice(&message.payload);
+        }
+    }
+
+    /// Subtracts the waiting time from the message's expiry.
+    fn age(&mut self) {
+        let message = self.enqueue.message.as_mut();
+        if let Some(left) = message.and_then(|message| message.expiry_ms.as_mut()) {
+            let waited = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
+            *left = left.saturating_sub(waited).max(1);
+        }
+    }
+}
+
+/// The target group and the publisher of a large message.
+type Way = (GroupId, Bytes);
+
+/// The large messages of one incarnation, and the messages queued behind them.
+pub struct Enqueuing {
+    proposers: Arc<Proposers>,
+    tasks: Tasks,
+    parting: Parting,
+    lines: Mutex<Lines>,
+    /// Signals that the queues may have room again.
+    room: Notify,
+}
+
+#[derive(Default)]
+struct Lines {
+    /// One queue per group and publisher. It exists only while a large message is being sent.
+    all: BTreeMap<Way, VecDeque<Message>>,
+    /// Totals over all messages that are queued or being sent in parts.
+    messages: usize,
+    bytes: usize,
+}
+
+impl Lines {
+    /// Appends a message. Returns true if this created the queue.
+    fn push(&mut self, way: &Way, mut message: Message) -> bool {
+        message.compact();
+        self.messages += 1;
+        self.bytes += message.bytes();
+        let is_new = !self.all.contains_key(way);
+        self.all.entry(way.clone()).or_default().push_back(message);
+        is_new
+    }
+
+    /// Takes the next message, or removes the queue if it is empty.
+    fn pop(&mut self, way: &Way) -> Option<Message> {
+        let next = self.all.get_mut(way).and_then(VecDeque::pop_front);
+        if next.is_none() {
+            self.all.remove(way);
+        }
+        next
+    }
+
+    fn forget(&mut self, bytes: usize) {
+        self.messages -= 1;
+        self.bytes -= bytes;
+    }
+
+    fn is_full(&self) -> bool {
+        self.messages >= WAITING_MAX.0 || self.bytes >= WAITING_MAX.1
+    }
+}
+
+impl Enqueuing {
+    pub fn new(proposers: Arc<Proposers>, tasks: Tasks) -> Enqueuing {
+        Enqueuing {
+            proposers,
+            tasks,
+            parting: Parting::new(),
+            lines: Mutex::default(),
+            room: Notify::new(),
+        }
+    }
+
+    async fn large_room(&self) {
+        loop {
+            let changed = self.room.notified();
+            if !self.lines.lock().is_full() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Reports progress for a large message, and for the last message behind it, which may come from another connection.
+    fn progressed(&self, way: &Way, progress: Option<&Arc<dyn Progress>>) {
+        let lines = self.lines.lock();
+        let last = lines.all.get(way).and_then(VecDeque::back);
+        let last = last.and_then(|message| message.progress.clone());
+        drop(lines);
+        let both = progress.into_iter().chain(&last);
+        both.for_each(|progress| progress.progressed());
+    }
+
+    /// Sends a message to a session group, in order per publisher. Returns the lane if it is now full.
+    pub fn enqueue(self: &Arc<Self>, group: GroupId, message: Message) -> Option<Lane> {
+        let mut lines = self.lines.lock();
+        let is_large = message.is_large();
+        if !is_large && lines.all.is_empty() {
+            drop(lines);
+            return self.enqueue_now(group, message).then_some(Lane::Main);
+        }
+        let way = (group, message.enqueue.publisher.clone());
+        if !is_large && !lines.all.contains_key(&way) {
+            drop(lines);
+            return self.enqueue_now(group, message).then_some(Lane::Main);
+        }
+        let is_new = lines.push(&way, message);
+        let is_full = lines.is_full();
+        drop(lines);
+        if is_new {
+            self.tasks.spawn(Arc::clone(self).run_line(way));
+        }
+        is_full.then_some(Lane::Large)
+    }
+
+    /// Resolves when a lane to a session group takes messages again.
+    pub async fn room(&self, group: GroupId, lane: Lane) {
+        match (lane, self.proposers.messages(group)) {
+            (Lane::Main, Some(proposer)) => proposer.room().await,
+            (Lane::Main, None) => {}
+            (Lane::Large, _) => drop(self.tasks.end.run_until_cancelled(self.large_room()).await),
+        }
+    }
+
+    /// Commits a QoS 2 publish in a session group. A large publish continues even if the future is dropped.
+    pub fn post(
+        self: &Arc<Self>,
+        group: GroupId,
+        mut post: Post,
+        progress: Arc<dyn Progress>,
+    ) -> BoxFuture<'static, Result<Reply, Refused>> {
+        let message = post.message.get_or_insert_default();
+        if message.properties.len() + message.payload.len() <= PART_BYTES {
+            return self.proposers.session(group, Command::Post(post));
+        }
+        let held = [&mut message.properties, &mut message.payload].map(std::mem::take);
+        let this = Arc::clone(self);
+        detach(&self.tasks, async move {
+            let progressed = || progress.progressed();
+            let (number, _turn) = this.parting.turn(progressed).await;
+            post.assembled = Some(this.assemble(group, number, held, &progressed).await?);
+            this.proposers.session(group, Command::Post(post)).await
+        })
+    }
+
+    /// Proposes the message. Returns true if the backlog for the group is full and publishers should wait.
+    fn enqueue_now(&self, group: GroupId, message: Message) -> bool {
+        let Message { enqueue, done, .. } = message;
+        let done = move |(_, reply): Reply| done(EnqueueReply::decode(reply).unwrap_or_default());
+        self.proposers
+            .session_then(group, Command::Enqueue(enqueue), done)
+    }
+
+    /// Sends the messages of one queue until it is empty.
+    async fn run_line(self: Arc<Self>, way: Way) {
+        while let Some(large) = self.next_large(&way) {
+            let bytes = large.bytes();
+            // An error means that this incarnation has ended.
+            let _ = self.enqueue_in_parts(&way, large).await;
+            self.lines.lock().forget(bytes);
+            self.room.notify_waiters();
+        }
+        self.room.notify_waiters();
+    }
+
+    /// Takes the next large message. Proposes the small messages before it under the lock, so that nothing overtakes them.
+    fn next_large(&self, way: &Way) -> Option<Message> {
+        let mut lines = self.lines.lock();
+        loop {
+            let mut next = lines.pop(way)?;
+            if next.is_large() {
+                return Some(next);
+            }
+            lines.forget(next.bytes());
+            next.age();
+            self.enqueue_now(way.0, next);
+        }
+    }
+
+    async fn enqueue_in_parts(&self, way: &Way, mut message: Message) -> Result<(), Refused> {
+        let progress = message.progress.take();
+        let progressed = || self.progressed(way, progress.as_ref());
+        let (number, _turn) = self.parting.turn(progressed).await;
+        let publication = message.enqueue.message.get_or_insert_default();
+        let held = [&mut publication.properties, &mut publication.payload].map(std::mem::take);
+        message.enqueue.assembled = Some(self.assemble(way.0, number, held, &progressed).await?);
+        message.age();
+        self.enqueue_now(way.0, message);
+        Ok(())
+    }
+
+    /// Sends properties and payload of a message ahead of its command.
+    async fn assemble(
+        &self,
+        group: GroupId,
+        number: u64,
+        held: [Bytes; 2],
+        progressed: &(dyn Fn() + Sync),
+    ) -> Result<Assembled, Refused> {
+        let properties_bytes = held[0].len() as u64;
+        let mut total: u64 = held.iter().map(|piece| piece.len() as u64).sum();
+        for (offset, data) in split(&held, PART_BYTES) {
+            let part = MessagePart {
+                number,
+                offset,
+                data,
+                total: std::mem::take(&mut total),
+            };
+            while !self.is_part_taken(group, part.clone()).await? {
+                // The wait is finite: earlier messages complete, their nodes fail, or this incarnation ends.
+                progressed();
+                tokio::time::sleep(AGAIN).await;
+            }
+            progressed();
+        }
+        Ok(Assembled {
+            number,
+            properties_bytes,
+        })
+    }
+
+    /// Proposes one part. Returns false if the group has no room for it yet, or if the proposal failed.
+    async fn is_part_taken(&self, group: GroupId, part: MessagePart) -> Result<bool, Refused> {
+        let Ok((_, reply)) = self.proposers.session(group, Command::Part(part)).await else {
+            return Ok(false);
+        };
+        let reply = MessagePartReply::decode(reply).map_err(|_| Refused::NotServing)?;
+        match reply.result() {
+            Answer::Taken => Ok(true),
+            Answer::Full => Ok(false),
+            Answer::Lost => Err(Refused::NotServing),
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! One incarnation of this node, from its Up to its end. Every part that names the incarnation is created anew with it.
+
+pub mod ack_batching;
+pub mod enqueuing;
+pub mod kicks;
+pub mod large_messages;
+pub mod read_index;
+
+use self::ack_batching::AckBatcher;
+use self::kicks::Kicker;
+use crate::link::Inbox;
+use crate::proposer::Proposers;
+use crate::task::Tasks;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use self::enqueuing::Enqueuing;
+
+use self::large_messages::Parting;
+use self::read_index::Reads;
+use crate::barrier::Barriers;
+use crate::group::Users;
+use crate::id::{GroupId, NodeRef};
+use crate::link::Links;
+
+/// One incarnation of this node.
+pub struct Life {
+    /// This node and its incarnation.
+    pub me: NodeRef,
+    /// The meta index of this incarnation's Up.
+    pub up_index: u64,
+    pub links: Links,
+    pub barrier: Barriers,
+    pub reads: Reads,
+    pub kicks: Arc<Kicker>,
+    /// Retained messages that are sent in parts.
+    pub retaining: Parting,
+    pub enqueuing: Arc<Enqueuing>,
+    /// Locked while a frame is delivered. Delivery reads the routes, so lock it before the meta state.
+    pub inbox: Mutex<Inbox>,
+    pub proposers: Arc<Proposers>,
+    pub acks: Arc<AckBatcher>,
+    /// Connections run on worker threads. Tasks that must outlive a connection run here, on the cluster's runtime.
+    pub tasks: Tasks,
+    pub session_groups: u32,
+    /// The quota that Opens in flight may use, by group.
+    pub opening: BTreeMap<GroupId, Arc<Users>>,
+    /// The groups whose local replica has caught up at least once in this incarnation.
+    pub caught_up: watch::Sender<BTreeSet<GroupId>>,
+}
+
+impl Life {
+    /// The session group of a client; the same on all nodes and in all versions.
+    pub fn group_of(&self, client: &[u8]) -> GroupId {
+        GroupId(1 + crc32fast::hash(client) % self.session_groups.max(1))
+    }
+}

@@ -1,0 +1,86 @@
+//! Tracks whether the local replicas have caught up. A rolling restart waits for this before it stops the next node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tracing::info;
+
+use crate::id::GroupId;
+use crate::runtime::incarnation::Life;
+use crate::runtime::incarnation::read_index::read_index;
+use crate::runtime::node::Node;
+
+/// The pause before a lagging replica is checked again.
+const AGAIN: Duration = Duration::from_millis(50);
+/// The timeout for one attempt to get the leader's commit index and apply up to it.
+const ROUND_MAX: Duration = Duration::from_secs(2);
+
+/// Marks each local replica as caught up once it reaches the commit index from its leader. Runs for one incarnation.
+pub async fn catch_up(node: Arc<Node>, life: Arc<Life>) {
+    let mut membership = node.meta.membership();
+    loop {
+        membership.borrow_and_update();
+        let lagging = behind(&node, &life);
+        let rounds = lagging.iter().map(|group| async {
+            let round = tokio::time::timeout(ROUND_MAX, reaches_its_group(&node, *group));
+            if matches!(round.await, Ok(Some(()))) {
+                life.caught_up.send_if_modified(|all| all.insert(*group));
+            }
+        });
+        join_all(rounds).await;
+        let is_done = behind(&node, &life).is_empty();
+        if is_done && !lagging.is_empty() {
+            let replicas = life.caught_up.borrow().len();
+            info!(replicas, "all replicas on this node have caught up");
+        }
+        tokio::select! {
+            _ = membership.changed() => {}
+            () = tokio::time::sleep(AGAIN), if !is_done => {}
+        }
+    }
+}
+
+/// Resolves when this node is Up and its replicas have caught up.
+pub async fn caught_up(node: &Node) {
+    let (mut lives, mut membership) = (node.lives.subscribe(), node.meta.membership());
+    loop {
+        lives.borrow_and_update();
+        membership.borrow_and_update();
+        let life = node.life();
+        let mut caught_up = life.as_ref().map(|life| life.caught_up.subscribe());
+        if life.is_some_and(|life| behind(node, &life).is_empty()) {
+            return;
+        }
+        let more = async {
+            match &mut caught_up {
+                Some(caught_up) => drop(caught_up.changed().await),
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = more => {}
+            _ = lives.changed() => {}
+            _ = membership.changed() => {}
+        }
+    }
+}
+
+/// The groups assigned to this node whose local replica has not caught up in this incarnation.
+pub fn behind(node: &Node, life: &Life) -> Vec<GroupId> {
+    let meta = node.meta.read();
+    let placed = meta.placement().iter();
+    // Skip moving groups: a new replica does not vote yet, so no quorum depends on it.
+    let settled = placed
+        .filter(|(_, placed)| placed.members.contains(&node.id) && !placed.moving)
+        .map(|(id, _)| *id);
+    let caught_up = life.caught_up.borrow();
+    settled.filter(|id| !caught_up.contains(id)).collect()
+}
+
+/// Asks the group's leader for the commit index and waits until the local replica has applied it.
+async fn reaches_its_group(node: &Node, id: GroupId) -> Option<()> {
+    let replica = node.replica(id)?;
+    let index = read_index(node.id, &node.network, &replica.group).await?;
+    replica.group.wait_applied(index).await.ok()
+}

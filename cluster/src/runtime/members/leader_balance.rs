@@ -1,0 +1,70 @@
+//! Hands session groups to their preferred leaders. Without it a restarted node would lead nothing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotte_proto::envelope::Body;
+use flotte_proto::sessions_request::Ask;
+use flotte_proto::{SessionsRequest, SubscribersAsked};
+use tracing::debug;
+
+use super::draining::serving;
+use super::voter_change::LAG_MAX;
+use crate::beat;
+use crate::id::{GroupId, NodeId};
+use crate::level::FeatureLevel;
+use crate::membership::{Handovers, preferred_leader};
+use crate::raft::Group;
+use crate::runtime::node::Node;
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The next leader must reach this node's applied index within this time. Otherwise clients would wait for it.
+const APPLIED_WITHIN: Duration = Duration::from_millis(250);
+
+/// Runs until the process ends.
+pub async fn spread_leaders(node: Arc<Node>) {
+    let (mut handovers, mut look) = (Handovers::default(), beat::interval(LOOK_EVERY));
+    loop {
+        look.tick().await;
+        let groups = node.session_groups();
+        let fit = groups.iter().filter_map(|group| fit_leader(&node, group));
+        for (id, heir) in handovers.handle_look(fit.collect()) {
+            if let Some(group) = groups.iter().find(|group| group.id() == id)
+                && keeps_up(&node, group, heir).await
+            {
+                let result = group.transfer_leader(Some(heir)).await;
+                debug!(group = %id, ?result, "handed to its preferred leader");
+            }
+        }
+    }
+}
+
+/// If this node leads a group in place of its preferred leader, returns that leader once it serves and has caught up.
+fn fit_leader(node: &Node, group: &Group) -> Option<(GroupId, NodeId)> {
+    let heir = preferred_leader(group.id(), group.status().voters.iter().copied())?;
+    let is_settled = || {
+        let meta = node.meta.read();
+        let placed = meta.placement().get(&group.id());
+        meta.feature_level() >= FeatureLevel::KEPT_SESSIONS
+            && placed.is_some_and(|placed| !placed.moving)
+    };
+    let is_fit = group.is_leader()
+        && heir != node.id
+        && is_settled()
+        && serving(node).iter().any(|(id, _)| *id == heir)
+        && group.caught_up(LAG_MAX).contains(&heir);
+    is_fit.then_some((group.id(), heir))
+}
+
+/// Sends an empty query as a test: a replica answers only after it has applied the index in the query.
+async fn keeps_up(node: &Node, group: &Group, heir: NodeId) -> bool {
+    let request = Body::SessionsRequest(SessionsRequest {
+        group: group.id().0,
+        index: group.applied(),
+        ask: Some(Ask::Subscribers(SubscribersAsked::default())),
+    });
+    node.network
+        .call(heir, request, APPLIED_WITHIN)
+        .await
+        .is_ok()
+}

@@ -1,0 +1,98 @@
+//! The membership state of this node, and the probes with which it finds other nodes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use flotte_proto::{Hello, ProbeRequest, ProbeResponse, probe_request};
+use parking_lot::Mutex;
+use tracing::info;
+
+use super::address_check::Newcomers;
+use super::discovery::Discovery;
+use crate::id::NodeId;
+use crate::membership::Bootstrap;
+use crate::runtime::node::Node;
+
+/// Pause between rounds of probes.
+pub(crate) const PROBE_EVERY: Duration = Duration::from_millis(250);
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Founds, joins and leaves a cluster.
+pub struct Membership {
+    pub(crate) node: Arc<Node>,
+    /// Provides the addresses to probe for a cluster.
+    pub(crate) discovery: Discovery,
+    /// Decides who founds the cluster while this node is empty.
+    pub(crate) bootstrap: Mutex<Bootstrap>,
+    pub(crate) newcomers: Newcomers,
+    /// This node has left the cluster permanently.
+    pub(crate) left: AtomicBool,
+}
+
+impl Membership {
+    /// Probes every known address. One of them may be this node's own address.
+    pub(crate) async fn probe_all(&self, ask: probe_request::Ask) -> Vec<(String, ProbeResponse)> {
+        let request = ProbeRequest {
+            ask: ask.into(),
+            ..self.node.introduction()
+        };
+        let mut addresses = self.discovery.addresses().await;
+        // Add the last known addresses of the members.
+        let known = self.node.store.addresses().unwrap_or_default();
+        addresses.extend(known.into_iter().map(|(_, address)| address));
+        self.probe_these(addresses, request).await
+    }
+
+    /// Probes the known addresses. If fewer nodes answer than expected, also probes the addresses learned from other nodes,
+    /// because each node's join list may be incomplete.
+    pub(crate) async fn probe_expected(&self) -> Vec<(String, ProbeResponse)> {
+        let mut probed = self.probe_all(probe_request::Ask::Nothing).await;
+        let expected = usize::try_from(self.node.config.expect()).unwrap_or(usize::MAX);
+        let is_other =
+            |(_, response): &&(_, ProbeResponse)| other(&response.hello, self.node.id).is_some();
+        self.discovery
+            .hear(probed.iter().flat_map(|(_, response)| &response.heard));
+        if probed.iter().filter(is_other).count() + 1 < expected {
+            let mut heard = self.discovery.heard();
+            heard.retain(|address| !probed.iter().any(|(known, _)| known == address));
+            probed.extend(self.probe_these(heard, self.node.introduction()).await);
+        }
+        probed
+    }
+
+    async fn probe_these(
+        &self,
+        addresses: BTreeSet<String>,
+        request: ProbeRequest,
+    ) -> Vec<(String, ProbeResponse)> {
+        let probes = addresses.into_iter().map(|address| {
+            let (request, network) = (request.clone(), self.node.network.clone());
+            async move {
+                let answer = network.probe(&address, request, PROBE_TIMEOUT).await;
+                (address, answer)
+            }
+        });
+        let answers = futures::future::join_all(probes).await.into_iter();
+        let answered = answers.filter_map(|(address, answer)| Some((address, answer.ok()?)));
+        answered.collect()
+    }
+
+    /// Saves the id of the cluster that this node now belongs to.
+    pub(crate) fn adopt(&self, cluster_id: u64) -> Result<(), crate::store::StoreError> {
+        info!(
+            cluster = format_args!("{cluster_id:016x}"),
+            "belongs to a cluster now"
+        );
+        self.node.store.set_cluster_id(cluster_id)?;
+        self.node.identity.set_cluster_id(cluster_id);
+        Ok(())
+    }
+}
+
+pub(crate) fn other(hello: &Option<Hello>, me: NodeId) -> Option<&Hello> {
+    hello
+        .as_ref()
+        .filter(|hello| hello.node_id != 0 && hello.node_id != me.0)
+}

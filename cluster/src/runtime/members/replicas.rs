@@ -1,0 +1,342 @@
+//! Starts and stops the local replicas of session groups according to the placement. If this node leads a group, it also changes
+//! the group's members to match the placement.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flotte_proto::{Member, Settled, meta_command};
+use tracing::{info, warn};
+
+use super::draining::{Successors, hand_over};
+use super::voter_change::change_members;
+use crate::group::{GroupMachine, PayloadDir};
+use crate::id::{GroupId, NodeId};
+use crate::leader::Leader;
+use crate::membership::Goal;
+use crate::meta::Placed;
+use crate::net::Priority;
+use crate::raft::{Death, Group, GroupConfig, InitializeError, NodeInfo};
+use crate::runtime::node::{Line, Node, Replica};
+use crate::runtime::times::sync_time;
+
+/// How often the members of groups are compared with the placement. Every membership change in meta also triggers a check.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The check interval while a group that this node leads is moving.
+const LOOK_SOON: Duration = Duration::from_millis(20);
+/// The check interval while this node is Up but has no lease.
+const LOOK_UNLEASED: Duration = Duration::from_millis(100);
+/// How long a node keeps leading groups without a lease.
+const UNLEASED_MAX: Duration = Duration::from_millis(250);
+/// The maximum number of handover attempts. The other nodes may have no lease either, and hand the groups back.
+const GIVEN_UP_MAX: u32 = 3;
+
+/// Tracks how long an Up node has had no lease, and its handover attempts.
+#[derive(Debug, Default)]
+struct Unleased {
+    since: Option<Instant>,
+    given_up: u32,
+    /// The time of the last attempt to hand over the meta group.
+    meta_given_up: Option<Instant>,
+}
+
+impl Unleased {
+    /// Tells whether this node should hand over its session groups now.
+    fn handle_look(&mut self, is_leased: bool, now: Instant) -> bool {
+        if is_leased {
+            *self = Self::default();
+            return false;
+        }
+        let since = *self.since.get_or_insert(now);
+        let is_due = now.duration_since(since) >= UNLEASED_MAX && self.given_up < GIVEN_UP_MAX;
+        self.given_up += u32::from(is_due);
+        is_due
+    }
+
+    /// Tells whether this node should hand over the meta group now. Returns true once per `patience` without a lease.
+    fn handle_meta_look(&mut self, patience: Duration, now: Instant) -> bool {
+        let Some(since) = self.meta_given_up.or(self.since) else {
+            return false;
+        };
+        let is_due = now.duration_since(since) >= patience;
+        if is_due {
+            self.meta_given_up = Some(now);
+        }
+        is_due
+    }
+}
+
+/// Keeps the local replicas, and the members of the groups that this node leads, in line with the placement.
+pub async fn run_groups(node: Arc<Node>, payloads: PayloadDir) {
+    let mut membership = node.meta.membership();
+    let mut unleased = Unleased::default();
+    loop {
+        membership.borrow_and_update();
+        let (members, level) = {
+            let meta = node.meta.read();
+            (meta.members().clone(), meta.feature_level())
+        };
+        node.identity.set_cluster_level(level);
+        node.take_addresses(members.values());
+        let placement = node.meta.read().placement().clone();
+        for (group, placed) in &placement {
+            let result = hold(&node, *group, placed, &payloads).await;
+            if let Err(why) = result {
+                return node.die(Death::State(format!("{group}: {why}")));
+            }
+        }
+        clear_leftovers(&node, &placement).await;
+        let is_leased = node.life().is_none() || node.lease.held();
+        // After a cut link or a lost lease, some Up node cannot reach this node. Its clients would wait for this leader, and
+        // it would not learn when they are taken over. So other nodes must lead.
+        let is_cut = members.get(&node.id).is_some_and(|me| me.cut && !me.up);
+        let is_lost = unleased.handle_look(is_leased, Instant::now());
+        if node.is_draining() {
+            hand_over(&node, node.all_groups(), Successors::Staying).await;
+        } else if is_lost || is_cut {
+            hand_over(&node, node.session_groups(), Successors::Staying).await;
+        }
+        if unleased.handle_meta_look(node.config.node_down_after / 2, Instant::now()) {
+            give_up_meta(&node).await;
+        }
+        let mut pause = if is_leased { LOOK_EVERY } else { LOOK_UNLEASED };
+        for (group, placed) in &placement {
+            if follow(&node, *group, placed, &members).await {
+                pause = LOOK_SOON;
+            }
+        }
+        let wait = async {
+            tokio::select! {
+                changed = membership.changed() => changed.is_ok(),
+                () = tokio::time::sleep(pause) => true,
+            }
+        };
+        if node.shutdown.run_until_cancelled(wait).await != Some(true) {
+            return;
+        }
+    }
+}
+
+/// Hands over the meta group if this leader has a quorum but no lease, which means that its own replica lags. The meta leader
+/// never declares itself Down, so every SUBACK would wait for it.
+async fn give_up_meta(node: &Node) {
+    if !node.meta_group.is_leader() {
+        return;
+    }
+    let read = node.meta_group.read_index(Priority::Now);
+    if let Ok(Ok(_)) = tokio::time::timeout(UNLEASED_MAX, read).await {
+        if let Some(times) = node.is_due(Line::MetaGivenUp) {
+            warn!(
+                times,
+                "this node leads the meta group and has no lease: another one is to lead it"
+            );
+        }
+        hand_over(node, vec![node.meta_group.clone()], Successors::Near).await;
+    }
+}
+
+/// Starts the replica of a group, or stops it, as the placement says.
+async fn hold(
+    node: &Node,
+    id: GroupId,
+    placed: &Placed,
+    payloads: &PayloadDir,
+) -> Result<(), String> {
+    let held = node.replica(id);
+    let is_placed = placed.members.contains(&node.id);
+    match held {
+        None if is_placed => start_replica(node, id, placed, payloads).await,
+        // An outgoing replica still takes part until the move is finished.
+        Some(replica) if !is_placed && !placed.moving => {
+            info!(group = %id, "its replica here is no more");
+            node.groups.write().remove(&id);
+            replica.machine.retire();
+            if let Some(life) = node.life() {
+                life.caught_up.send_if_modified(|all| all.remove(&id));
+            }
+            replica.stop.cancel();
+            // A fresh snapshot helps the replica catch up if it returns. Its log is deleted after it has stopped.
+            if !node.disk.is_full()
+                && let Err(error) = replica.group.compact().await
+            {
+                warn!(group = %id, %error, "there is no new snapshot of it");
+            }
+            replica.group.shutdown().await;
+            Ok(())
+        }
+        None | Some(_) => Ok(()),
+    }
+}
+
+async fn start_replica(
+    node: &Node,
+    id: GroupId,
+    placed: &Placed,
+    payloads: &PayloadDir,
+) -> Result<(), String> {
+    let groups = node.meta.read().placement().len();
+    let payloads = Some(payloads.of_one(groups));
+    let machine = GroupMachine::followed(id, node.remote.followers(id), payloads);
+    let machine = Arc::new(machine);
+    let group = Group::start(id, GroupConfig::sessions(), machine.clone(), &node.host);
+    let group = group.await.map_err(|e| e.to_string())?;
+    let is_first = placed.first.contains(&node.id);
+    if is_first && !group.is_initialized().await.map_err(|e| e.to_string())? {
+        // All initial members use exactly the same list. A node that lost its disk has a new id, so it is not listed.
+        match group.initialize(infos(node, &placed.first)).await {
+            // `NotEmpty` means that another member was faster and has already contacted this replica.
+            Ok(()) | Err(InitializeError::NotEmpty) => {}
+            Err(e) => return Err(e.to_string()),
+        }
+    }
+    let stop = node.shutdown.child_token();
+    let time = Arc::clone(machine.time());
+    let leader = Leader::start(
+        group.clone(),
+        Arc::clone(&time),
+        Arc::clone(&node.meta),
+        stop.clone(),
+    );
+    sync_time(node, group.clone(), time, &stop);
+    let replica = Replica {
+        group,
+        machine,
+        leader,
+        stop,
+        token: rand::random(),
+    };
+    node.groups.write().insert(id, replica);
+    // Wake the tasks that watch for new replicas.
+    node.meta.touch_membership();
+    Ok(())
+}
+
+fn infos(node: &Node, ids: &[NodeId]) -> BTreeMap<NodeId, NodeInfo> {
+    let meta = node.meta.read();
+    let info = |id: &NodeId| {
+        let info = meta.members().get(id).map(NodeInfo::from);
+        (*id, info.unwrap_or_default())
+    };
+    ids.iter().map(info).collect()
+}
+
+/// Deletes the logs of replicas that have moved away. Nothing else would ever purge them.
+pub async fn clear_leftovers(node: &Node, placement: &BTreeMap<GroupId, Placed>) {
+    // Before this node is Up, its meta replica may be far out of date.
+    if node.life().is_none() {
+        return;
+    }
+    for (id, placed) in placement {
+        let is_here = placed.moving
+            || placed.members.contains(&node.id)
+            || node.groups.read().contains_key(id);
+        if is_here || node.host.journal.first_index(*id).is_none() {
+            continue;
+        }
+        // The caller may have read the placement before this node was Up, from a time before the replica came here.
+        if node.meta.read().placement().get(id) != Some(placed) {
+            continue;
+        }
+        match node.host.clear(*id).await {
+            Ok(()) => info!(group = %id, "the log of its former replica is removed"),
+            Err(error) => warn!(group = %id, %error, "the log of its former replica stays"),
+        }
+    }
+}
+
+/// Takes one step to match a led group's members to its placement. New members first get the log, then become voters; then
+/// the old members are removed. Each step is a commit of the group. Returns true if the caller should call again soon.
+async fn follow(
+    node: &Node,
+    id: GroupId,
+    placed: &Placed,
+    members: &BTreeMap<NodeId, Member>,
+) -> bool {
+    let Some(replica) = node.replica(id) else {
+        return false;
+    };
+    let status = replica.group.status();
+    let goal = Goal {
+        voters: placed.members.iter().copied().collect(),
+        learners: BTreeSet::new(),
+    };
+    let is_there = status.joint.is_none() && status.voters.iter().eq(&goal.voters);
+    if status.leader != Some(node.id) || is_there && !placed.moving {
+        return false;
+    }
+    let limit = node.config.barrier_max();
+    // A newer placement may be committed already. After a restart, the local placement may be very old.
+    let is_current = tokio::time::timeout(limit, is_placed_so(node, id, placed));
+    if is_current.await != Ok(true) {
+        return false;
+    }
+    let is_done = change_members(node, &replica.group, &goal, members).await;
+    if is_done == Some(true) && placed.moving {
+        settle(node, id, placed).await;
+    }
+    is_done.is_some()
+}
+
+/// Checks with a ReadIndex that `placed` is still the group's committed placement.
+async fn is_placed_so(node: &Node, id: GroupId, placed: &Placed) -> bool {
+    let Some(life) = node.life() else {
+        return false;
+    };
+    let Ok(index) = life.reads.read_index().await else {
+        return false;
+    };
+    node.meta_applied(index).await;
+    node.meta.read().placement().get(&id) == Some(placed)
+}
+
+async fn settle(node: &Node, id: GroupId, placed: &Placed) {
+    let Some(life) = node.life() else { return };
+    let settled = Settled {
+        group: id.0,
+        members: placed.members.iter().map(|id| id.0).collect(),
+    };
+    let told = life.proposers.meta(meta_command::Command::Settled(settled));
+    if let Ok(Ok((index, _))) = tokio::time::timeout(node.config.barrier_max(), told).await {
+        // Wait for the local replica, so that the next check does not propose this again.
+        node.meta_applied(index).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leaderships_are_given_up_a_while_after_the_lease_and_not_for_ever() {
+        let begin = Instant::now();
+        let mut unleased = Unleased::default();
+        let mut look =
+            |ms: u64, is_leased| unleased.handle_look(is_leased, begin + Duration::from_millis(ms));
+        assert!(!look(0, true));
+        assert!(!look(100, false) && !look(200, false));
+        assert!(!look(300, true), "it was renewed");
+        assert!(!look(400, false) && !look(600, false));
+        let given_up = (0..10).filter(|n| look(650 + n * 100, false)).count();
+        assert_eq!(given_up, 3, "others may have no lease either");
+        assert!(!look(2_000, true) && !look(2_100, false) && look(2_400, false));
+    }
+
+    #[test]
+    fn meta_is_given_up_later_and_again_and_again() {
+        let begin = Instant::now();
+        let at = |ms| begin + Duration::from_millis(ms);
+        let patience = Duration::from_millis(1_000);
+        let mut unleased = Unleased::default();
+        assert!(
+            !unleased.handle_meta_look(patience, at(9_000)),
+            "it has a lease"
+        );
+        unleased.handle_look(false, at(9_000));
+        assert!(!unleased.handle_meta_look(patience, at(9_900)));
+        assert!(unleased.handle_meta_look(patience, at(10_000)));
+        assert!(!unleased.handle_meta_look(patience, at(10_900)));
+        assert!(unleased.handle_meta_look(patience, at(11_000)));
+        unleased.handle_look(true, at(11_100));
+        assert!(!unleased.handle_meta_look(patience, at(13_000)));
+    }
+}

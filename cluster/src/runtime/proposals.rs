@@ -1,0 +1,101 @@
+//! Carries batches to the leader of their group, on this node or on another one.
+
+use std::sync::Arc;
+
+use flotte_proto::envelope::Body;
+use flotte_proto::{Batch, BatchReply, ProposeRequest, ProposeResponse};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use rand::random;
+use tokio_util::sync::CancellationToken;
+
+use super::node::{Node, Replica};
+use crate::id::{GroupId, NodeId};
+use crate::leader::{Screening, not_leader};
+use crate::proposer::{CALL_TIMEOUT, Refusal, Route, Target};
+use crate::raft::{Death, Group};
+
+type Response = BoxFuture<'static, Option<ProposeResponse>>;
+
+/// Sends one proposer's batches to the leader of its group.
+pub struct ToLeader {
+    node: Arc<Node>,
+    group: GroupId,
+    target: Arc<Mutex<Target>>,
+    /// Cancelling this token ends the proposer's incarnation.
+    end: CancellationToken,
+}
+
+impl ToLeader {
+    pub fn new(node: &Arc<Node>, group: GroupId, end: CancellationToken) -> Self {
+        ToLeader {
+            node: Arc::clone(node),
+            group,
+            target: Arc::default(),
+            end,
+        }
+    }
+
+    fn call(&self, to: NodeId, batch: Batch, replica: Option<Group>) -> Response {
+        let (group, batch, network) = (self.group.0, Some(batch), self.node.network.clone());
+        let request = Body::ProposeRequest(ProposeRequest { group, batch });
+        let replaced = async move {
+            let mut status = replica?.watch();
+            let replaced = status.wait_for(|status| Target::is_replaced(to, status.leader));
+            replaced.await.ok().map(drop)
+        };
+        Box::pin(async move {
+            tokio::select! {
+                answer = network.call(to, request, CALL_TIMEOUT) => match answer {
+                    Ok(Body::ProposeResponse(response)) => Some(response),
+                    _ => None,
+                },
+                Some(()) = replaced => None,
+            }
+        })
+    }
+}
+
+impl Route for ToLeader {
+    fn send(&self, batch: Batch) -> BoxFuture<'static, Option<BatchReply>> {
+        let (node, id, target) = (&self.node, self.group, Arc::clone(&self.target));
+        let replica = node.group(id);
+        let guess = || {
+            target
+                .lock()
+                .guess(node.id, id, &node.meta.read(), random())
+        };
+        let response = match replica.as_ref().and_then(Group::leader).or_else(guess) {
+            Some(to) if to == node.id => submit(node, id, batch),
+            Some(to) => self.call(to, batch, replica),
+            None => return Box::pin(async { None }),
+        };
+        Box::pin(response.map(move |response| target.lock().handle_response(response)))
+    }
+
+    fn ended(&self, refusal: Option<Refusal>) {
+        match refusal {
+            Some(Refusal::ForEver(why)) => self.node.die_banned(why),
+            Some(Refusal::Now(why)) => self.node.die(Death::Refused(why)),
+            None => {}
+        }
+        self.end.cancel();
+    }
+}
+
+/// Passes a batch to the local replica of its group, in call order.
+pub fn submit(node: &Node, group: GroupId, batch: Batch) -> Response {
+    let parts = |replica: &Replica| (replica.leader.clone(), Arc::clone(&replica.machine));
+    let replica = node.groups.read().get(&group).map(parts);
+    let (leader, stored) = match replica {
+        Some((leader, machine)) => (leader, machine.read().stored_reply(&batch)),
+        None if group == GroupId::META => (node.meta_leader.clone(), None),
+        None => return Box::pin(async { Some(not_leader(None)) }),
+    };
+    let screening = Screening::new(group, &batch, &node.meta.read());
+    match screening.finish(&batch, stored) {
+        Ok(()) => leader.propose(batch),
+        Err(response) => Box::pin(async { response }),
+    }
+}

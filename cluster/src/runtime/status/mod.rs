@@ -1,0 +1,7 @@
+//! What a node reports to operators: its status, its problems, and log lines about outages and waits.
+
+pub mod model;
+pub mod outages;
+pub mod problems;
+pub mod reporter;
+pub mod startup_log;

@@ -1,0 +1,122 @@
+//! A node's view of itself and of the cluster, for operators and dashboards.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::disk_space::Usage;
+use crate::id::{GroupId, NodeId};
+use crate::level::FeatureLevel;
+use crate::link::Queued;
+use crate::proposer::Pending;
+use crate::raft::{Joint, Role};
+
+/// The state of this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum State {
+    /// The node serves clients.
+    Up,
+    /// The node has not come Up yet.
+    #[default]
+    Joining,
+    /// The node came Up, but holds no lease.
+    NoQuorum,
+    /// The node has left its cluster permanently and is exiting.
+    Left,
+}
+
+/// This node's view of one member.
+#[derive(Debug, Clone)]
+pub struct NodeStatus {
+    /// The member's id.
+    pub id: NodeId,
+    /// The member's name.
+    pub name: String,
+    /// The member's advertised address.
+    pub address: String,
+    /// The member's latest incarnation.
+    pub incarnation: u64,
+    /// Up or Down.
+    pub up: bool,
+    /// When the member went Up or Down, in ms since the Unix epoch.
+    pub since_ms: u64,
+    /// The member is leaving the cluster.
+    pub leaving: bool,
+    /// The member is sending its clients to other nodes.
+    pub draining: bool,
+    /// The member leads the meta group.
+    pub leader: bool,
+    /// The member votes in the meta group.
+    pub voter: bool,
+    /// This node's control stream to the member is connected.
+    pub connected: bool,
+    /// The highest feature level that the member supports.
+    pub feature_level: FeatureLevel,
+    /// The member's T in ms, from its last Up. 0 if it has not reported one yet.
+    pub down_after_ms: u32,
+}
+
+/// One group as this node's replica sees it.
+#[derive(Debug, Clone)]
+pub struct GroupStatus {
+    /// The group's id.
+    pub id: GroupId,
+    /// This node's role in the group.
+    pub role: Role,
+    /// The current Raft term.
+    pub term: u64,
+    /// The current leader, if known.
+    pub leader: Option<NodeId>,
+    /// Last index known to be committed.
+    pub committed: u64,
+    /// Last index applied here.
+    pub applied: u64,
+    /// The voters. During a change, this includes both the old and the new voters.
+    pub voters: Vec<NodeId>,
+    /// The old and the new voters, while they change.
+    pub joint: Option<Arc<Joint>>,
+}
+
+/// A node's view of itself and of the cluster.
+#[derive(Debug, Clone, Default)]
+pub struct Status {
+    /// The cluster's id, or 0 if the node has no cluster yet.
+    pub cluster_id: u64,
+    /// This node.
+    pub node_id: NodeId,
+    /// This node's name.
+    pub node_name: String,
+    /// This node's current incarnation, which may not be Up yet.
+    pub incarnation: u64,
+    /// How long this process has run.
+    pub uptime: Duration,
+    /// This node's state.
+    pub state: State,
+    /// The remaining time of the serve lease.
+    pub lease_left: Duration,
+    /// All members.
+    pub nodes: Vec<NodeStatus>,
+    /// All groups with a local replica.
+    pub groups: Vec<GroupStatus>,
+    /// The groups whose local replica has not caught up in this incarnation.
+    pub behind: Vec<GroupId>,
+    /// One sentence per problem. Empty if the cluster is healthy.
+    pub problems: Vec<String>,
+    /// The numbers of routes to nodes, to members of shared subscriptions, and to session groups.
+    pub routes: (usize, usize, usize),
+    /// The number and bytes of retained messages.
+    pub retained: (usize, u64),
+    /// The number of partly received retained messages, and the bytes that they will add.
+    pub retained_coming: (usize, u64),
+    /// The backlog of each link.
+    pub links: Vec<(NodeId, Queued)>,
+    /// The bytes of partly received large messages, by sending node.
+    pub link_parts: Vec<(NodeId, usize)>,
+    /// This node's unanswered proposals, by group.
+    pub proposals: Vec<(GroupId, Pending)>,
+    /// The feature level that all members support.
+    pub feature_level: FeatureLevel,
+    /// This node's disk usage.
+    pub disk: Usage,
+    /// The disk is full, so retained messages and new clients are rejected.
+    pub disk_full: bool,
+}

@@ -1,0 +1,190 @@
+//! Collects the status of this node and of the cluster.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::model::{GroupStatus, NodeStatus, State, Status};
+use super::problems::View;
+use crate::id::{GroupId, NodeId};
+use crate::leader::wall_ms;
+use crate::level::FeatureLevel;
+use crate::runtime::members::catching_up::behind;
+use crate::runtime::members::probes::Membership;
+use crate::runtime::members::voter_change::LAG_MAX;
+use crate::runtime::node::Node;
+
+pub struct Reporter {
+    pub node: Arc<Node>,
+    pub membership: Arc<Membership>,
+    /// The wall-clock time at which this process started.
+    pub started_ms: u64,
+}
+
+impl Reporter {
+    pub fn status(&self) -> Status {
+        let (node, life) = (&self.node, self.node.life());
+        let (nodes, groups) = (self.node_statuses(), self.group_statuses());
+        let meta = node.meta.read();
+        let (to_nodes, to_members) = meta.routes().counts();
+        let mut status = Status {
+            cluster_id: node.identity.cluster_id(),
+            node_id: node.id,
+            node_name: node.config.node_name.clone(),
+            incarnation: node.identity.incarnation(),
+            uptime: Duration::from_millis(wall_ms().saturating_sub(self.started_ms)),
+            state: match &life {
+                _ if self.membership.left.load(Ordering::Acquire) => State::Left,
+                None => State::Joining,
+                Some(_) if node.lease.held() => State::Up,
+                Some(_) => State::NoQuorum,
+            },
+            lease_left: Duration::from_nanos(node.lease.left_ns()),
+            nodes,
+            groups,
+            routes: (to_nodes, to_members, meta.routes().count_group()),
+            retained: (meta.retained().len(), meta.retained().bytes()),
+            retained_coming: meta.assembling(),
+            feature_level: meta.feature_level(),
+            disk: node.disk.usage(),
+            disk_full: node.disk.is_full(),
+            ..Status::default()
+        };
+        drop(meta);
+        if let Some(life) = life {
+            status.behind = behind(node, &life);
+            status.links = life.links.queued();
+            status.link_parts = life.inbox.lock().receiver.held_in_parts();
+            status.proposals = life.proposers.pending();
+        }
+        status.problems = self.problems(&status);
+        status
+    }
+
+    fn node_statuses(&self) -> Vec<NodeStatus> {
+        let (meta_status, meta) = (self.node.meta_group.status(), self.node.meta.read());
+        let node = |(id, member): (&NodeId, &flotte_proto::Member)| NodeStatus {
+            id: *id,
+            name: member.name.clone(),
+            address: member.advertise.clone(),
+            incarnation: member.incarnation,
+            up: member.up,
+            since_ms: member.since_ms,
+            leaving: member.leaving,
+            draining: member.draining,
+            leader: meta_status.leader == Some(*id),
+            voter: meta_status.voters.contains(id),
+            connected: *id == self.node.id || self.node.network.connected(*id),
+            feature_level: FeatureLevel::said(member.feature_level),
+            down_after_ms: member.down_after_ms,
+        };
+        let mut nodes: Vec<NodeStatus> = meta.members().iter().map(node).collect();
+        nodes.sort_by(|one, other| one.name.cmp(&other.name));
+        nodes
+    }
+
+    fn group_statuses(&self) -> Vec<GroupStatus> {
+        let status = |id, status: crate::raft::GroupStatus| GroupStatus {
+            id,
+            role: status.role,
+            term: status.term,
+            leader: status.leader,
+            committed: status.committed,
+            applied: status.applied,
+            voters: status.voters.to_vec(),
+            joint: status.joint,
+        };
+        let mut all = vec![status(GroupId::META, self.node.meta_group.status())];
+        all.extend(
+            self.node
+                .groups
+                .read()
+                .iter()
+                .map(|(id, replica)| status(*id, replica.group.status())),
+        );
+        all
+    }
+
+    fn problems(&self, status: &Status) -> Vec<String> {
+        let mut replicas: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for placed in self.node.meta.read().placement().values() {
+            for member in &placed.members {
+                *replicas.entry(*member).or_default() += 1;
+            }
+        }
+        let view = View {
+            me: self.node.id,
+            now_ms: wall_ms(),
+            state: status.state,
+            progress: self.node.progress.lock().clone(),
+            trouble: self.membership.discovery.trouble(),
+            unleased_ms: self.node.lease.lost_for_ns().map(|ns| ns / 1_000_000),
+            nodes: &status.nodes,
+            groups: &status.groups,
+            behind: &status.behind,
+            lagging: &self.lagging(),
+            replicas: &replicas,
+            full: status.disk_full.then(|| {
+                let needed = self.node.config.disk.enough(&status.disk);
+                (status.disk.free, needed)
+            }),
+        };
+        let fatal = self.node.host.fatal.reason().map(|death| death.to_string());
+        fatal.into_iter().chain(view.problems()).collect()
+    }
+
+    /// Describes why this node has no lease.
+    pub fn why_unleased(&self) -> String {
+        self.viewed(|view| view.why_unleased())
+    }
+
+    /// The groups with a local replica in which this node cannot reach a quorum.
+    pub fn without_quorum(&self) -> Vec<GroupId> {
+        let is_reached = |id: &NodeId| *id == self.node.id || self.node.network.connected(*id);
+        if self.node.meta.read().members().keys().all(is_reached) {
+            return Vec::new();
+        }
+        self.viewed(|view| {
+            let lacking = view.groups.iter().filter(|group| view.lacks_quorum(group));
+            lacking.map(|group| group.id).collect()
+        })
+    }
+
+    /// Describes which voters are missing in these groups.
+    pub fn why_without_quorum(&self, groups: &[GroupId]) -> Vec<String> {
+        match groups.is_empty() {
+            true => Vec::new(),
+            false => self.viewed(|view| view.lost_quorums(|id| groups.contains(&id))),
+        }
+    }
+
+    /// Calls `look` with a reduced view that holds only the nodes and groups.
+    fn viewed<T>(&self, look: impl FnOnce(&View<'_>) -> T) -> T {
+        let status = self.status();
+        look(&View {
+            me: self.node.id,
+            now_ms: wall_ms(),
+            state: status.state,
+            progress: String::new(),
+            trouble: None,
+            unleased_ms: None,
+            nodes: &status.nodes,
+            groups: &status.groups,
+            behind: &[],
+            lagging: &[],
+            replicas: &BTreeMap::new(),
+            full: None,
+        })
+    }
+
+    /// The replicas that lag far behind in the groups that this node leads.
+    fn lagging(&self) -> Vec<(GroupId, NodeId, u64)> {
+        let groups = self.node.all_groups();
+        let lagging = groups.iter().flat_map(|group| {
+            let lagging = group.lagging(LAG_MAX).into_iter();
+            lagging.map(|(node, lag)| (group.id(), node, lag))
+        });
+        lagging.collect()
+    }
+}

@@ -1,0 +1,271 @@
+//! Clients of a node in a simulation whose sessions the cluster keeps: what they subscribe to, what they are sent, and what they acknowledge.
+//! It goes by the rules of the broker: the node reads its own replica of the group, and sends no further than that lets it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use flotte_proto::session_command::Command as Session;
+use flotte_proto::{
+    Enqueue, Fate, Overflow, Publication, QueueLimits, Subscribe, SubscribeReply, Subscription,
+    WillKey,
+};
+
+use super::sessions::{Asked, Connected};
+use crate::clients::acks::{GATHER, QueueKey};
+use crate::clients::commands::{group_route, set_group_route};
+use crate::group::{Follower, KeptCopy};
+use crate::id::GroupId;
+use crate::sim::node::process::{Process, Then, ignore, ms};
+use crate::sim::world::ctx::Ctx;
+use crate::sim::world::message::{Input, Want};
+use crate::sim::world::net::MS;
+use crate::sim::world::topics::{
+    FILTERS, TOPICS, client_id, group_of, message_of, payload, subscription,
+};
+
+/// Copies that are read at once.
+const PAGE: (usize, u64) = (5, u64::MAX);
+
+/// What a connection has of a session that its group keeps.
+#[derive(Debug, Default)]
+pub struct Kept {
+    /// The sequence from which on nothing was sent on this connection.
+    pub next: u64,
+    /// There may be more to be sent.
+    pub has_news: bool,
+    /// Each with the number of the SUBSCRIBE since which it stands.
+    pub filters: BTreeMap<usize, u64>,
+}
+
+impl Kept {
+    /// Of a connection that begins.
+    pub fn begin() -> Kept {
+        Kept {
+            has_news: true,
+            ..Kept::default()
+        }
+    }
+}
+
+/// Queues of one group are short, and drop what is old. The others lose nothing.
+pub fn has_short_queue(client: usize, groups: u32) -> bool {
+    group_of(client, groups) == GroupId(1)
+}
+
+pub fn limits(client: usize, groups: u32) -> QueueLimits {
+    let is_short = has_short_queue(client, groups);
+    QueueLimits {
+        messages: if is_short { 8 } else { 100_000 },
+        bytes: 1 << 30,
+        overflow: Overflow::DropOld.into(),
+        qos0: false,
+        reach: if is_short { 4 } else { 20 },
+    }
+}
+
+impl Process {
+    fn kept(&mut self, conn: usize) -> Option<&mut Kept> {
+        let connected = self.sessions()?.connected.get_mut(&conn)?;
+        connected.kept.as_mut()
+    }
+
+    // ---- subscriptions ----
+
+    pub fn subscribe_kept(&mut self, ctx: &mut Ctx, asked: Asked) {
+        let subscription = Subscription {
+            filter: FILTERS[asked.filter].into(),
+            options: 1,
+            ..Subscription::default()
+        };
+        let change = (vec![subscription], Vec::new());
+        self.change_kept(ctx, asked.conn, change, move |this, ctx, reply| {
+            this.kept_subscribed(ctx, asked, &reply);
+        });
+    }
+
+    pub fn unsubscribe_kept(&mut self, ctx: &mut Ctx, conn: usize, filter: usize) {
+        ctx.oracle.kept_unsubscribed(ctx.conns[conn].client, filter);
+        let removed = vec![FILTERS[filter].into()];
+        self.change_kept(ctx, conn, (Vec::new(), removed), ignore);
+    }
+
+    fn change_kept(
+        &mut self,
+        ctx: &mut Ctx,
+        conn: usize,
+        (set, removed): (Vec<Subscription>, Vec<bytes::Bytes>),
+        then: impl Then<SubscribeReply>,
+    ) {
+        let Some(connected) = self.sessions().and_then(|s| s.connected.get(&conn)) else {
+            return;
+        };
+        let (client, epoch) = (connected.client, connected.epoch);
+        let subscribe = Subscribe {
+            client: client_id(client),
+            epoch,
+            set,
+            removed,
+        };
+        let group = ctx.group_of(client);
+        self.propose_session(ctx, group, Session::Subscribe(subscribe), then);
+    }
+
+    /// The group knows of a subscription: its route is next.
+    pub fn kept_subscribed(&mut self, ctx: &mut Ctx, asked: Asked, reply: &SubscribeReply) {
+        let Some(wanted) = reply.wants.first().filter(|_| !reply.elsewhere) else {
+            return;
+        };
+        let group = ctx.group_of(ctx.conns[asked.conn].client);
+        let filter = subscription(asked.filter);
+        if let Some(index) = group_route(self.meta().routes(), &filter, group, *wanted) {
+            return self.wait_for_barrier(ctx, index, asked);
+        }
+        let route = set_group_route(&filter, group, *wanted);
+        self.propose_meta(ctx, route, move |this, ctx, index| {
+            this.wait_for_barrier(ctx, index, asked);
+        });
+    }
+
+    // ---- messages to the groups ----
+
+    /// Proposes a message for the queues of a group.
+    pub fn enqueue(
+        &mut self,
+        ctx: &mut Ctx,
+        group: GroupId,
+        (message, key): (u64, Option<WillKey>),
+        placing: u64,
+    ) {
+        let msg = ctx.messages[message as usize];
+        let enqueue = Enqueue {
+            message: Some(Publication {
+                topic: TOPICS[msg.topic].into(),
+                qos: 1,
+                payload: payload(message),
+                ..Publication::default()
+            }),
+            publisher: client_id(ctx.conns[msg.conn].client),
+            key,
+            ..Enqueue::default()
+        };
+        let enqueue = Session::Enqueue(enqueue);
+        self.propose_session(ctx, group, enqueue, move |this, ctx, ()| {
+            this.one_placed(ctx, placing);
+        });
+    }
+
+    // ---- what clients are sent ----
+
+    /// An entry brought more for some clients. None = any may have more.
+    pub fn kept_news(&mut self, clients: Option<&[Arc<[u8]>]>) {
+        let Some(sessions) = self.sessions() else {
+            return;
+        };
+        for connected in sessions.connected.values_mut() {
+            let id = client_id(connected.client);
+            let is_meant = clients.is_none_or(|all| all.iter().any(|one| **one == *id));
+            if let Some(kept) = connected.kept.as_mut().filter(|_| is_meant) {
+                kept.has_news = true;
+            }
+        }
+    }
+
+    /// Sends clients what their groups have for them. Under the lease.
+    pub fn feed(&mut self, ctx: &mut Ctx) {
+        let Some(sessions) = self.sessions() else {
+            return;
+        };
+        // Each with its client and epoch.
+        let mut hungry = Vec::new();
+        for (conn, connected) in &mut sessions.connected {
+            if let Some(kept) = &mut connected.kept
+                && std::mem::take(&mut kept.has_news)
+            {
+                hungry.push((*conn, connected.client, connected.epoch));
+            }
+        }
+        for (conn, client, epoch) in hungry {
+            loop {
+                let from = self.kept(conn).map_or(0, |kept| kept.next);
+                let page = self.page(ctx, (client, epoch), from);
+                let Some(last) = page.last() else { break };
+                let next = last.sequence + 1;
+                self.kept(conn).into_iter().for_each(|k| k.next = next);
+                for copy in page {
+                    self.send_kept(ctx, conn, &copy);
+                }
+            }
+        }
+    }
+
+    fn page(&self, ctx: &Ctx, (client, epoch): (usize, u64), from: u64) -> Vec<KeptCopy> {
+        let group = ctx.group_of(client);
+        let Some(state) = self.group(group) else {
+            return Vec::new();
+        };
+        let session = state.session_of(&client_id(client), epoch);
+        session.map_or(Vec::new(), |number| {
+            state.sessions().page(number, from, PAGE)
+        })
+    }
+
+    fn send_kept(&mut self, ctx: &mut Ctx, conn: usize, copy: &KeptCopy) {
+        let Some(message) = copy
+            .message
+            .as_ref()
+            .and_then(|m| message_of(&m.publication().unwrap().payload))
+        else {
+            return;
+        };
+        // The client may be gone, and its node not know.
+        if ctx.conns[conn].is_open && !ctx.oracle.is_gone(conn) {
+            let msg = ctx.messages[message as usize];
+            ctx.oracle
+                .kept_sent(conn, (copy.sequence, message), copy.is_repeated, msg);
+            let delay = ctx.rng.below(60 * MS);
+            let want = Want::Ack(copy.sequence);
+            ctx.input(self.idx, delay, Input::Client { conn, want });
+        }
+    }
+
+    // ---- what they acknowledge ----
+
+    pub fn acknowledge(&mut self, ctx: &mut Ctx, conn: usize, sequence: u64) {
+        ctx.oracle.kept_acked(conn, sequence);
+        let sessions = &mut self.life().sessions;
+        let Connected { client, epoch, .. } = sessions.connected[&conn];
+        let (group, reach) = (
+            ctx.group_of(client),
+            limits(client, ctx.logs.len() as u32 - 1).reach,
+        );
+        let key = QueueKey {
+            client: client_id(client),
+            epoch,
+            share: Default::default(),
+        };
+        let (acks, follower) = (
+            sessions.settled.entry(group).or_default(),
+            Weak::<NoQos2>::new() as _,
+        );
+        let is_urgent = acks.handle_settled(key, &[(sequence, Fate::Delivered)], reach, &follower);
+        let delay = if is_urgent { ms(0) } else { GATHER };
+        self.later(ctx, delay, move |this, ctx| this.flush_acks(ctx, group));
+    }
+
+    pub fn flush_acks(&mut self, ctx: &mut Ctx, group: GroupId) {
+        let acks = self.life().sessions.settled.entry(group).or_default();
+        if let Some((mut settle, _)) = acks.poll() {
+            // The batch comes from a hash map, and a seed must always give the same run.
+            settle.sessions.sort_by_key(|session| session.epoch);
+            self.propose_session::<()>(ctx, group, Session::Settle(settle), ignore);
+        }
+    }
+}
+
+/// Simulated clients use only QoS 1, so no connection waits for the commit of an acknowledgement.
+enum NoQos2 {}
+
+impl Follower for NoQos2 {
+    fn news(&self) {}
+    fn received(&self, _: &[u64]) {}
+}

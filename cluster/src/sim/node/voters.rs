@@ -1,0 +1,143 @@
+//! Who votes in the groups of a simulation: it is changed while faults go on, in two commits, and whoever changes it may be cut off
+//! between them, as production is where its leader dies or a commit takes too long.
+
+use std::collections::BTreeSet;
+
+use super::process::{Process, ms};
+use crate::id::{GroupId, NodeId};
+use crate::membership::{Goal, Next, next_step};
+use crate::sim::world::ctx::{Ctx, Event, id_of};
+use crate::sim::world::log::Voters;
+use crate::sim::world::net::MS;
+
+/// A change is given up between its commits, though its leader goes on.
+const CUT_PERCENT: u64 = 30;
+
+impl Ctx {
+    /// From now on all replicas of a group should vote but one; and all again a moment later, as the loss of another one may cost the
+    /// quorum until then.
+    pub fn want_voters(&mut self, group: GroupId) {
+        if self.healed {
+            return;
+        }
+        let log = &self.logs[&group];
+        let mut goal: BTreeSet<NodeId> = log.replicas.iter().map(|node| id_of(*node)).collect();
+        let again = match log.goal == goal {
+            true => {
+                let gone: Vec<NodeId> = goal.iter().copied().collect();
+                self.rng.pick(&gone).map(|gone| goal.remove(&gone));
+                self.rng.range(50, 500)
+            }
+            false => self.rng.range(500, 4_000),
+        };
+        self.after(again * MS, Event::Voters(group));
+        self.note(|| format!("group {group}: {goal:?} should vote"));
+        if let Some(log) = self.logs.get_mut(&group) {
+            log.goal = goal;
+        }
+    }
+
+    /// The leader appends an entry that says who votes. None = it does not lead, or the last such entry is not committed.
+    fn change_voters(
+        &mut self,
+        group: GroupId,
+        (node, term): (usize, u64),
+        voters: Voters,
+    ) -> Option<u64> {
+        let (now, delay) = (self.now, self.rng.range(MS / 2, self.commit_max));
+        let log = self.logs.get_mut(&group)?;
+        if !log.is_led_by(node, term) || log.voters().0 > log.committed {
+            return None;
+        }
+        let index = log.change_voters(voters.clone(), now);
+        self.note(|| format!("group {group}: at {index} vote {voters:?}"));
+        self.after(delay, Event::Commit { group, term, index });
+        Some(index)
+    }
+}
+
+impl Process {
+    /// Takes the next step in each group that this node leads.
+    pub fn voters_tick(&mut self, ctx: &mut Ctx) {
+        self.after(ctx, ms(100), Self::voters_tick);
+        for group in self.groups() {
+            if let Some(term) = self.term_led(ctx, group) {
+                self.step_to_voters(ctx, group, term);
+            }
+        }
+    }
+
+    fn step_to_voters(&mut self, ctx: &mut Ctx, group: GroupId, term: u64) {
+        let log = &ctx.logs[&group];
+        let (_, voters) = log.voters().clone();
+        let replicas: BTreeSet<NodeId> = log.replicas.iter().map(|node| id_of(*node)).collect();
+        let goal = Goal {
+            voters: log.goal.clone(),
+            learners: replicas.difference(&log.goal).copied().collect(),
+        };
+        let (status, members) = (ctx.status(group, self.idx), self.meta().members());
+        let next = next_step(id_of(self.idx), &status, &replicas, &goal, members);
+        let me = (self.idx, term);
+        match next {
+            Next::Done | Next::Wait => {}
+            Next::Add(_) | Next::Remove(_) => unreachable!("replicas stay where they are"),
+            Next::Vote(to) => {
+                let is_last = |joint: &crate::raft::Joint| joint.old == to || joint.new == to;
+                match voters.joint {
+                    Some(joint) if is_last(&joint) => {
+                        ctx.change_voters(group, me, Voters::uniform(to));
+                    }
+                    Some(joint) => self.begin_to_vote(ctx, group, term, (joint.new, to)),
+                    None => self.begin_to_vote(ctx, group, term, (voters.all, to)),
+                }
+            }
+            Next::HandOver(to) => {
+                let log = &ctx.logs[&group];
+                let (open, able) = (log.last() - log.committed, ctx.electable(group, log.last()));
+                let to = to.map(|id| ctx.node_of(id));
+                if log.is_led_by(self.idx, term)
+                    && let Some(to) = to.filter(|to| able.contains(to))
+                {
+                    ctx.elect(group, to, open);
+                }
+            }
+        }
+    }
+
+    fn begin_to_vote(
+        &mut self,
+        ctx: &mut Ctx,
+        group: GroupId,
+        term: u64,
+        (old, new): (BTreeSet<NodeId>, BTreeSet<NodeId>),
+    ) {
+        let joint = Voters::between(old, new);
+        let Some(index) = ctx.change_voters(group, (self.idx, term), joint) else {
+            return;
+        };
+        if ctx.rng.percent(CUT_PERCENT) {
+            return ctx.note(|| format!("fault: group {group}: the change at {index} is cut"));
+        }
+        self.after(ctx, ms(5), move |this, ctx| {
+            this.voting(ctx, group, (term, index))
+        });
+    }
+
+    /// The second commit follows the first one, as long as this node leads.
+    pub fn voting(&mut self, ctx: &mut Ctx, group: GroupId, (term, index): (u64, u64)) {
+        let log = &ctx.logs[&group];
+        let (at, voters) = log.voters().clone();
+        let Some(joint) = voters.joint.filter(|_| at == index) else {
+            return;
+        };
+        if !log.is_led_by(self.idx, term) {
+            return;
+        }
+        if log.committed < index {
+            return self.after(ctx, ms(5), move |this, ctx| {
+                this.voting(ctx, group, (term, index))
+            });
+        }
+        ctx.change_voters(group, (self.idx, term), Voters::uniform(joint.new));
+    }
+}

@@ -1,0 +1,10 @@
+//! The world around the nodes: time, chance, the network, the modelled logs, faults and clients.
+
+pub mod ctx;
+pub mod faults;
+pub mod log;
+pub mod message;
+pub mod net;
+pub mod rng;
+pub mod run;
+pub mod topics;
