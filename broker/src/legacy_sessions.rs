@@ -22,7 +22,7 @@ const SENDING_TIME: Duration = Duration::from_secs(10);
 /// Ends the legacy sessions once the cluster replicates sessions.
 pub async fn end_them(shared: Arc<Shared>) {
     let cluster = shared.cluster();
-    while cluster.feature_level() < FeatureLevel::KEPT_SESSIONS {
+    while cluster.feature_level() < FeatureLevel::DURABLE_SESSIONS {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let until = Instant::now() + LAST_CONNECT;
@@ -51,7 +51,7 @@ async fn end(shared: &Shared, sessions: Vec<Arc<Session>>) {
         sessions = count,
         connected = connected.len(),
         "ending unreplicated durable sessions from before feature level {}: their clients start new sessions",
-        FeatureLevel::KEPT_SESSIONS
+        FeatureLevel::DURABLE_SESSIONS
     );
     // These sessions end with their connections. The clients get replicated sessions when they reconnect.
     connected.iter().for_each(|session| session.doom());

@@ -8,7 +8,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster::handle::{Cluster, Death, StartError};
+use flotte_cluster::handle::{Cluster, FatalError, StartError};
 use flotte_cluster::journal::JournalError;
 use flotte_cluster::store::StoreError;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -396,12 +396,12 @@ fn request_stop(controls: &Controls, signalled: &mut bool) {
     }
 }
 
-fn died(death: &Death) -> Exit {
+fn died(death: &FatalError) -> Exit {
     error!(why = %death, "this node cannot continue");
     match death {
-        Death::Disk(_) => Exit::DiskFailed,
-        Death::State(_) => Exit::DataDirectory,
-        Death::Refused(_) => Exit::Refused,
+        FatalError::Disk(_) => Exit::DiskFailed,
+        FatalError::State(_) => Exit::DataDirectory,
+        FatalError::Refused(_) => Exit::Refused,
     }
 }
 

@@ -52,7 +52,7 @@ pub struct Config {
     /// The largest payload that these clients may retain, in bytes.
     pub retained_payload_max: usize,
     /// Limits on stored sessions, applied to the clients of this node.
-    pub kept: KeptLimits,
+    pub kept: StorageLimits,
     /// Approximate limit on the bytes of queued messages held in memory.
     pub queue_memory_bytes: u64,
     /// Limits on the disk usage of this node.
@@ -63,7 +63,7 @@ pub struct Config {
 
 /// Limits on the data that session groups store for clients, connected or not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KeptLimits {
+pub struct StorageLimits {
     /// Limit for all clients together.
     pub all: Usage,
     /// Limit per user. All clients without a user name count as one user.

@@ -84,11 +84,11 @@ pub fn is_shortage(error: &io::Error) -> bool {
 }
 
 /// Calls `open`, and blocks and retries while there are too many open files. Returns all other errors.
-pub fn patiently<T>(open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub fn retry_on_shortage<T>(open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     patiently_where(is_shortage, open)
 }
 
-/// Like `patiently`, for any error type. `is_shortage` selects the errors to retry. Each retry runs all of `open` again.
+/// Like `retry_on_shortage`, for any error type. `is_shortage` selects the errors to retry. Each retry runs all of `open` again.
 pub fn patiently_where<T, E: Display>(
     is_shortage: impl Fn(&E) -> bool,
     mut open: impl FnMut() -> Result<T, E>,
@@ -145,14 +145,14 @@ mod tests {
     #[test]
     fn only_descriptor_shortages_are_retried() {
         let mut errors = vec![Errno::NFILE, Errno::MFILE, Errno::MFILE];
-        let opened = patiently(|| {
+        let opened = retry_on_shortage(|| {
             assert_eq!(are_awaited(), errors.len() < 3, "clients have to wait");
             errors.pop().map_or(Ok(7), |errno| Err(errno.into()))
         });
         assert_eq!((opened.unwrap(), errors.len()), (7, 0));
         assert!(!are_awaited());
         let mut asked = 0;
-        let broken = patiently(|| {
+        let broken = retry_on_shortage(|| {
             asked += 1;
             Err::<(), _>(Errno::IO.into())
         });

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 
-use crate::descriptors::patiently;
+use crate::descriptors::retry_on_shortage;
 
 /// Access only for the user that the node runs as.
 const MODE: u32 = 0o700;
@@ -43,7 +43,7 @@ fn create_by(dir: &Path, make: &dyn Fn(&Path) -> io::Result<()>) -> io::Result<(
 
 /// Makes new names in a directory durable.
 pub(crate) fn sync(dir: &Path) -> io::Result<()> {
-    patiently(|| File::open(dir))?.sync_all()
+    retry_on_shortage(|| File::open(dir))?.sync_all()
 }
 
 #[cfg(test)]

@@ -85,11 +85,11 @@ impl DiskLimits {
 
 /// Tracks whether the disk of a node is full.
 #[derive(Debug, Default)]
-pub struct Room {
+pub struct DiskState {
     is_full: bool,
 }
 
-impl Room {
+impl DiskState {
     /// Updates the state from a new measurement. Returns whether `is_full` changed.
     pub fn handle_usage(&mut self, usage: &Usage, limits: &DiskLimits) -> bool {
         let wanted = match self.is_full {
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_disk_stays_full_until_free_space_is_well_above_the_limit() {
-        let (mut room, limits) = (Room::default(), DiskLimits::default());
+        let (mut room, limits) = (DiskState::default(), DiskLimits::default());
         let mut changes = |free| (room.handle_usage(&usage(free), &limits), room.is_full());
         assert_eq!(changes(65 * MB), (false, false));
         assert_eq!(changes(63 * MB), (true, true));
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_that_is_being_written_does_not_fill_the_disk() {
-        let (mut room, limits) = (Room::default(), DiskLimits::default());
+        let (mut room, limits) = (DiskState::default(), DiskLimits::default());
         let half = |staged| Usage {
             staged,
             snapshots: 100 * MB,

@@ -47,7 +47,7 @@ pub fn read(entry: &[u8], void: &mut Vec<String>) -> Result<GroupEntry, String> 
 pub fn level_of(entry: &GroupEntry) -> FeatureLevel {
     match entry.feature_level {
         0 => FeatureLevel::UNSAID_IN_ENTRIES,
-        said => FeatureLevel::said(said),
+        said => FeatureLevel::from_wire(said),
     }
 }
 
@@ -62,9 +62,9 @@ pub fn unknown_command(command: &Bytes) -> InvalidCommand {
 
 /// Logs the void batches that a group skipped, at most once a minute.
 #[derive(Debug, Default)]
-pub struct Voids(Mutex<LogLimit<()>>);
+pub struct VoidLog(Mutex<LogLimit<()>>);
 
-impl Voids {
+impl VoidLog {
     /// Counts and logs the void batches of one entry.
     pub fn tell(&self, group: GroupId, index: u64, void: &[String]) {
         let Some(why) = void.first() else { return };

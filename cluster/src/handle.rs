@@ -23,15 +23,15 @@ use crate::lease::Lease;
 use crate::level::FeatureLevel;
 use crate::link::{Lane, Placed, Pushed};
 use crate::meta::{Destinations, Retained, ShareMembers};
-use crate::runtime::{Life, Node, retaining};
+use crate::runtime::{Incarnation, Node, retained};
 
 pub use crate::assemblies::PART_BYTES;
 pub use crate::clients::open::Arrived;
 pub use crate::config::Config;
-pub use crate::group::{FiredWill, Follower, KeptCopy, NEVER_S, ShareQueue};
+pub use crate::group::{FiredWill, NEVER_S, QueueWatcher, QueuedCopy, ShareQueue};
 pub use crate::link::{Kept, Placement};
 pub use crate::port::{Kick, Load, Local, Progress, Refused, Shed, Unanswered, Wanted, WillPlaced};
-pub use crate::raft::{Death, Role};
+pub use crate::raft::{FatalError, Role};
 pub use crate::runtime::{
     GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, Membership, NodeStatus, StartError,
     State, Status,
@@ -216,21 +216,20 @@ impl Cluster {
             bytes_max: config.retained.bytes_max,
             origin: retain
                 .origin
-                .filter(|_| self.feature_level() >= FeatureLevel::KEPT_SESSIONS),
+                .filter(|_| self.feature_level() >= FeatureLevel::DURABLE_SESSIONS),
             ..retain
         };
         let message = retain.message.as_ref();
         let bytes = message.map_or(0, |message| message.payload.len());
         let properties = message.map_or(0, |message| message.properties.len());
         let needs_room = bytes > 0 && self.node.disk.is_full();
-        let is_large =
-            bytes > config.retained_payload_max || properties > retaining::PROPERTIES_MAX;
+        let is_large = bytes > config.retained_payload_max || properties > retained::PROPERTIES_MAX;
         if is_large || needs_room {
-            retaining::refuse(&self.node, &life, retain)
+            retained::refuse(&self.node, &life, retain)
         } else if bytes > PART_BYTES {
-            retaining::propose_in_parts(Arc::clone(&self.node), life, retain, progress)
+            retained::propose_in_parts(Arc::clone(&self.node), life, retain, progress)
         } else {
-            retaining::propose(&self.node, &life, retain)
+            retained::propose(&self.node, &life, retain)
         }
     }
 
@@ -274,11 +273,11 @@ impl Cluster {
     }
 
     /// Waits for a fatal error, such as a storage failure or an unsupported log entry. The process must then exit.
-    pub async fn fatal(&self) -> Death {
+    pub async fn fatal(&self) -> FatalError {
         self.node.host.fatal.raised().await
     }
 
-    fn life(&self) -> Result<Arc<Life>, Refused> {
+    fn life(&self) -> Result<Arc<Incarnation>, Refused> {
         self.node.life().ok_or(Refused::NotServing)
     }
 }

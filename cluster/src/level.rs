@@ -23,7 +23,7 @@ impl FeatureLevel {
     pub const OWNED_CLIENTS: FeatureLevel = FeatureLevel(3);
 
     /// Session groups store durable sessions and their queued messages.
-    pub const KEPT_SESSIONS: FeatureLevel = FeatureLevel(4);
+    pub const DURABLE_SESSIONS: FeatureLevel = FeatureLevel(4);
 
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
@@ -33,7 +33,7 @@ impl FeatureLevel {
     pub const KNOWN: FeatureLevel = FeatureLevel(4);
 
     /// Converts the number from a message. 0 (not set) means the first level.
-    pub fn said(number: u32) -> FeatureLevel {
+    pub fn from_wire(number: u32) -> FeatureLevel {
         FeatureLevel(number.max(Self::FIRST.0))
     }
 
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn an_unreported_level_means_the_first_level() {
-        assert_eq!(FeatureLevel::said(0), FeatureLevel::FIRST);
-        assert_eq!(FeatureLevel::said(7).number(), 7);
+        assert_eq!(FeatureLevel::from_wire(0), FeatureLevel::FIRST);
+        assert_eq!(FeatureLevel::from_wire(7).number(), 7);
     }
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster::config::{Discover, DiskLimits, KeptLimits, RetainedLimits, Usage};
+use flotte_cluster::config::{Discover, DiskLimits, RetainedLimits, StorageLimits, Usage};
 use flotte_cluster::handle;
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::{self, QueueLimits};
@@ -117,12 +117,12 @@ pub(super) fn cluster_config(
     }
 }
 
-fn kept_limits(session: &config::session::Config) -> KeptLimits {
+fn kept_limits(session: &config::session::Config) -> StorageLimits {
     let usage = |sessions: u32, bytes: Size| Usage {
         sessions: sessions.into(),
         bytes: bytes.value(),
     };
-    KeptLimits {
+    StorageLimits {
         all: usage(session.durable_max, session.wills_max_bytes),
         user: usage(
             session.durable_max_per_user,

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Weak};
 
-use flotte_cluster::handle::{Follower, KeptCopy};
+use flotte_cluster::handle::{QueueWatcher, QueuedCopy};
 use flotte_mqtt::QoS;
 use flotte_mqtt::session::{Delivery, DropReason, Settled, Stage};
 
@@ -14,7 +14,7 @@ use crate::session::{Durable, Form, Output, Session, now_ms};
 
 impl Router {
     /// Creates the follower that feeds `session` whenever its durable queue changes.
-    pub fn feeder(self: &Arc<Self>, session: &Weak<Session>) -> Arc<dyn Follower> {
+    pub fn feeder(self: &Arc<Self>, session: &Weak<Session>) -> Arc<dyn QueueWatcher> {
         let (router, session) = (Arc::clone(self), Weak::clone(session));
         Arc::new(Feeder { router, session })
     }
@@ -47,7 +47,7 @@ impl Router {
     fn put(
         &self,
         (kept, session): (&Durable, &Session),
-        copy: &KeptCopy,
+        copy: &QueuedCopy,
         rules: Option<&Rules>,
         output: &mut Output,
     ) -> io::Result<()> {
@@ -93,7 +93,7 @@ struct Feeder {
     session: Weak<Session>,
 }
 
-impl Follower for Feeder {
+impl QueueWatcher for Feeder {
     fn news(&self) {
         if let Some(session) = self.session.upgrade() {
             self.router.feed(&session);

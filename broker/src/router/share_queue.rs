@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Weak};
 
-use flotte_cluster::handle::{Follower, KeptCopy, Refused, ShareTerms};
+use flotte_cluster::handle::{QueueWatcher, QueuedCopy, Refused, ShareTerms};
 use flotte_cluster::wire::{Fate, ShareStrategy};
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::session::{Delivery, Keeper, SharedCopy};
@@ -78,7 +78,7 @@ impl ShareConsumer {
 
     fn put(
         self: &Arc<Self>,
-        copy: &KeptCopy,
+        copy: &QueuedCopy,
         session: &Session,
         rules: Option<&Rules>,
         output: &mut Output,
@@ -125,7 +125,7 @@ impl ShareConsumer {
     }
 }
 
-impl Follower for ShareConsumer {
+impl QueueWatcher for ShareConsumer {
     fn news(&self) {
         self.fetch();
     }
@@ -235,7 +235,7 @@ impl Router {
             session: Arc::downgrade(session),
             member: Arc::new(ShareMember { part, moved }),
         });
-        let follower: Arc<dyn Follower> = Arc::clone(&consumer) as _;
+        let follower: Arc<dyn QueueWatcher> = Arc::clone(&consumer) as _;
         consumer.member.part.follow(Arc::downgrade(&follower));
         if let Some(kept) = session.kept() {
             kept.add_consumer(&consumer.member);

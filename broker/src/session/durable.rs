@@ -5,7 +5,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use flotte_cluster::handle::{DurableSession, Follower, KeptCopy, ShareMembership};
+use flotte_cluster::handle::{DurableSession, QueueWatcher, QueuedCopy, ShareMembership};
 use flotte_cluster::wire::{Fate, WillKey};
 use flotte_mqtt::QoS;
 use flotte_mqtt::reason::ReasonCode;
@@ -18,7 +18,7 @@ use super::{Session, now_ms};
 pub struct Durable {
     session: DurableSession,
     /// Notified of new messages. The cluster holds only weak references to it.
-    follower: Arc<dyn Follower>,
+    follower: Arc<dyn QueueWatcher>,
     /// Each copy below this sequence number needs an ACL check: its subscription or rules may no longer exist.
     check_before: AtomicU64,
     /// The session's memberships in the durable queues of shared subscriptions.
@@ -32,7 +32,7 @@ impl std::fmt::Debug for Durable {
 }
 
 impl Durable {
-    pub(super) fn new(session: DurableSession, follower: Arc<dyn Follower>) -> Self {
+    pub(super) fn new(session: DurableSession, follower: Arc<dyn QueueWatcher>) -> Self {
         Durable {
             session,
             follower,
@@ -54,7 +54,7 @@ impl Durable {
     }
 
     /// Tells whether a copy needs its own ACL check.
-    pub fn needs_check(&self, copy: &KeptCopy) -> bool {
+    pub fn needs_check(&self, copy: &QueuedCopy) -> bool {
         copy.sequence < self.check_before.load(Ordering::Relaxed)
     }
 
@@ -90,7 +90,7 @@ impl Durable {
     }
 
     /// Converts a stored copy to a delivery. Fails on a disk error.
-    pub fn delivery(&self, copy: &KeptCopy) -> io::Result<(Stage, Option<Delivery>)> {
+    pub fn delivery(&self, copy: &QueuedCopy) -> io::Result<(Stage, Option<Delivery>)> {
         let Some(stored) = &copy.message else {
             return Ok((Stage::Received, None));
         };

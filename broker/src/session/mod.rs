@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use flotte_cluster::fences::FENCED_MS;
-use flotte_cluster::handle::{DurableSession, Follower, Progress};
+use flotte_cluster::handle::{DurableSession, Progress, QueueWatcher};
 use flotte_cluster::lease::boot_ns;
 use flotte_cluster::wire::{Origin, QueueLimits};
 use flotte_mqtt::packet::SubscribeOptions;
@@ -195,7 +195,7 @@ impl Session {
         client: ClientId,
         limits: &Limits,
         kept: DurableSession,
-        follower: Arc<dyn Follower>,
+        follower: Arc<dyn QueueWatcher>,
     ) -> Session {
         let begun = kept.begun().iter().copied().filter_map(PacketId::new);
         Session {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use flotte_proto::{Fate, Replayed, Settle, SettledRun, SettledSession};
 use foldhash::fast::RandomState;
 
-use crate::group::Follower;
+use crate::group::QueueWatcher;
 
 /// The batching delay; each command is work for every replica. Meanwhile a connection may keep sending, up to its reach.
 pub const GATHER: Duration = Duration::from_millis(50);
@@ -29,7 +29,7 @@ pub struct QueueKey {
 }
 
 /// The QoS 2 messages that a client has received, and the connection that sends their PUBREL.
-pub type Received = (Vec<u64>, Weak<dyn Follower>);
+pub type Received = (Vec<u64>, Weak<dyn QueueWatcher>);
 
 /// The acknowledgements for one group that are not proposed yet.
 #[derive(Default)]
@@ -57,7 +57,7 @@ impl Acks {
         key: QueueKey,
         settled: &[(u64, Fate)],
         reach: u32,
-        follower: &Weak<dyn Follower>,
+        follower: &Weak<dyn QueueWatcher>,
     ) -> bool {
         let runs = self.queues.entry(key).or_default();
         let before = runs.runs.len();

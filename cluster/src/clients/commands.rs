@@ -14,7 +14,7 @@ use crate::meta::{NodeWants, Routes, ShareMembers};
 
 /// Ends a connection. Removes the fields that some member does not understand yet.
 pub fn close(mut close: Close, level: FeatureLevel) -> session_command::Command {
-    if level < FeatureLevel::KEPT_SESSIONS {
+    if level < FeatureLevel::DURABLE_SESSIONS {
         (close.sent_end, close.unsettled) = (None, false);
     }
     session_command::Command::Close(close)

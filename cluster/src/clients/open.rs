@@ -58,7 +58,8 @@ impl OpenAttempt {
             (open.user, open.owned, open.limits) = (None, false, None);
             open.will.iter_mut().for_each(|will| will.author = None);
         }
-        open.queue.take_if(|_| level < FeatureLevel::KEPT_SESSIONS);
+        open.queue
+            .take_if(|_| level < FeatureLevel::DURABLE_SESSIONS);
         let since = arrived.at;
         OpenAttempt { open, group, since }
     }

@@ -15,29 +15,29 @@ const AT_ONCE: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct EndNotices {
     /// Unanswered notices, at most [`AT_ONCE`] per home.
-    under_way: BTreeSet<Ended>,
+    in_flight: BTreeSet<Ended>,
     /// Answered notices.
     told: Vec<Ended>,
 }
 
 impl EndNotices {
     pub fn handle_told(&mut self, ended: Ended) {
-        if self.under_way.remove(&ended) {
+        if self.in_flight.remove(&ended) {
             self.told.push(ended);
         }
     }
 
     /// Returns the notices to send now.
-    pub fn poll(&mut self, untold: &PendingKicks, now_ms: u64) -> Vec<Ended> {
-        let due = untold.due(now_ms, &self.under_way, AT_ONCE);
-        self.under_way.extend(due.iter().cloned());
+    pub fn poll(&mut self, pending_kicks: &PendingKicks, now_ms: u64) -> Vec<Ended> {
+        let due = pending_kicks.due(now_ms, &self.in_flight, AT_ONCE);
+        self.in_flight.extend(due.iter().cloned());
         due
     }
 
     /// Returns Told commands for answered notices whose homes committed nothing themselves.
-    pub fn take_told(&mut self, untold: &PendingKicks) -> Vec<Command> {
+    pub fn take_told(&mut self, pending_kicks: &PendingKicks) -> Vec<Command> {
         let told = std::mem::take(&mut self.told).into_iter();
-        let silent = told.filter(|ended| untold.contains(ended));
+        let silent = told.filter(|ended| pending_kicks.contains(ended));
         let commands = silent.map(|ended| {
             Command::Told(Told {
                 node_id: ended.home.node.0,

@@ -12,14 +12,14 @@ const PAUSE_MS: u64 = 1_000;
 const SHARES_MAX: usize = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct Sweeping {
+pub(super) struct ExpirySweep {
     /// The position among the sessions at which the next step starts.
     from: usize,
     /// The state time at which the next step is due.
     next_ms: u64,
 }
 
-impl Sweeping {
+impl ExpirySweep {
     /// Runs the next step if it is due. Returns a command if the step found expired messages.
     pub fn poll(&mut self, sessions: &Sessions, now_ms: u64) -> Option<DropExpired> {
         if now_ms < self.next_ms || sessions.counts().queued() == 0 {

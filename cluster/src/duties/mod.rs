@@ -4,10 +4,10 @@
 
 mod end_notices;
 mod expiry;
-mod publishing;
-mod routing;
+mod routes;
 #[cfg(test)]
 mod tests;
+mod wills;
 
 use flotte_proto::session_command::Command;
 use flotte_proto::{SetGroupRoute, WillKey};
@@ -16,9 +16,9 @@ use crate::group::{Applied, Ended, FiredWill, GroupState};
 use crate::id::{GroupId, NodeRef};
 use crate::meta::Routes;
 use end_notices::{EndNotices, homes_gone};
-use expiry::Sweeping;
-use publishing::Publishing;
-use routing::Routing;
+use expiry::ExpirySweep;
+use routes::RouteSync;
+use wills::WillPublisher;
 
 /// The maximum number of timer commands in one round, and also of Offline commands.
 const ROUND_MAX: usize = 1_000;
@@ -77,10 +77,10 @@ pub struct Duties {
     proposes: bool,
     /// Ended sessions that this node still holds.
     own: Vec<Ended>,
-    publishing: Publishing,
+    publishing: WillPublisher,
     notices: EndNotices,
-    routing: Routing,
-    sweeping: Sweeping,
+    routing: RouteSync,
+    sweeping: ExpirySweep,
 }
 
 impl Duties {
@@ -93,10 +93,10 @@ impl Duties {
             reconciles: true,
             proposes: false,
             own: Vec::new(),
-            publishing: Publishing::default(),
+            publishing: WillPublisher::default(),
             notices: EndNotices::default(),
-            routing: Routing::new(group),
-            sweeping: Sweeping::default(),
+            routing: RouteSync::new(group),
+            sweeping: ExpirySweep::default(),
         }
     }
 
@@ -161,7 +161,7 @@ impl Duties {
         if !self.leads {
             return Vec::new();
         }
-        let due = self.notices.poll(state.untold(), now_ms);
+        let due = self.notices.poll(state.pending_kicks(), now_ms);
         let mut orders: Vec<Order> = due.into_iter().map(Order::Tell).collect();
         let set = self.routing.poll(state, routes, now_ms);
         orders.extend((!set.is_empty()).then_some(Order::Route(set)));
@@ -173,7 +173,7 @@ impl Duties {
         let is_settled = view.up_ms >= self.settled_after_ms;
         let open_ms = if is_settled { view.open_ms } else { 0 };
         let mut commands = state.due(view.now_ms, open_ms, ROUND_MAX);
-        commands.extend(self.notices.take_told(state.untold()));
+        commands.extend(self.notices.take_told(state.pending_kicks()));
         let expired = self.sweeping.poll(state.sessions(), view.now_ms);
         commands.extend(expired.map(Command::DropExpired));
         if self.reconciles {

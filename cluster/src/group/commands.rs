@@ -59,6 +59,6 @@ fn required_level(command: &Command) -> FeatureLevel {
         | Command::Part(_)
         | Command::JoinShare(_)
         | Command::LeaveShare(_)
-        | Command::Moved(_) => FeatureLevel::KEPT_SESSIONS,
+        | Command::Moved(_) => FeatureLevel::DURABLE_SESSIONS,
     }
 }

@@ -11,14 +11,14 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
 use super::pending_kicks::Ended;
-use super::queue_watchers::Followers;
+use super::queue_watchers::QueueWatchers;
 use super::records::{Restoring, assembly_records};
 use super::remote_polls::RemotePolls;
 use super::sessions::{FrozenSession, PayloadDir, Unwanted, Written};
 use super::state::{Effects, GroupState};
 use super::users::Users;
 use crate::assemblies::Held;
-use crate::entries::Voids;
+use crate::entries::VoidLog;
 use crate::id::{GroupId, NodeRef};
 use crate::raft::{Fatal, FrozenState, Machine, RestoreError};
 use crate::snapshot;
@@ -38,9 +38,9 @@ pub struct GroupMachine {
     /// Work that the runtime has not taken yet.
     applied: Mutex<Applied>,
     /// The connections on this node that send the sessions' messages. They outlive this replica.
-    followers: Arc<Followers>,
+    followers: Arc<QueueWatchers>,
     /// Other nodes that read sessions from this replica.
-    abroad: RemotePolls,
+    remote_polls: RemotePolls,
     /// This node no longer holds the replica, so no more entries are applied.
     is_retired: AtomicBool,
     /// Ended shared subscriptions that the runtime has not taken yet. Bounded by [`LEFT_MAX`].
@@ -49,7 +49,7 @@ pub struct GroupMachine {
     work: Notify,
     /// Wakes the leader's runtime when there is work for shared subscriptions.
     sharing: Notify,
-    voids: Voids,
+    voids: VoidLog,
     /// `None` if payloads stay in memory.
     payloads: Option<PayloadDir>,
 }
@@ -87,7 +87,7 @@ impl GroupMachine {
     /// Creates an empty group that notifies `followers` of new messages. Payloads of long queues go to `payloads`.
     pub fn followed(
         group: GroupId,
-        followers: Arc<Followers>,
+        followers: Arc<QueueWatchers>,
         payloads: Option<PayloadDir>,
     ) -> Self {
         let state = GroupState::new(payloads.as_ref());
@@ -100,12 +100,12 @@ impl GroupMachine {
             last_epoch: AtomicU64::new(0),
             applied: Mutex::default(),
             followers,
-            abroad: RemotePolls::default(),
+            remote_polls: RemotePolls::default(),
             is_retired: AtomicBool::new(false),
             ended_shares: Mutex::default(),
             work: Notify::new(),
             sharing: Notify::new(),
-            voids: Voids::default(),
+            voids: VoidLog::default(),
         }
     }
 
@@ -140,8 +140,8 @@ impl GroupMachine {
     }
 
     /// Other nodes that read sessions from this replica.
-    pub fn abroad(&self) -> &RemotePolls {
-        &self.abroad
+    pub fn remote_polls(&self) -> &RemotePolls {
+        &self.remote_polls
     }
 
     /// Records that this node no longer holds the replica.
@@ -177,10 +177,10 @@ impl Machine for GroupMachine {
         let reply = state.apply(self.group, index, &entry, &mut effects);
         self.time.moved_to(state.time_ms());
         self.last_epoch.store(state.last_epoch(), Ordering::Release);
-        if self.abroad.is_asked() {
+        if self.remote_polls.is_asked() {
             let home =
                 |follower: &Arc<[u8]>| Some((state.home_of(follower)?.node, Arc::clone(follower)));
-            self.abroad.note(effects.news.iter().filter_map(home));
+            self.remote_polls.note(effects.news.iter().filter_map(home));
         }
         drop(state);
         self.voids.tell(self.group, index, &effects.void);
@@ -235,7 +235,7 @@ impl Machine for GroupMachine {
         *self.users.write() = Arc::clone(state.users());
         *self.state.write() = state;
         self.followers.note_all();
-        self.abroad.note_all();
+        self.remote_polls.note_all();
         self.work.notify_one();
         Ok(())
     }

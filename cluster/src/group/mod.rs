@@ -20,11 +20,11 @@ pub use commands::read_command;
 pub use machine::{Applied, GroupMachine};
 pub use outbox::{FiredWill, Held, Outbox, UNHEARD_MS};
 pub use pending_kicks::{Ended, PendingKicks};
-pub use queue_watchers::{Follower, Followers};
+pub use queue_watchers::{QueueWatcher, QueueWatchers};
 pub use records::Restoring;
 pub use sessions::parse as parse_filter;
 pub use sessions::{
-    Absent, Counts, KeptCopy, PayloadDir, SessionNo, Sessions, ShareQueue, Shares, Stored, Sums,
+    Absent, Counts, PayloadDir, QueuedCopy, SessionNo, Sessions, ShareQueue, Shares, Stored, Sums,
     Unwanted, Wanted,
 };
 pub use state::{Client, Effects, GroupState, NEVER_S, node_ref};

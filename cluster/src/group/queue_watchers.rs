@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// The connection of a client with a durable session. Calls must not block.
-pub trait Follower: Send + Sync + 'static {
+pub trait QueueWatcher: Send + Sync + 'static {
     /// The client may have new messages.
     fn news(&self);
     /// The group has committed that the client received these QoS 2 messages, so PUBREL may be sent.
@@ -18,7 +18,7 @@ pub trait Follower: Send + Sync + 'static {
 
 /// The followers of one group, at most one per client.
 #[derive(Default)]
-pub struct Followers {
+pub struct QueueWatchers {
     state: Mutex<State>,
     /// Signals that `waiting` is no longer empty.
     wake: Notify,
@@ -34,22 +34,22 @@ struct State {
 struct Following {
     /// The epoch of the connection.
     epoch: u64,
-    follower: Weak<dyn Follower>,
+    follower: Weak<dyn QueueWatcher>,
     /// Whether the client is in `waiting`.
     waits: bool,
     /// Number of notifications recorded for the client.
     told: u64,
 }
 
-impl std::fmt::Debug for Followers {
+impl std::fmt::Debug for QueueWatchers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Followers").finish_non_exhaustive()
     }
 }
 
-impl Followers {
+impl QueueWatchers {
     /// Registers the follower of a client. It replaces the follower of an older connection.
-    pub fn insert(&self, client: &[u8], epoch: u64, follower: Weak<dyn Follower>) {
+    pub fn insert(&self, client: &[u8], epoch: u64, follower: Weak<dyn QueueWatcher>) {
         let following = Following {
             epoch,
             follower,
@@ -104,7 +104,7 @@ impl Followers {
     }
 
     /// Takes the followers to notify.
-    pub fn take(&self) -> Vec<Arc<dyn Follower>> {
+    pub fn take(&self) -> Vec<Arc<dyn QueueWatcher>> {
         let mut state = self.state.lock();
         let state = &mut *state;
         let waiting = std::mem::take(&mut state.waiting).into_iter();

@@ -131,7 +131,7 @@ impl GroupState {
             });
             iter::once(record).chain(cut(apart).map(R::PayloadPart))
         }));
-        records.extend(self.untold.iter().map(|(ended, since_ms)| {
+        records.extend(self.pending_kicks.iter().map(|(ended, since_ms)| {
             R::Untold(UntoldRecord {
                 home: Some(owner(ended.home, ended.epoch)),
                 client: ended.client,
@@ -188,14 +188,16 @@ impl GroupState {
                 let client = o.client;
                 self.outbox.restore(o.key, FiredWill { client, will, held });
             }
-            R::Untold(untold) => {
-                let home = untold.home.ok_or("pending kick record without home")?;
+            R::Untold(pending_kicks) => {
+                let home = pending_kicks
+                    .home
+                    .ok_or("pending kick record without home")?;
                 let ended = Ended {
                     epoch: home.epoch,
                     home: node_ref(home),
-                    client: untold.client,
+                    client: pending_kicks.client,
                 };
-                self.untold.insert(ended, untold.since_ms);
+                self.pending_kicks.insert(ended, pending_kicks.since_ms);
             }
             R::Keys(record) => self.keys.restore(record),
             R::Fence(record) => self.fences.restore(&record),

@@ -122,7 +122,7 @@ pub struct GroupState {
     /// be overdue but must not be handled yet.
     put_off: BTreeSet<(u64, Bytes)>,
     pub(super) outbox: Outbox,
-    pub(super) untold: PendingKicks,
+    pub(super) pending_kicks: PendingKicks,
     pub(super) sessions: Sessions,
     /// Partial messages whose parts are still arriving.
     pub(super) assemblies: Assemblies,
@@ -211,7 +211,9 @@ impl GroupState {
             Command::WillDone(done) => self.outbox.remove(done.key),
             Command::End(end) => self.end_due(&end.client, end.epoch, effects),
             Command::TakeWills(take) => return self.take_wills(take, room).encode_to_vec().into(),
-            Command::Told(t) => self.untold.heard(NodeId(t.node_id), &t.client, t.epoch),
+            Command::Told(t) => self
+                .pending_kicks
+                .heard(NodeId(t.node_id), &t.client, t.epoch),
             Command::HomeGone(gone) => self.home_gone(NodeRef::new(gone.node_id, gone.incarnation)),
             Command::Purge(purge) => {
                 let found = self.purge(&purge, effects);
@@ -241,7 +243,7 @@ impl GroupState {
     }
 
     fn close(&mut self, from: NodeId, close: Close, effects: &mut Effects) {
-        self.untold.heard(from, &close.client, close.epoch);
+        self.pending_kicks.heard(from, &close.client, close.epoch);
         let Some(mut client) = self.take_connected(&close.client, close.epoch) else {
             if close.discard_will {
                 self.drop_put_off(&close.client, close.epoch);
@@ -375,7 +377,7 @@ impl GroupState {
             client,
             epoch,
         };
-        self.untold.insert(ended.clone(), self.time_ms);
+        self.pending_kicks.insert(ended.clone(), self.time_ms);
         effects.ended.push(ended);
     }
 
@@ -409,8 +411,8 @@ impl GroupState {
     }
 
     /// Previous homes that must be notified of ended sessions.
-    pub fn untold(&self) -> &PendingKicks {
-        &self.untold
+    pub fn pending_kicks(&self) -> &PendingKicks {
+        &self.pending_kicks
     }
 
     /// The record of a client.

@@ -658,8 +658,8 @@ fn a_storm_of_opens_settles_with_one_connection() {
     assert_eq!((client.owner(), client.epoch), (Some(last), epoch));
 }
 
-fn untold(rig: &Rig) -> Vec<(u64, u64)> {
-    let all = rig.state.untold().iter();
+fn pending_kicks(rig: &Rig) -> Vec<(u64, u64)> {
+    let all = rig.state.pending_kicks().iter();
     all.map(|(ended, _)| (ended.home.node.0, ended.epoch))
         .collect()
 }
@@ -669,12 +669,12 @@ fn a_kick_is_pending_until_the_previous_home_closes_that_epoch() {
     let mut rig = Rig::default();
     let first = rig.open(A, open(true, 0));
     let second = rig.open(B, open(true, 0));
-    assert_eq!(untold(&rig), [(A.node.0, first.epoch)]);
+    assert_eq!(pending_kicks(&rig), [(A.node.0, first.epoch)]);
     rig.close(B, first.epoch, false);
     rig.close(A, second.epoch, false);
-    assert_eq!(untold(&rig).len(), 1, "wrong node or wrong epoch");
+    assert_eq!(pending_kicks(&rig).len(), 1, "wrong node or wrong epoch");
     rig.close(A, first.epoch, false);
-    assert_eq!(untold(&rig), []);
+    assert_eq!(pending_kicks(&rig), []);
 }
 
 #[test]
@@ -691,9 +691,9 @@ fn a_previous_home_without_a_connection_only_needs_a_notification() {
         })
     };
     rig.run(B, told(first.epoch + 1));
-    assert_eq!(untold(&rig), [(A.node.0, first.epoch)]);
+    assert_eq!(pending_kicks(&rig), [(A.node.0, first.epoch)]);
     rig.run(B, told(first.epoch));
-    assert_eq!(untold(&rig), []);
+    assert_eq!(pending_kicks(&rig), []);
 }
 
 #[test]
@@ -706,7 +706,7 @@ fn the_home_of_an_expired_session_gets_a_kick() {
         rig.run(B, end);
     }
     assert!(rig.state.is_empty());
-    assert_eq!(untold(&rig), [(A.node.0, first.epoch)]);
+    assert_eq!(pending_kicks(&rig), [(A.node.0, first.epoch)]);
 }
 
 #[test]
@@ -717,11 +717,11 @@ fn a_pending_kick_carries_the_newest_epoch() {
     let third = rig.open(A, open(true, 0));
     let fourth = rig.open(B, open(true, 0));
     let second = (B.node.0, fourth.epoch - 2);
-    assert_eq!(untold(&rig), [(A.node.0, third.epoch), second]);
+    assert_eq!(pending_kicks(&rig), [(A.node.0, third.epoch), second]);
     rig.close(A, first.epoch, false);
-    assert_eq!(untold(&rig).len(), 2, "a newer epoch is pending");
+    assert_eq!(pending_kicks(&rig).len(), 2, "a newer epoch is pending");
     rig.close(A, third.epoch, false);
-    assert_eq!(untold(&rig), [second]);
+    assert_eq!(pending_kicks(&rig), [second]);
 }
 
 #[test]
@@ -729,7 +729,7 @@ fn a_home_that_is_gone_gets_no_kick() {
     let mut rig = Rig::default();
     rig.open(A, open(true, 0));
     rig.open(B, open(true, 0));
-    assert!(rig.state.untold().homes().iter().eq([&A]));
+    assert!(rig.state.pending_kicks().homes().iter().eq([&A]));
     let gone = |incarnation| {
         Command::HomeGone(HomeGone {
             node_id: A.node.0,
@@ -737,9 +737,9 @@ fn a_home_that_is_gone_gets_no_kick() {
         })
     };
     rig.run(B, gone(0));
-    assert_eq!(untold(&rig).len(), 1);
+    assert_eq!(pending_kicks(&rig).len(), 1);
     rig.run(B, gone(A.incarnation));
-    assert_eq!(untold(&rig), []);
+    assert_eq!(pending_kicks(&rig), []);
 }
 
 /// In a usual takeover the home reports first, so the delay saves a message. The limit keeps one home from delaying others.
@@ -760,7 +760,7 @@ fn kicks_are_delayed_and_limited_in_number() {
         }
     }
     let none = std::collections::BTreeSet::new();
-    let due = |rig: &Rig, now, in_flight| rig.state.untold().due(now, in_flight, 3);
+    let due = |rig: &Rig, now, in_flight| rig.state.pending_kicks().due(now, in_flight, 3);
     assert_eq!(due(&rig, 99, &none), []);
     let first = due(&rig, 100, &none);
     assert_eq!(first.len(), 3);

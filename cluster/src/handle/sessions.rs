@@ -16,11 +16,11 @@ use tokio::sync::oneshot;
 use super::{Cluster, LedSessions};
 use crate::clients::acks::QueueKey;
 use crate::clients::commands::{group_route, set_group_route};
-use crate::group::{Follower, GroupMachine, KeptCopy, parse_filter};
+use crate::group::{GroupMachine, QueueWatcher, QueuedCopy, parse_filter};
 use crate::id::GroupId;
 use crate::link::Lane;
 use crate::port::{Progress, Refused};
-use crate::runtime::{Due, InitialState, Life, Message, Node, RemoteReader, led};
+use crate::runtime::{Due, Incarnation, InitialState, Message, Node, RemoteReader, led};
 
 /// The limits of one page: copies and bytes.
 const PAGE: (usize, u64) = (256, 256 << 10);
@@ -30,7 +30,7 @@ const NEAR_WITHIN: Duration = Duration::from_millis(500);
 /// A connection's handle to its durable session. Reads from the local replica, or from another node if there is none.
 pub struct DurableSession {
     node: Arc<Node>,
-    life: Arc<Life>,
+    life: Arc<Incarnation>,
     group: GroupId,
     client: Bytes,
     epoch: u64,
@@ -41,7 +41,7 @@ pub struct DurableSession {
     /// The local replica at the time of the Open.
     near: Option<Arc<GroupMachine>>,
     /// The remote reader. Created on demand when there is no local replica.
-    afar: OnceLock<Arc<RemoteReader>>,
+    remote: OnceLock<Arc<RemoteReader>>,
     /// The state of the session at the time of the Open.
     beginning: InitialState,
 }
@@ -68,7 +68,7 @@ impl std::fmt::Debug for DurableSession {
 impl DurableSession {
     /// Loads the session of a client whose Open has this log index.
     pub(super) async fn open(
-        (node, life): (&Arc<Node>, &Arc<Life>),
+        (node, life): (&Arc<Node>, &Arc<Incarnation>),
         (group, index): (GroupId, u64),
         (client, epoch): (&Bytes, u64),
         reach: u32,
@@ -83,7 +83,7 @@ impl DurableSession {
             index,
             reach,
             near: near.await.ok().flatten(),
-            afar: OnceLock::new(),
+            remote: OnceLock::new(),
             beginning: InitialState::default(),
         };
         kept.beginning = match &kept.near {
@@ -97,7 +97,7 @@ impl DurableSession {
                     end: sessions.queue_end(number),
                 })
             }
-            None => kept.afar().begin().await?,
+            None => kept.remote().begin().await?,
         };
         Ok(kept)
     }
@@ -113,15 +113,15 @@ impl DurableSession {
     }
 
     /// Registers `follower` to be notified of new messages for the client.
-    pub fn follow(&self, follower: Weak<dyn Follower>) {
+    pub fn follow(&self, follower: Weak<dyn QueueWatcher>) {
         let followers = self.node.remote.followers(self.group);
         followers.insert(&self.client, self.epoch, follower);
     }
 
     /// Returns queued copies from sequence `from` that are available and may be sent now. The follower is notified of more.
-    pub fn page(&self, from: u64) -> Vec<KeptCopy> {
+    pub fn page(&self, from: u64) -> Vec<QueuedCopy> {
         let Some(machine) = self.machine() else {
-            return self.afar().page(from);
+            return self.remote().page(from);
         };
         let state = machine.read();
         let session = state.session_of(&self.client, self.epoch);
@@ -159,7 +159,7 @@ impl DurableSession {
         next >= self.beginning.end
             || match self.machine() {
                 Some(_) => self.page(next).is_empty(),
-                None => self.afar().is_empty_from(next),
+                None => self.remote().is_empty_from(next),
             }
     }
 
@@ -171,10 +171,10 @@ impl DurableSession {
         }
     }
 
-    fn afar(&self) -> &Arc<RemoteReader> {
+    fn remote(&self) -> &Arc<RemoteReader> {
         let (here, from) = ((&self.node, &self.life), (self.group, self.index));
         let reader = || Arc::new(RemoteReader::new(here, from, self.key()));
-        self.afar.get_or_init(reader)
+        self.remote.get_or_init(reader)
     }
 
     fn key(&self) -> QueueKey {
@@ -192,7 +192,7 @@ impl DurableSession {
     }
 
     /// Records acknowledged or dropped messages. `follower` is notified once the group has committed the received QoS 2 ones.
-    pub fn settle(&self, settled: &[(u64, Fate)], follower: &Weak<dyn Follower>) {
+    pub fn settle(&self, settled: &[(u64, Fate)], follower: &Weak<dyn QueueWatcher>) {
         self.life.acks.add(self.group, |acks| {
             let is_urgent = acks.handle_settled(self.key(), settled, self.reach, follower);
             if is_urgent { Due::Now } else { Due::Later }
@@ -368,8 +368,8 @@ impl Drop for DurableSession {
     fn drop(&mut self) {
         let followers = self.node.remote.followers(self.group);
         followers.remove(&self.client, self.epoch);
-        if let Some(afar) = self.afar.get() {
-            afar.end();
+        if let Some(remote) = self.remote.get() {
+            remote.end();
         }
     }
 }
@@ -377,7 +377,7 @@ impl Drop for DurableSession {
 /// Sets a filter's route to a session group if needed, and returns its meta index. This node may not have applied it yet.
 pub(super) async fn route(
     node: &Node,
-    life: &Life,
+    life: &Incarnation,
     group: GroupId,
     filter: Bytes,
     wants: GroupWants,

@@ -14,10 +14,10 @@ use prost::Message;
 use super::Cluster;
 use super::sessions::route;
 use crate::clients::acks::QueueKey;
-use crate::group::{Follower, GroupMachine, KeptCopy, ShareQueue, Shares};
+use crate::group::{GroupMachine, QueueWatcher, QueuedCopy, ShareQueue, Shares};
 use crate::id::GroupId;
 use crate::port::Refused;
-use crate::runtime::{Due, Life, Node, RemoteReader};
+use crate::runtime::{Due, Incarnation, Node, RemoteReader};
 
 /// The limits of one page: copies and bytes.
 const PAGE: (usize, u64) = (256, 256 << 10);
@@ -27,7 +27,7 @@ const FEW: u32 = 32;
 /// One connection's membership in a shared subscription. The connection leaves when this is dropped.
 pub struct ShareMembership {
     node: Arc<Node>,
-    life: Arc<Life>,
+    life: Arc<Incarnation>,
     group: GroupId,
     filter: SubscriptionFilter,
     /// `$share/NAME/FILTER`.
@@ -42,7 +42,7 @@ pub struct ShareMembership {
     is_last: AtomicBool,
     is_narrow: AtomicBool,
     /// The remote reader. Created on demand when there is no local replica.
-    afar: OnceLock<Arc<RemoteReader>>,
+    remote: OnceLock<Arc<RemoteReader>>,
 }
 
 /// The parameters with which a client joins a shared subscription.
@@ -84,7 +84,7 @@ impl ShareMembership {
     }
 
     /// Registers `follower` to be notified of new messages for this member.
-    pub fn follow(&self, follower: Weak<dyn Follower>) {
+    pub fn follow(&self, follower: Weak<dyn QueueWatcher>) {
         let followers = self.node.remote.followers(self.group);
         followers.insert(&self.follower(), self.epoch, follower);
     }
@@ -93,10 +93,10 @@ impl ShareMembership {
         self.node.machine_of(self.group)
     }
 
-    fn afar(&self) -> &Arc<RemoteReader> {
+    fn remote(&self) -> &Arc<RemoteReader> {
         let (here, from) = ((&self.node, &self.life), (self.group, 0));
         let reader = || Arc::new(RemoteReader::new(here, from, self.key()));
-        self.afar.get_or_init(reader)
+        self.remote.get_or_init(reader)
     }
 
     fn key(&self) -> QueueKey {
@@ -151,7 +151,7 @@ impl ShareMembership {
     }
 
     /// Returns the member's unread copies. A copy without a message was moved to the client's session. One caller at a time.
-    pub fn next(&self) -> Vec<KeptCopy> {
+    pub fn next(&self) -> Vec<QueuedCopy> {
         let from = self.read_end.load(Ordering::Acquire);
         let page = match self.machine() {
             Some(machine) => {
@@ -159,7 +159,7 @@ impl ShareMembership {
                 let shares = state.sessions().shares();
                 shares.page(&self.share, (&self.client, self.epoch), from, PAGE)
             }
-            None => self.afar().page(from),
+            None => self.remote().page(from),
         };
         if let Some(last) = page.last() {
             self.read_end.store(last.sequence + 1, Ordering::Release);
@@ -201,8 +201,8 @@ impl ShareMembership {
         }
         let followers = self.node.remote.followers(self.group);
         followers.remove(&self.follower(), self.epoch);
-        if let Some(afar) = self.afar.get() {
-            afar.end();
+        if let Some(remote) = self.remote.get() {
+            remote.end();
         }
         // Settle first, so that acknowledged messages do not go to another member.
         self.life.acks.flush(self.group);
@@ -251,7 +251,7 @@ impl Cluster {
             leaves: AtomicBool::new(false),
             is_last: AtomicBool::new(false),
             is_narrow: AtomicBool::new(false),
-            afar: OnceLock::new(),
+            remote: OnceLock::new(),
         })
     }
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::descriptors::patiently;
+use crate::descriptors::retry_on_shortage;
 
 /// A new segment is filled with zeroes in chunks of this size. Newer kernels cache a file in units as large as its first writes,
 /// and each later append makes a whole unit dirty.
@@ -54,7 +54,7 @@ impl RealDisk {
         crate::dirs::create(dir)?;
         Ok(Self {
             dir: dir.to_owned(),
-            handle: patiently(|| File::open(dir))?,
+            handle: retry_on_shortage(|| File::open(dir))?,
         })
     }
 }
@@ -62,7 +62,7 @@ impl RealDisk {
 impl Disk for RealDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in patiently(|| std::fs::read_dir(&self.dir))? {
+        for entry in retry_on_shortage(|| std::fs::read_dir(&self.dir))? {
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }
@@ -73,13 +73,17 @@ impl Disk for RealDisk {
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true);
-        Ok(Arc::new(patiently(|| options.open(self.dir.join(name)))?))
+        Ok(Arc::new(retry_on_shortage(|| {
+            options.open(self.dir.join(name))
+        })?))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         options.read(true).write(true);
-        Ok(Arc::new(patiently(|| options.open(self.dir.join(name)))?))
+        Ok(Arc::new(retry_on_shortage(|| {
+            options.open(self.dir.join(name))
+        })?))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! The steps of the meta leader for leases, without IO. They feed the [`Keeper`] and the [`Relay`] from requests and from the
+//! The steps of the meta leader for leases, without IO. They feed the [`LeaseTable`] and the [`Relay`] from requests and from the
 //! meta state, and turn their decisions into responses and Down commands.
 
 use std::collections::BTreeSet;
@@ -7,15 +7,15 @@ use std::time::Duration;
 use flotte_proto::renew_response::Result as Response;
 use flotte_proto::{Down, Lease, RenewRequest, RenewResponse};
 
-use super::keeper::{Answer, Keeper, Renewal, Served, Timing};
 use super::relay::Relay;
+use super::table::{Answer, LeaseTable, Renewal, Timing, UpNode};
 use crate::id::{NodeId, NodeRef};
 use crate::meta::MetaState;
 
 /// Runs on every node, but grants leases only on the meta leader. `T` identifies a caller. Poll after every `handle_*`.
 pub struct LeaseLeader<T> {
     me: NodeId,
-    keeper: Keeper<(NodeId, T)>,
+    table: LeaseTable<(NodeId, T)>,
     relay: Relay,
     leader: Option<NodeId>,
     term_led: Option<u64>,
@@ -34,7 +34,7 @@ impl<T> LeaseLeader<T> {
         };
         LeaseLeader {
             me,
-            keeper: Keeper::new(me, timing),
+            table: LeaseTable::new(me, timing),
             relay: Relay::default(),
             leader: None,
             term_led: None,
@@ -50,30 +50,30 @@ impl<T> LeaseLeader<T> {
         // Reset on each new term: another node may have led and granted leases in between.
         if std::mem::replace(&mut self.term_led, term_led) != term_led {
             (self.relay, self.declared) = Default::default();
-            self.keeper.handle_leadership(false, now_ns);
-            self.keeper.handle_leadership(term_led.is_some(), now_ns);
+            self.table.handle_leadership(false, now_ns);
+            self.table.handle_leadership(term_led.is_some(), now_ns);
         }
     }
 
     /// Reads the members from the local replica.
     pub fn handle_meta(&mut self, meta: &MetaState, now_ns: u64) {
-        let up = meta.up_members().map(|(node, member)| Served {
+        let up = meta.up_members().map(|(node, member)| UpNode {
             node,
             down_after_ns: u64::from(member.down_after_ms) * 1_000_000,
         });
-        let up: Vec<Served> = up.collect();
+        let up: Vec<UpNode> = up.collect();
         let expelled = meta.members().iter().filter(|(_, member)| member.expelled);
         let expelled: Vec<NodeId> = expelled.map(|(id, _)| *id).collect();
         self.relay.keep(|id| up.iter().any(|up| up.node.node == id));
         self.declared.retain(|(_, target)| meta.is_up(*target));
-        self.keeper.handle_members(&up, meta.index(), now_ns);
-        self.keeper.handle_expelled(&expelled);
+        self.table.handle_members(&up, meta.index(), now_ns);
+        self.table.handle_expelled(&expelled);
     }
 
     pub fn handle_request(&mut self, mut request: RenewRequest, caller: T) {
         self.relay.take(&mut request);
         let node = NodeRef::new(request.node_id, request.incarnation);
-        self.keeper.handle_renewal(Renewal {
+        self.table.handle_renewal(Renewal {
             node,
             applied: request.applied,
             unreachable: request.unreachable.into_iter().map(NodeId).collect(),
@@ -83,32 +83,32 @@ impl<T> LeaseLeader<T> {
 
     /// Tells whether to start a ReadIndex. It replaces the ReadIndex in flight, whose result must not be reported.
     pub fn poll_read(&mut self, now_ns: u64) -> bool {
-        self.keeper.poll_read(now_ns)
+        self.table.poll_read(now_ns)
     }
 
     /// Handles the result of the ReadIndex. `index` is `None` if this node no longer leads.
     pub fn handle_read(&mut self, index: Option<u64>, meta: &MetaState, now_ns: u64) {
         self.handle_meta(meta, now_ns);
-        self.keeper.handle_read(index, now_ns);
+        self.table.handle_read(index, now_ns);
     }
 
     /// Returns the commands that `proposer`, this node's Up incarnation, must propose. They are valid only in this term, because
     /// a later leader may renew the lease.
     pub fn handle_tick(&mut self, proposer: Option<NodeRef>, now_ns: u64) -> Vec<Down> {
-        let condemned = self.keeper.handle_tick(now_ns).into_iter();
+        let condemned = self.table.handle_tick(now_ns).into_iter();
         let downs = condemned.filter_map(|node| {
             self.declared.insert((proposer?, node)).then_some(Down {
                 node_id: node.node.0,
                 incarnation: node.incarnation,
                 term: self.term_led?,
-                cut: self.keeper.is_cut(node.node),
+                cut: self.table.is_cut(node.node),
             })
         });
         downs.collect()
     }
 
     pub fn poll_responses(&mut self) -> Vec<(T, RenewResponse)> {
-        let answers = self.keeper.poll_answers().into_iter();
+        let answers = self.table.poll_answers().into_iter();
         let responses = answers.map(|((node, caller), answer)| {
             let result = Some(match answer {
                 Answer::Lease {

@@ -2,10 +2,10 @@
 
 mod clock;
 mod cuts;
-mod keeper;
 mod leader;
 mod relay;
 mod renewer;
+mod table;
 
 pub use clock::{Lease, boot_ns};
 pub(crate) use leader::LeaseLeader;

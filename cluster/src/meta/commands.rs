@@ -43,7 +43,7 @@ fn required_level(command: &Command) -> FeatureLevel {
         | Command::Settled(_)
         | Command::Draining(_)
         | Command::RetainPart(_) => FeatureLevel::FIRST,
-        Command::SetGroupRoute(_) => FeatureLevel::KEPT_SESSIONS,
+        Command::SetGroupRoute(_) => FeatureLevel::DURABLE_SESSIONS,
     }
 }
 

@@ -15,7 +15,7 @@ use super::records::{assembly_records, retained_records};
 use super::retained::Retained;
 use super::state::{Effects, MetaState};
 use crate::assemblies::Held;
-use crate::entries::Voids;
+use crate::entries::VoidLog;
 use crate::id::GroupId;
 use crate::raft::{Fatal, FrozenState, Machine, RestoreError};
 use crate::snapshot;
@@ -85,7 +85,7 @@ pub struct MetaMachine {
     /// Rises with every change of members, their state or placement.
     membership: watch::Sender<u64>,
     kept_shares: KeptShares,
-    voids: Voids,
+    voids: VoidLog,
 }
 
 /// Shared subscriptions that gained or lost a queue in a session group, collected for a single consumer.
@@ -107,7 +107,7 @@ impl Default for MetaMachine {
             time: Arc::default(),
             membership: watch::channel(0).0,
             kept_shares: KeptShares::default(),
-            voids: Voids::default(),
+            voids: VoidLog::default(),
         }
     }
 }

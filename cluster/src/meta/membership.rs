@@ -88,7 +88,7 @@ impl MetaState {
     /// Raises the cluster's level to the lowest level of its members. Call it when members or their levels change.
     pub(super) fn raise_level(&mut self) {
         let known = self.members.values();
-        let lowest = known.map(|member| FeatureLevel::said(member.feature_level));
+        let lowest = known.map(|member| FeatureLevel::from_wire(member.feature_level));
         self.level = lowest
             .min()
             .map_or(self.level, |lowest| lowest.max(self.level));
@@ -96,7 +96,7 @@ impl MetaState {
 
     /// Returns the reason for rejecting a node that supports only level `known`, or `None` if that level is enough.
     pub(super) fn lacks_level(&self, name: &str, known: u32) -> Option<String> {
-        let known = FeatureLevel::said(known);
+        let known = FeatureLevel::from_wire(known);
         (known < self.level).then(|| {
             let level = self.level;
             format!("node {name:?} knows feature level {known}, and the cluster uses level {level}: it needs a newer version")

@@ -76,7 +76,7 @@ impl MetaState {
                 (self.cluster_id, self.index, self.time_ms) =
                     (head.cluster_id, head.index, head.time_ms);
                 self.settings = head.settings.ok_or("snapshot head without settings")?;
-                self.level = FeatureLevel::said(head.feature_level);
+                self.level = FeatureLevel::from_wire(head.feature_level);
                 self.refused = head.refused_ids.into_iter().map(NodeId).collect();
             }
             R::Member(member) => {

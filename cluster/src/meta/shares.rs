@@ -61,7 +61,7 @@ struct NodeShare {
 
 /// The route to the session group that holds the queue. It has the same fields as a group's route for a non-shared filter.
 #[derive(Debug, Clone, Copy)]
-struct Keeper {
+struct LeaseTable {
     group: GroupId,
     wants: Wants,
     version: u64,
@@ -72,7 +72,7 @@ struct Keeper {
 #[derive(Debug, Default, Clone)]
 struct Share {
     nodes: BTreeMap<NodeId, NodeShare>,
-    keeper: Option<Keeper>,
+    keeper: Option<LeaseTable>,
 }
 
 /// The shared subscriptions of one filter; never empty.
@@ -150,7 +150,7 @@ impl Shares {
             Wants::Nothing => known.is_none_or(|known| known.version > version),
             _ => known.is_some_and(|known| known.version >= version),
         };
-        let new = Keeper {
+        let new = LeaseTable {
             group,
             wants,
             version,

@@ -18,7 +18,7 @@ const CONNACK: u8 = 0x20;
 
 /// Why no node answers at an address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Stranger {
+pub enum Diagnosis {
     /// The name does not resolve to an address.
     #[error("its name does not resolve: {0}")]
     NoName(String),
@@ -36,7 +36,7 @@ pub enum Stranger {
     Other,
 }
 
-impl Stranger {
+impl Diagnosis {
     /// Diagnoses `host:port`.
     pub async fn at(address: &str, names: &Names) -> Self {
         let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
@@ -82,8 +82,8 @@ mod tests {
 
     use super::*;
 
-    async fn found(address: &str) -> Stranger {
-        Stranger::at(address, &Names::system()).await
+    async fn found(address: &str) -> Diagnosis {
+        Diagnosis::at(address, &Names::system()).await
     }
 
     /// Starts a server that replies with `bytes`, and returns its address.
@@ -102,14 +102,14 @@ mod tests {
     #[tokio::test]
     async fn the_kind_of_service_at_an_address_is_diagnosed() {
         let broker = answering(&[CONNACK, 2, 0, 1]).await;
-        assert_eq!(found(&broker).await, Stranger::Mqtt);
+        assert_eq!(found(&broker).await, Diagnosis::Mqtt);
         let other = answering(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
-        assert_eq!(found(&other).await, Stranger::Other);
+        assert_eq!(found(&other).await, Diagnosis::Other);
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = free.local_addr().unwrap().to_string();
         drop(free);
-        assert_eq!(found(&address).await, Stranger::Refused);
+        assert_eq!(found(&address).await, Diagnosis::Refused);
         let nowhere = found("no-such-host.invalid:7883").await;
-        assert!(matches!(nowhere, Stranger::NoName(_)), "{nowhere}");
+        assert!(matches!(nowhere, Diagnosis::NoName(_)), "{nowhere}");
     }
 }

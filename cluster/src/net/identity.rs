@@ -190,8 +190,8 @@ fn check_level(
     (one, hello): (&Named<'_>, &Hello),
     (other, of): (&Named<'_>, &Hello),
 ) -> Result<(), String> {
-    let known = FeatureLevel::said(hello.feature_level);
-    let used = FeatureLevel::said(of.cluster_level);
+    let known = FeatureLevel::from_wire(hello.feature_level);
+    let used = FeatureLevel::from_wire(of.cluster_level);
     if known < used {
         return Err(format!(
             "{one} knows feature level {known}, and the cluster of {other} uses level {used}: {one} needs a newer version"
@@ -304,9 +304,9 @@ mod tests {
         };
         let of = |id: u64, known: u32, used: u32| {
             let identity = Identity::new(NodeId(id), "n", "h:1", claims);
-            let identity = identity.knowing(FeatureLevel::said(known));
+            let identity = identity.knowing(FeatureLevel::from_wire(known));
             if used > 0 {
-                identity.set_cluster_level(FeatureLevel::said(used));
+                identity.set_cluster_level(FeatureLevel::from_wire(used));
             }
             identity.hello()
         };

@@ -102,22 +102,22 @@ fn incoming(
 #[derive(Clone, Debug)]
 pub(super) struct Caller {
     strangers: Places,
-    standing: Arc<Mutex<Standing>>,
+    standing: Arc<Mutex<CallerKind>>,
     /// Wakes the connection so that it checks `standing` again.
     changed: Arc<AtomicWaker>,
 }
 
 #[derive(Debug)]
-enum Standing {
+enum CallerKind {
     /// The connection carries a member's stream.
     Member,
-    Stranger(Stranger),
+    Diagnosis(Diagnosis),
     /// The stream has ended and no stranger slot is free, so the connection must close.
     Over,
 }
 
 #[derive(Debug)]
-struct Stranger {
+struct Diagnosis {
     place: Place,
     /// The timeout. `None` while the connection has a stream, because the peer may be a member that this node does not know yet.
     deadline: Option<Pin<Box<Sleep>>>,
@@ -127,10 +127,10 @@ struct Stranger {
 
 impl Caller {
     fn new(strangers: &Places, free: OwnedSemaphorePermit) -> Self {
-        let stranger = Stranger::new(strangers, free);
+        let stranger = Diagnosis::new(strangers, free);
         Self {
             strangers: strangers.clone(),
-            standing: Arc::new(Mutex::new(Standing::Stranger(stranger))),
+            standing: Arc::new(Mutex::new(CallerKind::Diagnosis(stranger))),
             changed: Arc::default(),
         }
     }
@@ -142,12 +142,12 @@ impl Caller {
 
     /// Marks the connection as carrying a member's stream, so it is never evicted.
     pub(super) fn is_member(&self) {
-        *self.standing.lock() = Standing::Member;
+        *self.standing.lock() = CallerKind::Member;
     }
 
     /// Marks the connection as carrying the stream of a node not known as a member. It has no timeout, but can be evicted.
     pub(super) fn is_node(&self) {
-        if let Standing::Stranger(stranger) = &mut *self.standing.lock() {
+        if let CallerKind::Diagnosis(stranger) = &mut *self.standing.lock() {
             stranger.deadline = None;
         }
     }
@@ -156,9 +156,9 @@ impl Caller {
     pub(super) fn is_done(&self) {
         let mut standing = self.standing.lock();
         // First release any slot that the connection holds.
-        *standing = Standing::Over;
+        *standing = CallerKind::Over;
         if let Some(free) = self.strangers.try_take() {
-            *standing = Standing::Stranger(Stranger::new(&self.strangers, free));
+            *standing = CallerKind::Diagnosis(Diagnosis::new(&self.strangers, free));
         }
         drop(standing);
         self.changed.wake();
@@ -169,9 +169,9 @@ impl Caller {
     fn check(&self, cx: &mut Context<'_>) -> io::Result<()> {
         self.changed.register(cx.waker());
         let is_over = match &mut *self.standing.lock() {
-            Standing::Member => false,
-            Standing::Stranger(stranger) => stranger.poll_over(cx).is_ready(),
-            Standing::Over => true,
+            CallerKind::Member => false,
+            CallerKind::Diagnosis(stranger) => stranger.poll_over(cx).is_ready(),
+            CallerKind::Over => true,
         };
         match is_over {
             true => Err(io::ErrorKind::TimedOut.into()),
@@ -180,7 +180,7 @@ impl Caller {
     }
 }
 
-impl Stranger {
+impl Diagnosis {
     fn new(strangers: &Places, free: OwnedSemaphorePermit) -> Self {
         Self {
             place: strangers.line().enter(),

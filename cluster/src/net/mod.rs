@@ -33,7 +33,7 @@ use futures::future::BoxFuture;
 
 pub use crate::id::NodeId;
 pub use calls::Answer;
-pub use diagnosis::Stranger;
+pub use diagnosis::Diagnosis;
 #[cfg(test)]
 pub use identity::PROTOCOL;
 pub use identity::{Claims, Identity, PeerIdentity, check};
@@ -140,7 +140,7 @@ pub trait Handler: Send + Sync + 'static {
 
     /// Decides whether to accept this incarnation of a peer, whichever side connected. A peer that runs on an older copy of its
     /// disk must be rejected, because it has lost data that it acknowledged.
-    fn judge_start(&self, _hello: &Hello) -> Result<(), String> {
+    fn check_incarnation(&self, _hello: &Hello) -> Result<(), String> {
         Ok(())
     }
 

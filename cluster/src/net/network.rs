@@ -20,8 +20,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::peer::Peer;
 use super::{
-    Answer, CallError, Handler, Identity, NetConfig, NetError, NodeId, OutboundLink, Priority,
-    Stranger, link, listener,
+    Answer, CallError, Diagnosis, Handler, Identity, NetConfig, NetError, NodeId, OutboundLink,
+    Priority, link, listener,
 };
 
 /// The connections to all peers, and the cluster port. Clones share one transport.
@@ -222,8 +222,8 @@ impl Network {
     }
 
     /// Diagnoses why no node answers at `host:port`.
-    pub async fn stranger_at(&self, address: &str) -> Stranger {
-        Stranger::at(address, &self.shared.config.names).await
+    pub async fn diagnose(&self, address: &str) -> Diagnosis {
+        Diagnosis::at(address, &self.shared.config.names).await
     }
 
     /// Opens a link stream to a node, on a connection of its own.

@@ -35,7 +35,7 @@ pub(super) struct Peer {
     /// The peer's newest known incarnation and its address.
     address: watch::Sender<(u64, String)>,
     /// Written by the task alone, read by all callers.
-    standing: RwLock<Standing>,
+    standing: RwLock<CallerKind>,
     /// Ends the wait before the next attempt.
     wake: Notify,
     cancel: CancellationToken,
@@ -46,7 +46,7 @@ pub(super) struct Peer {
 }
 
 #[derive(Clone)]
-enum Standing {
+enum CallerKind {
     Down,
     Up(Arc<Session>),
     Refused(String),
@@ -84,7 +84,7 @@ impl Peer {
             id,
             name: Mutex::new(None),
             address: watch::Sender::new((incarnation, address.to_owned())),
-            standing: RwLock::new(Standing::Down),
+            standing: RwLock::new(CallerKind::Down),
             wake: Notify::new(),
             cancel,
             last_error: Mutex::new(None),
@@ -94,7 +94,7 @@ impl Peer {
 
     /// See [`Network::set_peer`](super::Network::set_peer).
     pub(super) fn set_address(&self, address: &str, incarnation: u64) {
-        let is_up = matches!(&*self.standing.read(), Standing::Up(_));
+        let is_up = matches!(&*self.standing.read(), CallerKind::Up(_));
         self.address.send_if_modified(|(start, current)| {
             let is_newer = incarnation > *start;
             *start = (*start).max(incarnation);
@@ -107,7 +107,7 @@ impl Peer {
     }
 
     /// Rejects an incarnation older than the newest known. It has lost acknowledged data, so it must not take part in consensus.
-    pub(super) fn judge_start(&self, theirs: &Hello) -> Result<(), String> {
+    pub(super) fn check_incarnation(&self, theirs: &Hello) -> Result<(), String> {
         let newest = self.address.borrow().0;
         if theirs.incarnation >= newest {
             return Ok(());
@@ -125,9 +125,9 @@ impl Peer {
     /// The stream, or why there is none.
     pub(super) fn session(&self) -> Result<Arc<Session>, CallError> {
         match &*self.standing.read() {
-            Standing::Up(session) => Ok(Arc::clone(session)),
-            Standing::Down => Err(CallError::Unreachable),
-            Standing::Refused(why) => Err(CallError::Refused(why.clone())),
+            CallerKind::Up(session) => Ok(Arc::clone(session)),
+            CallerKind::Down => Err(CallError::Unreachable),
+            CallerKind::Refused(why) => Err(CallError::Refused(why.clone())),
         }
     }
 
@@ -145,9 +145,9 @@ impl Peer {
             self.set_address(advertise, incarnation);
         }
         match &*self.standing.read() {
-            Standing::Up(session) if session.peer.incarnation >= incarnation => {}
-            Standing::Up(session) => session.expire(),
-            Standing::Down | Standing::Refused(_) => self.wake.notify_one(),
+            CallerKind::Up(session) if session.peer.incarnation >= incarnation => {}
+            CallerKind::Up(session) => session.expire(),
+            CallerKind::Down | CallerKind::Refused(_) => self.wake.notify_one(),
         }
     }
 
@@ -163,7 +163,7 @@ impl Peer {
             () = cancel.cancelled() => {}
             () = work => {}
         }
-        self.set_standing(&shared, Standing::Down);
+        self.set_standing(&shared, CallerKind::Down);
     }
 
     async fn keep_connected(&self, shared: &Shared) {
@@ -236,8 +236,8 @@ impl Peer {
             .into_inner();
         let (theirs, first) = first_answer(&mut answers).await?;
         identity::check_callee(&ours, &theirs, self.id).map_err(Failure::Refused)?;
-        let checked = self.judge_start(&theirs);
-        let checked = checked.and_then(|()| shared.handler.judge_start(&theirs));
+        let checked = self.check_incarnation(&theirs);
+        let checked = checked.and_then(|()| shared.handler.check_incarnation(&theirs));
         checked.map_err(Failure::Refused)?;
         let peer = PeerIdentity::from(theirs);
         let session = Arc::new(Session::new(peer, queue, shared.config.calls_max));
@@ -280,7 +280,7 @@ impl Peer {
         let stays = tokio::time::sleep(LOG_EVERY);
         tokio::pin!(stays);
         self.last_error.lock().take();
-        self.set_standing(shared, Standing::Up(Arc::clone(&session)));
+        self.set_standing(shared, CallerKind::Up(Arc::clone(&session)));
         first
             .into_iter()
             .for_each(|answer| session.answered(answer));
@@ -307,7 +307,7 @@ impl Peer {
                 Err(status) => break (Retry::AfterBackoff, chain(&status)),
             }
         };
-        self.set_standing(shared, Standing::Down);
+        self.set_standing(shared, CallerKind::Down);
         // A deliberate reconnect is not logged.
         let is_lost = matches!(retry, Retry::AfterBackoff);
         if is_lost && self.should_log(&format!("{} is gone", peer.incarnation)) {
@@ -324,8 +324,8 @@ impl Peer {
 
     fn fail(&self, shared: &Shared, address: &str, failure: Failure) {
         let (text, standing) = match failure {
-            Failure::Unreachable(text) => (text, Standing::Down),
-            Failure::Refused(text) => (text.clone(), Standing::Refused(text)),
+            Failure::Unreachable(text) => (text, CallerKind::Down),
+            Failure::Refused(text) => (text.clone(), CallerKind::Refused(text)),
         };
         self.set_standing(shared, standing);
         let mut last_error = self.last_error.lock();
@@ -346,14 +346,14 @@ impl Peer {
         *last_error = Some(text);
     }
 
-    fn set_standing(&self, shared: &Shared, standing: Standing) {
+    fn set_standing(&self, shared: &Shared, standing: CallerKind) {
         let was_up = {
             let mut current = self.standing.write();
-            let was_up = matches!(&*current, Standing::Up(_));
+            let was_up = matches!(&*current, CallerKind::Up(_));
             *current = standing.clone();
             was_up
         };
-        if was_up != matches!(standing, Standing::Up(_)) {
+        if was_up != matches!(standing, CallerKind::Up(_)) {
             shared.changed();
         }
     }

@@ -72,7 +72,7 @@ pub struct Core<T> {
     /// Not yet in a batch; the owner bounds it.
     queue: VecDeque<Waiting<T>>,
     /// Sent or to be sent, in order of sequence; at most [`WINDOW`].
-    under_way: VecDeque<Flight<T>>,
+    in_flight: VecDeque<Flight<T>>,
     next_sequence: u64,
     is_paused: bool,
     /// Totals of `queue` and `under_way`.
@@ -96,7 +96,7 @@ impl<T> Core<T> {
             node,
             line,
             queue: VecDeque::new(),
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             next_sequence: 1,
             is_paused: false,
             pending: Pending::default(),
@@ -153,7 +153,7 @@ impl<T> Core<T> {
         if self.is_paused {
             return None;
         }
-        if let Some(flight) = self.under_way.iter_mut().find(|flight| !flight.sent) {
+        if let Some(flight) = self.in_flight.iter_mut().find(|flight| !flight.sent) {
             flight.sent = true;
             return Some(batch((self.node, self.line), flight));
         }
@@ -162,7 +162,7 @@ impl<T> Core<T> {
         }
         let flight = self.gather();
         let batch = batch((self.node, self.line), &flight);
-        self.under_way.push_back(flight);
+        self.in_flight.push_back(flight);
         Some(batch)
     }
 
@@ -174,7 +174,7 @@ impl<T> Core<T> {
     /// The window is a range of sequences, not a count: the ledger must still hold the reply to the oldest batch in flight.
     fn is_window_full(&self) -> bool {
         let oldest = self
-            .under_way
+            .in_flight
             .front()
             .map_or(self.next_sequence, |flight| flight.sequence);
         let window = match self.line {
@@ -214,13 +214,13 @@ impl<T> Core<T> {
 
     fn applied(&mut self, sequence: u64, index: u64, replies: Vec<Bytes>) -> Outcome<T> {
         let Some(at) = self
-            .under_way
+            .in_flight
             .iter()
             .position(|flight| flight.sequence == sequence)
         else {
             return Outcome::Nothing;
         };
-        let Some(flight) = self.under_way.remove(at) else {
+        let Some(flight) = self.in_flight.remove(at) else {
             return Outcome::Nothing;
         };
         self.pending.commands -= flight.tickets.len();
@@ -235,7 +235,7 @@ impl<T> Core<T> {
 
     fn resend_after(&mut self, last: u64) {
         for flight in self
-            .under_way
+            .in_flight
             .iter_mut()
             .filter(|flight| flight.sequence > last)
         {
@@ -336,7 +336,7 @@ mod tests {
             push(&mut core, ticket);
             core.poll_send();
         }
-        assert_eq!(core.under_way.len(), WINDOW);
+        assert_eq!(core.in_flight.len(), WINDOW);
         let (commands, bytes) = (20, 10 + 10 * 2);
         assert_eq!(core.pending(), Pending { commands, bytes });
     }

@@ -37,7 +37,7 @@ pub use group::{Group, Host, Pending};
 pub use machine::{Fatal, FrozenState, Machine, RestoreError};
 pub use snapshot::{SnapshotError, SnapshotStore};
 pub use status::{
-    Death, FatalSignal, GroupStatus, InitializeError, Joint, MembershipError, ProposeError,
+    FatalError, FatalSignal, GroupStatus, InitializeError, Joint, MembershipError, ProposeError,
     ReadError, Role, StartError, Stopped, SubmitError, TransferError,
 };
 pub use types::NodeInfo;

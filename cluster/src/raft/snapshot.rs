@@ -22,7 +22,7 @@ use super::codec;
 use super::machine::FrozenState;
 use super::snapshot_writers::{CrcWriter, SyncingWriter};
 use super::types::SnapshotMeta;
-use crate::descriptors::patiently;
+use crate::descriptors::retry_on_shortage;
 use crate::dirs;
 use crate::journal::GroupId;
 
@@ -72,7 +72,7 @@ impl SnapshotStore {
             source,
         };
         dirs::create(dir).map_err(failed)?;
-        for entry in patiently(|| fs::read_dir(dir)).map_err(failed)? {
+        for entry in retry_on_shortage(|| fs::read_dir(dir)).map_err(failed)? {
             let path = entry.map_err(failed)?.path();
             if path.extension().is_some_and(|extension| extension == "tmp") {
                 fs::remove_file(&path).map_err(failed)?;
@@ -80,7 +80,7 @@ impl SnapshotStore {
         }
         let dir = Dir {
             path: dir.to_owned(),
-            handle: patiently(|| File::open(dir)).map_err(failed)?,
+            handle: retry_on_shortage(|| File::open(dir)).map_err(failed)?,
             turn: tokio::sync::Mutex::default(),
         };
         Ok(Self { dir: Arc::new(dir) })
@@ -107,10 +107,11 @@ impl SnapshotStore {
         indices.sort_unstable();
         if let Some(newest) = indices.pop() {
             let path = snapshots.path(newest);
-            let file = patiently(|| File::open(&path)).map_err(|source| SnapshotError::Io {
-                path: path.clone(),
-                source,
-            })?;
+            let file =
+                retry_on_shortage(|| File::open(&path)).map_err(|source| SnapshotError::Io {
+                    path: path.clone(),
+                    source,
+                })?;
             let (meta, file) = SnapshotFile::check(file, &path, group)?;
             snapshots.bytes.store(file.size, Ordering::Relaxed);
             *snapshots.current.lock() = Some(Stored { meta, file });
@@ -142,7 +143,7 @@ impl Stored {
     /// Covers no entry and holds no state.
     pub fn nothing() -> io::Result<Self> {
         let file = SnapshotFile {
-            file: Arc::new(patiently(|| File::open("/dev/null"))?),
+            file: Arc::new(retry_on_shortage(|| File::open("/dev/null"))?),
             size: 0,
             state_at: 0,
             staged: None,
@@ -269,7 +270,7 @@ impl GroupSnapshots {
         staged.file.sync_all().map_err(failed)?;
         let file = SnapshotFile {
             size: staged.file.metadata().map_err(failed)?.len(),
-            file: Arc::new(patiently(|| staged.file.try_clone()).map_err(failed)?),
+            file: Arc::new(retry_on_shortage(|| staged.file.try_clone()).map_err(failed)?),
             state_at: HEAD_LEN + u64::from(length),
             staged: None,
         };
@@ -283,10 +284,11 @@ impl GroupSnapshots {
         let path = self.dir.path.join(format!("{}-{count}.tmp", self.group.0));
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
-        let file = patiently(|| options.open(&path)).map_err(|source| SnapshotError::Io {
-            path: path.clone(),
-            source,
-        })?;
+        let file =
+            retry_on_shortage(|| options.open(&path)).map_err(|source| SnapshotError::Io {
+                path: path.clone(),
+                source,
+            })?;
         Ok(Staged { file, path })
     }
 
@@ -297,7 +299,7 @@ impl GroupSnapshots {
             source,
         };
         staged.file.sync_all().map_err(failed)?;
-        let file = patiently(|| staged.file.try_clone()).map_err(failed)?;
+        let file = retry_on_shortage(|| staged.file.try_clone()).map_err(failed)?;
         let (meta, mut file) = SnapshotFile::check(file, &staged.path, self.group)?;
         file.staged = Some(Arc::new(staged));
         Ok(Stored { meta, file })
@@ -309,9 +311,11 @@ impl GroupSnapshots {
             && staged.path.parent() == Some(&*self.dir.path)
         {
             let (meta, file) = SnapshotFile::check(
-                patiently(|| staged.file.try_clone()).map_err(|source| SnapshotError::Io {
-                    path: staged.path.clone(),
-                    source,
+                retry_on_shortage(|| staged.file.try_clone()).map_err(|source| {
+                    SnapshotError::Io {
+                        path: staged.path.clone(),
+                        source,
+                    }
                 })?,
                 &staged.path,
                 self.group,
@@ -377,7 +381,7 @@ impl GroupSnapshots {
         };
         let prefix = format!("{}-", self.group.0);
         let mut indices = Vec::new();
-        for entry in patiently(|| fs::read_dir(&self.dir.path)).map_err(failed)? {
+        for entry in retry_on_shortage(|| fs::read_dir(&self.dir.path)).map_err(failed)? {
             let name = entry.map_err(failed)?.file_name();
             let index: Option<u64> = name
                 .to_str()

@@ -230,7 +230,7 @@ pub struct Stopped;
 
 /// Why the process has to end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Death {
+pub enum FatalError {
     /// The disk failed, so pending writes may be lost.
     #[error("{0}")]
     Disk(String),
@@ -245,7 +245,7 @@ pub enum Death {
 /// Raised when the node cannot continue and the process must exit. Clones share the signal. Only the first reason is kept.
 #[derive(Clone, Debug)]
 pub struct FatalSignal {
-    reason: Arc<watch::Sender<Option<Death>>>,
+    reason: Arc<watch::Sender<Option<FatalError>>>,
 }
 
 impl FatalSignal {
@@ -258,7 +258,7 @@ impl FatalSignal {
     }
 
     /// Signals that the process must exit.
-    pub fn raise(&self, death: Death) {
+    pub fn raise(&self, death: FatalError) {
         self.reason.send_if_modified(|reason| {
             if reason.is_some() {
                 return false;
@@ -270,12 +270,12 @@ impl FatalSignal {
     }
 
     /// Whether, and why, the process has to end.
-    pub fn reason(&self) -> Option<Death> {
+    pub fn reason(&self) -> Option<FatalError> {
         self.reason.borrow().clone()
     }
 
     /// Resolves with the reason once raised.
-    pub async fn raised(&self) -> Death {
+    pub async fn raised(&self) -> FatalError {
         let mut watch = self.reason.subscribe();
         if let Ok(reason) = watch.wait_for(Option::is_some).await
             && let Some(death) = reason.clone()

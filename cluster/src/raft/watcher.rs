@@ -20,7 +20,7 @@ use super::log::LogStore;
 use super::purges::Purges;
 use super::rounds::Rounds;
 use super::snapshot::GroupSnapshots;
-use super::status::{Death, FatalSignal, GroupStatus, Role};
+use super::status::{FatalError, FatalSignal, GroupStatus, Role};
 use super::types::{Raft, Types};
 use crate::beat;
 use crate::journal::{GroupId, Journal};
@@ -108,14 +108,14 @@ impl Watcher {
             Fatal::Stopped => {}
             Fatal::StorageError(_) => {
                 let death = match self.progress.unreadable() {
-                    Some(why) => Death::State(format!("group {}: {why}", self.group)),
-                    None => Death::Disk(format!("group {}: {fatal}", self.group)),
+                    Some(why) => FatalError::State(format!("group {}: {why}", self.group)),
+                    None => FatalError::Disk(format!("group {}: {fatal}", self.group)),
                 };
                 self.fatal.raise(death);
             }
             Fatal::Panicked => {
                 let why = format!("group {}: {fatal}", self.group);
-                self.fatal.raise(Death::State(why));
+                self.fatal.raise(FatalError::State(why));
             }
         }
     }

@@ -24,7 +24,7 @@ const KNOWN_WITHIN: Duration = Duration::from_secs(1);
 
 /// The membership status of a caller, as this node sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum CallerKind {
     Member,
     /// The caller's id is banned permanently.
     Removed,
@@ -34,18 +34,18 @@ pub enum Standing {
     Unknown,
 }
 
-pub fn standing(node: &Node, id: NodeId) -> Standing {
+pub fn standing(node: &Node, id: NodeId) -> CallerKind {
     let meta = node.meta.read();
     // The founder counts as a member, because it must propose the first member list.
     let founds = meta.cluster_id() == 0 && id.0 == node.identity.cluster_id();
     if founds || meta.members().contains_key(&id) {
-        Standing::Member
+        CallerKind::Member
     } else if meta.is_banned(id) {
-        Standing::Removed
+        CallerKind::Removed
     } else if node.lease.held() {
-        Standing::Stranger
+        CallerKind::Stranger
     } else {
-        Standing::Unknown
+        CallerKind::Unknown
     }
 }
 
@@ -54,9 +54,9 @@ pub fn accept(node: &Node, membership: &Membership, hello: &Hello) -> Result<(),
     let id = NodeId(hello.node_id);
     if node.identity.cluster_id() != 0 {
         return match standing(node, id) {
-            Standing::Stranger => Err(format!("node {id} {NO_MEMBER_YET}")),
+            CallerKind::Stranger => Err(format!("node {id} {NO_MEMBER_YET}")),
             // Accept a removed member, so that the replies to its proposals can report the removal.
-            Standing::Member | Standing::Removed | Standing::Unknown => Ok(()),
+            CallerKind::Member | CallerKind::Removed | CallerKind::Unknown => Ok(()),
         };
     }
     if !membership.bootstrap.lock().has_granted(hello.cluster_id) {
@@ -75,22 +75,22 @@ pub fn accept(node: &Node, membership: &Membership, hello: &Hello) -> Result<(),
 }
 
 /// Decides whether a request is answered, is rejected, or waits until its sender is known.
-pub fn judge(node: &Node, from: &PeerIdentity, request: &Body) -> Judged {
+pub fn judge(node: &Node, from: &PeerIdentity, request: &Body) -> Access {
     if node.identity.cluster_id() == 0 {
-        return Judged::Refused("this node belongs to no cluster yet");
+        return Access::Refused("this node belongs to no cluster yet");
     }
     if !speaks_for_itself(from, request) {
-        return Judged::Refused("a node speaks for itself alone");
+        return Access::Refused("a node speaks for itself alone");
     }
     let standing = standing(node, from.node_id);
     let in_group = || has_in_group(node, from.node_id, group_of(request));
     match (standing, request) {
-        (Standing::Member, _) | (Standing::Removed, Body::ProposeRequest(_)) => Judged::Allowed,
-        (Standing::Unknown, Body::RaftRequest(_) | Body::TimeRequest(_)) => Judged::Allowed,
-        (_, Body::RaftRequest(_) | Body::TimeRequest(_)) if in_group() => Judged::Allowed,
-        (Standing::Removed, _) => Judged::Refused("the sender is no member any more"),
-        (_, Body::RaftRequest(_)) => Judged::Refused(STRANGER),
-        (Standing::Stranger | Standing::Unknown, _) => Judged::Waits,
+        (CallerKind::Member, _) | (CallerKind::Removed, Body::ProposeRequest(_)) => Access::Allowed,
+        (CallerKind::Unknown, Body::RaftRequest(_) | Body::TimeRequest(_)) => Access::Allowed,
+        (_, Body::RaftRequest(_) | Body::TimeRequest(_)) if in_group() => Access::Allowed,
+        (CallerKind::Removed, _) => Access::Refused("the sender is no member any more"),
+        (_, Body::RaftRequest(_)) => Access::Refused(STRANGER),
+        (CallerKind::Stranger | CallerKind::Unknown, _) => Access::Waits,
     }
 }
 
@@ -111,7 +111,7 @@ fn has_in_group(node: &Node, id: NodeId, group: GroupId) -> bool {
 pub const STRANGER: &str = "the sender is no member of this cluster";
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Judged {
+pub enum Access {
     Allowed,
     /// The request waits until its sender is known as a member.
     Waits,

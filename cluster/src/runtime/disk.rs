@@ -12,7 +12,7 @@ use tracing::{debug, error, info, warn};
 use super::members::draining::{correct_draining, serving, tell_draining};
 use super::node::Node;
 use crate::beat;
-use crate::disk_space::{Room, Usage};
+use crate::disk_space::{DiskState, Usage};
 use crate::id::NodeId;
 use crate::port::Shed;
 use crate::raft::Group;
@@ -34,7 +34,7 @@ const SHRUNK_BYTES: u64 = 64 << 20;
 
 /// Runs until the process ends.
 pub async fn run_upkeep(node: Arc<Node>) {
-    let mut room = Room::default();
+    let mut room = DiskState::default();
     // The next time to ask whether other nodes have space.
     let mut ask = None;
     loop {
@@ -66,7 +66,7 @@ async fn wait_for_look(node: &Node) {
     }
 }
 
-async fn look_at_disk(node: &Node, room: &mut Room) {
+async fn look_at_disk(node: &Node, room: &mut DiskState) {
     let groups = node.all_groups();
     let snapshots = groups.iter().map(Group::snapshot_bytes);
     let is_here = |id| groups.iter().any(|group| group.id() == id);
@@ -163,7 +163,7 @@ async fn keep_clients(node: &Node) {
 }
 
 /// Snapshots groups that have shrunk. Only a snapshot frees deleted data, and deletions alone rarely trigger one.
-async fn shrink_snapshots(groups: &[Group], room: &Room) {
+async fn shrink_snapshots(groups: &[Group], room: &DiskState) {
     let is_worth_it = |group: &&Group| {
         let live = group.live_bytes();
         let less = group.snapshot_bytes().saturating_sub(live);
@@ -179,7 +179,7 @@ async fn shrink_snapshots(groups: &[Group], room: &Room) {
     }
 }
 
-fn show(usage: &Usage, room: &Room) {
+fn show(usage: &Usage, room: &DiskState) {
     gauge!("flotte_disk_free_bytes").set(usage.free as f64);
     gauge!("flotte_disk_full").set(f64::from(u8::from(room.is_full())));
     gauge!("flotte_journal_bytes").set(usage.journal as f64);

@@ -11,13 +11,13 @@ use flotte_proto::{
 use futures::future::BoxFuture;
 use tracing::warn;
 
-use super::callers::{Judged, STRANGER, Standing, accept, becomes_member, judge, standing};
+use super::callers::{Access, CallerKind, STRANGER, accept, becomes_member, judge, standing};
 use super::clients::remote_read_server::read_sessions;
+use super::incoming_links::receive;
 use super::lifecycle::Runtime;
 use super::node::Node;
 use super::proposals::submit;
-use super::receiving::receive;
-use super::times::time_of;
+use super::time_sync::time_of;
 use crate::clients::kicks::target;
 use crate::id::{GroupId, NodeId};
 use crate::net::{Handler, InboundLink, PeerIdentity, Priority};
@@ -51,9 +51,9 @@ impl Handler for Inbound {
         accept(&runtime.node, &runtime.membership, hello)
     }
 
-    fn judge_start(&self, hello: &flotte_proto::Hello) -> Result<(), String> {
+    fn check_incarnation(&self, hello: &flotte_proto::Hello) -> Result<(), String> {
         match self.runtime.get() {
-            Some(runtime) => runtime.membership.judge_start(hello),
+            Some(runtime) => runtime.membership.check_incarnation(hello),
             None => Ok(()),
         }
     }
@@ -63,9 +63,9 @@ impl Handler for Inbound {
             return Box::pin(async { error("starting") });
         };
         match judge(&runtime.node, from, &request) {
-            Judged::Allowed => answer(runtime, from, request),
-            Judged::Refused(why) => Box::pin(async move { error(why) }),
-            Judged::Waits => {
+            Access::Allowed => answer(runtime, from, request),
+            Access::Refused(why) => Box::pin(async move { error(why) }),
+            Access::Waits => {
                 let from = from.clone();
                 Box::pin(async move {
                     match becomes_member(&runtime.node, from.node_id).await {
@@ -79,7 +79,7 @@ impl Handler for Inbound {
 
     fn is_member(&self, id: NodeId) -> bool {
         let runtime = self.runtime.get();
-        runtime.is_some_and(|runtime| standing(&runtime.node, id) == Standing::Member)
+        runtime.is_some_and(|runtime| standing(&runtime.node, id) == CallerKind::Member)
     }
 
     fn link(&self, from: PeerIdentity, link: InboundLink) -> BoxFuture<'static, ()> {

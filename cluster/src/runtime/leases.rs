@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::incarnation::Life;
+use super::incarnation::Incarnation;
 use super::node::Node;
 use super::status::outages::Outages;
 use crate::beat;
@@ -51,7 +51,7 @@ impl Leases {
     }
 
     /// Renews the lease of an incarnation until the incarnation is declared Down.
-    pub async fn renew(&self, life: &Life, outages: &Outages) {
+    pub async fn renew(&self, life: &Incarnation, outages: &Outages) {
         let (node, group) = (&self.node, &self.node.meta_group);
         let mut renewer = Renewer::new(life.me, node.config.node_down_after);
         let (mut tick, mut status) = (beat::interval(renewer.tick), group.watch());

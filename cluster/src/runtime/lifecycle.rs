@@ -12,11 +12,11 @@ use tracing::{info, warn};
 
 use super::clients::duties::ClientDuties;
 use super::disk::run_upkeep;
-use super::incarnation::Life;
+use super::incarnation::Incarnation;
 use super::incarnation::ack_batching::AckBatcher;
-use super::incarnation::enqueuing::Enqueuing;
+use super::incarnation::enqueuer::Enqueuer;
 use super::incarnation::kicks::Kicker;
-use super::incarnation::large_messages::Parting;
+use super::incarnation::large_messages::Transfers;
 use super::incarnation::read_index::Reads;
 use super::leases::Leases;
 use super::members::catching_up::catch_up;
@@ -31,7 +31,7 @@ use super::node::Node;
 use super::proposals::ToLeader;
 use super::status::outages::Outages;
 use super::status::reporter::Reporter;
-use super::times::sync_time;
+use super::time_sync::sync_time;
 use crate::barrier::Barriers;
 use crate::beat;
 use crate::clients::kicks::Kicks;
@@ -44,7 +44,7 @@ use crate::membership::Bootstrap;
 use crate::net::Names;
 use crate::port::Refused;
 use crate::proposer::{Budget, Proposer, Proposers};
-use crate::raft::Death;
+use crate::raft::FatalError;
 use crate::task::{Tasks, spawn_until};
 
 /// How often a node checks its lease. After this long without a lease, it asks other nodes whether it is still a member.
@@ -105,7 +105,7 @@ impl Runtime {
     /// Runs incarnations until shutdown begins. An incarnation after the node's final command would be Up but never serve.
     async fn live(&self) {
         if let Err(e) = self.membership.enter().await {
-            return self.node.die(Death::Disk(e.to_string()));
+            return self.node.die(FatalError::Disk(e.to_string()));
         }
         // The nodes at the configured addresses may belong to another cluster, or may have moved.
         let looking = Arc::clone(&self.membership);
@@ -149,7 +149,7 @@ impl Runtime {
                         self.node.progress("there is no room on the disk");
                         tokio::time::sleep(AGAIN).await;
                     }
-                    Err(e) => return self.node.die(Death::Disk(e.to_string())),
+                    Err(e) => return self.node.die(FatalError::Disk(e.to_string())),
                 }
             };
             self.node.identity.set_incarnation(incarnation);
@@ -214,7 +214,7 @@ impl Runtime {
     }
 
     /// Commits an Up, waits until it is applied locally, and creates the parts of the new incarnation.
-    async fn begin(&self, me: NodeRef, end: CancellationToken) -> Result<Life, Refused> {
+    async fn begin(&self, me: NodeRef, end: CancellationToken) -> Result<Incarnation, Refused> {
         let (node, budget, mut proposers) = (&self.node, Budget::default(), Proposers::default());
         let proposer = |group, line| {
             let route = Arc::new(ToLeader::new(node, group, end.clone()));
@@ -242,7 +242,7 @@ impl Runtime {
         }
         let (proposers, tasks) = (Arc::new(proposers), Tasks::new(end.clone()));
         let (meta, network) = (|| Arc::clone(&node.meta), || node.network.clone());
-        Ok(Life {
+        Ok(Incarnation {
             me,
             up_index,
             links: Links::new(network(), meta(), end),
@@ -255,8 +255,8 @@ impl Runtime {
                 local: Arc::clone(&node.local),
                 tasks: tasks.clone(),
             }),
-            retaining: Parting::new(),
-            enqueuing: Arc::new(Enqueuing::new(Arc::clone(&proposers), tasks.clone())),
+            retaining: Transfers::new(),
+            enqueuing: Arc::new(Enqueuer::new(Arc::clone(&proposers), tasks.clone())),
             inbox: Mutex::default(),
             acks: AckBatcher::start(&groups, Arc::clone(&proposers), tasks.clone()),
             proposers,
@@ -268,7 +268,7 @@ impl Runtime {
     }
 
     /// Serves until this incarnation ends, then stops everything that belonged to it.
-    async fn serve(&self, life: Arc<Life>) {
+    async fn serve(&self, life: Arc<Incarnation>) {
         info!(
             node = self.node.config.node_name,
             incarnation = life.me.incarnation,
@@ -302,7 +302,7 @@ impl Runtime {
     }
 
     /// Resolves when the local replica no longer lists this incarnation as Up. Until then, ends the links to gone nodes.
-    async fn superseded(&self, life: &Life) {
+    async fn superseded(&self, life: &Incarnation) {
         let mut membership = self.node.meta.membership();
         loop {
             membership.borrow_and_update();

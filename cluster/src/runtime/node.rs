@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::incarnation::Life;
+use super::incarnation::Incarnation;
 use super::remote_replicas::RemoteReads;
 use crate::config::Config;
 use crate::disk_space::Usage;
@@ -23,7 +23,7 @@ use crate::log_limit::LogLimit;
 use crate::meta::MetaMachine;
 use crate::net::{Identity, Network};
 use crate::port::Local;
-use crate::raft::{Death, Group, Host};
+use crate::raft::{FatalError, Group, Host};
 use crate::store::Store;
 
 /// A session group of which this node holds a replica.
@@ -40,7 +40,7 @@ pub struct Replica {
 
 /// Keys of rate-limited log lines, which repeat while their cause lasts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Line {
+pub enum LogKey {
     /// The membership change of a group is stuck.
     Unchanged(GroupId),
     /// A cluster cannot be founded, for this reason.
@@ -90,13 +90,13 @@ pub struct Node {
     pub lease: Arc<Lease>,
     pub local: Arc<dyn Local>,
     /// The current incarnation, while the node is Up.
-    pub life: RwLock<Option<Arc<Life>>>,
+    pub life: RwLock<Option<Arc<Incarnation>>>,
     pub groups: RwLock<BTreeMap<GroupId, Replica>>,
     /// Lets local clients read their durable sessions.
     pub remote: RemoteReads,
     /// What the node is doing or waiting for, as text for operators.
     pub progress: Mutex<String>,
-    pub lines: Mutex<LogLimit<Line>>,
+    pub lines: Mutex<LogLimit<LogKey>>,
     /// Incremented whenever an incarnation comes Up or ends.
     pub lives: watch::Sender<u64>,
     /// An operator has asked this process to drain. The flag outlives incarnations.
@@ -109,7 +109,7 @@ pub struct Node {
 
 impl Node {
     /// The current incarnation, while the node is Up.
-    pub fn life(&self) -> Option<Arc<Life>> {
+    pub fn life(&self) -> Option<Arc<Incarnation>> {
         self.life.read().clone()
     }
 
@@ -194,7 +194,7 @@ impl Node {
     }
 
     /// Gives up the lease and raises a fatal error, because this node can no longer act correctly.
-    pub fn die(&self, death: Death) {
+    pub fn die(&self, death: FatalError) {
         self.lease.retire();
         self.host.fatal.raise(death);
     }
@@ -210,7 +210,7 @@ impl Node {
         if let Err(error) = self.store.set_refused(&why) {
             warn!(%error, "it is not written down here that the cluster refuses this node");
         }
-        self.die(Death::Refused(why));
+        self.die(FatalError::Refused(why));
     }
 
     pub fn progress(&self, what: impl Into<String>) {
@@ -218,7 +218,7 @@ impl Node {
     }
 
     /// Rate-limits a repeating log line. Returns the number of occurrences if the line should be logged now.
-    pub fn is_due(&self, line: Line) -> Option<u64> {
+    pub fn is_due(&self, line: LogKey) -> Option<u64> {
         self.lines.lock().handle(line, Instant::now())
     }
 
@@ -274,7 +274,7 @@ impl Node {
             match self.store.set_addresses(&list) {
                 // The next membership check retries the write.
                 Err(e) if e.is_full() => {}
-                Err(e) => self.die(Death::Disk(e.to_string())),
+                Err(e) => self.die(FatalError::Disk(e.to_string())),
                 Ok(()) => {}
             }
         }

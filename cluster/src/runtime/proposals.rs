@@ -14,7 +14,7 @@ use super::node::{Node, Replica};
 use crate::id::{GroupId, NodeId};
 use crate::leader::{Screening, not_leader};
 use crate::proposer::{CALL_TIMEOUT, Refusal, Route, Target};
-use crate::raft::{Death, Group};
+use crate::raft::{FatalError, Group};
 
 type Response = BoxFuture<'static, Option<ProposeResponse>>;
 
@@ -77,7 +77,7 @@ impl Route for ToLeader {
     fn ended(&self, refusal: Option<Refusal>) {
         match refusal {
             Some(Refusal::ForEver(why)) => self.node.die_banned(why),
-            Some(Refusal::Now(why)) => self.node.die(Death::Refused(why)),
+            Some(Refusal::Now(why)) => self.node.die(FatalError::Refused(why)),
             None => {}
         }
         self.end.cancel();

@@ -11,7 +11,7 @@ use flotte_proto::{SessionsRequest, SessionsResponse};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::group::Followers;
+use crate::group::QueueWatchers;
 use crate::id::{GroupId, NodeId};
 use crate::meta::MetaMachine;
 use crate::net::Network;
@@ -34,7 +34,7 @@ pub struct RemoteReads {
 /// The read state of one group.
 #[derive(Default)]
 pub struct GroupReads {
-    pub followers: Arc<Followers>,
+    pub followers: Arc<QueueWatchers>,
     /// The highest group index received with news. Pages must not be older.
     pub seen: AtomicU64,
     /// The node that currently gets the requests.
@@ -53,7 +53,7 @@ impl RemoteReads {
     }
 
     /// The local connections that are notified of new messages in a group.
-    pub fn followers(&self, group: GroupId) -> Arc<Followers> {
+    pub fn followers(&self, group: GroupId) -> Arc<QueueWatchers> {
         Arc::clone(&self.of(group).followers)
     }
 

@@ -9,7 +9,7 @@ use crate::id::NodeId;
 
 /// A replica's reply to the survey.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Told {
+pub struct TimeReply {
     /// The group's time, if the replica carries it.
     pub carried_ms: Option<u64>,
     /// The wall clock of the replica's node.
@@ -75,7 +75,7 @@ impl Survey {
     }
 
     /// Records a reply received at `at`.
-    pub fn handle_told(&mut self, from: NodeId, told: Told, at: Instant) {
+    pub fn handle_reply(&mut self, from: NodeId, told: TimeReply, at: Instant) {
         if !self.silent.remove(&from) {
             return;
         }
@@ -130,15 +130,15 @@ mod tests {
         Survey::new(me, voters, learners, begin + ms(2_000))
     }
 
-    fn wall(wall_ms: u64) -> Told {
-        Told {
+    fn wall(wall_ms: u64) -> TimeReply {
+        TimeReply {
             carried_ms: None,
             wall_ms,
         }
     }
 
-    fn carries(ms: u64) -> Told {
-        Told {
+    fn carries(ms: u64) -> TimeReply {
+        TimeReply {
             carried_ms: Some(ms),
             wall_ms: 5,
         }
@@ -162,9 +162,9 @@ mod tests {
     fn nothing_jumps_while_one_is_silent_that_may_carry_the_time() {
         let t = Instant::now();
         let mut survey = survey(3, &[], t);
-        survey.handle_told(NodeId(2), wall(WALL), t);
+        survey.handle_reply(NodeId(2), wall(WALL), t);
         assert_eq!(survey.verdict(t + ms(1_999)), None);
-        survey.handle_told(NodeId(3), carries(77), t + ms(1_999));
+        survey.handle_reply(NodeId(3), carries(77), t + ms(1_999));
         let verdict = survey.verdict(t + ms(1_999));
         assert_eq!(verdict, goes_on(77, t + ms(1_999)));
     }
@@ -173,9 +173,9 @@ mod tests {
     fn whoever_carries_the_time_is_enough_with_a_quorum() {
         let t = Instant::now();
         let mut survey = survey(5, &[], t);
-        survey.handle_told(NodeId(4), carries(77), t);
+        survey.handle_reply(NodeId(4), carries(77), t);
         assert_eq!(survey.verdict(t), None, "others may carry a later one");
-        survey.handle_told(NodeId(2), carries(76), t + ms(1));
+        survey.handle_reply(NodeId(2), carries(76), t + ms(1));
         assert_eq!(survey.verdict(t + ms(1)), goes_on(77, t));
     }
 
@@ -183,8 +183,8 @@ mod tests {
     fn the_latest_counts_as_it_has_passed_since() {
         let t = Instant::now();
         let mut survey = survey(3, &[], t);
-        survey.handle_told(NodeId(2), carries(1_000), t);
-        survey.handle_told(NodeId(3), carries(1_200), t + ms(300));
+        survey.handle_reply(NodeId(2), carries(1_000), t);
+        survey.handle_reply(NodeId(3), carries(1_200), t + ms(300));
         assert_eq!(survey.verdict(t + ms(300)), goes_on(1_000, t));
     }
 
@@ -192,10 +192,10 @@ mod tests {
     fn a_learner_may_be_the_one_that_carries_the_time() {
         let t = Instant::now();
         let mut survey = survey(3, &[7], t);
-        survey.handle_told(NodeId(2), wall(WALL), t);
-        survey.handle_told(NodeId(3), wall(WALL), t);
+        survey.handle_reply(NodeId(2), wall(WALL), t);
+        survey.handle_reply(NodeId(3), wall(WALL), t);
         assert_eq!(survey.verdict(t), None);
-        survey.handle_told(NodeId(7), carries(50), t);
+        survey.handle_reply(NodeId(7), carries(50), t);
         assert_eq!(survey.verdict(t), goes_on(50, t));
     }
 
@@ -209,9 +209,9 @@ mod tests {
             (5, 6, 6),
         ] {
             let mut survey = survey(3, &[7], t);
-            survey.handle_told(NodeId(2), wall(second), t);
-            survey.handle_told(NodeId(7), wall(WALL * 50), t);
-            survey.handle_told(NodeId(3), wall(third), t);
+            survey.handle_reply(NodeId(2), wall(second), t);
+            survey.handle_reply(NodeId(7), wall(WALL * 50), t);
+            survey.handle_reply(NodeId(3), wall(third), t);
             assert_eq!(survey.verdict(t), jump(median, t), "{second} {third}");
         }
     }
@@ -221,7 +221,7 @@ mod tests {
         let t = Instant::now();
         let end = t + ms(2_000);
         let mut survey = survey(3, &[], t);
-        survey.handle_told(NodeId(2), wall(WALL + HOUR), t);
+        survey.handle_reply(NodeId(2), wall(WALL + HOUR), t);
         assert_eq!(survey.verdict(end), jump(WALL + 2_000, end));
     }
 
@@ -229,10 +229,10 @@ mod tests {
     fn less_than_a_quorum_decides_nothing_however_long_it_takes() {
         let t = Instant::now();
         let mut survey = survey(5, &[7], t);
-        survey.handle_told(NodeId(2), wall(WALL), t);
-        survey.handle_told(NodeId(7), wall(WALL), t);
+        survey.handle_reply(NodeId(2), wall(WALL), t);
+        survey.handle_reply(NodeId(7), wall(WALL), t);
         assert_eq!(survey.verdict(t + ms(60_000)), None);
-        survey.handle_told(NodeId(3), wall(WALL), t + ms(60_000));
+        survey.handle_reply(NodeId(3), wall(WALL), t + ms(60_000));
         assert!(survey.verdict(t + ms(60_000)).is_some());
     }
 
@@ -240,9 +240,9 @@ mod tests {
     fn an_answer_counts_once_and_from_those_who_were_asked() {
         let t = Instant::now();
         let mut survey = survey(3, &[], t);
-        survey.handle_told(NodeId(9), carries(77), t);
-        survey.handle_told(NodeId(2), wall(WALL), t);
-        survey.handle_told(NodeId(2), carries(77), t);
+        survey.handle_reply(NodeId(9), carries(77), t);
+        survey.handle_reply(NodeId(2), wall(WALL), t);
+        survey.handle_reply(NodeId(2), carries(77), t);
         assert_eq!(survey.verdict(t), None);
         assert!(survey.silent().eq([NodeId(3)]));
     }

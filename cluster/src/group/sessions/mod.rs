@@ -29,8 +29,8 @@ pub use filters::Wanted;
 use filters::{Filters, Subscriber};
 pub use message::Stored;
 pub use payload_files::{PayloadDir, PayloadFiles};
-pub use queue::KeptCopy;
 use queue::Queue;
+pub use queue::QueuedCopy;
 pub(super) use records::{FrozenSession, Reading, Written, take_large};
 use replays::Replays;
 pub use shares::{Absent, News, ShareQueue, Shares};
@@ -265,7 +265,7 @@ impl Sessions {
     }
 
     /// Returns the copies that the owner may send, starting at `from`. `room` limits their count and bytes.
-    pub fn page(&self, number: SessionNo, from: u64, room: (usize, u64)) -> Vec<KeptCopy> {
+    pub fn page(&self, number: SessionNo, from: u64, room: (usize, u64)) -> Vec<QueuedCopy> {
         self.get(number).map_or(Vec::new(), |session| {
             session.queue.page(from, &session.limits, room)
         })
@@ -279,7 +279,7 @@ impl Sessions {
 
     /// Returns all queued copies of a session, including those beyond the reach.
     #[cfg(test)]
-    pub fn copies(&self, number: SessionNo) -> Vec<KeptCopy> {
+    pub fn copies(&self, number: SessionNo) -> Vec<QueuedCopy> {
         self.get(number).map_or(Vec::new(), |session| {
             let limits = QueueLimits {
                 reach: u32::MAX,

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tracing::warn;
 
 use crate::dirs;
-use crate::raft::{Death, FatalSignal};
+use crate::raft::{FatalError, FatalSignal};
 
 /// A new file starts at this size. Smaller files free disk space sooner; larger files need fewer descriptors.
 const FILE_BYTES: u64 = 64 << 20;
@@ -214,7 +214,7 @@ impl FiledPayload {
         let read = self.file.file.read_exact_at(&mut payload, self.at);
         read.inspect_err(|error| {
             let what = format!("cannot read a queued message from its file: {error}");
-            self.file.fatal.raise(Death::Disk(what));
+            self.file.fatal.raise(FatalError::Disk(what));
         })?;
         Ok(payload.into())
     }

@@ -71,7 +71,7 @@ impl Ids {
 
 /// A copy in the form that the client's owner sends.
 #[derive(Debug, Clone)]
-pub struct KeptCopy {
+pub struct QueuedCopy {
     /// The sequence number in the queue.
     pub sequence: u64,
     /// `None` if the client has received the message and PUBREL is due.
@@ -334,7 +334,7 @@ impl Queue {
         from: u64,
         limits: &QueueLimits,
         (count, bytes): (usize, u64),
-    ) -> Vec<KeptCopy> {
+    ) -> Vec<QueuedCopy> {
         let from = from.max(self.first);
         let end = self.reach(limits).min(self.end());
         let mut taken = 0;
@@ -349,7 +349,7 @@ impl Queue {
                 taken += bytes_of(copy);
                 has_room
             })
-            .map(|(sequence, copy)| KeptCopy {
+            .map(|(sequence, copy)| QueuedCopy {
                 sequence,
                 message: copy.message.clone(),
                 qos: copy.qos,

@@ -59,7 +59,7 @@ impl GroupState {
 
     /// Drops the data held for this incarnation of a node and for earlier incarnations.
     pub(super) fn home_gone(&mut self, home: NodeRef) {
-        self.untold.gone(home);
+        self.pending_kicks.gone(home);
         if self.ledger.incarnation_of(home.node) <= home.incarnation {
             self.assemblies.drop_of(home.node);
         }
@@ -72,7 +72,7 @@ impl GroupState {
 
     /// The incarnations that have pending notifications or partial messages here and are not yet known to be gone.
     pub fn homes(&self) -> BTreeSet<NodeRef> {
-        let mut homes = self.untold.homes();
+        let mut homes = self.pending_kicks.homes();
         let senders = self.assemblies.nodes().into_iter();
         homes.extend(senders.map(|node| NodeRef {
             node,

@@ -36,6 +36,6 @@ impl GroupState {
         assert_eq!(kept.count(), self.sessions.len());
         self.sessions.check_invariants();
         self.outbox.check_invariants();
-        self.untold.check_invariants(self.last_epoch);
+        self.pending_kicks.check_invariants(self.last_epoch);
     }
 }

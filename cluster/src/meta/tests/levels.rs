@@ -43,7 +43,7 @@ fn a_mixed_cluster_uses_the_lower_level_until_the_last_node_is_raised() {
     assert_eq!(level(&rig), 1);
     rig.run(node(3, 2), up_of("n3", 2));
     assert_eq!(level(&rig), 2, "with this command, at this index");
-    assert_eq!(rig.state.feature_level(), FeatureLevel::said(2));
+    assert_eq!(rig.state.feature_level(), FeatureLevel::from_wire(2));
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn the_level_never_falls_and_survives_a_snapshot() {
     for record in rig.state.records() {
         restored.restore(record).unwrap();
     }
-    assert_eq!(restored.feature_level(), FeatureLevel::said(2));
+    assert_eq!(restored.feature_level(), FeatureLevel::from_wire(2));
     assert_eq!(restored.records(), rig.state.records());
 }
 

@@ -9,7 +9,8 @@ use flotte_proto as proto;
 use super::nodes::{Cluster, GROUP, LIMIT, Node, POISON, is_follower, propose_at, quick, until};
 use crate::net::{NodeId, Priority};
 use crate::raft::{
-    Death, GroupConfig, InitializeError, ProposeError, ReadError, Role, SubmitError, TransferError,
+    FatalError, GroupConfig, InitializeError, ProposeError, ReadError, Role, SubmitError,
+    TransferError,
 };
 
 /// Submits `count` entries without waiting, then checks that they were applied in order.
@@ -290,7 +291,7 @@ async fn an_unknown_command_stops_the_node_with_a_reason() {
     let reason = tokio::time::timeout(LIMIT, node.fatal.raised())
         .await
         .unwrap();
-    assert!(matches!(reason, Death::State(_)), "{reason:?}");
+    assert!(matches!(reason, FatalError::State(_)), "{reason:?}");
     assert!(
         reason.to_string().contains("an unknown command"),
         "{reason}"
@@ -388,7 +389,7 @@ async fn a_failed_log_stops_the_node_with_a_reason() {
     let reason = tokio::time::timeout(LIMIT, node.fatal.raised())
         .await
         .unwrap();
-    assert!(matches!(reason, Death::Disk(_)), "{reason:?}");
+    assert!(matches!(reason, FatalError::Disk(_)), "{reason:?}");
     let group = node.group.id().to_string();
     assert!(reason.to_string().contains(&group), "{reason}");
     assert!(pending.await.is_err());

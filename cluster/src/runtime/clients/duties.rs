@@ -11,16 +11,16 @@ use futures::future::join;
 
 use super::remote_read_server::NEWS_EVERY;
 use super::remote_reader::AGAIN;
-use super::session_leader::Leading;
+use super::session_leader::GroupLeader;
 use crate::id::GroupId;
 use crate::level::FeatureLevel;
-use crate::runtime::incarnation::Life;
+use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::Node;
 
 /// Notifies local connections of new messages, and runs the leader duties of the local replicas.
 pub struct ClientDuties {
     pub node: Arc<Node>,
-    pub life: Arc<Life>,
+    pub life: Arc<Incarnation>,
 }
 
 impl ClientDuties {
@@ -44,7 +44,7 @@ impl ClientDuties {
             let held = self.node.groups.read().clone();
             let tokens = held.iter().map(|(group, replica)| (*group, replica.token));
             for group in newcomers(&mut running, tokens.collect()) {
-                let leader = Leading {
+                let leader = GroupLeader {
                     node: Arc::clone(&self.node),
                     life: Arc::clone(&self.life),
                     group,
@@ -85,7 +85,7 @@ impl ClientDuties {
             }
             (was_near, begins) = (is_near, begins || is_near);
             let is_idle =
-                is_near || self.node.meta.read().feature_level() < FeatureLevel::KEPT_SESSIONS;
+                is_near || self.node.meta.read().feature_level() < FeatureLevel::DURABLE_SESSIONS;
             let ask = Ask::News(NewsAsked { begins });
             let answered = async {
                 match is_idle {

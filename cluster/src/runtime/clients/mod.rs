@@ -5,7 +5,7 @@ pub mod queries;
 pub mod quotas;
 pub mod remote_read_server;
 pub mod remote_reader;
-pub mod retaining;
+pub mod retained;
 pub mod session_leader;
 pub mod session_listing;
 pub mod share_leader;

@@ -7,7 +7,7 @@ use flotte_proto::{Limits, Open};
 
 use crate::group::{Usage, Users, usage_of_open};
 use crate::id::GroupId;
-use crate::runtime::incarnation::Life;
+use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::Node;
 
 /// Reserves quota for an Open in flight, until it is dropped.
@@ -18,7 +18,7 @@ pub struct Opening {
 }
 
 impl Opening {
-    pub fn begin(life: &Life, group: GroupId, open: &Open) -> Option<Self> {
+    pub fn begin(life: &Incarnation, group: GroupId, open: &Open) -> Option<Self> {
         let users = Arc::clone(life.opening.get(&group)?);
         let usage = usage_of_open(open);
         let user = users.add(open.user.as_deref().map(Into::into), usage);
@@ -34,7 +34,7 @@ impl Drop for Opening {
 
 /// The quota of a group, for all clients and for one user. The group accounts for its own usage. Stored data of groups
 /// without a local replica is not counted.
-pub fn limits_of(node: &Node, life: &Life, group: GroupId, user: Option<&str>) -> Limits {
+pub fn limits_of(node: &Node, life: &Incarnation, group: GroupId, user: Option<&str>) -> Limits {
     let max = node.config.kept;
     let (mut all, mut of_user) = (max.all, max.user);
     let mut take = |users: &Users| {

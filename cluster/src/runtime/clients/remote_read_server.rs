@@ -12,7 +12,7 @@ use flotte_proto::{
 };
 use prost::Message;
 
-use crate::group::KeptCopy;
+use crate::group::QueuedCopy;
 use crate::id::{GroupId, NodeId};
 use crate::runtime::node::{Node, Replica};
 
@@ -43,7 +43,7 @@ pub async fn read_sessions(node: Arc<Node>, from: NodeId, request: SessionsReque
     }
     let response = match request.ask {
         Some(Ask::News(asked)) => {
-            let news = replica.machine.abroad().news(from, asked.begins);
+            let news = replica.machine.remote_polls().news(from, asked.begins);
             let news = tokio::time::timeout(NEWS_EVERY, news);
             let Some(news) = replica.stop.run_until_cancelled(news).await else {
                 return Body::Error(format!("the replica of {group} here is no more"));
@@ -157,7 +157,7 @@ fn former_subscribers(replica: &Replica, asked: &SubscribersAsked) -> SessionsRe
     }
 }
 
-fn written(copy: KeptCopy, now_ms: u64) -> io::Result<ReadCopy> {
+fn written(copy: QueuedCopy, now_ms: u64) -> io::Result<ReadCopy> {
     let message = copy.message.map(|stored| {
         let mut message = stored.publication()?;
         let end = Some(stored.expires_at_ms()).filter(|end| *end != 0);

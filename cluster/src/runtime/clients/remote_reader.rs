@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 
 use super::remote_read_server::APPLIED_WITHIN;
 use crate::clients::acks::QueueKey;
-use crate::group::{KeptCopy, Shares, Stored};
+use crate::group::{QueuedCopy, Shares, Stored};
 use crate::id::GroupId;
 use crate::lease::boot_ns;
 use crate::port::Refused;
-use crate::runtime::incarnation::Life;
+use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::Node;
 
 /// Pause before another node is asked.
@@ -36,7 +36,7 @@ pub struct InitialState {
 /// Reads one connection's messages from a remote replica.
 pub struct RemoteReader {
     node: Arc<Node>,
-    life: Arc<Life>,
+    life: Arc<Incarnation>,
     group: GroupId,
     whose: QueueKey,
     /// The connection's key among the followers of the group.
@@ -52,7 +52,7 @@ pub struct RemoteReader {
 #[derive(Default)]
 pub struct Reading {
     /// Copies that were fetched but not consumed yet. At most one page.
-    copies: Vec<KeptCopy>,
+    copies: Vec<QueuedCopy>,
     is_asking: bool,
     /// The follower's notification count at the time when a read returned nothing.
     dry_since: Option<u64>,
@@ -61,7 +61,7 @@ pub struct Reading {
 impl RemoteReader {
     /// Creates a reader that sees the group's state at `index` or later.
     pub fn new(
-        (node, life): (&Arc<Node>, &Arc<Life>),
+        (node, life): (&Arc<Node>, &Arc<Incarnation>),
         (group, index): (GroupId, u64),
         whose: QueueKey,
     ) -> Self {
@@ -122,7 +122,7 @@ impl RemoteReader {
     }
 
     /// Returns the fetched copies from sequence `from` on. If there are none, fetches more and then notifies the connection.
-    pub fn page(self: &Arc<Self>, from: u64) -> Vec<KeptCopy> {
+    pub fn page(self: &Arc<Self>, from: u64) -> Vec<QueuedCopy> {
         let mut reading = self.reading.lock();
         reading.copies.retain(|copy| copy.sequence >= from);
         if reading.copies.is_empty() && !reading.is_asking && !self.is_dry(&reading) {
@@ -167,7 +167,7 @@ impl RemoteReader {
     }
 
     /// Fetches one page. Returns `None` if the replica did not answer.
-    async fn copies(&self, from: u64) -> Option<Vec<KeptCopy>> {
+    async fn copies(&self, from: u64) -> Option<Vec<QueuedCopy>> {
         // This cannot fail: the semaphore is never closed.
         let _place = self.node.remote.pages.acquire().await.ok()?;
         let mut copies = self.ask(self.copies_from(from, 0)).await?.copies;
@@ -216,7 +216,7 @@ impl RemoteReader {
     }
 }
 
-fn read(copy: ReadCopy) -> KeptCopy {
+fn read(copy: ReadCopy) -> QueuedCopy {
     let message = copy.message.map(|message| {
         // The remaining lifetime counts from now, on this node's clock.
         let stored = Stored::new(&message, 0);
@@ -224,7 +224,7 @@ fn read(copy: ReadCopy) -> KeptCopy {
         let _ = stored.message(|left_ms| (boot_ns() / 1_000_000).saturating_add(left_ms));
         Arc::new(stored)
     });
-    KeptCopy {
+    QueuedCopy {
         sequence: copy.sequence,
         message,
         qos: copy.qos.min(2) as u8,

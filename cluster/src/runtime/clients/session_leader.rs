@@ -15,7 +15,7 @@ use crate::duties::{Done, Duties, Order, View};
 use crate::group::FiredWill;
 use crate::id::{GroupId, NodeRef};
 use crate::port::WillPlaced;
-use crate::runtime::incarnation::Life;
+use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::{Node, Replica};
 
 /// The maximum delay of a timer.
@@ -23,15 +23,15 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// Runs the duties for one group during one incarnation.
 #[derive(Clone)]
-pub struct Leading {
+pub struct GroupLeader {
     pub node: Arc<Node>,
-    pub life: Arc<Life>,
+    pub life: Arc<Incarnation>,
     pub group: GroupId,
     pub replica: Replica,
 }
 
 /// Orders in flight.
-type UnderWay = FuturesUnordered<BoxFuture<'static, Step>>;
+type InFlight = FuturesUnordered<BoxFuture<'static, Step>>;
 
 enum Step {
     Done(Done),
@@ -39,7 +39,7 @@ enum Step {
     Sent(u64, WillPlaced),
 }
 
-impl Leading {
+impl GroupLeader {
     pub async fn run_sessions(self) {
         let began = Instant::now();
         let settled_after = self.node.config.barrier_max();
@@ -47,27 +47,27 @@ impl Leading {
         let mut duties = Duties::new(self.group, self.life.me, settled_after_ms);
         let mut membership = self.node.meta.membership();
         let mut tick = beat::interval(TICK);
-        let mut under_way = UnderWay::new();
+        let mut in_flight = InFlight::new();
         loop {
             let leads = self.serves();
             duties.handle_leadership(leads);
             let applied = self.replica.machine.take_applied();
             duties.handle_applied(applied, |node| self.is_gone(node));
             let orders = self.poll(&mut duties, began);
-            under_way.extend(orders.into_iter().filter_map(|order| self.begin(order)));
+            in_flight.extend(orders.into_iter().filter_map(|order| self.begin(order)));
             tokio::select! {
                 _ = tick.tick() => {
                     let orders = self.poll_tick(&mut duties);
-                    under_way.extend(orders.into_iter().filter_map(|order| self.begin(order)));
+                    in_flight.extend(orders.into_iter().filter_map(|order| self.begin(order)));
                 }
                 () = self.replica.machine.work(), if leads => {}
                 Ok(()) = membership.changed() => duties.handle_members(),
-                Some(step) = under_way.next() => match step {
+                Some(step) = in_flight.next() => match step {
                     Step::Done(done) => duties.handle_done(done),
                     Step::Sent(key, placed) => {
                         duties.handle_done(Done::Sent(key));
                         let finished = finish_will(Arc::clone(&self.life), self.group, key, placed);
-                        under_way.push(finished.map(move |()| Step::Done(Done::Published(key))).boxed());
+                        in_flight.push(finished.map(move |()| Step::Done(Done::Published(key))).boxed());
                     }
                 }
             }

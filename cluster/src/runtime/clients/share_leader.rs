@@ -19,13 +19,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::remote_read_server::APPLIED_WITHIN;
-use super::session_leader::Leading;
+use super::session_leader::GroupLeader;
 use crate::beat;
 use crate::clients::commands::{group_route, set_group_route};
 use crate::group::{Absent, parse_filter};
 use crate::id::GroupId;
-use crate::runtime::incarnation::Life;
-use crate::runtime::incarnation::enqueuing::Message;
+use crate::runtime::incarnation::Incarnation;
+use crate::runtime::incarnation::enqueuer::Message;
 use crate::runtime::node::Node;
 
 /// How often offline members and routes are checked.
@@ -38,7 +38,7 @@ const ASKED_MAX: usize = 500;
 const ABSENT_MAX: usize = 10_000;
 
 /// The leader's work in progress.
-struct UnderWay {
+struct InFlight {
     keys: BTreeSet<u64>,
     /// Bounded by [`MOVES_MAX`].
     answered: mpsc::Sender<MovedCopy>,
@@ -48,11 +48,11 @@ struct UnderWay {
     asking: Option<JoinHandle<()>>,
 }
 
-impl Leading {
+impl GroupLeader {
     pub async fn run_shares(self) {
         let mut look = beat::interval(LOOK_EVERY);
         let (answered, mut answers) = mpsc::channel(MOVES_MAX);
-        let mut under_way = UnderWay {
+        let mut in_flight = InFlight {
             keys: BTreeSet::new(),
             answered,
             looked_at: 0,
@@ -63,7 +63,7 @@ impl Leading {
         loop {
             let leads = self.serves();
             if leads {
-                self.move_next(&mut under_way);
+                self.move_next(&mut in_flight);
                 self.withdraw_ended();
                 if !led {
                     self.withdraw_unknown();
@@ -80,9 +80,9 @@ impl Leading {
                     reports.push(moved.map(|_| keys));
                 }
                 // The state lists a move until its report is applied. Forgetting the key earlier would start the move again.
-                Some(keys) = reports.next() => under_way.keys.retain(|key| !keys.contains(key)),
+                Some(keys) = reports.next() => in_flight.keys.retain(|key| !keys.contains(key)),
                 _ = look.tick() => if leads {
-                    self.end_former(&mut under_way);
+                    self.end_former(&mut in_flight);
                     self.set_missing();
                 },
             }
@@ -90,9 +90,9 @@ impl Leading {
     }
 
     /// Moves messages into sessions. A message that a previous leader already moved has the same key and is dropped.
-    fn move_next(&self, under_way: &mut UnderWay) {
+    fn move_next(&self, in_flight: &mut InFlight) {
         let now = self.replica.machine.time().now_ms();
-        let room = MOVES_MAX - under_way.keys.len();
+        let room = MOVES_MAX - in_flight.keys.len();
         let next: Vec<_> = {
             let state = self.replica.machine.read();
             let moving = state.sessions().shares().moving(self.group, 0, now);
@@ -105,7 +105,7 @@ impl Leading {
                 .as_ref()
                 .map_or(Bytes::new(), |to| to.client.clone());
             let (answered, group) = (under_way.answered.clone(), self.life.group_of(&client));
-            under_way.keys.insert(key);
+            in_flight.keys.insert(key);
             let done = move |reply: EnqueueReply| {
                 let taken = !reply.unmatched;
                 let _ = answered.try_send(MovedCopy { key, taken });
@@ -124,17 +124,17 @@ impl Leading {
     }
 
     /// Removes offline members that no longer have the subscription, according to a replica of their session group.
-    fn end_former(&self, under_way: &mut UnderWay) {
+    fn end_former(&self, in_flight: &mut InFlight) {
         let absent: Vec<_> = {
             let state = self.replica.machine.read();
             let absent = state.sessions().shares().absent();
             absent.skip(under_way.looked_at).take(ABSENT_MAX).collect()
         };
-        under_way.looked_at = match absent.len() {
-            ABSENT_MAX => under_way.looked_at + ABSENT_MAX,
+        in_flight.looked_at = match absent.len() {
+            ABSENT_MAX => in_flight.looked_at + ABSENT_MAX,
             _ => 0,
         };
-        let mut afar: BTreeMap<GroupId, Vec<Absent>> = BTreeMap::new();
+        let mut remote: BTreeMap<GroupId, Vec<Absent>> = BTreeMap::new();
         for one in absent {
             let group = self.life.group_of(&one.client);
             match self.node.machine_of(group) {
@@ -146,14 +146,14 @@ impl Leading {
                         end_member(&self.life, self.group, one);
                     }
                 }
-                None => afar.entry(group).or_default().push(one),
+                None => remote.entry(group).or_default().push(one),
             }
         }
-        let is_asking = under_way.asking.as_ref();
-        if !afar.is_empty() && is_asking.is_none_or(JoinHandle::is_finished) {
+        let is_asking = in_flight.asking.as_ref();
+        if !remote.is_empty() && is_asking.is_none_or(JoinHandle::is_finished) {
             let (node, life) = (Arc::clone(&self.node), Arc::clone(&self.life));
-            let asking = end_former_afar(node, life, self.group, afar);
-            under_way.asking = Some(tokio::spawn(asking));
+            let asking = end_former_afar(node, life, self.group, remote);
+            in_flight.asking = Some(tokio::spawn(asking));
         }
     }
 
@@ -216,17 +216,17 @@ impl Leading {
     }
 }
 
-fn end_member(life: &Life, group: GroupId, member: Absent) {
+fn end_member(life: &Incarnation, group: GroupId, member: Absent) {
     drop(
         life.proposers
             .session(group, Command::LeaveShare(member.ends())),
     );
 }
 
-/// Works like [`Leading::end_former`], for clients of groups without a local replica.
+/// Works like [`GroupLeader::end_former`], for clients of groups without a local replica.
 async fn end_former_afar(
     node: Arc<Node>,
-    life: Arc<Life>,
+    life: Arc<Incarnation>,
     group: GroupId,
     absent: BTreeMap<GroupId, Vec<Absent>>,
 ) {

@@ -15,13 +15,13 @@ use crate::clients::kicks::Answer;
 use crate::clients::wills::{Order, WillsFirst};
 use crate::id::GroupId;
 use crate::port::{Local, Refused, WillPlaced};
-use crate::runtime::incarnation::Life;
+use crate::runtime::incarnation::Incarnation;
 use crate::runtime::incarnation::kicks::Kicked;
 
 /// Publishes the wills, even if the new connection closes. Resolves once they are routed.
 pub fn publish_wills(
     local: Arc<dyn Local>,
-    life: Arc<Life>,
+    life: Arc<Incarnation>,
     client: Bytes,
     epoch: u64,
     page: ReturnedWills,
@@ -69,7 +69,7 @@ pub fn publish_wills(
 }
 
 /// Commits that a will is placed, once it is. Without this commit the will is published again, and nodes drop duplicates by its key.
-pub async fn finish_will(life: Arc<Life>, group: GroupId, key: u64, placed: WillPlaced) {
+pub async fn finish_will(life: Arc<Incarnation>, group: GroupId, key: u64, placed: WillPlaced) {
     if placed.await {
         let done = Command::WillDone(WillDone { key });
         let _ = life.proposers.session(group, done).await;

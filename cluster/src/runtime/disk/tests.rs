@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::config::{Config, DiskLimits, KeptLimits, RetainedLimits, Usage};
+use crate::config::{Config, DiskLimits, RetainedLimits, StorageLimits, Usage};
 use crate::handle::{Cluster, FiredWill, Kept};
 use crate::id::GroupId;
 use crate::journal::{Journal, JournalConfig};
@@ -88,7 +88,7 @@ async fn node(dir: &std::path::Path, shutdown: &CancellationToken) -> Cluster {
             bytes_max: 0,
         },
         retained_payload_max: usize::MAX,
-        kept: KeptLimits {
+        kept: StorageLimits {
             all: Usage::MAX,
             user: Usage::MAX,
         },

@@ -17,15 +17,15 @@ const AT_ONCE: usize = 3;
 const WAITING: Duration = Duration::from_secs(1);
 
 /// Assigns turns and numbers to large messages.
-pub struct Parting {
+pub struct Transfers {
     turns: Semaphore,
     /// The last assigned message number.
     last: AtomicU64,
 }
 
-impl Parting {
-    pub fn new() -> Parting {
-        Parting {
+impl Transfers {
+    pub fn new() -> Transfers {
+        Transfers {
             turns: Semaphore::new(AT_ONCE),
             last: AtomicU64::new(0),
         }

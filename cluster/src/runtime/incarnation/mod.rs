@@ -1,7 +1,7 @@
 //! One incarnation of this node, from its Up to its end. Every part that names the incarnation is created anew with it.
 
 pub mod ack_batching;
-pub mod enqueuing;
+pub mod enqueuer;
 pub mod kicks;
 pub mod large_messages;
 pub mod read_index;
@@ -17,9 +17,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::enqueuing::Enqueuing;
+use self::enqueuer::Enqueuer;
 
-use self::large_messages::Parting;
+use self::large_messages::Transfers;
 use self::read_index::Reads;
 use crate::barrier::Barriers;
 use crate::group::Users;
@@ -27,7 +27,7 @@ use crate::id::{GroupId, NodeRef};
 use crate::link::Links;
 
 /// One incarnation of this node.
-pub struct Life {
+pub struct Incarnation {
     /// This node and its incarnation.
     pub me: NodeRef,
     /// The meta index of this incarnation's Up.
@@ -37,8 +37,8 @@ pub struct Life {
     pub reads: Reads,
     pub kicks: Arc<Kicker>,
     /// Retained messages that are sent in parts.
-    pub retaining: Parting,
-    pub enqueuing: Arc<Enqueuing>,
+    pub retaining: Transfers,
+    pub enqueuing: Arc<Enqueuer>,
     /// Locked while a frame is delivered. Delivery reads the routes, so lock it before the meta state.
     pub inbox: Mutex<Inbox>,
     pub proposers: Arc<Proposers>,
@@ -52,7 +52,7 @@ pub struct Life {
     pub caught_up: watch::Sender<BTreeSet<GroupId>>,
 }
 
-impl Life {
+impl Incarnation {
     /// The session group of a client; the same on all nodes and in all versions.
     pub fn group_of(&self, client: &[u8]) -> GroupId {
         GroupId(1 + crc32fast::hash(client) % self.session_groups.max(1))

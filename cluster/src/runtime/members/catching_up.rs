@@ -7,7 +7,7 @@ use futures::future::join_all;
 use tracing::info;
 
 use crate::id::GroupId;
-use crate::runtime::incarnation::Life;
+use crate::runtime::incarnation::Incarnation;
 use crate::runtime::incarnation::read_index::read_index;
 use crate::runtime::node::Node;
 
@@ -17,7 +17,7 @@ const AGAIN: Duration = Duration::from_millis(50);
 const ROUND_MAX: Duration = Duration::from_secs(2);
 
 /// Marks each local replica as caught up once it reaches the commit index from its leader. Runs for one incarnation.
-pub async fn catch_up(node: Arc<Node>, life: Arc<Life>) {
+pub async fn catch_up(node: Arc<Node>, life: Arc<Incarnation>) {
     let mut membership = node.meta.membership();
     loop {
         membership.borrow_and_update();
@@ -67,7 +67,7 @@ pub async fn caught_up(node: &Node) {
 }
 
 /// The groups assigned to this node whose local replica has not caught up in this incarnation.
-pub fn behind(node: &Node, life: &Life) -> Vec<GroupId> {
+pub fn behind(node: &Node, life: &Incarnation) -> Vec<GroupId> {
     let meta = node.meta.read();
     let placed = meta.placement().iter();
     // Skip moving groups: a new replica does not vote yet, so no quorum depends on it.

@@ -16,8 +16,8 @@ use crate::id::{GroupId, NodeId};
 use crate::membership::{Bootstrap, Grant, GrantOrder, Probed, Step, place, voter_count};
 use crate::net::check;
 use crate::proposer::Route;
-use crate::raft::{Death, NodeInfo};
-use crate::runtime::node::Line;
+use crate::raft::{FatalError, NodeInfo};
+use crate::runtime::node::LogKey;
 use crate::runtime::proposals::ToLeader;
 use crate::store::StoreError;
 
@@ -37,7 +37,7 @@ impl Membership {
             match step {
                 Step::Wait(why) => self.node.progress(why),
                 Step::Conflict(why) => {
-                    if let Some(times) = self.node.is_due(Line::NotFounded(why.clone())) {
+                    if let Some(times) = self.node.is_due(LogKey::NotFounded(why.clone())) {
                         warn!(%why, times, "cannot found a cluster");
                     }
                     self.node.progress(why);
@@ -106,7 +106,7 @@ impl Membership {
         });
         if let Err(error) = saved {
             if !error.is_full() {
-                self.node.die(Death::Disk(error.to_string()));
+                self.node.die(FatalError::Disk(error.to_string()));
             }
             self.node.progress(error.to_string());
             return Err(error.to_string());
@@ -242,7 +242,7 @@ impl Membership {
         if !self.node.meta_group.is_initialized().await.unwrap_or(true)
             && let Err(e) = self.node.meta_group.initialize(first).await
         {
-            self.node.die(Death::State(format!(
+            self.node.die(FatalError::State(format!(
                 "the meta group cannot be initialised: {e}"
             )));
             return Ok(());

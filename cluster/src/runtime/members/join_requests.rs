@@ -91,10 +91,11 @@ impl Membership {
 
     /// Tells whether the local replica knows that a node is banned or runs on an older copy of its disk.
     pub(crate) fn is_gone(&self, hello: &Hello) -> bool {
-        self.node.meta.read().is_banned(NodeId(hello.node_id)) || self.judge_start(hello).is_err()
+        self.node.meta.read().is_banned(NodeId(hello.node_id))
+            || self.check_incarnation(hello).is_err()
     }
 
-    pub(crate) fn judge_start(&self, hello: &Hello) -> Result<(), String> {
+    pub(crate) fn check_incarnation(&self, hello: &Hello) -> Result<(), String> {
         let is_ours = hello.cluster_id == self.node.identity.cluster_id();
         if !is_ours || !self.node.meta.read().is_older_copy(hello) {
             return Ok(());

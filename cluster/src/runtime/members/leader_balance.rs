@@ -45,7 +45,7 @@ fn fit_leader(node: &Node, group: &Group) -> Option<(GroupId, NodeId)> {
     let is_settled = || {
         let meta = node.meta.read();
         let placed = meta.placement().get(&group.id());
-        meta.feature_level() >= FeatureLevel::KEPT_SESSIONS
+        meta.feature_level() >= FeatureLevel::DURABLE_SESSIONS
             && placed.is_some_and(|placed| !placed.moving)
     };
     let is_fit = group.is_leader()

@@ -15,7 +15,7 @@ use crate::beat;
 use crate::id::NodeId;
 use crate::membership::{Goal, Voting, holds_nothing, needed_by, next_move};
 use crate::raft::GroupStatus;
-use crate::runtime::node::{Line, Node};
+use crate::runtime::node::{LogKey, Node};
 
 /// How often the actual memberships are compared with the desired ones.
 const CARE_EVERY: Duration = Duration::from_millis(500);
@@ -97,7 +97,7 @@ fn move_replicas(node: &Node) {
     };
     let Some(moved) = moved else { return };
     if node
-        .is_due(Line::Moves(moved.group, moved.to.clone()))
+        .is_due(LogKey::Moves(moved.group, moved.to.clone()))
         .is_some()
     {
         let (from, to) = (node.names_of(&moved.from), node.names_of(&moved.to));
@@ -142,7 +142,7 @@ fn forget_the_gone(node: &Node) {
         due.map(|(id, member)| (*id, member.name.clone()))
     };
     let Some((id, name)) = gone else { return };
-    if node.is_due(Line::Forgotten(id)).is_some() {
+    if node.is_due(LogKey::Forgotten(id)).is_some() {
         warn!(node = name, "is forgotten: it is no member any more");
     }
     let forget = life

@@ -16,9 +16,9 @@ use crate::leader::Leader;
 use crate::membership::Goal;
 use crate::meta::Placed;
 use crate::net::Priority;
-use crate::raft::{Death, Group, GroupConfig, InitializeError, NodeInfo};
-use crate::runtime::node::{Line, Node, Replica};
-use crate::runtime::times::sync_time;
+use crate::raft::{FatalError, Group, GroupConfig, InitializeError, NodeInfo};
+use crate::runtime::node::{LogKey, Node, Replica};
+use crate::runtime::time_sync::sync_time;
 
 /// How often the members of groups are compared with the placement. Every membership change in meta also triggers a check.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -82,7 +82,7 @@ pub async fn run_groups(node: Arc<Node>, payloads: PayloadDir) {
         for (group, placed) in &placement {
             let result = hold(&node, *group, placed, &payloads).await;
             if let Err(why) = result {
-                return node.die(Death::State(format!("{group}: {why}")));
+                return node.die(FatalError::State(format!("{group}: {why}")));
             }
         }
         clear_leftovers(&node, &placement).await;
@@ -125,7 +125,7 @@ async fn give_up_meta(node: &Node) {
     }
     let read = node.meta_group.read_index(Priority::Now);
     if let Ok(Ok(_)) = tokio::time::timeout(UNLEASED_MAX, read).await {
-        if let Some(times) = node.is_due(Line::MetaGivenUp) {
+        if let Some(times) = node.is_due(LogKey::MetaGivenUp) {
             warn!(
                 times,
                 "this node leads the meta group and has no lease: another one is to lead it"

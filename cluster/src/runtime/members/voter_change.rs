@@ -8,7 +8,7 @@ use tracing::info;
 use crate::id::NodeId;
 use crate::membership::{Goal, Next, next_step};
 use crate::raft::{Group, MembershipError, NodeInfo, TransferError};
-use crate::runtime::node::{Line, Node};
+use crate::runtime::node::{LogKey, Node};
 
 /// A replica counts as caught up if it lags by at most this many entries.
 pub const LAG_MAX: u64 = 1_000;
@@ -31,7 +31,7 @@ pub async fn change_members(
     members: &BTreeMap<NodeId, Member>,
 ) -> Option<bool> {
     // Without a quorum, a commit would wait forever and block the other groups.
-    let (limit, line) = (node.config.barrier_max(), Line::Unchanged(group.id()));
+    let (limit, line) = (node.config.barrier_max(), LogKey::Unchanged(group.id()));
     let why = match tokio::time::timeout(limit, advance(group, node.id, goal, members)).await {
         Ok(Ok(is_done)) => {
             node.lines.lock().forget(&line);

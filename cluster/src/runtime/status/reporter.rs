@@ -76,7 +76,7 @@ impl Reporter {
             leader: meta_status.leader == Some(*id),
             voter: meta_status.voters.contains(id),
             connected: *id == self.node.id || self.node.network.connected(*id),
-            feature_level: FeatureLevel::said(member.feature_level),
+            feature_level: FeatureLevel::from_wire(member.feature_level),
             down_after_ms: member.down_after_ms,
         };
         let mut nodes: Vec<NodeStatus> = meta.members().iter().map(node).collect();

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::reporter::Reporter;
-use crate::net::{Stranger, check};
+use crate::net::{Diagnosis, check};
 use crate::runtime::members::probes::PROBE_TIMEOUT;
 
 /// Nodes that start together find each other in less than this time.
@@ -28,7 +28,7 @@ enum Answer {
     /// An incompatible node, with the reason.
     Incompatible(String),
     /// No node answers at the address.
-    No(Stranger),
+    No(Diagnosis),
 }
 
 impl Answer {
@@ -115,7 +115,7 @@ impl Reporter {
             .probe(address, self.node.introduction(), PROBE_TIMEOUT);
         match probe.await {
             Ok(response) => Answer::of(&self.node.identity.hello(), &response),
-            Err(_) => Answer::No(self.node.network.stranger_at(address).await),
+            Err(_) => Answer::No(self.node.network.diagnose(address).await),
         }
     }
 }
@@ -207,7 +207,7 @@ mod tests {
         assert!(unset.contains("`cluster.bootstrap_expect` is not set"));
         let other = told(3, &[Itself, Waits(3), Waits(2)]).unwrap();
         assert!(other.contains("is 3 here and 2 on another node"), "{other}");
-        let few = told(3, &[Itself, Waits(3), No(Stranger::Refused)]).unwrap();
+        let few = told(3, &[Itself, Waits(3), No(Diagnosis::Refused)]).unwrap();
         assert!(few.contains("is 3, and 2 nodes are there"), "{few}");
         let alone = told(3, &[]).unwrap();
         assert!(alone.contains("is 3, and 1 node is there"), "{alone}");

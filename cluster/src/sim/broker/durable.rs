@@ -13,7 +13,7 @@ use flotte_proto::{
 use super::sessions::{Asked, Connected};
 use crate::clients::acks::{GATHER, QueueKey};
 use crate::clients::commands::{group_route, set_group_route};
-use crate::group::{Follower, KeptCopy};
+use crate::group::{QueueWatcher, QueuedCopy};
 use crate::id::GroupId;
 use crate::sim::node::process::{Process, Then, ignore, ms};
 use crate::sim::world::ctx::Ctx;
@@ -198,7 +198,7 @@ impl Process {
         }
     }
 
-    fn page(&self, ctx: &Ctx, (client, epoch): (usize, u64), from: u64) -> Vec<KeptCopy> {
+    fn page(&self, ctx: &Ctx, (client, epoch): (usize, u64), from: u64) -> Vec<QueuedCopy> {
         let group = ctx.group_of(client);
         let Some(state) = self.group(group) else {
             return Vec::new();
@@ -209,7 +209,7 @@ impl Process {
         })
     }
 
-    fn send_kept(&mut self, ctx: &mut Ctx, conn: usize, copy: &KeptCopy) {
+    fn send_kept(&mut self, ctx: &mut Ctx, conn: usize, copy: &QueuedCopy) {
         let Some(message) = copy
             .message
             .as_ref()
@@ -265,7 +265,7 @@ impl Process {
 /// Simulated clients use only QoS 1, so no connection waits for the commit of an acknowledgement.
 enum NoQos2 {}
 
-impl Follower for NoQos2 {
+impl QueueWatcher for NoQos2 {
     fn news(&self) {}
     fn received(&self, _: &[u64]) {}
 }

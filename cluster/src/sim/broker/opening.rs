@@ -21,7 +21,7 @@ impl Process {
         let (will, expiry_s) = (ctx.conns[conn].will, ctx.conns[conn].expiry_s);
         let groups = ctx.logs.len() as u32 - 1;
         let queue = ctx.conns[conn].lasts.then(|| limits(client, groups));
-        if queue.is_some() && self.meta().feature_level() < FeatureLevel::KEPT_SESSIONS {
+        if queue.is_some() && self.meta().feature_level() < FeatureLevel::DURABLE_SESSIONS {
             return ctx.closed(conn);
         }
         let Some(life) = &mut self.life else { return };

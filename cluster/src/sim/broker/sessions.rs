@@ -12,7 +12,7 @@ use crate::clients::announcements::{Announcements, Committed};
 use crate::clients::commands;
 use crate::id::GroupId;
 use crate::meta::NodeWants;
-use crate::sim::node::incarnation::Life;
+use crate::sim::node::incarnation::Incarnation;
 use crate::sim::node::process::{Callback, Process, ignore, ms};
 use crate::sim::world::ctx::{Broken, Ctx};
 use crate::sim::world::message::Want;
@@ -333,7 +333,7 @@ impl Process {
         ctx: &mut Ctx,
         event: impl FnOnce(&mut Announcements<Asked>, Committed<'_>) -> R,
     ) -> R {
-        let (Life { me, sessions, .. }, meta) = self.life_and_meta();
+        let (Incarnation { me, sessions, .. }, meta) = self.life_and_meta();
         let result = event(&mut sessions.routes, &|filter| {
             Some(meta.routes().route_of(filter, *me))
         });

@@ -20,7 +20,7 @@ use crate::meta::MetaState;
 use crate::sim::broker::sessions::{Ack, Asked, Sessions};
 use crate::sim::world::ctx::{Ctx, id_of};
 
-pub struct Life {
+pub struct Incarnation {
     pub me: NodeRef,
     /// The meta index of the Up and the time at which it was applied here. `None` before that.
     pub up: Option<(u64, u64)>,
@@ -41,11 +41,11 @@ impl Process {
     }
 
     /// The current incarnation, for code that ends with it.
-    pub fn life(&mut self) -> &mut Life {
+    pub fn life(&mut self) -> &mut Incarnation {
         self.life_and_meta().0
     }
 
-    pub fn life_and_meta(&mut self) -> (&mut Life, &MetaState) {
+    pub fn life_and_meta(&mut self) -> (&mut Incarnation, &MetaState) {
         let life = self
             .life
             .as_mut()
@@ -67,7 +67,7 @@ impl Process {
             ctx.down_after(self.idx),
         );
         ctx.note(|| format!("{me} wants to come up"));
-        self.life = Some(Life {
+        self.life = Some(Incarnation {
             me,
             up: None,
             proposers: BTreeMap::new(),
@@ -223,7 +223,9 @@ impl Process {
             ("frames", life.links.held.len()),
             (
                 "notices to previous homes",
-                groups.map(|state| state.untold().iter().count()).sum(),
+                groups
+                    .map(|state| state.pending_kicks().iter().count())
+                    .sum(),
             ),
         ];
         let pending = counts.into_iter().filter(|(_, count)| *count > 0);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use flotte_proto::{Forward, LinkFrame, LinkReply};
 
-use super::incarnation::Life;
+use super::incarnation::Incarnation;
 use super::process::{Asker, Process, ms};
 use crate::id::NodeRef;
 use crate::link::{Caller, Inbox, LIMITS, LinkTable, Sender};
@@ -147,7 +147,7 @@ impl Process {
 
     pub fn accept_link(&mut self, ctx: &mut Ctx, number: u64, sender: NodeRef, first: &LinkFrame) {
         let reply = self.me().and_then(|me| {
-            let (Life { links, .. }, meta) = self.life_and_meta();
+            let (Incarnation { links, .. }, meta) = self.life_and_meta();
             let (caller, reply) = links.inbox.handle_connect(me, sender, first, meta).ok()?;
             links.callers.insert(number, caller);
             Some(reply)

@@ -8,7 +8,7 @@ use flotte_proto::{
     AppliedResponse, KickRequest, KickResponse, ReadIndexResponse, read_index_response,
 };
 
-use super::incarnation::Life;
+use super::incarnation::Incarnation;
 use super::leading::Leading;
 use super::replicas::Replica;
 use super::times::Syncing;
@@ -38,7 +38,7 @@ pub struct Process {
     /// The end of the lease on the boot clock, or 0.
     pub lease: u64,
     pub time_syncs: BTreeMap<GroupId, Syncing>,
-    pub life: Option<Life>,
+    pub life: Option<Incarnation>,
     /// The keys of the wills that were delivered here.
     pub wills: WillKeys,
     pub membership_changed: bool,

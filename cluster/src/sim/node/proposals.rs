@@ -5,7 +5,7 @@ use flotte_proto::envelope::Body;
 use flotte_proto::session_command::Command;
 use flotte_proto::{ProposeRequest, meta_command};
 
-use super::incarnation::Life;
+use super::incarnation::Incarnation;
 use super::process::{Callback, Process, Then};
 use crate::id::GroupId;
 use crate::ledger::Line;
@@ -53,7 +53,7 @@ impl Process {
         command: Bytes,
         then: impl Then<Reply>,
     ) -> u64 {
-        let Life { me, proposers, .. } = self.life();
+        let Incarnation { me, proposers, .. } = self.life();
         let proposer = proposers.entry((group, line)).or_insert_with(|| Proposer {
             core: Core::new(*me, line),
             target: Target::default(),

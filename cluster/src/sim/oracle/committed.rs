@@ -94,7 +94,7 @@ impl Oracle {
         let level = self.meta.feature_level();
         let known = self.meta.members().values();
         let lacks =
-            |member: &&flotte_proto::Member| FeatureLevel::said(member.feature_level) < level;
+            |member: &&flotte_proto::Member| FeatureLevel::from_wire(member.feature_level) < level;
         if level < before || known.clone().any(|member| lacks(&member)) {
             let what = format!("{before} before, {level} now, of {known:?}");
             self.fail("feature level", what);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use flotte_proto::{Open, OpenReply, Wants};
 
 use super::Oracle;
-use crate::group::KeptCopy;
+use crate::group::QueuedCopy;
 use crate::id::GroupId;
 use crate::sim::broker::durable::has_short_queue;
 use crate::sim::world::ctx::Msg;
@@ -42,7 +42,7 @@ impl Oracle {
     }
 
     /// What waits for a client, as committed.
-    fn queue_of(&self, client: usize) -> Vec<KeptCopy> {
+    fn queue_of(&self, client: usize) -> Vec<QueuedCopy> {
         let state = &self.groups[&self.group_of(client)];
         let session = state.client(&client_id(client)).and_then(|c| c.session);
         session.map_or(Vec::new(), |number| state.sessions().copies(number))
@@ -85,7 +85,7 @@ impl Oracle {
     fn check_queue(
         &mut self,
         client: usize,
-        queue: &[KeptCopy],
+        queue: &[QueuedCopy],
     ) -> Result<(), (&'static str, String)> {
         let is_short = self.has_short_queue(client);
         let Some(session) = self.lasting.get_mut(&client) else {

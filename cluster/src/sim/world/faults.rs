@@ -18,6 +18,9 @@ impl World {
         if self.ctx.healed {
             return;
         }
+        if self.isolates {
+            return self.isolate_for_long();
+        }
         let ctx = &mut self.ctx;
         let (gap, lasts) = (ctx.rng.range(100, 1_200), ctx.rng.range(50, 3_500));
         ctx.after(gap * MS, Event::Fault);
@@ -31,12 +34,7 @@ impl World {
             21..=38 => self.pause(node, lasts),
             39..=54 => self.cut(&[(node, other), (other, node)], lasts),
             55..=66 => self.cut(&[(node, other)], lasts),
-            67..=76 => {
-                let ways: Vec<(usize, usize)> = (0..nodes)
-                    .flat_map(|other| [(node, other), (other, node)])
-                    .collect();
-                self.cut(&ways, lasts);
-            }
+            67..=76 => self.isolate(node, lasts),
             77..=80 => {
                 let ways: Vec<(usize, usize)> = (0..nodes).map(|other| (other, node)).collect();
                 self.cut(&ways, lasts);
@@ -59,6 +57,25 @@ impl World {
                 ctx.after(lasts, Event::Undo(Undo::Speed));
             }
         }
+    }
+
+    /// Isolates one node for longer than T, often the meta leader. No other fault prevents the majority from declaring it Down.
+    fn isolate_for_long(&mut self) {
+        let ctx = &mut self.ctx;
+        let (node, lasts) = (
+            ctx.rng.index(self.processes.len()),
+            ctx.rng.range(3_000, 4_500) * MS,
+        );
+        let leader = ctx.logs[&GroupId::META].truth.leader;
+        let node = leader.filter(|_| ctx.rng.percent(50)).unwrap_or(node);
+        ctx.after(lasts + 500 * MS, Event::Fault);
+        ctx.calm_since = ctx.now;
+        self.isolate(node, lasts);
+    }
+
+    fn isolate(&mut self, node: usize, lasts: u64) {
+        let ways = (0..self.processes.len()).flat_map(|other| [(node, other), (other, node)]);
+        self.cut(&ways.collect::<Vec<_>>(), lasts);
     }
 
     pub fn undo(&mut self, undo: Undo) {

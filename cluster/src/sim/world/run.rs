@@ -30,6 +30,8 @@ pub struct World {
     /// What waits for nodes that are paused.
     pub held: Vec<Vec<Input>>,
     pub clients: usize,
+    /// The only faults are long isolations of one node.
+    pub isolates: bool,
 }
 
 /// What became of a simulation.
@@ -61,7 +63,8 @@ impl World {
             let delay = 700 * MS + ctx.rng.below(500 * MS);
             ctx.after(delay, Event::Client(client));
         }
-        ctx.after(1_000 * MS, Event::Fault);
+        let first_fault = ctx.rng.range(1_000, 2_500) * MS;
+        ctx.after(first_fault, Event::Fault);
         ctx.at(FAULTS_FOR, Event::Heal);
         ctx.at(FAULTS_FOR + LOAD_AFTER + REST, Event::End);
         World {
@@ -69,6 +72,7 @@ impl World {
             processes: (0..nodes).map(|_| None).collect(),
             held: (0..nodes).map(|_| Vec::new()).collect(),
             clients,
+            isolates: seed % 5 == 1,
         }
     }
 

@@ -19,7 +19,7 @@ use flotte_proto::{
 };
 
 use super::counts::Counts;
-use super::queue::KeptCopy;
+use super::queue::QueuedCopy;
 use super::{Enqueued, PayloadFiles};
 use crate::id::{GroupId, NodeRef};
 use member::{Member, Terms, follower_of};
@@ -306,7 +306,7 @@ impl Shares {
         (client, epoch): (&[u8], u64),
         from: u64,
         room: (usize, u64),
-    ) -> Vec<KeptCopy> {
+    ) -> Vec<QueuedCopy> {
         let text = std::str::from_utf8(text).unwrap_or_default();
         let Some(share) = self.all.get(text) else {
             return Vec::new();

@@ -19,7 +19,7 @@ use flotte_proto::{
 use smallvec::SmallVec;
 
 use super::super::counts::{Counts, Dropped};
-use super::super::queue::{Copy, Ids, KeptCopy, Queue, Stage};
+use super::super::queue::{Copy, Ids, Queue, QueuedCopy, Stage};
 use super::super::{Enqueued, PayloadFiles, Stored};
 use super::member::{Given, Member};
 use super::moves::{Move, Moves};
@@ -306,7 +306,12 @@ impl Share {
     }
 
     /// Returns a member's copies starting at `from`, within the limits. A copy that was moved to the session has no message.
-    pub fn page(&self, member: &Member, from: u64, (count, bytes): (usize, u64)) -> Vec<KeptCopy> {
+    pub fn page(
+        &self,
+        member: &Member,
+        from: u64,
+        (count, bytes): (usize, u64),
+    ) -> Vec<QueuedCopy> {
         let (first, mut taken) = (member.first(), 0);
         let skipped = from.saturating_sub(first) as usize;
         let numbered = (first..).zip(member.given()).skip(skipped);
@@ -319,7 +324,7 @@ impl Share {
                 Given::Moving(_) | Given::Done => return None,
             };
             let as_published = member.terms.options.retain_as_published;
-            Some(KeptCopy {
+            Some(QueuedCopy {
                 sequence: number,
                 message: copy.and_then(|copy| copy.message.clone()),
                 qos,

@@ -147,5 +147,5 @@ fn commands_of_durable_sessions_wait_for_their_feature_level() {
     let command = Bytes::from(SessionCommand { command }.encode_to_vec());
     let early = read_command(command.clone(), FeatureLevel::OWNED_CLIENTS);
     assert!(matches!(early, Err(InvalidCommand::Early(_))));
-    assert!(read_command(command, FeatureLevel::KEPT_SESSIONS).is_ok());
+    assert!(read_command(command, FeatureLevel::DURABLE_SESSIONS).is_ok());
 }

@@ -22,7 +22,7 @@ const PAUSE_MS: u64 = 5_000;
 const PAUSE_TIMES: u64 = 10;
 
 #[derive(Debug)]
-pub(super) struct Routing {
+pub(super) struct RouteSync {
     group: GroupId,
     /// Filters without subscribers, each with the state time at which it was queued.
     unwanted: VecDeque<(u64, Unwanted)>,
@@ -46,9 +46,9 @@ enum Comparison {
     Routed(usize),
 }
 
-impl Routing {
+impl RouteSync {
     pub fn new(group: GroupId) -> Self {
-        Routing {
+        RouteSync {
             group,
             unwanted: VecDeque::new(),
             came: Vec::new(),

@@ -12,7 +12,7 @@ use prost::Message;
 use crate::assemblies::PART_BYTES;
 use crate::clients::commands::retain_parts;
 use crate::port::{Progress, Refused};
-use crate::runtime::incarnation::Life;
+use crate::runtime::incarnation::Incarnation;
 use crate::runtime::incarnation::large_messages::detach;
 use crate::runtime::node::Node;
 
@@ -22,7 +22,11 @@ pub const PROPERTIES_MAX: usize = 5 << 20;
 pub type Outcome = Result<(u64, retain_reply::Result), Refused>;
 
 /// Proposes a message as one command, in call order. Resolves once this node has applied it.
-pub fn propose(node: &Arc<Node>, life: &Life, retain: Retain) -> BoxFuture<'static, Outcome> {
+pub fn propose(
+    node: &Arc<Node>,
+    life: &Incarnation,
+    retain: Retain,
+) -> BoxFuture<'static, Outcome> {
     let reply = life.proposers.meta(Command::Retain(retain));
     let node = Arc::clone(node);
     Box::pin(async move {
@@ -35,7 +39,7 @@ pub fn propose(node: &Arc<Node>, life: &Life, retain: Retain) -> BoxFuture<'stat
 /// Proposes a message with its payload in parts, starting at the first poll. Resolves like [`propose`].
 pub fn propose_in_parts(
     node: Arc<Node>,
-    life: Arc<Life>,
+    life: Arc<Incarnation>,
     mut retain: Retain,
     progress: Option<Arc<dyn Progress>>,
 ) -> BoxFuture<'static, Outcome> {
@@ -63,7 +67,11 @@ pub fn propose_in_parts(
 
 /// Rejects a message that exceeds the limits. If the publisher does not learn of the rejection (`evict`), the topic's previous
 /// retained message is deleted.
-pub fn refuse(node: &Arc<Node>, life: &Life, mut retain: Retain) -> BoxFuture<'static, Outcome> {
+pub fn refuse(
+    node: &Arc<Node>,
+    life: &Incarnation,
+    mut retain: Retain,
+) -> BoxFuture<'static, Outcome> {
     if !retain.evict {
         return Box::pin(async { Ok((0, retain_reply::Result::Quota)) });
     }

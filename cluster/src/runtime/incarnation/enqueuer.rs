@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::Notify;
 
-use super::large_messages::{Parting, detach};
+use super::large_messages::{Transfers, detach};
 use crate::assemblies::PART_BYTES;
 use crate::clients::commands::split;
 use crate::id::GroupId;
@@ -73,10 +73,10 @@ impl Message {
 type Way = (GroupId, Bytes);
 
 /// The large messages of one incarnation, and the messages queued behind them.
-pub struct Enqueuing {
+pub struct Enqueuer {
     proposers: Arc<Proposers>,
     tasks: Tasks,
-    parting: Parting,
+    parting: Transfers,
     lines: Mutex<Lines>,
     /// Signals that the queues may have room again.
     room: Notify,
@@ -121,12 +121,12 @@ impl Lines {
     }
 }
 
-impl Enqueuing {
-    pub fn new(proposers: Arc<Proposers>, tasks: Tasks) -> Enqueuing {
-        Enqueuing {
+impl Enqueuer {
+    pub fn new(proposers: Arc<Proposers>, tasks: Tasks) -> Enqueuer {
+        Enqueuer {
             proposers,
             tasks,
-            parting: Parting::new(),
+            parting: Transfers::new(),
             lines: Mutex::default(),
             room: Notify::new(),
         }

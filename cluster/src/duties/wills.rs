@@ -12,12 +12,12 @@ use crate::id::GroupId;
 const AT_ONCE: usize = 64;
 
 #[derive(Debug, Default)]
-pub(super) struct Publishing {
+pub(super) struct WillPublisher {
     /// Messages in flight by key, at most [`AT_ONCE`]. The value is true once the message is routed.
     in_flight: BTreeMap<u64, bool>,
 }
 
-impl Publishing {
+impl WillPublisher {
     pub fn handle_sent(&mut self, key: u64) {
         if let Some(is_sent) = self.in_flight.get_mut(&key) {
             *is_sent = true;

@@ -28,7 +28,7 @@ pub struct Timing {
 
 /// A node that is Up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Served {
+pub struct UpNode {
     /// The node and its incarnation.
     pub node: NodeRef,
     /// The node's own T, which sets the length of its leases, or 0 if unknown.
@@ -66,7 +66,7 @@ pub enum Answer {
 
 /// Leases of all nodes, at the meta leader.
 #[derive(Debug)]
-pub struct Keeper<T> {
+pub struct LeaseTable<T> {
     timing: Timing,
     me: NodeId,
     leading: bool,
@@ -99,10 +99,10 @@ struct Watch {
     cut: bool,
 }
 
-impl<T> Keeper<T> {
+impl<T> LeaseTable<T> {
     /// A keeper that does not lead yet.
     pub fn new(me: NodeId, timing: Timing) -> Self {
-        Keeper {
+        LeaseTable {
             timing,
             me,
             leading: false,
@@ -145,7 +145,7 @@ impl<T> Keeper<T> {
     }
 
     /// Sets the nodes that are Up according to this node's replica, which has applied `index`.
-    pub fn handle_members(&mut self, up: &[Served], index: u64, now_ns: u64) {
+    pub fn handle_members(&mut self, up: &[UpNode], index: u64, now_ns: u64) {
         self.members_index = index;
         self.watched.retain(|node, watch| {
             let incarnation = watch.incarnation;
@@ -354,8 +354,8 @@ mod tests {
     };
 
     /// Gives all nodes the keeper's T.
-    fn served(up: &[NodeRef]) -> Vec<Served> {
-        let served = |node: &NodeRef| Served {
+    fn served(up: &[NodeRef]) -> Vec<UpNode> {
+        let served = |node: &NodeRef| UpNode {
             node: *node,
             down_after_ns: T,
         };
@@ -363,38 +363,43 @@ mod tests {
     }
 
     /// A keeper for which OTHER has its own T.
-    fn keeper_of(down_after_ns: u64) -> Keeper<&'static str> {
-        let mut keeper = keeper();
-        keeper.handle_members(&served(&[ME]), u64::MAX, 0);
-        let up = [ME, OTHER].map(|node| Served {
+    fn keeper_of(down_after_ns: u64) -> LeaseTable<&'static str> {
+        let mut table = table();
+        table.handle_members(&served(&[ME]), u64::MAX, 0);
+        let up = [ME, OTHER].map(|node| UpNode {
             node,
             down_after_ns: if node == OTHER { down_after_ns } else { T },
         });
-        keeper.handle_members(&up, u64::MAX, 0);
-        keeper
+        table.handle_members(&up, u64::MAX, 0);
+        table
     }
 
     /// The first tick at which a node is declared Down.
-    fn down_at(keeper: &mut Keeper<&'static str>, from: u64) -> Option<u64> {
+    fn down_at(table: &mut LeaseTable<&'static str>, from: u64) -> Option<u64> {
         let mut ticks = (from..from + 20 * T).step_by(50);
-        ticks.find(|now| !keeper.handle_tick(*now).is_empty())
+        ticks.find(|now| !table.handle_tick(*now).is_empty())
     }
 
-    fn keeper() -> Keeper<&'static str> {
-        let mut keeper = Keeper::new(
+    fn table() -> LeaseTable<&'static str> {
+        let mut table = LeaseTable::new(
             ME.node,
             Timing {
                 down_after_ns: T,
                 stall_ns: T / 4,
             },
         );
-        keeper.handle_leadership(true, 0);
-        keeper.handle_members(&served(&[ME, OTHER]), u64::MAX, 0);
-        keeper
+        table.handle_leadership(true, 0);
+        table.handle_members(&served(&[ME, OTHER]), u64::MAX, 0);
+        table
     }
 
-    fn renew(keeper: &mut Keeper<&'static str>, node: NodeRef, applied: u64, ticket: &'static str) {
-        keeper.handle_renewal(Renewal {
+    fn renew(
+        table: &mut LeaseTable<&'static str>,
+        node: NodeRef,
+        applied: u64,
+        ticket: &'static str,
+    ) {
+        table.handle_renewal(Renewal {
             node,
             applied,
             unreachable: Vec::new(),
@@ -402,34 +407,34 @@ mod tests {
         });
     }
 
-    fn tick_to(keeper: &mut Keeper<&'static str>, from: u64, to: u64) -> Vec<NodeRef> {
+    fn tick_to(table: &mut LeaseTable<&'static str>, from: u64, to: u64) -> Vec<NodeRef> {
         (from..=to)
             .step_by(50)
-            .flat_map(|now| keeper.handle_tick(now))
+            .flat_map(|now| table.handle_tick(now))
             .collect()
     }
 
     #[test]
     fn a_renewal_is_answered_by_a_read_begun_after_it_arrived() {
-        let mut keeper = keeper();
-        renew(&mut keeper, OTHER, 5, "first");
-        assert!(keeper.poll_read(0));
-        renew(&mut keeper, OTHER, 5, "second");
-        assert!(!keeper.poll_read(0), "one at a time");
-        keeper.handle_read(Some(7), 10);
+        let mut table = table();
+        renew(&mut table, OTHER, 5, "first");
+        assert!(table.poll_read(0));
+        renew(&mut table, OTHER, 5, "second");
+        assert!(!table.poll_read(0), "one at a time");
+        table.handle_read(Some(7), 10);
         let lease = |read_index| Answer::Lease {
             read_index,
             lowest_applied: 0,
         };
-        assert_eq!(keeper.poll_answers(), [("first", lease(7))]);
-        assert!(keeper.poll_read(0));
-        renew(&mut keeper, ME, 6, "mine");
-        keeper.handle_read(Some(8), 20);
-        assert_eq!(keeper.poll_answers(), [("second", lease(8))]);
-        assert!(keeper.poll_read(0));
-        keeper.handle_read(Some(8), 30);
+        assert_eq!(table.poll_answers(), [("first", lease(7))]);
+        assert!(table.poll_read(0));
+        renew(&mut table, ME, 6, "mine");
+        table.handle_read(Some(8), 20);
+        assert_eq!(table.poll_answers(), [("second", lease(8))]);
+        assert!(table.poll_read(0));
+        table.handle_read(Some(8), 30);
         assert_eq!(
-            keeper.poll_answers(),
+            table.poll_answers(),
             [(
                 "mine",
                 Answer::Lease {
@@ -442,25 +447,25 @@ mod tests {
 
     #[test]
     fn a_silent_node_is_down_after_t_and_not_before() {
-        let mut keeper = keeper();
-        assert!(tick_to(&mut keeper, 50, 950).is_empty());
-        assert_eq!(keeper.handle_tick(1_000), [OTHER], "never itself");
+        let mut table = table();
+        assert!(tick_to(&mut table, 50, 950).is_empty());
+        assert_eq!(table.handle_tick(1_000), [OTHER], "never itself");
     }
 
     #[test]
     fn a_condemned_node_gets_no_answer_even_from_a_read_under_way() {
-        let mut keeper = keeper();
-        tick_to(&mut keeper, 50, 950);
-        renew(&mut keeper, OTHER, 5, "late");
-        assert!(keeper.poll_read(950));
-        assert_eq!(keeper.handle_tick(1_000), [OTHER]);
-        keeper.handle_read(Some(9), 1_001);
-        assert_eq!(keeper.poll_answers(), [("late", Answer::NotLeader)]);
-        assert_eq!(keeper.handle_tick(1_050), [OTHER], "until it is applied");
-        keeper.handle_members(&served(&[ME]), u64::MAX, 1_060);
-        assert!(keeper.handle_tick(1_100).is_empty());
-        renew(&mut keeper, OTHER, 5, "down");
-        assert_eq!(keeper.poll_answers(), [("down", Answer::Down)]);
+        let mut table = table();
+        tick_to(&mut table, 50, 950);
+        renew(&mut table, OTHER, 5, "late");
+        assert!(table.poll_read(950));
+        assert_eq!(table.handle_tick(1_000), [OTHER]);
+        table.handle_read(Some(9), 1_001);
+        assert_eq!(table.poll_answers(), [("late", Answer::NotLeader)]);
+        assert_eq!(table.handle_tick(1_050), [OTHER], "until it is applied");
+        table.handle_members(&served(&[ME]), u64::MAX, 1_060);
+        assert!(table.handle_tick(1_100).is_empty());
+        renew(&mut table, OTHER, 5, "down");
+        assert_eq!(table.poll_answers(), [("down", Answer::Down)]);
     }
 
     /// A node's lease lasts 0.75 of its own T. Here T was raised on that node first.
@@ -518,88 +523,88 @@ mod tests {
 
     #[test]
     fn a_stall_of_our_own_timer_counts_as_a_sign_of_all() {
-        let mut keeper = keeper();
-        assert!(keeper.handle_tick(5_000).is_empty());
-        assert!(tick_to(&mut keeper, 5_050, 5_950).is_empty());
-        assert_eq!(keeper.handle_tick(6_000), [OTHER]);
+        let mut table = table();
+        assert!(table.handle_tick(5_000).is_empty());
+        assert!(tick_to(&mut table, 5_050, 5_950).is_empty());
+        assert_eq!(table.handle_tick(6_000), [OTHER]);
     }
 
     #[test]
     fn a_time_without_a_quorum_counts_against_nobody() {
-        let mut keeper = keeper();
-        tick_to(&mut keeper, 50, 500);
-        keeper.handle_renewal(Renewal {
+        let mut table = table();
+        tick_to(&mut table, 50, 500);
+        table.handle_renewal(Renewal {
             node: ME,
             applied: 5,
             unreachable: vec![OTHER.node],
             ticket: "me",
         });
-        assert!(keeper.poll_read(500));
-        assert!(tick_to(&mut keeper, 550, 5_000).is_empty());
-        keeper.handle_read(Some(9), 5_000);
-        assert!(tick_to(&mut keeper, 5_050, 5_950).is_empty());
-        assert!(!keeper.is_cut(OTHER.node));
-        assert_eq!(keeper.handle_tick(6_000), [OTHER], "it is silent since");
+        assert!(table.poll_read(500));
+        assert!(tick_to(&mut table, 550, 5_000).is_empty());
+        table.handle_read(Some(9), 5_000);
+        assert!(tick_to(&mut table, 5_050, 5_950).is_empty());
+        assert!(!table.is_cut(OTHER.node));
+        assert_eq!(table.handle_tick(6_000), [OTHER], "it is silent since");
     }
 
     #[test]
     fn who_was_condemned_stays_so_while_there_is_no_quorum() {
-        let mut keeper = keeper();
-        assert_eq!(tick_to(&mut keeper, 50, 1_000), [OTHER]);
-        renew(&mut keeper, ME, 5, "me");
-        assert!(keeper.poll_read(1_000));
-        let told = tick_to(&mut keeper, 1_050, 1_500);
+        let mut table = table();
+        assert_eq!(tick_to(&mut table, 50, 1_000), [OTHER]);
+        renew(&mut table, ME, 5, "me");
+        assert!(table.poll_read(1_000));
+        let told = tick_to(&mut table, 1_050, 1_500);
         assert!(told.len() == 10 && told.iter().all(|node| *node == OTHER));
     }
 
     #[test]
     fn an_election_starts_the_count_anew() {
-        let mut keeper = keeper();
-        tick_to(&mut keeper, 50, 900);
-        keeper.handle_leadership(false, 900);
-        renew(&mut keeper, OTHER, 5, "x");
-        assert_eq!(keeper.poll_answers(), [("x", Answer::NotLeader)]);
-        keeper.handle_leadership(true, 950);
-        assert!(tick_to(&mut keeper, 1_000, 1_900).is_empty());
-        assert_eq!(keeper.handle_tick(1_950), [OTHER]);
+        let mut table = table();
+        tick_to(&mut table, 50, 900);
+        table.handle_leadership(false, 900);
+        renew(&mut table, OTHER, 5, "x");
+        assert_eq!(table.poll_answers(), [("x", Answer::NotLeader)]);
+        table.handle_leadership(true, 950);
+        assert!(tick_to(&mut table, 1_000, 1_900).is_empty());
+        assert_eq!(table.handle_tick(1_950), [OTHER]);
     }
 
     #[test]
     fn losing_leadership_answers_all_that_wait() {
-        let mut keeper = keeper();
-        renew(&mut keeper, OTHER, 5, "reading");
-        keeper.poll_read(0);
-        renew(&mut keeper, OTHER, 5, "arrived");
-        keeper.handle_leadership(false, 10);
-        let answers = keeper.poll_answers();
+        let mut table = table();
+        renew(&mut table, OTHER, 5, "reading");
+        table.poll_read(0);
+        renew(&mut table, OTHER, 5, "arrived");
+        table.handle_leadership(false, 10);
+        let answers = table.poll_answers();
         assert_eq!(answers.len(), 2);
         assert!(
             answers
                 .iter()
                 .all(|(_, answer)| *answer == Answer::NotLeader)
         );
-        keeper.handle_read(Some(9), 11);
+        table.handle_read(Some(9), 11);
         assert!(
-            keeper.poll_answers().is_empty(),
+            table.poll_answers().is_empty(),
             "the read of a former leader answers nobody"
         );
     }
 
     #[test]
     fn a_node_that_renews_but_does_not_apply_is_taken_down() {
-        let mut keeper = keeper();
+        let mut table = table();
         let mut down = Vec::new();
         for now in (50..=3_000).step_by(50) {
-            renew(&mut keeper, OTHER, 5, "slow");
-            renew(&mut keeper, ME, 100, "me");
-            keeper.poll_read(now);
-            keeper.handle_read(Some(100), now);
-            let leased = keeper
+            renew(&mut table, OTHER, 5, "slow");
+            renew(&mut table, ME, 100, "me");
+            table.poll_read(now);
+            table.handle_read(Some(100), now);
+            let leased = table
                 .poll_answers()
                 .iter()
                 .any(|(t, a)| *t == "slow" && matches!(a, Answer::Lease { .. }));
             assert_eq!(leased, now < 50 + T, "at {now}");
-            down.extend(keeper.handle_tick(now).into_iter().map(|node| (now, node)));
+            down.extend(table.handle_tick(now).into_iter().map(|node| (now, node)));
         }
         assert_eq!(
             down.first(),
@@ -615,59 +620,59 @@ mod tests {
             incarnation: 1,
         };
         for is_silent in [false, true] {
-            let mut keeper = keeper();
-            keeper.handle_members(&served(&[ME, OTHER, THIRD]), u64::MAX, 0);
+            let mut table = table();
+            table.handle_members(&served(&[ME, OTHER, THIRD]), u64::MAX, 0);
             let mut down = Vec::new();
             for now in (50..=3_000).step_by(50) {
-                renew(&mut keeper, ME, 9, "me");
+                renew(&mut table, ME, 9, "me");
                 if !is_silent {
-                    renew(&mut keeper, OTHER, 9, "other");
+                    renew(&mut table, OTHER, 9, "other");
                 }
-                keeper.handle_renewal(Renewal {
+                table.handle_renewal(Renewal {
                     node: THIRD,
                     applied: 9,
                     unreachable: vec![OTHER.node],
                     ticket: "third",
                 });
-                keeper.poll_read(now);
-                keeper.handle_read(Some(9), now);
-                down.extend(keeper.handle_tick(now));
+                table.poll_read(now);
+                table.handle_read(Some(9), now);
+                down.extend(table.handle_tick(now));
             }
             down.dedup();
             let expected = if is_silent { OTHER } else { THIRD };
             assert_eq!(down, [expected], "silent: {is_silent}");
-            assert_eq!(keeper.is_cut(THIRD.node), !is_silent);
+            assert_eq!(table.is_cut(THIRD.node), !is_silent);
         }
     }
 
     #[test]
     fn a_newer_incarnation_is_watched_in_place_of_the_older() {
-        let mut keeper = keeper();
+        let mut table = table();
         let newer = NodeRef {
             incarnation: 4,
             ..OTHER
         };
-        tick_to(&mut keeper, 50, 500);
-        keeper.handle_members(&served(&[ME, newer]), u64::MAX, 500);
-        renew(&mut keeper, OTHER, 5, "old");
-        assert_eq!(keeper.poll_answers(), [("old", Answer::Down)]);
-        assert!(tick_to(&mut keeper, 550, 1_450).is_empty());
-        assert_eq!(keeper.handle_tick(1_500), [newer]);
+        tick_to(&mut table, 50, 500);
+        table.handle_members(&served(&[ME, newer]), u64::MAX, 500);
+        renew(&mut table, OTHER, 5, "old");
+        assert_eq!(table.poll_answers(), [("old", Answer::Down)]);
+        assert!(tick_to(&mut table, 550, 1_450).is_empty());
+        assert_eq!(table.handle_tick(1_500), [newer]);
     }
 
     #[test]
     fn a_node_whose_up_is_not_applied_here_counts_too() {
-        let mut keeper = keeper();
-        keeper.handle_members(&served(&[ME]), 5, 0);
-        renew(&mut keeper, ME, 9, "me");
-        keeper.poll_read(0);
-        keeper.handle_read(Some(9), 10);
+        let mut table = table();
+        table.handle_members(&served(&[ME]), 5, 0);
+        renew(&mut table, ME, 9, "me");
+        table.poll_read(0);
+        table.handle_read(Some(9), 10);
         let lease = Answer::Lease {
             read_index: 9,
             lowest_applied: 5,
         };
         assert_eq!(
-            keeper.poll_answers(),
+            table.poll_answers(),
             [("me", lease)],
             "another node may have come Up with index 6"
         );

@@ -7,8 +7,8 @@ use flotte_proto::{LinkFrame, LinkReply};
 use tokio::time::timeout;
 use tracing::info;
 
-use super::incarnation::Life;
-use super::node::{Line, Node};
+use super::incarnation::Incarnation;
+use super::node::{LogKey, Node};
 use crate::id::NodeRef;
 use crate::link::{Caller, bytes_of, received_bytes};
 use crate::net::{InboundLink, PeerIdentity};
@@ -45,7 +45,7 @@ pub async fn receive(node: Arc<Node>, from: PeerIdentity, mut link: InboundLink)
             from
         }
         Err(why) => {
-            if let Some(times) = node.is_due(Line::LinkRefused(sender.node)) {
+            if let Some(times) = node.is_due(LogKey::LinkRefused(sender.node)) {
                 info!(from = from.name, times, %why, "link refused");
             }
             let _ = link.replies.send(refuse(why)).await;
@@ -81,7 +81,7 @@ pub async fn receive(node: Arc<Node>, from: PeerIdentity, mut link: InboundLink)
 
 /// Waits while this node has no lease. Its clients may have moved and must get no more messages here, especially not those that
 /// waited in a socket while the node was frozen. Returns false if this incarnation has ended.
-async fn under_lease(node: &Node, life: &Life) -> bool {
+async fn under_lease(node: &Node, life: &Incarnation) -> bool {
     if !node.lease.held() {
         tokio::select! {
             biased;
@@ -93,7 +93,7 @@ async fn under_lease(node: &Node, life: &Life) -> bool {
 }
 
 /// Delivers a frame. Returns `None` if the stream must close.
-fn deliver(node: &Node, life: &Life, from: &Caller, frame: LinkFrame) -> Option<LinkReply> {
+fn deliver(node: &Node, life: &Incarnation, from: &Caller, frame: LinkFrame) -> Option<LinkReply> {
     let mut inbox = life.inbox.lock();
     // The inbox may not have seen the Down yet, and the wills of the clients of a gone node may already be published.
     if node.meta.read().is_gone(from.sender) {
