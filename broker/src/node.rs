@@ -8,10 +8,9 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster::handle::{Cluster, FatalError, StartError};
-use flotte_cluster::journal::JournalError;
-use flotte_cluster::store::StoreError;
+use flotte_cluster::handle::{Cluster, FatalError, JournalError, StartError, StoreError};
 use metrics_exporter_prometheus::PrometheusHandle;
+use settings::{cluster_config, limits};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -24,7 +23,6 @@ use crate::config::{Config, Loaded, Sources};
 use crate::connection::Workers;
 use crate::files::{Files, NOBODY};
 use crate::interface::Exit;
-use crate::legacy_sessions;
 use crate::listener::Listener;
 use crate::local::LocalClients;
 use crate::notices::Notices;
@@ -32,8 +30,7 @@ use crate::reload::{self, Reloader};
 use crate::router::Router;
 use crate::state::{Listeners, PendingConnects, Shared};
 use crate::sys::Sys;
-use crate::{log, metrics, ports};
-use settings::{cluster_config, limits};
+use crate::{legacy_sessions, log, metrics, ports};
 
 /// Maximum threads for consensus, links and the admin port. Each additional thread costs wake-ups.
 const CLUSTER_THREADS_MAX: usize = 2;

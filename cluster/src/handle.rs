@@ -28,7 +28,8 @@ use crate::runtime::{Incarnation, Node, retained};
 pub use crate::assemblies::PART_BYTES;
 pub use crate::clients::open::Arrived;
 pub use crate::config::Config;
-pub use crate::group::{FiredWill, NEVER_S, QueueWatcher, QueuedCopy, ShareQueue};
+pub use crate::group::{Counts, FiredWill, NEVER_S, QueueWatcher, QueuedCopy, ShareQueue};
+pub use crate::journal::JournalError;
 pub use crate::link::{Kept, Placement};
 pub use crate::port::{Kick, Load, Local, Progress, Refused, Shed, Unanswered, Wanted, WillPlaced};
 pub use crate::raft::{FatalError, Role};
@@ -36,6 +37,7 @@ pub use crate::runtime::{
     GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, Membership, NodeStatus, StartError,
     State, Status,
 };
+pub use crate::store::StoreError;
 pub use clients::Opened;
 pub use sessions::{DurableSession, Subscribed};
 pub use shares::{ShareMembership, ShareTerms};

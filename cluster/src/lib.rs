@@ -14,10 +14,10 @@ mod duties;
 mod entries;
 pub mod eviction;
 pub mod fences;
-pub mod group;
+mod group;
 pub mod handle;
 pub mod id;
-pub mod journal;
+mod journal;
 mod leader;
 pub mod lease;
 mod ledger;
@@ -29,13 +29,13 @@ pub mod meta;
 mod net;
 mod port;
 mod proposer;
-pub mod raft;
+mod raft;
 mod runtime;
 #[cfg(test)]
 mod sim;
 mod snapshot;
 mod state_time;
-pub mod store;
+mod store;
 mod task;
 mod will_keys;
 

@@ -9,8 +9,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use flotte_cluster::wire::{
-    ClientConnection, ClientSession, ClientsAsk, ClientsPage, ClientsRequest, ClientsResponse,
-    Kicked,
+    ClientSession, ClientsAsk, ClientsPage, ClientsRequest, ClientsResponse, Kicked,
 };
 use serde::Deserialize;
 
@@ -189,6 +188,8 @@ fn shown(node: String, session: ClientSession) -> model::Client {
 
 #[cfg(test)]
 mod tests {
+    use flotte_cluster::wire::ClientConnection;
+
     use super::*;
 
     fn page(node: &str, ids: &[&str], more: bool) -> (String, ClientsResponse) {

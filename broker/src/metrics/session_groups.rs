@@ -67,7 +67,7 @@ fn dropped(led: &LedSessions) -> Samples {
 
 #[cfg(test)]
 mod tests {
-    use flotte_cluster::group::Counts;
+    use flotte_cluster::handle::Counts;
     use flotte_cluster::id::GroupId;
 
     use super::*;

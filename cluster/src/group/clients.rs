@@ -7,11 +7,54 @@ use std::sync::Arc;
 use flotte_proto::{Open, Will};
 use prost::Message;
 
-use super::state::Client;
+use super::sessions::SessionNo;
 use super::users::{Usage, Users};
+use crate::id::{NodeId, NodeRef};
 
 /// Approximate size of a snapshot record without the client id and the will.
 const RECORD_BYTES: usize = 32;
+
+/// The group's record of a client.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Client {
+    /// Assigned by Open. Each Open in the group gets a higher epoch.
+    pub epoch: u64,
+    /// The node that has the client's connection or holds its session in memory. `None` once that node is Down.
+    pub home: Option<NodeRef>,
+    /// The session expiry interval. With 0, the session ends with the connection.
+    pub expiry_s: u32,
+    /// The will, until it fires.
+    pub will: Option<Box<Will>>,
+    /// The state time at which the connection ended, or `None` while connected.
+    pub offline_since_ms: Option<u64>,
+    /// Set if the broker disconnected the client. The will fires after this many seconds offline; a reconnect cancels it.
+    pub will_after_s: Option<u32>,
+    /// The user who owns the client, if any.
+    pub user: Option<Arc<str>>,
+    /// The durable session, if the group stores it. Otherwise the home holds any session that outlives the connection.
+    pub session: Option<SessionNo>,
+    /// The node of the latest connection.
+    pub opened_by: NodeId,
+    /// The state time until which the client's publishes may still be in flight.
+    pub unsettled_until_ms: u64,
+}
+
+impl Client {
+    /// The node that the client is connected to.
+    pub fn owner(&self) -> Option<NodeRef> {
+        self.home.filter(|_| self.is_connected())
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.offline_since_ms.is_none()
+    }
+
+    /// Tells whether the record remains only because the client's publishes may still be in flight.
+    pub fn is_trace(&self) -> bool {
+        let has_more = self.home.is_some() || self.will.is_some() || self.session.is_some();
+        !has_more && self.unsettled_until_ms > 0
+    }
+}
 
 /// Maps client ids to clients.
 #[derive(Debug, Default)]
@@ -54,6 +97,7 @@ impl Clients {
         all.map(|(id, client)| (&**id, client))
     }
 
+    #[cfg(test)]
     pub fn len(&self) -> usize {
         self.all.len()
     }

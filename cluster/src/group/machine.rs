@@ -80,6 +80,7 @@ impl Applied {
 
 impl GroupMachine {
     /// Creates an empty group without followers.
+    #[cfg(test)]
     pub fn new(group: GroupId) -> Self {
         Self::followed(group, Arc::default(), None)
     }

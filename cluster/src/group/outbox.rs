@@ -225,6 +225,7 @@ impl Outbox {
     }
 
     /// Panics if an invariant is broken. For tests.
+    #[cfg(test)]
     pub(super) fn check_invariants(&self) {
         assert!(self.wills.keys().all(|key| *key <= self.last_key));
         assert_eq!(self.wills.len(), self.clients.len());

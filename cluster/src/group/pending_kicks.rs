@@ -133,6 +133,7 @@ impl PendingKicks {
     }
 
     /// Panics if an invariant is broken. For tests.
+    #[cfg(test)]
     pub(super) fn check_invariants(&self, last_epoch: u64) {
         for clients in self.homes.values() {
             assert!(!clients.is_empty(), "a home without pending kicks");

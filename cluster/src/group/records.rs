@@ -1,16 +1,17 @@
 //! Converts the state of a session group to and from snapshot records. A large payload follows its record, in parts.
 
-use std::{io, iter};
+use std::iter;
 
 use bytes::Bytes;
 use flotte_proto::{
     AssemblyRecord, ClientRecord, GroupHead, GroupRecord, OutboxRecord, UntoldRecord, group_record,
 };
 
+use super::clients::Client;
 use super::outbox::{FiredWill, Held};
 use super::pending_kicks::Ended;
-use super::sessions::{FrozenSession, PayloadDir, Reading, Written, take_large};
-use super::state::{Client, GroupState, node_ref, owner};
+use super::sessions::{FrozenSession, PayloadDir, Reading, take_large};
+use super::state::{GroupState, node_ref, owner};
 use crate::assemblies::{self, Held as HeldParts, cut};
 use crate::id::NodeId;
 
@@ -73,8 +74,9 @@ impl Restoring {
 
 impl GroupState {
     /// Returns the whole state as snapshot records. Fails on a disk error.
-    pub fn records(&self) -> io::Result<Vec<GroupRecord>> {
-        let mut written = Written::default();
+    #[cfg(test)]
+    pub fn records(&self) -> std::io::Result<Vec<GroupRecord>> {
+        let mut written = super::sessions::Written::default();
         let (mut records, sessions) = (self.client_records(), self.frozen_sessions());
         let assemblies = self.assemblies.records();
         records.extend(assemblies.flat_map(|(record, held)| assembly_records(record, held)));
@@ -159,22 +161,7 @@ impl GroupState {
                 (self.last_epoch, self.outbox.last_key) = (head.last_epoch, head.last_will_key);
             }
             R::Proposer(record) => self.ledger.restore(record),
-            R::Client(c) => {
-                let client = Client {
-                    epoch: c.epoch,
-                    home: c.home.map(node_ref),
-                    expiry_s: c.expiry_s,
-                    will: c.will.map(Box::new),
-                    offline_since_ms: c.offline_since_ms,
-                    will_after_s: c.will_after_s,
-                    user: c.user.map(Into::into),
-                    session: None,
-                    opened_by: NodeId(c.opened_by),
-                    unsettled_until_ms: c.unsettled_until_ms,
-                };
-                self.arm(&c.client, &client);
-                self.clients.insert(&c.client, client);
-            }
+            R::Client(c) => self.restore_client(c),
             R::Outbox(o) => {
                 let mut will = o.will.ok_or("outbox record without will")?;
                 if let Some(payload) = apart {
@@ -188,16 +175,14 @@ impl GroupState {
                 let client = o.client;
                 self.outbox.restore(o.key, FiredWill { client, will, held });
             }
-            R::Untold(pending_kicks) => {
-                let home = pending_kicks
-                    .home
-                    .ok_or("pending kick record without home")?;
+            R::Untold(kick) => {
+                let home = kick.home.ok_or("pending kick record without home")?;
                 let ended = Ended {
                     epoch: home.epoch,
                     home: node_ref(home),
-                    client: pending_kicks.client,
+                    client: kick.client,
                 };
-                self.pending_kicks.insert(ended, pending_kicks.since_ms);
+                self.pending_kicks.insert(ended, kick.since_ms);
             }
             R::Keys(record) => self.keys.restore(record),
             R::Fence(record) => self.fences.restore(&record),
@@ -228,6 +213,23 @@ impl GroupState {
             R::Moves(record) => self.sessions.shares_mut().0.restore_moves(record)?,
         }
         Ok(())
+    }
+
+    fn restore_client(&mut self, c: ClientRecord) {
+        let client = Client {
+            epoch: c.epoch,
+            home: c.home.map(node_ref),
+            expiry_s: c.expiry_s,
+            will: c.will.map(Box::new),
+            offline_since_ms: c.offline_since_ms,
+            will_after_s: c.will_after_s,
+            user: c.user.map(Into::into),
+            session: None,
+            opened_by: NodeId(c.opened_by),
+            unsettled_until_ms: c.unsettled_until_ms,
+        };
+        self.arm(&c.client, &client);
+        self.clients.insert(&c.client, client);
     }
 }
 

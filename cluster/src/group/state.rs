@@ -10,7 +10,6 @@
 //! See `wills` for the handling of wills. A command with an old epoch can still affect wills, but not the current connection.
 
 mod assembling;
-mod invariants;
 mod opening;
 mod orphans;
 mod sessions;
@@ -28,7 +27,7 @@ use flotte_proto::{
 use prost::Message;
 use timers::{end_due, next_due};
 
-use super::clients::Clients;
+use super::clients::{Client, Clients};
 use super::commands::read_command;
 use super::outbox::{Held, Outbox};
 use super::pending_kicks::{Ended, PendingKicks};
@@ -48,48 +47,6 @@ pub(super) const REPLIED_WILLS_MAX: usize = 1 << 20;
 
 /// The expiry interval of a session that never expires [MQTT5 3.1.2.11.2].
 pub const NEVER_S: u32 = u32::MAX;
-
-/// The group's record of a client.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Client {
-    /// Assigned by Open. Each Open in the group gets a higher epoch.
-    pub epoch: u64,
-    /// The node that has the client's connection or holds its session in memory. `None` once that node is Down.
-    pub home: Option<NodeRef>,
-    /// The session expiry interval. With 0, the session ends with the connection.
-    pub expiry_s: u32,
-    /// The will, until it fires.
-    pub will: Option<Box<Will>>,
-    /// The state time at which the connection ended, or `None` while connected.
-    pub offline_since_ms: Option<u64>,
-    /// Set if the broker disconnected the client. The will fires after this many seconds offline; a reconnect cancels it.
-    pub will_after_s: Option<u32>,
-    /// The user who owns the client, if any.
-    pub user: Option<Arc<str>>,
-    /// The durable session, if the group stores it. Otherwise the home holds any session that outlives the connection.
-    pub session: Option<SessionNo>,
-    /// The node of the latest connection.
-    pub opened_by: NodeId,
-    /// The state time until which the client's publishes may still be in flight.
-    pub unsettled_until_ms: u64,
-}
-
-impl Client {
-    /// The node that the client is connected to.
-    pub fn owner(&self) -> Option<NodeRef> {
-        self.home.filter(|_| self.is_connected())
-    }
-
-    pub(super) fn is_connected(&self) -> bool {
-        self.offline_since_ms.is_none()
-    }
-
-    /// Tells whether the record remains only because the client's publishes may still be in flight.
-    pub fn is_trace(&self) -> bool {
-        let has_more = self.home.is_some() || self.will.is_some() || self.session.is_some();
-        !has_more && self.unsettled_until_ms > 0
-    }
-}
 
 /// The effects of a log entry that the runtime must act on.
 #[derive(Debug, Default, PartialEq)]
@@ -446,11 +403,13 @@ impl GroupState {
     }
 
     /// Number of clients that are known.
+    #[cfg(test)]
     pub fn len(&self) -> usize {
         self.clients.len()
     }
 
     /// Whether no client is known.
+    #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.clients.len() == 0
     }
@@ -483,3 +442,6 @@ pub(super) fn owner(node: NodeRef, epoch: u64) -> Owner {
 pub fn node_ref(owner: Owner) -> NodeRef {
     NodeRef::new(owner.node_id, owner.incarnation)
 }
+
+#[cfg(test)]
+mod invariants;

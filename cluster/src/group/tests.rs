@@ -13,6 +13,8 @@ use flotte_proto::{
 };
 use prost::Message;
 
+use super::records::Restoring;
+use super::state::Effects;
 use super::*;
 use crate::id::{GroupId, NodeId, NodeRef};
 use crate::level::FeatureLevel;

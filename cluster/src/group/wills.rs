@@ -10,8 +10,9 @@
 use bytes::Bytes;
 use flotte_proto::{Open, ReturnedWills, TakeWills, Will};
 
+use super::clients::Client;
 use super::outbox::{FiredWill, Held};
-use super::state::{Client, Effects, GroupState, NEVER_S};
+use super::state::{Effects, GroupState, NEVER_S};
 use crate::id::NodeRef;
 
 impl GroupState {

@@ -369,6 +369,7 @@ impl Index {
 
     // Getters.
 
+    #[cfg(test)]
     pub(super) fn groups(&self) -> Vec<GroupId> {
         let holds = |group: &Group| {
             !group.slots.is_empty() || group.purged.is_some() || group.vote.is_some()
@@ -393,6 +394,7 @@ impl Index {
         slots.map(|slot| u64::from(slot.len))
     }
 
+    #[cfg(test)]
     pub(super) fn term(&self, id: GroupId, index: u64) -> Option<u64> {
         let group = self.groups.get(&id)?;
         let at = usize::try_from(index.checked_sub(group.first)?).ok()?;

@@ -200,6 +200,7 @@ impl Journal {
     }
 
     /// Removes all entries after `last_kept`. `None` removes every entry.
+    #[cfg(test)]
     pub fn truncate_after(&self, group: GroupId, last_kept: impl Into<Option<u64>>, done: Done) {
         let from = last_kept.into().map_or(0, |index| index.saturating_add(1));
         self.request(group, Op::Truncate { from }, done);
@@ -207,11 +208,13 @@ impl Journal {
 
     /// Removes all entries up to `upto`. If `upto` is past the end, the log becomes empty and continues after `upto`. A mark
     /// below the current purge mark changes nothing.
+    #[cfg(test)]
     pub fn purge(&self, group: GroupId, upto: Mark, done: Done) {
         self.request(group, Op::Purge(upto), done);
     }
 
     /// Replaces the group's vote.
+    #[cfg(test)]
     pub fn save_vote(&self, group: GroupId, vote: Bytes, done: Done) {
         self.request(group, Op::Vote(vote), done);
     }
@@ -230,6 +233,7 @@ impl Journal {
     }
 
     /// As [`Self::append`]; waits for room and until the entries are durable.
+    #[cfg(test)]
     pub async fn append_durably(
         &self,
         group: GroupId,
@@ -324,6 +328,7 @@ impl Journal {
     }
 
     /// The term of an entry in the log. Never reads the disk.
+    #[cfg(test)]
     pub fn term(&self, group: GroupId, index: u64) -> Option<u64> {
         self.inner
             .shared
@@ -341,6 +346,7 @@ impl Journal {
     }
 
     /// The groups that have entries, a purge mark or a vote, in order.
+    #[cfg(test)]
     pub fn groups(&self) -> Vec<GroupId> {
         self.inner.shared.with_index(index::Index::groups)
     }
@@ -363,11 +369,6 @@ impl Journal {
             self.append(GroupId::META, Vec::new(), Box::new(|_| ()));
         }
         has_room
-    }
-
-    /// The fatal error that stopped the journal, if any.
-    pub fn dead(&self) -> Option<JournalError> {
-        self.inner.shared.dead()
     }
 
     /// Counters and sizes.

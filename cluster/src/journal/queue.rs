@@ -12,8 +12,9 @@ use tokio::sync::futures::Notified;
 
 use super::disk::DiskFile;
 use super::index::Index;
-use super::{Done, GroupId, JournalConfig, JournalError, JournalStats, Mark, Record};
-use super::{format, spare};
+use super::{
+    Done, GroupId, JournalConfig, JournalError, JournalStats, Mark, Record, format, spare,
+};
 
 /// The writer takes about this many bytes at once.
 const BATCH_BYTES: usize = 2 << 20;
@@ -235,6 +236,7 @@ impl Shared {
         prepared >= waiting + asked || free() >= waiting + segment + self.config.min_free_bytes
     }
 
+    #[cfg(test)]
     pub(super) fn dead(&self) -> Option<JournalError> {
         self.state.lock().dead.clone()
     }

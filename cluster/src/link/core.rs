@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use flotte_proto::{Forward, LinkFrame, Part, Taken};
 
-use super::large::{Item, LargeLane};
+use super::large::{Item, LargeLane, size};
 
 /// A frame is full at this many bytes. Its last message may exceed the limit.
 const FRAME_BYTES_MAX: usize = 64 << 10;
@@ -413,14 +413,6 @@ pub fn bytes_of(frame: &LinkFrame) -> u64 {
 fn whole_size(message: &Forward) -> usize {
     let ahead = message.large.as_ref().map_or(0, |large| large.bytes);
     size(message).saturating_add(usize::try_from(ahead).unwrap_or(usize::MAX))
-}
-
-pub(super) fn size(message: &Forward) -> usize {
-    message.topic.len()
-        + message.payload.len()
-        + message.properties.len()
-        + message.publisher.len()
-        + 48
 }
 
 #[cfg(test)]

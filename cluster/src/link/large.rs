@@ -8,8 +8,6 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use flotte_proto::{Forward, Large, Part, Taken};
 
-use super::core::size;
-
 /// A message is sent in parts if its properties and payload exceed this size.
 pub(super) const LARGE_BYTES: usize = 256 << 10;
 const PART_BYTES: usize = 64 << 10;
@@ -308,6 +306,14 @@ fn is_large(message: &Forward) -> bool {
 
 fn held(message: &Forward) -> usize {
     message.properties.len() + message.payload.len()
+}
+
+pub(super) fn size(message: &Forward) -> usize {
+    message.topic.len()
+        + message.payload.len()
+        + message.properties.len()
+        + message.publisher.len()
+        + 48
 }
 
 #[cfg(test)]

@@ -356,7 +356,7 @@ mod tests {
         let listener = Network::bind(bind).await.unwrap();
         let handler = Arc::new(Inbound::default());
         Network::start(
-            NetConfig::new(bind),
+            NetConfig::default(),
             listener,
             identity,
             handler,

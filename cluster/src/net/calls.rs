@@ -174,7 +174,7 @@ mod tests {
 
     #[tokio::test]
     async fn bulk_waits_for_answers_and_other_requests_pass_it() {
-        let config = NetConfig::new(([127, 0, 0, 1], 0).into());
+        let config = NetConfig::default();
         let (queue, _frames) = outbox::channel(config.outbox_limits());
         let session = Arc::new(Session::new(
             flotte_proto::Hello::default().into(),

@@ -9,6 +9,7 @@
 
 mod backoff;
 mod calls;
+mod connection;
 mod diagnosis;
 mod first_message;
 mod identity;
@@ -45,8 +46,6 @@ use outbox::OutboxLimits;
 /// Limits and timeouts of the transport.
 #[derive(Clone, Debug)]
 pub struct NetConfig {
-    /// Where the cluster port listens.
-    pub bind: SocketAddr,
     /// The resolver for the host names of nodes.
     pub names: Names,
     /// Timeout for name resolution, connect and handshake together.
@@ -73,11 +72,9 @@ pub struct NetConfig {
     pub requests_max: usize,
 }
 
-impl NetConfig {
-    /// The default configuration with the given listen address.
-    pub fn new(bind: SocketAddr) -> Self {
+impl Default for NetConfig {
+    fn default() -> Self {
         Self {
-            bind,
             names: Names::system(),
             connect_timeout: Duration::from_secs(2),
             keep_alive_interval: Duration::from_secs(1),
@@ -92,7 +89,9 @@ impl NetConfig {
             requests_max: 256,
         }
     }
+}
 
+impl NetConfig {
     fn outbox_limits(&self) -> OutboxLimits {
         OutboxLimits {
             envelopes_max: self.queue_envelopes_max,

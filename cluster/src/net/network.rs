@@ -149,6 +149,7 @@ impl Network {
     }
 
     /// The incarnation of a peer, from the handshake of the established control stream.
+    #[cfg(test)]
     pub fn incarnation_of(&self, id: NodeId) -> Option<u64> {
         let session = self.session_of(id).ok()?;
         Some(session.peer.incarnation)
@@ -245,6 +246,7 @@ impl Network {
     }
 
     /// Resolves once all tasks have ended, after the shutdown token was cancelled.
+    #[cfg(test)]
     pub async fn stopped(&self) {
         self.shared.shutdown.cancelled().await;
         self.shared.tasks.close();

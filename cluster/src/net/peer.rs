@@ -35,7 +35,7 @@ pub(super) struct Peer {
     /// The peer's newest known incarnation and its address.
     address: watch::Sender<(u64, String)>,
     /// Written by the task alone, read by all callers.
-    standing: RwLock<CallerKind>,
+    state: RwLock<State>,
     /// Ends the wait before the next attempt.
     wake: Notify,
     cancel: CancellationToken,
@@ -46,7 +46,7 @@ pub(super) struct Peer {
 }
 
 #[derive(Clone)]
-enum CallerKind {
+enum State {
     Down,
     Up(Arc<Session>),
     Refused(String),
@@ -84,7 +84,7 @@ impl Peer {
             id,
             name: Mutex::new(None),
             address: watch::Sender::new((incarnation, address.to_owned())),
-            standing: RwLock::new(CallerKind::Down),
+            state: RwLock::new(State::Down),
             wake: Notify::new(),
             cancel,
             last_error: Mutex::new(None),
@@ -94,7 +94,7 @@ impl Peer {
 
     /// See [`Network::set_peer`](super::Network::set_peer).
     pub(super) fn set_address(&self, address: &str, incarnation: u64) {
-        let is_up = matches!(&*self.standing.read(), CallerKind::Up(_));
+        let is_up = matches!(&*self.state.read(), State::Up(_));
         self.address.send_if_modified(|(start, current)| {
             let is_newer = incarnation > *start;
             *start = (*start).max(incarnation);
@@ -124,10 +124,10 @@ impl Peer {
 
     /// The stream, or why there is none.
     pub(super) fn session(&self) -> Result<Arc<Session>, CallError> {
-        match &*self.standing.read() {
-            CallerKind::Up(session) => Ok(Arc::clone(session)),
-            CallerKind::Down => Err(CallError::Unreachable),
-            CallerKind::Refused(why) => Err(CallError::Refused(why.clone())),
+        match &*self.state.read() {
+            State::Up(session) => Ok(Arc::clone(session)),
+            State::Down => Err(CallError::Unreachable),
+            State::Refused(why) => Err(CallError::Refused(why.clone())),
         }
     }
 
@@ -144,10 +144,10 @@ impl Peer {
         if !advertise.is_empty() {
             self.set_address(advertise, incarnation);
         }
-        match &*self.standing.read() {
-            CallerKind::Up(session) if session.peer.incarnation >= incarnation => {}
-            CallerKind::Up(session) => session.expire(),
-            CallerKind::Down | CallerKind::Refused(_) => self.wake.notify_one(),
+        match &*self.state.read() {
+            State::Up(session) if session.peer.incarnation >= incarnation => {}
+            State::Up(session) => session.expire(),
+            State::Down | State::Refused(_) => self.wake.notify_one(),
         }
     }
 
@@ -163,7 +163,7 @@ impl Peer {
             () = cancel.cancelled() => {}
             () = work => {}
         }
-        self.set_standing(&shared, CallerKind::Down);
+        self.set_state(&shared, State::Down);
     }
 
     async fn keep_connected(&self, shared: &Shared) {
@@ -280,7 +280,7 @@ impl Peer {
         let stays = tokio::time::sleep(LOG_EVERY);
         tokio::pin!(stays);
         self.last_error.lock().take();
-        self.set_standing(shared, CallerKind::Up(Arc::clone(&session)));
+        self.set_state(shared, State::Up(Arc::clone(&session)));
         first
             .into_iter()
             .for_each(|answer| session.answered(answer));
@@ -307,7 +307,7 @@ impl Peer {
                 Err(status) => break (Retry::AfterBackoff, chain(&status)),
             }
         };
-        self.set_standing(shared, CallerKind::Down);
+        self.set_state(shared, State::Down);
         // A deliberate reconnect is not logged.
         let is_lost = matches!(retry, Retry::AfterBackoff);
         if is_lost && self.should_log(&format!("{} is gone", peer.incarnation)) {
@@ -323,11 +323,11 @@ impl Peer {
     }
 
     fn fail(&self, shared: &Shared, address: &str, failure: Failure) {
-        let (text, standing) = match failure {
-            Failure::Unreachable(text) => (text, CallerKind::Down),
-            Failure::Refused(text) => (text.clone(), CallerKind::Refused(text)),
+        let (text, state) = match failure {
+            Failure::Unreachable(text) => (text, State::Down),
+            Failure::Refused(text) => (text.clone(), State::Refused(text)),
         };
-        self.set_standing(shared, standing);
+        self.set_state(shared, state);
         let mut last_error = self.last_error.lock();
         if last_error.as_ref() == Some(&text) || !self.should_log(&text) {
             tracing::debug!(
@@ -346,14 +346,14 @@ impl Peer {
         *last_error = Some(text);
     }
 
-    fn set_standing(&self, shared: &Shared, standing: CallerKind) {
+    fn set_state(&self, shared: &Shared, state: State) {
         let was_up = {
-            let mut current = self.standing.write();
-            let was_up = matches!(&*current, CallerKind::Up(_));
-            *current = standing.clone();
+            let mut current = self.state.write();
+            let was_up = matches!(&*current, State::Up(_));
+            *current = state.clone();
             was_up
         };
-        if was_up != matches!(standing, CallerKind::Up(_)) {
+        if was_up != matches!(state, State::Up(_)) {
             shared.changed();
         }
     }

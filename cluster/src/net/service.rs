@@ -18,9 +18,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::connection::Caller;
 use super::first_message::turned_away;
 use super::link::{FRAMES_MAX, InboundFrames, Queue};
-use super::listener::Caller;
 use super::network::{Kind, Shared, chain};
 use super::outbox::{self, Outbox, PushError};
 use super::{

@@ -113,18 +113,28 @@ struct TestNode {
 
 impl TestNode {
     async fn start(id: u64, cluster_id: u64, incarnation: u64) -> Self {
-        let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        Self::start_with(id, cluster_id, incarnation, NetConfig::new(any)).await
+        Self::start_with(id, cluster_id, incarnation, NetConfig::default()).await
     }
 
     async fn start_with(id: u64, cluster_id: u64, incarnation: u64, config: NetConfig) -> Self {
+        let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        Self::start_at(any, id, cluster_id, incarnation, config).await
+    }
+
+    async fn start_at(
+        bind: SocketAddr,
+        id: u64,
+        cluster_id: u64,
+        incarnation: u64,
+        config: NetConfig,
+    ) -> Self {
         let claims = Claims {
             cluster_id,
             incarnation,
         };
         let handler = Arc::new(Echo::default());
         let shutdown = CancellationToken::new();
-        let bound = Network::bind(config.bind).await.unwrap();
+        let bound = Network::bind(bind).await.unwrap();
         let address = bound.local_addr();
         let name = format!("n{id}");
         let identity = Identity::new(NodeId(id), &name, &address.to_string(), claims);
@@ -247,10 +257,9 @@ async fn a_slow_request_holds_up_no_other() {
 
 #[tokio::test]
 async fn too_many_requests_are_answered_busy_but_consensus_and_leases_continue() {
-    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let config = NetConfig {
         requests_max: 2,
-        ..NetConfig::new(any)
+        ..NetConfig::default()
     };
     let a = TestNode::start(1, 7, 1).await;
     let b = TestNode::start_with(2, 7, 1, config).await;
@@ -330,7 +339,7 @@ async fn a_stopped_peer_fails_calls_at_once_and_comes_back() {
     assert_eq!(in_flight.wait().await, Err(CallError::Unreachable));
     until("down", || !a.network.connected(NodeId(2))).await;
     assert_eq!(a.ask(NodeId(2), 1).await, Err(CallError::Unreachable));
-    let again = TestNode::start_with(2, 7, 2, NetConfig::new(address)).await;
+    let again = TestNode::start_at(address, 2, 7, 2, NetConfig::default()).await;
     connected(&a, &again).await;
     assert_eq!(a.ask(NodeId(2), 1).await, Ok(2));
 }
@@ -523,10 +532,9 @@ async fn a_probe_needs_no_membership() {
 
 #[tokio::test]
 async fn large_messages_pass_and_oversize_ones_fail_alone() {
-    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let config = || NetConfig {
         message_bytes_max: 8 << 20,
-        ..NetConfig::new(any)
+        ..NetConfig::default()
     };
     let a = TestNode::start_with(1, 7, 1, config()).await;
     let b = TestNode::start_with(2, 7, 1, config()).await;
@@ -595,7 +603,7 @@ async fn a_request_of_a_later_version_is_reported_as_unknown() {
 async fn patient(id: u64) -> TestNode {
     let config = NetConfig {
         keep_alive_timeout: Duration::from_secs(3_600),
-        ..NetConfig::new(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))
+        ..NetConfig::default()
     };
     TestNode::start_with(id, 7, 1, config).await
 }

@@ -91,6 +91,8 @@ impl Progress {
     }
 }
 
+pub type Raft = openraft::Raft<Types, Applier>;
+
 /// The consensus library's view of a machine.
 pub struct Applier {
     machine: Arc<dyn Machine>,

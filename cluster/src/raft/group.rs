@@ -23,33 +23,24 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::apply::{Applier, Progress};
+use super::apply::{Applier, Progress, Raft};
 use super::config::GroupConfig;
+use super::host::Host;
 use super::inbound::Inbound;
 use super::log::LogStore;
 use super::machine::Machine;
 use super::peers::Peers;
 use super::purges::Purges;
 use super::rounds::Rounds;
-use super::snapshot::{GroupSnapshots, SnapshotStore};
+use super::snapshot::GroupSnapshots;
 use super::status::{
-    FatalSignal, GroupStatus, InitializeError, MembershipError, ProposeError, ReadError, Role,
-    StartError, Stopped, SubmitError, TransferError,
+    GroupStatus, InitializeError, MembershipError, ProposeError, ReadError, Role, StartError,
+    Stopped, SubmitError, TransferError,
 };
-use super::types::{Command, NodeInfo, Raft, Reply, Types};
+use super::types::{Command, NodeInfo, Reply, Types};
 use super::watcher::Watcher;
-use crate::journal::{GroupId, Journal};
-use crate::net::{Network, NodeId, Priority};
-
-/// The resources that all groups of a node share.
-#[derive(Clone)]
-pub struct Host {
-    pub node_id: NodeId,
-    pub journal: Journal,
-    pub snapshots: SnapshotStore,
-    pub network: Network,
-    pub fatal: FatalSignal,
-}
+use crate::journal::GroupId;
+use crate::net::{NodeId, Priority};
 
 /// This node's replica of a group. Clones share it.
 #[derive(Clone)]
@@ -102,12 +93,7 @@ impl Group {
         let seen = log.seen().map_err(|error| unstored(id, error))?;
         let is_behind = log.is_behind().map_err(|error| unstored(id, error))?;
         let behind = is_behind.then(|| log.clone());
-        let library = openraft::Config {
-            enable_elect: !is_behind,
-            ..config.library(id)
-        };
-        let library = library.validate();
-        let library = library.map_err(|error| StartError::Config(error.to_string()))?;
+        let library = validated(config.library(id), behind.as_ref())?;
         let raft = Raft::new(host.node_id, Arc::new(library), peers, log, applier)
             .await
             .map_err(|error| unstored(id, error))?;
@@ -131,17 +117,12 @@ impl Group {
             stopped: stopped.clone(),
         };
         tokio::spawn(watcher.run());
+        let inbound = Inbound::new(host, id, raft.clone(), Arc::clone(&snapshots), seen);
         let inner = Inner {
             id,
             config,
             host: host.clone(),
-            inbound: Arc::new(Inbound::new(
-                host,
-                id,
-                raft.clone(),
-                Arc::clone(&snapshots),
-                seen,
-            )),
+            inbound: Arc::new(inbound),
             machine,
             snapshots,
             raft,
@@ -401,6 +382,17 @@ fn unstored(group: GroupId, error: impl ToString) -> StartError {
         group,
         cause: error.to_string(),
     }
+}
+
+/// A replica whose log is `behind` must not stand for election.
+fn validated(
+    mut library: openraft::Config,
+    behind: Option<&LogStore>,
+) -> Result<openraft::Config, StartError> {
+    library.enable_elect = behind.is_none();
+    library
+        .validate()
+        .map_err(|error| StartError::Config(error.to_string()))
 }
 
 /// A guard that counts one urgent read until it is dropped.

@@ -18,12 +18,12 @@ use openraft::{EntryPayload, Snapshot};
 use tokio::sync::Mutex;
 use tokio::task::coop::unconstrained;
 
-use super::apply::blocking;
+use super::apply::{Raft, blocking};
 use super::codec::{self, Malformed};
-use super::group::Host;
+use super::host::Host;
 use super::snapshot::{GroupSnapshots, Staged};
 use super::snapshot_writers::passes_sync;
-use super::types::{LogId, Raft, Types, Vote};
+use super::types::{LogId, Types, Vote};
 use crate::journal::{GroupId, Journal};
 use crate::net::NodeId;
 

@@ -13,10 +13,10 @@
 
 mod apply;
 mod beat_runtime;
-mod cleanup;
 mod codec;
 mod config;
 mod group;
+mod host;
 mod inbound;
 mod log;
 mod machine;
@@ -33,11 +33,12 @@ mod watcher;
 pub(crate) mod tests;
 
 pub use config::GroupConfig;
-pub use group::{Group, Host, Pending};
+pub use group::Group;
+pub use host::Host;
 pub use machine::{Fatal, FrozenState, Machine, RestoreError};
 pub use snapshot::{SnapshotError, SnapshotStore};
 pub use status::{
     FatalError, FatalSignal, GroupStatus, InitializeError, Joint, MembershipError, ProposeError,
-    ReadError, Role, StartError, Stopped, SubmitError, TransferError,
+    ReadError, Role, StartError, SubmitError, TransferError,
 };
 pub use types::NodeInfo;

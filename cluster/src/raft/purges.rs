@@ -9,7 +9,8 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 
-use super::types::{Raft, Types};
+use super::apply::Raft;
+use super::types::Types;
 
 /// The purges of a group's log on this node.
 #[derive(Clone)]

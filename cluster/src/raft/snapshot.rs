@@ -123,6 +123,7 @@ impl SnapshotStore {
     }
 
     /// Removes all snapshots of a group that no longer has a replica on this node.
+    #[cfg(test)]
     pub fn forget(&self, group: GroupId) -> Result<(), SnapshotError> {
         let snapshots = GroupSnapshots::new(&self.dir, group);
         for index in snapshots.indices()? {

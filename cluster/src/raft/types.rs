@@ -9,7 +9,6 @@ use openraft::raft::responder::Responder;
 use openraft::vote::leader_id_std;
 use tokio::sync::oneshot;
 
-use super::apply::Applier;
 use crate::net::NodeId;
 
 /// The name and address of a group member. The address is only for operators and for the first contact. Handshakes carry the
@@ -75,7 +74,6 @@ pub type Entry = openraft::Entry<CommittedLeaderId, Payload>;
 pub type Membership = openraft::Membership<NodeId, NodeInfo>;
 pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, NodeId, NodeInfo>;
 pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, NodeId, NodeInfo>;
-pub type Raft = openraft::Raft<Types, Applier>;
 
 /// Delivers the result of a write. It is not an error if the caller has stopped waiting.
 #[derive(Debug)]

@@ -14,14 +14,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::apply::Progress;
+use super::apply::{Progress, Raft};
 use super::config::GroupConfig;
 use super::log::LogStore;
 use super::purges::Purges;
 use super::rounds::Rounds;
 use super::snapshot::GroupSnapshots;
 use super::status::{FatalError, FatalSignal, GroupStatus, Role};
-use super::types::{Raft, Types};
+use super::types::Types;
 use crate::beat;
 use crate::journal::{GroupId, Journal};
 use crate::net::{Network, NodeId};

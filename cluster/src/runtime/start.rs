@@ -140,7 +140,7 @@ async fn open_network(
     let network = Network::start(
         NetConfig {
             names: names.clone(),
-            ..NetConfig::new(config.bind)
+            ..NetConfig::default()
         },
         bound,
         Arc::clone(&identity),

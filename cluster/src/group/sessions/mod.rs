@@ -342,6 +342,7 @@ impl Sessions {
     }
 
     /// Tells whether there are no sessions.
+    #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -391,6 +392,7 @@ impl Sessions {
     }
 
     /// Panics if an invariant is broken. For tests.
+    #[cfg(test)]
     pub(super) fn check_invariants(&self) {
         let sessions = self.all.iter().flatten();
         let mut sums = Sums::default();

@@ -378,6 +378,7 @@ impl Queue {
     }
 
     /// Panics if an invariant is broken. For tests.
+    #[cfg(test)]
     pub fn check_invariants(&self) {
         let undone = self.copies.iter().filter(|copy| copy.stage != Stage::Done);
         assert_eq!(undone.count(), self.undone as usize);

@@ -7,11 +7,11 @@ use flotte_proto::{Replay, ReplayStep, Replayed};
 
 /// The unfinished replays of one session, by filter text. Most sessions have none.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Replays(BTreeMap<Box<str>, CallerKind>);
+pub(super) struct Replays(BTreeMap<Box<str>, Position>);
 
 /// The progress of a replay.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct CallerKind {
+struct Position {
     /// The log index of the Subscribe that requested the replay.
     since: u64,
     /// The client has all messages up to and including this topic.
@@ -22,7 +22,7 @@ impl Replays {
     /// Starts a replay after the topic `after`. It replaces any previous replay of the filter.
     pub fn begin(&mut self, filter: &str, since: u64, after: &[u8]) {
         let after = std::str::from_utf8(after).unwrap_or_default().into();
-        self.0.insert(filter.into(), CallerKind { since, after });
+        self.0.insert(filter.into(), Position { since, after });
     }
 
     /// Removes a replay because it has finished or its subscription has ended.

@@ -2,9 +2,9 @@
 
 use flotte_proto::{KeptLimit, Open, OpenReply};
 
-use super::{Client, Effects, GroupState, end_due, owner};
+use super::{Effects, GroupState, end_due, owner};
 use crate::fences::FENCED_MS;
-use crate::group::clients::usage_of;
+use crate::group::clients::{Client, usage_of};
 use crate::group::sessions::SessionNo;
 use crate::group::users::Usage;
 use crate::id::NodeRef;
@@ -61,25 +61,7 @@ impl GroupState {
             // A connection of another user is not a reconnect, so it must not cancel a postponed will.
             old.will_after_s.take_if(|_| is_foreign);
             open.clean |= self.is_over(&old);
-            let is_at_home = old.expiry_s > 0 && old.home == Some(from) && open.queue.is_none();
-            let elsewhere = old.owner().is_some_and(|owner| owner.node != from.node);
-            if elsewhere {
-                old.unsettled_until_ms = self.time_ms + FENCED_MS;
-            }
-            client.unsettled_until_ms = old.unsettled_until_ms;
-            reply.overtakes = open.queue.is_some() && old.unsettled_until_ms > self.time_ms;
-            self.fire_overdue_will(&open.client, &mut old, effects);
-            client.session = self.resume(&open, &mut old, effects);
-            reply.session_present = !open.clean && is_at_home || client.session.is_some();
-            reply.former = old.owner().map(|node| owner(node, old.epoch));
-            if !reply.session_present {
-                reply.former_home = old.home.map(|node| owner(node, old.epoch));
-            }
-            if let Some(home) = old.home.filter(|home| home.node != from.node) {
-                self.leave_behind(home, &open.client, old.epoch, effects);
-            }
-            let drops_will = self.displace_will(from, &open, old, effects);
-            reply.drops_will = open.wills_first && drops_will;
+            self.take_over(from, &open, (old, &mut client), &mut reply, effects);
         }
         if open.wills_first {
             let (client, now) = (&open.client, self.time_ms);
@@ -91,6 +73,36 @@ impl GroupState {
         reply.kept = client.session.is_some();
         self.clients.insert(&open.client, client);
         reply
+    }
+
+    /// Moves the session and the will from a client's old record to its new one, and reports the displaced nodes in the reply.
+    fn take_over(
+        &mut self,
+        from: NodeRef,
+        open: &Open,
+        (mut old, client): (Client, &mut Client),
+        reply: &mut OpenReply,
+        effects: &mut Effects,
+    ) {
+        let is_at_home = old.expiry_s > 0 && old.home == Some(from) && open.queue.is_none();
+        let elsewhere = old.owner().is_some_and(|owner| owner.node != from.node);
+        if elsewhere {
+            old.unsettled_until_ms = self.time_ms + FENCED_MS;
+        }
+        client.unsettled_until_ms = old.unsettled_until_ms;
+        reply.overtakes = open.queue.is_some() && old.unsettled_until_ms > self.time_ms;
+        self.fire_overdue_will(&open.client, &mut old, effects);
+        client.session = self.resume(open, &mut old, effects);
+        reply.session_present = !open.clean && is_at_home || client.session.is_some();
+        reply.former = old.owner().map(|node| owner(node, old.epoch));
+        if !reply.session_present {
+            reply.former_home = old.home.map(|node| owner(node, old.epoch));
+        }
+        if let Some(home) = old.home.filter(|home| home.node != from.node) {
+            self.leave_behind(home, &open.client, old.epoch, effects);
+        }
+        let drops_will = self.displace_will(from, open, old, effects);
+        reply.drops_will = open.wills_first && drops_will;
     }
 
     /// Tells whether a durable session cannot be resumed. Either it ends with the connection that is taken over, or it has

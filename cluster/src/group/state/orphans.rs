@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use flotte_proto::session_command::Command;
 
-use super::{Client, GroupState};
+use super::GroupState;
+use crate::group::clients::Client;
 use crate::id::NodeRef;
 
 impl GroupState {

@@ -1,11 +1,13 @@
 //! Applies the commands that clients and publishers send for durable sessions.
 
+use bytes::Bytes;
 use flotte_proto::{
-    DropExpired, Enqueue, EnqueueReply, GroupWants, Origin, Post, PostReply, Publication, Release,
-    ReleaseReply, ReplayStep, Settle, SettleReply, Subscribe, SubscribeReply,
+    Addressee, DropExpired, Enqueue, EnqueueReply, GroupWants, Origin, Post, PostReply,
+    Publication, Release, ReleaseReply, ReplayStep, Settle, SettleReply, Subscribe, SubscribeReply,
 };
 
-use super::{Client, Effects, GroupState};
+use super::{Effects, GroupState};
+use crate::group::clients::Client;
 use crate::group::outbox::{FiredWill, Held};
 use crate::group::sessions::{SessionNo, To, parse};
 use crate::id::NodeId;
@@ -74,16 +76,25 @@ impl GroupState {
         if key.is_some_and(|key| !self.keys.insert(&key)) {
             return EnqueueReply::default();
         }
+        self.enqueue_checked(&message, &publisher, to, effects)
+    }
+
+    /// Queues a new message for its addressee, or for all matching sessions.
+    fn enqueue_checked(
+        &mut self,
+        message: &Publication,
+        publisher: &Bytes,
+        to: Option<Addressee>,
+        effects: &mut Effects,
+    ) -> EnqueueReply {
         if let Some(to) = &to
             && let (Some(step), Some(number)) = (&to.replay, self.session_of(&to.client, to.epoch))
         {
             let step = (step, &*to.subscription_ids);
-            return self.replay(number, step, &message, effects);
+            return self.replay(number, step, message, effects);
         }
         let to = match &to {
-            None => To::Subscribers {
-                publisher: &publisher,
-            },
+            None => To::Subscribers { publisher },
             Some(to) => match self.session_of(&to.client, to.epoch) {
                 Some(number) => To::One(number, &to.subscription_ids),
                 None => {
@@ -94,7 +105,7 @@ impl GroupState {
                 }
             },
         };
-        let enqueued = self.sessions.enqueue(&message, to, self.time_ms);
+        let enqueued = self.sessions.enqueue(message, to, self.time_ms);
         effects.news.extend(enqueued.news);
         EnqueueReply {
             unmatched: !enqueued.is_matched,

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use flotte_proto::session_command::Command;
 
-use super::{Client, GroupState, NEVER_S};
+use super::{GroupState, NEVER_S};
+use crate::group::clients::Client;
 use crate::group::wills::{could_return, will_due};
 
 impl GroupState {

@@ -9,6 +9,7 @@ use flotte_proto::{
 };
 
 use super::*;
+use crate::group::state::Effects;
 
 const LIMITS: QueueLimits = QueueLimits {
     messages: 10,

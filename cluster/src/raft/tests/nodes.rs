@@ -171,7 +171,7 @@ impl Node {
         let identity = Identity::new(id, &id.to_string(), &address.to_string(), claims);
         let identity = Arc::new(identity);
         let network = Network::start(
-            NetConfig::new(bind),
+            NetConfig::default(),
             bound,
             identity,
             handler,

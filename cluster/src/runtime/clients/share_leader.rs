@@ -96,7 +96,7 @@ impl GroupLeader {
         let next: Vec<_> = {
             let state = self.replica.machine.read();
             let moving = state.sessions().shares().moving(self.group, 0, now);
-            let new = moving.filter(|(key, _)| !under_way.keys.contains(key));
+            let new = moving.filter(|(key, _)| !in_flight.keys.contains(key));
             new.take(room).collect()
         };
         for (key, command) in next {
@@ -104,7 +104,7 @@ impl GroupLeader {
                 .to
                 .as_ref()
                 .map_or(Bytes::new(), |to| to.client.clone());
-            let (answered, group) = (under_way.answered.clone(), self.life.group_of(&client));
+            let (answered, group) = (in_flight.answered.clone(), self.life.group_of(&client));
             in_flight.keys.insert(key);
             let done = move |reply: EnqueueReply| {
                 let taken = !reply.unmatched;
@@ -128,7 +128,7 @@ impl GroupLeader {
         let absent: Vec<_> = {
             let state = self.replica.machine.read();
             let absent = state.sessions().shares().absent();
-            absent.skip(under_way.looked_at).take(ABSENT_MAX).collect()
+            absent.skip(in_flight.looked_at).take(ABSENT_MAX).collect()
         };
         in_flight.looked_at = match absent.len() {
             ABSENT_MAX => in_flight.looked_at + ABSENT_MAX,

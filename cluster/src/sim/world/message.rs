@@ -34,6 +34,7 @@ pub enum Want {
 
 /// An event for one process.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "most inputs are messages")]
 pub enum Input {
     Message {
         from: usize,

@@ -372,6 +372,7 @@ impl Shares {
     }
 
     /// Panics if an invariant is broken. Returns the number of queued messages. For tests.
+    #[cfg(test)]
     pub(super) fn check_invariants(&self) -> u64 {
         let shares = self.all.values();
         let queues = shares.map(|share| {

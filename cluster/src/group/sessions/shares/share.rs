@@ -375,6 +375,7 @@ impl Share {
     }
 
     /// Panics if an invariant is broken. For tests.
+    #[cfg(test)]
     pub fn check_invariants(&self, moves: &Moves) {
         self.queue.check_invariants();
         let mut known = self.returned.clone();

@@ -1,11 +1,24 @@
-//! Cleans up a replica after its group has moved to other nodes.
+//! The resources that all groups of a node share, and the cleanup of a replica whose group has moved away.
 
 use std::io;
 
 use super::apply::blocking;
-use super::group::Host;
 use super::log::LogStore;
-use crate::journal::{GroupId, Mark};
+use super::snapshot::SnapshotStore;
+use super::status::FatalSignal;
+use crate::id::NodeId;
+use crate::journal::{GroupId, Journal, Mark};
+use crate::net::Network;
+
+/// The resources that all groups of a node share.
+#[derive(Clone)]
+pub struct Host {
+    pub node_id: NodeId,
+    pub journal: Journal,
+    pub snapshots: SnapshotStore,
+    pub network: Network,
+    pub fatal: FatalSignal,
+}
 
 impl Host {
     /// Removes the log of a group that this node no longer runs or belongs to. Keeps the snapshot, the vote and the id of the
