@@ -1,5 +1,5 @@
-//! Nodes that find each other and found a cluster, by the core of the bootstrap: messages late, lost and repeated, nodes that crash between
-//! any two writes, lists that overlap. There is never a second founder; and where all hear each other in the end there is one.
+//! Runs [`Bootstrap`] with late, lost and repeated messages, crashes between any two writes, and overlapping peer lists.
+//! There must never be two founders. If all nodes know each other, they must end in one cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use super::world::rng::Rng;
 use crate::id::NodeId;
 use crate::membership::{Bootstrap, Grant, GrantOrder, Probed, Step};
 
-/// Messages get lost, and nodes crash, for so long.
+/// The duration of the phase with message faults and crashes.
 const FAULTS_FOR: u64 = 8_000 * MS;
 const END: u64 = 20_000 * MS;
 const ROUND: u64 = 300 * MS;
@@ -26,9 +26,9 @@ struct Node {
     id: NodeId,
     disk: Disk,
     bootstrap: Option<Bootstrap>,
-    /// Whom it is told to look for.
+    /// The configured peers.
     list: Vec<usize>,
-    /// Counts its processes.
+    /// Increases with each crash.
     generation: u64,
     round: u64,
 }
@@ -38,14 +38,14 @@ enum Message {
     Probe(u64),
     Answer(u64, Probed),
     Request(Ask, Grant),
-    /// A founder calls on those that granted.
+    /// The founder announces the cluster id. Only nodes that gave their grant accept it.
     Member(u64),
 }
 
 #[derive(Debug)]
 enum Event {
     Arrive(usize, usize, Message),
-    /// The answers of a round are in.
+    /// The wait for the answers of a round has ended.
     Decide(usize, u64, u64),
     Round(usize, u64),
     Start(usize),
@@ -63,7 +63,7 @@ struct Founding {
 }
 
 impl Founding {
-    /// With `whole` every node knows all others, and all are expected; else more than half are, so that the sets overlap.
+    /// With `whole`, each node knows and expects all nodes. Otherwise it expects a majority, so that the sets overlap.
     fn new(seed: u64, whole: bool) -> Founding {
         let mut rng = Rng::new(seed);
         let count = rng.range(2, 6) as usize;
@@ -122,14 +122,14 @@ impl Founding {
         }
     }
 
-    /// Runs to the end. An error says what was not kept.
+    /// Runs to the end. Returns the number of founders, or the violation.
     fn run(mut self, whole: bool) -> Result<usize, String> {
         while let Some(((at, _), event)) = self.queue.pop_first() {
             self.now = at;
             if at > END {
                 break;
             }
-            self.happen(event);
+            self.handle(event);
             if self.founders.len() > 1 {
                 return Err(format!(
                     "two clusters at {} ms: {:?}",
@@ -140,18 +140,18 @@ impl Founding {
         }
         let clusters: BTreeSet<u64> = self.nodes.iter().map(|node| node.disk.cluster).collect();
         if whole && (clusters.len() != 1 || clusters.contains(&0)) {
-            return Err(format!("not one cluster in the end: {clusters:?}"));
+            return Err(format!("the nodes did not form one cluster: {clusters:?}"));
         }
         Ok(self.founders.len())
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         match event {
             Event::Start(node) => {
-                let it = &mut self.nodes[node];
-                let (grant, attempt) = (it.disk.grant, it.disk.attempt);
-                it.bootstrap = Some(Bootstrap::new(it.id, self.expect, grant, attempt));
-                let generation = it.generation;
+                let state = &mut self.nodes[node];
+                let (grant, attempt) = (state.disk.grant, state.disk.attempt);
+                state.bootstrap = Some(Bootstrap::new(state.id, self.expect, grant, attempt));
+                let generation = state.generation;
                 self.after(0, Event::Round(node, generation));
             }
             Event::Arrive(from, to, message) => {
@@ -165,8 +165,8 @@ impl Founding {
                 }
             }
             Event::Decide(node, generation, round) => {
-                let it = &self.nodes[node];
-                if it.generation == generation && it.round == round {
+                let state = &self.nodes[node];
+                if state.generation == generation && state.round == round {
                     self.decide(node);
                 }
             }
@@ -174,9 +174,9 @@ impl Founding {
     }
 
     fn crash(&mut self, node: usize) {
-        let it = &mut self.nodes[node];
-        it.bootstrap = None;
-        it.generation += 1;
+        let state = &mut self.nodes[node];
+        state.bootstrap = None;
+        state.generation += 1;
         let delay = self.rng.below(1_500 * MS);
         self.after(delay, Event::Start(node));
     }
@@ -193,13 +193,13 @@ impl Founding {
         if self.may_crash(node) {
             return;
         }
-        let it = &mut self.nodes[node];
-        it.round += 1;
-        let (generation, round, cluster) = (it.generation, it.round, it.disk.cluster);
-        if let Some(bootstrap) = &mut it.bootstrap {
+        let state = &mut self.nodes[node];
+        state.round += 1;
+        let (generation, round, cluster) = (state.generation, state.round, state.disk.cluster);
+        if let Some(bootstrap) = &mut state.bootstrap {
             bootstrap.forget_probes();
         }
-        for other in it.list.clone() {
+        for other in state.list.clone() {
             let message = match self.nodes[node].id.0 == cluster {
                 true => Message::Member(cluster),
                 false => Message::Probe(round),
@@ -211,51 +211,51 @@ impl Founding {
 
     fn arrive(&mut self, from: usize, to: usize, message: Message) {
         let expect = self.expect;
-        let it = &mut self.nodes[to];
-        let Some(bootstrap) = &mut it.bootstrap else {
+        let state = &mut self.nodes[to];
+        let Some(bootstrap) = &mut state.bootstrap else {
             return;
         };
         match message {
             Message::Probe(round) => {
                 let probed = Probed {
-                    node: it.id,
-                    cluster_id: it.disk.cluster,
+                    node: state.id,
+                    cluster_id: state.disk.cluster,
                     expect,
                     grant: bootstrap.grant(),
                 };
                 self.send(to, from, Message::Answer(round, probed));
             }
             Message::Answer(round, probed) => {
-                if round == it.round {
+                if round == state.round {
                     bootstrap.handle_probed(probed);
                 }
             }
-            Message::Request(ask, grant) if it.disk.cluster == 0 => {
+            Message::Request(ask, grant) if state.disk.cluster == 0 => {
                 let orders = bootstrap.handle_request(ask, grant, expect);
                 self.run_orders(to, orders.unwrap_or_default());
             }
             Message::Request(..) => {}
             Message::Member(cluster) => {
-                if it.disk.cluster == 0 && bootstrap.has_granted(cluster) {
-                    it.disk.cluster = cluster;
+                if state.disk.cluster == 0 && bootstrap.has_granted(cluster) {
+                    state.disk.cluster = cluster;
                 }
             }
         }
     }
 
     fn decide(&mut self, node: usize) {
-        let it = &mut self.nodes[node];
-        let Some(bootstrap) = &mut it.bootstrap else {
+        let state = &mut self.nodes[node];
+        let Some(bootstrap) = &mut state.bootstrap else {
             return;
         };
-        let step = match it.disk.cluster {
+        let step = match state.disk.cluster {
             0 => bootstrap.poll(),
             _ => Step::Wait(String::new()),
         };
-        let generation = it.generation;
+        let generation = state.generation;
         match step {
             Step::Wait(_) | Step::Conflict(_) => {}
-            Step::Join(cluster) => it.disk.cluster = cluster,
+            Step::Join(cluster) => state.disk.cluster = cluster,
             Step::Ask(nodes) => {
                 let orders = bootstrap.request_grants(&nodes);
                 self.run_orders(node, orders.unwrap_or_default());
@@ -265,8 +265,8 @@ impl Founding {
                 self.run_orders(node, orders);
             }
             Step::Found(_) => {
-                it.disk.cluster = it.id.0;
-                self.founders.insert(it.id);
+                state.disk.cluster = state.id.0;
+                self.founders.insert(state.id);
             }
         }
         let delay = self.rng.below(ROUND);

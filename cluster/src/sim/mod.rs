@@ -1,10 +1,10 @@
-//! A deterministic simulation of a cluster: the cores of this crate (meta, session groups, ledger, proposers, lease, barrier, links, state
-//! time) as they run in production, over modelled logs, with simulated time, network, disks and clients, all by one seed. After each step an
-//! oracle that sees everything asks whether the promises hold. openraft is not in it: what consensus promises is assumed, and all that it
-//! leaves open is up to chance.
+//! A deterministic simulation of a cluster. [`node`] interprets the product's own steps. [`broker`] is a stand-in for MQTT
+//! connections. [`world`] simulates time, network, disks and clients from one seed. [`oracle`] checks promises after each step.
+//! The logs are modelled without openraft: the guarantees of consensus are assumed, and all other outcomes are random.
 //!
-//! `FLOTTE_SIM_SEED=N` runs one seed and prints its steps; `FLOTTE_SIM_SEEDS=M` runs so many. A safety that the wiring leaves out
-//! ([`ctx::Broken`]) has to be found: that shows that the oracle can see.
+//! `FLOTTE_SIM_SEED=N` runs one seed, and `FLOTTE_SIM_SEEDS=M` runs M seeds. A seed that fails prints its last steps.
+//! Deliberate bugs show that the oracle detects violations: [`Broken`] breaks only the stand-in, and `tests/mutants` breaks the
+//! product's steps.
 
 mod broker;
 mod founding;
@@ -17,9 +17,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use world::ctx::Broken;
 use world::run::{Outcome, World};
 
-/// Lines of a trace that are printed.
+/// The maximum number of trace lines that a failure prints.
 const LINES_MAX: usize = 250;
-/// A safety that is left out has to be found by this many seeds.
+/// One of this many seeds must detect a broken rule.
 const SEEDS_BROKEN: u64 = 200;
 
 fn simulate(seed: u64, broken: Option<Broken>, traced: bool) -> Outcome {
@@ -28,15 +28,15 @@ fn simulate(seed: u64, broken: Option<Broken>, traced: bool) -> Outcome {
     world.run()
 }
 
-/// A panic of a core is a violation, too.
-fn judge(seed: u64, broken: Option<Broken>) -> Result<Outcome, String> {
+/// Runs one seed. A panic also counts as a violation.
+fn check_seed(seed: u64, broken: Option<Broken>) -> Result<Outcome, String> {
     let outcome = catch_unwind(AssertUnwindSafe(|| simulate(seed, broken, false)));
     match outcome {
         Ok(outcome) => match &outcome.violation {
             None => Ok(outcome),
             Some(violation) => Err(violation.clone()),
         },
-        Err(_) => Err("a core panicked".into()),
+        Err(_) => Err("the simulation panicked".into()),
     }
 }
 
@@ -53,7 +53,7 @@ fn fail(seed: u64, violation: &str) -> ! {
             eprintln!("{line}");
         }
     }
-    panic!("seed {seed}: {violation} (again with FLOTTE_SIM_SEED={seed})");
+    panic!("seed {seed}: {violation} (reproduce with FLOTTE_SIM_SEED={seed})");
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn promises_hold_whatever_happens() {
     let mut total = oracle::Counts::default();
     let mut steps = 0;
     for seed in first..first + seeds {
-        match judge(seed, None) {
+        match check_seed(seed, None) {
             Ok(outcome) => {
                 let counts = outcome.counts;
                 steps += outcome.steps;
@@ -82,7 +82,7 @@ fn promises_hold_whatever_happens() {
                 total.wills += counts.wills;
                 total.takeovers += counts.takeovers;
                 total.levels += counts.levels;
-                total.kept += counts.kept;
+                total.durable += counts.durable;
             }
             Err(violation) => fail(seed, &violation),
         }
@@ -95,12 +95,12 @@ fn promises_hold_whatever_happens() {
         4 * total.downs,
         total.wills,
         total.takeovers,
-        total.kept,
+        total.durable,
     ];
-    // Nodes go down in every third seed, and all else happens far more often.
+    // A node goes Down in about every third seed. The other events are far more frequent.
     assert!(
         seeds == 1 || total.levels > 0 && happened.iter().all(|count| *count > seeds / 2),
-        "too little happens: {total:?}"
+        "too few events: {total:?}"
     );
 }
 
@@ -114,12 +114,12 @@ fn a_seed_is_replayed_exactly() {
     }
 }
 
-/// The seed that finds an omitted safety, and the violated promise. The search starts at `first`, to skip seeds that are known to find
-/// nothing, and wraps around.
+/// Returns a seed that detects the broken rule, and the violation. The search starts at `first`, to skip seeds that are known to
+/// find nothing, and wraps around.
 fn found(broken: Broken, first: u64) -> Option<(u64, String)> {
     (first..SEEDS_BROKEN)
         .chain(0..first)
-        .find_map(|seed| Some((seed, judge(seed, Some(broken)).err()?)))
+        .find_map(|seed| Some((seed, check_seed(seed, Some(broken)).err()?)))
 }
 
 macro_rules! finds {
@@ -127,7 +127,7 @@ macro_rules! finds {
         #[test]
         fn $name() {
             let found = found(Broken::$broken, 0 $(+ $first)?);
-            let (seed, violation) = found.expect("no seed finds it");
+            let (seed, violation) = found.expect("no seed detects the broken rule");
             eprintln!("seed {seed}: {violation}");
             assert!([$($promise),+].iter().any(|promise| violation.starts_with(promise)), "{violation}");
         }

@@ -1,5 +1,5 @@
-//! Clients of a node in a simulation whose sessions the cluster keeps: what they subscribe to, what they are sent, and what they acknowledge.
-//! It goes by the rules of the broker: the node reads its own replica of the group, and sends no further than that lets it.
+//! The stand-in's durable sessions: subscriptions, deliveries and acknowledgements.
+//! Like the broker, it reads the local replica of the group, and sends only the messages that this replica permits.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -10,44 +10,44 @@ use flotte_proto::{
     WillKey,
 };
 
-use super::sessions::{Asked, Connected};
+use super::sessions::{Connected, PendingSub};
 use crate::clients::acks::{GATHER, QueueKey};
 use crate::clients::commands::{group_route, set_group_route};
 use crate::group::{QueueWatcher, QueuedCopy};
 use crate::id::GroupId;
 use crate::sim::node::process::{Process, Then, ignore, ms};
 use crate::sim::world::ctx::Ctx;
-use crate::sim::world::message::{Input, Want};
+use crate::sim::world::message::{Action, Input};
 use crate::sim::world::net::MS;
 use crate::sim::world::topics::{
     FILTERS, TOPICS, client_id, group_of, message_of, payload, subscription,
 };
 
-/// Copies that are read at once.
+/// The limits of one read from a queue: copies and bytes.
 const PAGE: (usize, u64) = (5, u64::MAX);
 
-/// What a connection has of a session that its group keeps.
+/// The state of a connection with a durable session.
 #[derive(Debug, Default)]
-pub struct Kept {
-    /// The sequence from which on nothing was sent on this connection.
+pub struct DurableConn {
+    /// The first sequence number that was not yet sent on this connection.
     pub next: u64,
-    /// There may be more to be sent.
+    /// The queue may have more messages to send.
     pub has_news: bool,
-    /// Each with the number of the SUBSCRIBE since which it stands.
+    /// The filters, each with the number of the SUBSCRIBE that added it.
     pub filters: BTreeMap<usize, u64>,
 }
 
-impl Kept {
-    /// Of a connection that begins.
-    pub fn begin() -> Kept {
-        Kept {
+impl DurableConn {
+    /// The state of a new connection.
+    pub fn begin() -> DurableConn {
+        DurableConn {
             has_news: true,
-            ..Kept::default()
+            ..DurableConn::default()
         }
     }
 }
 
-/// Queues of one group are short, and drop what is old. The others lose nothing.
+/// The queues of group 1 are short and drop old messages. The other queues never overflow.
 pub fn has_short_queue(client: usize, groups: u32) -> bool {
     group_of(client, groups) == GroupId(1)
 }
@@ -64,32 +64,32 @@ pub fn limits(client: usize, groups: u32) -> QueueLimits {
 }
 
 impl Process {
-    fn kept(&mut self, conn: usize) -> Option<&mut Kept> {
+    fn durable(&mut self, conn: usize) -> Option<&mut DurableConn> {
         let connected = self.sessions()?.connected.get_mut(&conn)?;
-        connected.kept.as_mut()
+        connected.durable.as_mut()
     }
 
     // ---- subscriptions ----
 
-    pub fn subscribe_kept(&mut self, ctx: &mut Ctx, asked: Asked) {
+    pub fn subscribe_durable(&mut self, ctx: &mut Ctx, sub: PendingSub) {
         let subscription = Subscription {
-            filter: FILTERS[asked.filter].into(),
+            filter: FILTERS[sub.filter].into(),
             options: 1,
             ..Subscription::default()
         };
         let change = (vec![subscription], Vec::new());
-        self.change_kept(ctx, asked.conn, change, move |this, ctx, reply| {
-            this.kept_subscribed(ctx, asked, &reply);
+        self.change_filters(ctx, sub.conn, change, move |this, ctx, reply| {
+            this.durable_subscribed(ctx, sub, &reply);
         });
     }
 
-    pub fn unsubscribe_kept(&mut self, ctx: &mut Ctx, conn: usize, filter: usize) {
-        ctx.oracle.kept_unsubscribed(ctx.conns[conn].client, filter);
+    pub fn unsubscribe_durable(&mut self, ctx: &mut Ctx, conn: usize, filter: usize) {
+        ctx.oracle.filter_removed(ctx.conns[conn].client, filter);
         let removed = vec![FILTERS[filter].into()];
-        self.change_kept(ctx, conn, (Vec::new(), removed), ignore);
+        self.change_filters(ctx, conn, (Vec::new(), removed), ignore);
     }
 
-    fn change_kept(
+    fn change_filters(
         &mut self,
         ctx: &mut Ctx,
         conn: usize,
@@ -110,19 +110,19 @@ impl Process {
         self.propose_session(ctx, group, Session::Subscribe(subscribe), then);
     }
 
-    /// The group knows of a subscription: its route is next.
-    pub fn kept_subscribed(&mut self, ctx: &mut Ctx, asked: Asked, reply: &SubscribeReply) {
+    /// The group has committed a subscription. Adds its route if necessary, and waits for the barrier.
+    pub fn durable_subscribed(&mut self, ctx: &mut Ctx, sub: PendingSub, reply: &SubscribeReply) {
         let Some(wanted) = reply.wants.first().filter(|_| !reply.elsewhere) else {
             return;
         };
-        let group = ctx.group_of(ctx.conns[asked.conn].client);
-        let filter = subscription(asked.filter);
+        let group = ctx.group_of(ctx.conns[sub.conn].client);
+        let filter = subscription(sub.filter);
         if let Some(index) = group_route(self.meta().routes(), &filter, group, *wanted) {
-            return self.wait_for_barrier(ctx, index, asked);
+            return self.wait_for_barrier(ctx, index, sub);
         }
         let route = set_group_route(&filter, group, *wanted);
         self.propose_meta(ctx, route, move |this, ctx, index| {
-            this.wait_for_barrier(ctx, index, asked);
+            this.wait_for_barrier(ctx, index, sub);
         });
     }
 
@@ -154,45 +154,45 @@ impl Process {
         });
     }
 
-    // ---- what clients are sent ----
+    // ---- deliveries ----
 
-    /// An entry brought more for some clients. None = any may have more.
-    pub fn kept_news(&mut self, clients: Option<&[Arc<[u8]>]>) {
+    /// Marks the clients whose queues have more to send. `None` marks all clients.
+    pub fn queues_changed(&mut self, clients: Option<&[Arc<[u8]>]>) {
         let Some(sessions) = self.sessions() else {
             return;
         };
         for connected in sessions.connected.values_mut() {
             let id = client_id(connected.client);
-            let is_meant = clients.is_none_or(|all| all.iter().any(|one| **one == *id));
-            if let Some(kept) = connected.kept.as_mut().filter(|_| is_meant) {
-                kept.has_news = true;
+            let is_target = clients.is_none_or(|all| all.iter().any(|one| **one == *id));
+            if let Some(durable) = connected.durable.as_mut().filter(|_| is_target) {
+                durable.has_news = true;
             }
         }
     }
 
-    /// Sends clients what their groups have for them. Under the lease.
+    /// Sends queued messages to the clients. The node must hold its lease.
     pub fn feed(&mut self, ctx: &mut Ctx) {
         let Some(sessions) = self.sessions() else {
             return;
         };
-        // Each with its client and epoch.
-        let mut hungry = Vec::new();
+        // The connections with news, each with its client and epoch.
+        let mut ready = Vec::new();
         for (conn, connected) in &mut sessions.connected {
-            if let Some(kept) = &mut connected.kept
-                && std::mem::take(&mut kept.has_news)
+            if let Some(durable) = &mut connected.durable
+                && std::mem::take(&mut durable.has_news)
             {
-                hungry.push((*conn, connected.client, connected.epoch));
+                ready.push((*conn, connected.client, connected.epoch));
             }
         }
-        for (conn, client, epoch) in hungry {
+        for (conn, client, epoch) in ready {
             loop {
-                let from = self.kept(conn).map_or(0, |kept| kept.next);
+                let from = self.durable(conn).map_or(0, |durable| durable.next);
                 let page = self.page(ctx, (client, epoch), from);
                 let Some(last) = page.last() else { break };
                 let next = last.sequence + 1;
-                self.kept(conn).into_iter().for_each(|k| k.next = next);
+                self.durable(conn).into_iter().for_each(|k| k.next = next);
                 for copy in page {
-                    self.send_kept(ctx, conn, &copy);
+                    self.send_copy(ctx, conn, &copy);
                 }
             }
         }
@@ -209,7 +209,7 @@ impl Process {
         })
     }
 
-    fn send_kept(&mut self, ctx: &mut Ctx, conn: usize, copy: &QueuedCopy) {
+    fn send_copy(&mut self, ctx: &mut Ctx, conn: usize, copy: &QueuedCopy) {
         let Some(message) = copy
             .message
             .as_ref()
@@ -217,21 +217,21 @@ impl Process {
         else {
             return;
         };
-        // The client may be gone, and its node not know.
+        // The client may have left before the node notices.
         if ctx.conns[conn].is_open && !ctx.oracle.is_gone(conn) {
             let msg = ctx.messages[message as usize];
             ctx.oracle
-                .kept_sent(conn, (copy.sequence, message), copy.is_repeated, msg);
+                .copy_sent(conn, (copy.sequence, message), copy.is_repeated, msg);
             let delay = ctx.rng.below(60 * MS);
-            let want = Want::Ack(copy.sequence);
-            ctx.input(self.idx, delay, Input::Client { conn, want });
+            let action = Action::Ack(copy.sequence);
+            ctx.input(self.idx, delay, Input::Client { conn, action });
         }
     }
 
-    // ---- what they acknowledge ----
+    // ---- acknowledgements ----
 
     pub fn acknowledge(&mut self, ctx: &mut Ctx, conn: usize, sequence: u64) {
-        ctx.oracle.kept_acked(conn, sequence);
+        ctx.oracle.copy_acked(conn, sequence);
         let sessions = &mut self.life().sessions;
         let Connected { client, epoch, .. } = sessions.connected[&conn];
         let (group, reach) = (

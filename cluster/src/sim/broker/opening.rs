@@ -1,10 +1,10 @@
-//! Clients of a node in a simulation that connect: their Opens, conflicts with other nodes, and the former connections.
+//! Handles CONNECT: interprets the orders of [`OpenAttempt`], and displaces the client's previous connection.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use flotte_proto::{Close, Open, OpenReply, Will};
 
-use super::durable::{Kept, limits};
+use super::durable::{DurableConn, limits};
 use super::sessions::{Connected, End};
 use super::wills::{KickState, Returning};
 use crate::clients::open::{Arrived, KICK_WAIT, OpenAttempt, Order};
@@ -20,7 +20,7 @@ impl Process {
         let client = ctx.conns[conn].client;
         let (will, expiry_s) = (ctx.conns[conn].will, ctx.conns[conn].expiry_s);
         let groups = ctx.logs.len() as u32 - 1;
-        let queue = ctx.conns[conn].lasts.then(|| limits(client, groups));
+        let queue = ctx.conns[conn].durable.then(|| limits(client, groups));
         if queue.is_some() && self.meta().feature_level() < FeatureLevel::DURABLE_SESSIONS {
             return ctx.closed(conn);
         }
@@ -107,12 +107,12 @@ impl Process {
         }
     }
 
-    /// The former connection is closed, or was waited for long enough.
+    /// Completes a CONNECT after the previous connection has closed, or the wait for it has timed out.
     fn accept(&mut self, ctx: &mut Ctx, conn: usize, kick: KickState) {
         let Some(Some(reply)) = self.life().sessions.opening.remove(&conn) else {
             return;
         };
-        let (client, epoch, kept) = (ctx.conns[conn].client, reply.epoch, reply.kept);
+        let (client, epoch, durable) = (ctx.conns[conn].client, reply.epoch, reply.kept);
         if let Some(page) = reply.wills {
             let core = WillsFirst::new(
                 ctx.group_of(client),
@@ -128,8 +128,8 @@ impl Process {
         }
         let (me, sessions) = (self.life().me, &mut self.life().sessions);
         let kicked = sessions.settle(client) >= epoch;
-        let former = sessions.by_client.get(&client).copied();
-        let newer = former.and_then(|former| sessions.connected.get(&former));
+        let previous = sessions.by_client.get(&client).copied();
+        let newer = previous.and_then(|previous| sessions.connected.get(&previous));
         if kicked || newer.is_some_and(|newer| newer.epoch > epoch) {
             sessions.vanished.remove(&conn);
             ctx.closed(conn);
@@ -141,8 +141,8 @@ impl Process {
             };
             return self.commit_close(ctx, client, close);
         }
-        if let Some(former) = former {
-            self.close(ctx, former, End::TakenOver);
+        if let Some(previous) = previous {
+            self.close(ctx, previous, End::TakenOver);
         }
         let Some(sessions) = self.sessions() else {
             return;
@@ -151,7 +151,7 @@ impl Process {
             client,
             epoch,
             filters: BTreeMap::new(),
-            kept: kept.then(Kept::begin),
+            durable: durable.then(DurableConn::begin),
             inbox: VecDeque::new(),
             retaining: false,
             blocked: VecDeque::new(),

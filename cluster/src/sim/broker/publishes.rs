@@ -1,4 +1,4 @@
-//! Publishes of the clients of a node in a simulation, and what is retained.
+//! The stand-in's handling of publishes and retained messages.
 
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command as Meta;
@@ -18,8 +18,8 @@ use crate::sim::world::topics::{TOPICS, client_id, index_of_topic, matches, mess
 impl Process {
     // ---- retained messages ----
 
-    /// SUBACK was sent: what is retained follows, as of a ReadIndex begun now.
-    pub fn want_replay(&mut self, ctx: &mut Ctx, conn: usize, filter: usize) {
+    /// After a SUBACK, requests a new ReadIndex and replays the retained messages at that index.
+    pub fn start_replay(&mut self, ctx: &mut Ctx, conn: usize, filter: usize) {
         if !ctx.oracle.is_subscribed(conn, filter) {
             return;
         }
@@ -30,7 +30,7 @@ impl Process {
                 result: Some(read_index_response::Result::Index(index)),
             })) => this.when_applied(GroupId::META, index, replay),
             _ => this.later(ctx, ms(50), move |this, ctx| {
-                this.want_replay(ctx, conn, filter)
+                this.start_replay(ctx, conn, filter)
             }),
         });
         let request = Body::ReadIndexRequest(ReadIndexRequest::default());
@@ -91,7 +91,7 @@ impl Process {
         });
     }
 
-    /// A retained publish is committed and applied here: only now it is matched.
+    /// Routes a retained publish. It must not be matched before it is committed and applied on this node.
     pub fn retained(&mut self, ctx: &mut Ctx, message: u64, index: u64) {
         let conn = ctx.messages[message as usize].conn;
         ctx.oracle.retained(message, index);
@@ -104,7 +104,7 @@ impl Process {
         self.unblock(ctx, conn);
     }
 
-    /// What waited behind a retained publish, or behind wills, goes on.
+    /// Resumes the publishes that waited for a retained publish or for wills.
     pub fn unblock(&mut self, ctx: &mut Ctx, conn: usize) {
         loop {
             let Some(connected) = self.sessions().and_then(|s| s.connected.get_mut(&conn)) else {

@@ -1,11 +1,11 @@
-//! The clients of a node in a simulation: connections, subscriptions, publishes. It goes by the rules of the broker: a subscription is
-//! registered, then its route committed, then the barrier passed, then SUBACK sent; nothing is read or acknowledged without the lease.
+//! The connections and subscriptions of the stand-in. Like the broker, it registers a subscription, commits the route, passes the
+//! barrier, and then sends SUBACK. It reads and acknowledges packets only while the node holds its lease.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use flotte_proto::{Close, Kick, OpenReply};
 
-use super::durable::Kept;
+use super::durable::DurableConn;
 use super::wills::Returning;
 use crate::clients::acks::Acks;
 use crate::clients::announcements::{Announcements, Committed};
@@ -15,29 +15,29 @@ use crate::meta::NodeWants;
 use crate::sim::node::incarnation::Incarnation;
 use crate::sim::node::process::{Callback, Process, ignore, ms};
 use crate::sim::world::ctx::{Broken, Ctx};
-use crate::sim::world::message::Want;
+use crate::sim::world::message::Action;
 use crate::sim::world::topics::{client_id, client_of, subscription};
 
-/// A connection that was let in.
+/// An accepted connection.
 #[derive(Debug)]
 pub struct Connected {
     pub client: usize,
     pub epoch: u64,
-    /// Each with the number of the SUBSCRIBE since which it stands.
+    /// The filters, each with the number of the SUBSCRIBE that added it.
     pub filters: BTreeMap<usize, u64>,
-    /// Where the cluster keeps the session; `filters` is empty then.
-    pub kept: Option<Kept>,
-    /// What the client sent and was not read yet.
-    pub inbox: VecDeque<Want>,
+    /// Set if the session is durable. `filters` is then empty.
+    pub durable: Option<DurableConn>,
+    /// The client's unread packets.
+    pub inbox: VecDeque<Action>,
     /// A retained publish is being committed; others wait behind it.
     pub retaining: bool,
     pub blocked: VecDeque<u64>,
 }
 
-/// A SUBSCRIBE that waits. Its number tells it from a later one of the same filter, with an UNSUBSCRIBE between them: what was
-/// given up vouches for nothing.
+/// A pending SUBSCRIBE. A client may unsubscribe and then subscribe to the same filter again.
+/// The number ensures that the completion of the first SUBSCRIBE does not confirm the second.
 #[derive(Debug, Clone, Copy)]
-pub struct Asked {
+pub struct PendingSub {
     pub conn: usize,
     pub filter: usize,
     pub number: u64,
@@ -46,30 +46,30 @@ pub struct Asked {
 #[derive(Debug, Clone, Copy)]
 pub enum Ack {
     Publish(u64),
-    Subscribe(Asked),
+    Subscribe(PendingSub),
 }
 
 #[derive(Default)]
 pub struct Sessions {
     pub connected: BTreeMap<usize, Connected>,
     pub by_client: BTreeMap<usize, usize>,
-    /// Opens that have not come back, by client: how many, and the highest epoch kicked meanwhile.
+    /// For each client, the number of Opens in flight and the highest epoch that was kicked meanwhile.
     pub pending: BTreeMap<usize, (u32, u64)>,
     /// The connections without a CONNACK, each with the reply to its Open once that is committed.
     pub opening: BTreeMap<usize, Option<OpenReply>>,
     /// Connections whose publishes wait for wills.
     pub returning: BTreeMap<usize, Returning>,
-    /// Went away meanwhile.
+    /// The connections whose socket closed before the CONNACK.
     pub vanished: BTreeSet<usize>,
-    routes: Announcements<Asked>,
+    routes: Announcements<PendingSub>,
     /// The SUBSCRIBEs that wait in `routes`.
     unrouted: usize,
     pub acks: VecDeque<Ack>,
     pub settled: BTreeMap<GroupId, Acks>,
     /// The messages in flight, each with the number of destinations that have not placed it yet.
     pub placings: BTreeMap<u64, (usize, Callback<()>)>,
-    /// SUBSCRIBEs so far.
-    asked: u64,
+    /// The number of SUBSCRIBEs so far.
+    subscribes: u64,
 }
 
 /// Why a connection ends.
@@ -86,7 +86,7 @@ impl Sessions {
         self.connected.keys().chain(opening).copied().collect()
     }
 
-    /// An Open has come back. Returns the highest epoch that was kicked meanwhile.
+    /// Records that an Open has completed. Returns the highest epoch that was kicked meanwhile.
     pub fn settle(&mut self, client: usize) -> u64 {
         let pending = self.pending.entry(client).or_default();
         pending.0 = pending.0.saturating_sub(1);
@@ -119,9 +119,9 @@ impl Process {
         Some(&mut self.life.as_mut()?.sessions)
     }
 
-    pub fn client_wants(&mut self, ctx: &mut Ctx, conn: usize, want: Want) {
+    pub fn handle_client(&mut self, ctx: &mut Ctx, conn: usize, action: Action) {
         let is_up = self.me().is_some() && self.has_lease(ctx);
-        if want == Want::Connect {
+        if action == Action::Connect {
             return match is_up {
                 true => self.open(ctx, conn),
                 false => ctx.closed(conn),
@@ -131,7 +131,7 @@ impl Process {
             return;
         };
         if sessions.opening.contains_key(&conn) {
-            if want == Want::Vanish {
+            if action == Action::Vanish {
                 sessions.vanished.insert(conn);
             }
             return;
@@ -139,9 +139,9 @@ impl Process {
         let Some(connected) = sessions.connected.get_mut(&conn) else {
             return;
         };
-        match want {
-            Want::Vanish => self.close(ctx, conn, End::Vanished),
-            _ => connected.inbox.push_back(want),
+        match action {
+            Action::Vanish => self.close(ctx, conn, End::Vanished),
+            _ => connected.inbox.push_back(action),
         }
     }
 
@@ -154,11 +154,11 @@ impl Process {
             pending.1 = pending.1.max(kick.epoch);
         }
         let held = sessions.by_client.get(&client).copied();
-        let is_meant = |conn: &usize| {
+        let is_target = |conn: &usize| {
             let connected = sessions.connected.get(conn);
             connected.is_some_and(|connected| connected.epoch <= kick.epoch)
         };
-        if let Some(conn) = held.filter(is_meant) {
+        if let Some(conn) = held.filter(is_target) {
             self.close(ctx, conn, End::TakenOver);
         }
     }
@@ -182,7 +182,7 @@ impl Process {
         let close = Close {
             epoch: connected.epoch,
             discard_will: end == End::Left,
-            sent_end: connected.kept.map(|kept| kept.next),
+            sent_end: connected.durable.map(|durable| durable.next),
             ..Close::default()
         };
         self.commit_close(ctx, client, close);
@@ -212,7 +212,7 @@ impl Process {
         for ack in std::mem::take(&mut life.sessions.acks) {
             let (conn, number) = match ack {
                 Ack::Publish(message) => (ctx.messages[message as usize].conn, message),
-                Ack::Subscribe(asked) => (asked.conn, asked.filter as u64),
+                Ack::Subscribe(sub) => (sub.conn, sub.filter as u64),
             };
             let Some(connected) = life.sessions.connected.get(&conn) else {
                 continue;
@@ -220,43 +220,43 @@ impl Process {
             ctx.oracle.serves(conn, me, (ctx.now, ctx.calm_since));
             match ack {
                 Ack::Publish(message) => ctx.oracle.acked(message, me),
-                Ack::Subscribe(asked) => {
-                    let filter = asked.filter;
-                    let filters = match &connected.kept {
-                        Some(kept) => &kept.filters,
+                Ack::Subscribe(sub) => {
+                    let filter = sub.filter;
+                    let filters = match &connected.durable {
+                        Some(durable) => &durable.filters,
                         None => &connected.filters,
                     };
-                    if filters.get(&filter) != Some(&asked.number) {
+                    if filters.get(&filter) != Some(&sub.number) {
                         continue;
                     }
-                    if connected.kept.is_some() {
+                    if connected.durable.is_some() {
                         let client = connected.client;
-                        ctx.oracle.kept_subscribed(conn, client, filter, ctx.now);
+                        ctx.oracle.durable_subscribed(conn, client, filter, ctx.now);
                         continue;
                     }
                     ctx.oracle.subscribed(conn, filter, me, ctx.now);
                     replays.push((conn, filter));
                 }
             }
-            ctx.note(|| format!("{me}: conn {conn} is told {ack:?} {number}"));
+            ctx.note(|| format!("{me}: conn {conn} is sent {ack:?} {number}"));
         }
         let unread = life.sessions.connected.iter_mut();
-        let unread: Vec<(usize, Want)> = unread
+        let unread: Vec<(usize, Action)> = unread
             .flat_map(|(conn, connected)| {
                 let conn = *conn;
-                connected.inbox.drain(..).map(move |want| (conn, want))
+                connected.inbox.drain(..).map(move |action| (conn, action))
             })
             .collect();
         for (conn, filter) in replays {
-            self.want_replay(ctx, conn, filter);
+            self.start_replay(ctx, conn, filter);
         }
-        for (conn, want) in unread {
-            self.read(ctx, conn, want);
+        for (conn, action) in unread {
+            self.read(ctx, conn, action);
         }
         self.feed(ctx);
     }
 
-    fn read(&mut self, ctx: &mut Ctx, conn: usize, want: Want) {
+    fn read(&mut self, ctx: &mut Ctx, conn: usize, action: Action) {
         let Some(me) = self.me() else { return };
         let is_behind_wills = self.is_behind_wills(ctx, conn);
         let Some(sessions) = self.sessions() else {
@@ -265,44 +265,44 @@ impl Process {
         let Some(connected) = sessions.connected.get_mut(&conn) else {
             return;
         };
-        ctx.note(|| format!("{me}: conn {conn} wants {want:?}"));
-        match want {
-            Want::Subscribe(filter) => {
-                sessions.asked += 1;
-                let filters = match &mut connected.kept {
-                    Some(kept) => &mut kept.filters,
+        ctx.note(|| format!("{me}: conn {conn} sends {action:?}"));
+        match action {
+            Action::Subscribe(filter) => {
+                sessions.subscribes += 1;
+                let filters = match &mut connected.durable {
+                    Some(durable) => &mut durable.filters,
                     None => &mut connected.filters,
                 };
-                let number = *filters.entry(filter).or_insert(sessions.asked);
-                let asked = Asked {
+                let number = *filters.entry(filter).or_insert(sessions.subscribes);
+                let sub = PendingSub {
                     conn,
                     filter,
                     number,
                 };
-                match connected.kept {
-                    Some(_) => self.subscribe_kept(ctx, asked),
-                    None => self.announce(ctx, asked),
+                match connected.durable {
+                    Some(_) => self.subscribe_durable(ctx, sub),
+                    None => self.announce(ctx, sub),
                 }
             }
-            Want::Ack(sequence) => self.acknowledge(ctx, conn, sequence),
-            Want::Unsubscribe(filter) => {
-                if let Some(kept) = &mut connected.kept {
-                    kept.filters.remove(&filter);
-                    self.unsubscribe_kept(ctx, conn, filter);
+            Action::Ack(sequence) => self.acknowledge(ctx, conn, sequence),
+            Action::Unsubscribe(filter) => {
+                if let Some(durable) = &mut connected.durable {
+                    durable.filters.remove(&filter);
+                    self.unsubscribe_durable(ctx, conn, filter);
                 } else if connected.filters.remove(&filter).is_some() {
                     ctx.oracle.unsubscribed(conn, filter);
                     self.withdraw(ctx, filter);
                 }
             }
-            Want::Publish(message) => {
+            Action::Publish(message) => {
                 if connected.retaining || is_behind_wills {
                     connected.blocked.push_back(message);
                 } else {
                     self.publish(ctx, conn, message);
                 }
             }
-            Want::Leave => self.close(ctx, conn, End::Left),
-            Want::Connect | Want::Vanish => {}
+            Action::Leave => self.close(ctx, conn, End::Left),
+            Action::Connect | Action::Vanish => {}
         }
         // Send the acknowledgements that are ready at once.
         self.later(ctx, ms(0), Self::pump_sessions);
@@ -310,12 +310,12 @@ impl Process {
 
     // ---- routes ----
 
-    fn announce(&mut self, ctx: &mut Ctx, asked: Asked) {
-        let (filter, wanted) = (subscription(asked.filter), Some(NodeWants::All.to_bits()));
+    fn announce(&mut self, ctx: &mut Ctx, sub: PendingSub) {
+        let (filter, wanted) = (subscription(sub.filter), Some(NodeWants::All.to_bits()));
         match self.step_routes(ctx, |core, known| {
-            core.handle_wait(&filter, wanted, asked, known)
+            core.handle_wait(&filter, wanted, sub, known)
         }) {
-            Some(index) => self.wait_for_barrier(ctx, index.expect("it has a value"), asked),
+            Some(index) => self.wait_for_barrier(ctx, index.expect("the route has a value"), sub),
             None => self.life().sessions.unrouted += 1,
         }
     }
@@ -331,7 +331,7 @@ impl Process {
     fn step_routes<R>(
         &mut self,
         ctx: &mut Ctx,
-        event: impl FnOnce(&mut Announcements<Asked>, Committed<'_>) -> R,
+        event: impl FnOnce(&mut Announcements<PendingSub>, Committed<'_>) -> R,
     ) -> R {
         let (Incarnation { me, sessions, .. }, meta) = self.life_and_meta();
         let result = event(&mut sessions.routes, &|filter| {
@@ -348,21 +348,21 @@ impl Process {
                 let waiters = this.step_routes(ctx, |core, known| {
                     core.handle_applied(&filter, Ok(index), known)
                 });
-                for asked in waiters {
+                for sub in waiters {
                     this.life().sessions.unrouted -= 1;
-                    this.wait_for_barrier(ctx, index, asked);
+                    this.wait_for_barrier(ctx, index, sub);
                 }
             });
         }
     }
 
-    pub fn wait_for_barrier(&mut self, ctx: &mut Ctx, index: u64, asked: Asked) {
+    pub fn wait_for_barrier(&mut self, ctx: &mut Ctx, index: u64, sub: PendingSub) {
         if ctx.broken == Some(Broken::Barrier) {
-            return self.life().sessions.acks.push_back(Ack::Subscribe(asked));
+            return self.life().sessions.acks.push_back(Ack::Subscribe(sub));
         }
         self.step_barrier(ctx, |barrier, meta| {
             barrier.handle_meta(meta);
-            barrier.handle_wait(index, asked);
+            barrier.handle_wait(index, sub);
         });
     }
 }

@@ -9,7 +9,7 @@ use crate::clients::wills::{Order, WillsFirst};
 use crate::sim::node::process::{Process, ignore};
 use crate::sim::world::ctx::{Broken, Ctx};
 
-/// So many attempts to publish a will fail, as they do if a retained will is not committed in time.
+/// The share of attempts to publish a will that fail. In the product, this happens if a retained will is not committed in time.
 const FAILURE_PERCENT: u64 = 5;
 
 pub struct Returning {
@@ -86,7 +86,7 @@ impl Process {
 
     fn returning(&mut self, conn: usize) -> &mut Returning {
         let returning = self.life().sessions.returning.get_mut(&conn);
-        returning.expect("it stays until the last order")
+        returning.expect("the state exists until the last order")
     }
 
     /// Whether the publishes of a connection have to wait for wills.

@@ -17,7 +17,7 @@ use crate::id::{GroupId, NodeRef};
 use crate::lease::Renewer;
 use crate::ledger::Line;
 use crate::meta::MetaState;
-use crate::sim::broker::sessions::{Ack, Asked, Sessions};
+use crate::sim::broker::sessions::{Ack, PendingSub, Sessions};
 use crate::sim::world::ctx::{Ctx, id_of};
 
 pub struct Incarnation {
@@ -26,7 +26,7 @@ pub struct Incarnation {
     pub up: Option<(u64, u64)>,
     pub proposers: BTreeMap<(GroupId, Line), Proposer>,
     pub renewer: Renewer,
-    barrier: Barrier<Asked>,
+    barrier: Barrier<PendingSub>,
     kicks: Kicks<Callback<Answer>>,
     pub duties: BTreeMap<GroupId, Duties>,
     pub links: Links,
@@ -66,7 +66,7 @@ impl Process {
             NodeRef::new(id.0, disk.incarnation),
             ctx.down_after(self.idx),
         );
-        ctx.note(|| format!("{me} wants to come up"));
+        ctx.note(|| format!("{me} proposes its Up"));
         self.life = Some(Incarnation {
             me,
             up: None,
@@ -103,7 +103,7 @@ impl Process {
     }
 
     /// Ends the incarnation with its connections and callbacks.
-    pub fn end_life(&mut self, ctx: &mut Ctx, why: &str) {
+    pub fn end_incarnation(&mut self, ctx: &mut Ctx, why: &str) {
         let Some(life) = self.life.take() else { return };
         ctx.note(|| format!("{} has ended: {why}", life.me));
         self.lease = 0;
@@ -119,7 +119,7 @@ impl Process {
         self.lease_leader.handle_meta(meta, ctx.boot_ns(self.idx));
         let Some(me) = self.me() else { return };
         if !meta.is_up(me) {
-            return self.end_life(ctx, "its own replica shows it Down");
+            return self.end_incarnation(ctx, "its own replica shows it Down");
         }
         for group in self.groups() {
             self.step_duties(ctx, group, |duties, _| duties.handle_members());
@@ -135,7 +135,7 @@ impl Process {
     pub fn step_barrier(
         &mut self,
         ctx: &mut Ctx,
-        event: impl FnOnce(&mut Barrier<Asked>, &MetaState),
+        event: impl FnOnce(&mut Barrier<PendingSub>, &MetaState),
     ) {
         let (life, meta) = self.life_and_meta();
         event(&mut life.barrier, meta);

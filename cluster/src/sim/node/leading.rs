@@ -27,12 +27,12 @@ pub struct Leading {
 impl Process {
     /// The leader of a group, as the local replica sees it.
     pub fn leader(&self, ctx: &Ctx, group: GroupId) -> Option<NodeId> {
-        ctx.belief(group, self.idx).leader.map(id_of)
+        ctx.view(group, self.idx).leader.map(id_of)
     }
 
     pub fn term_led(&self, ctx: &Ctx, group: GroupId) -> Option<u64> {
-        let belief = ctx.belief(group, self.idx);
-        (belief.leader == Some(self.idx)).then_some(belief.term)
+        let view = ctx.view(group, self.idx);
+        (view.leader == Some(self.idx)).then_some(view.term)
     }
 
     pub fn take_batch(&mut self, ctx: &mut Ctx, asker: Asker, request: ProposeRequest) {

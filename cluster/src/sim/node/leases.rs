@@ -50,15 +50,15 @@ impl Process {
                 self.step_barrier(ctx, |core, _| core.handle_lowest(lease.lowest_applied));
                 self.step_kicks(ctx, |core, _| core.handle_lease(lease));
             }
-            Renewed::Down => self.end_life(ctx, "the leader reports it Down"),
+            Renewed::Down => self.end_incarnation(ctx, "the leader reports it Down"),
             Renewed::Nothing => {}
         }
     }
 
     pub fn pump_leases(&mut self, ctx: &mut Ctx) {
-        let (belief, now) = (ctx.belief(GroupId::META, self.idx), ctx.boot_ns(self.idx));
+        let (view, now) = (ctx.view(GroupId::META, self.idx), ctx.boot_ns(self.idx));
         self.lease_leader
-            .handle_leader(belief.leader.map(id_of), belief.term, now);
+            .handle_leader(view.leader.map(id_of), view.term, now);
         if self.lease_leader.poll_read(now) {
             let number = ctx.next_id();
             self.lease_read = number;

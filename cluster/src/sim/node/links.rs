@@ -86,9 +86,9 @@ impl Process {
         }
     }
 
-    fn link(&self, is_meant: impl Fn(&Link) -> bool) -> Option<RefMut<'_, Link>> {
+    fn link(&self, is_target: impl Fn(&Link) -> bool) -> Option<RefMut<'_, Link>> {
         let links = self.life.as_ref()?.links.outgoing.iter();
-        links.map(RefCell::borrow_mut).find(|link| is_meant(link))
+        links.map(RefCell::borrow_mut).find(|link| is_target(link))
     }
 
     fn connect_link(&mut self, ctx: &mut Ctx, to: NodeRef) {
@@ -113,8 +113,8 @@ impl Process {
         });
     }
 
-    fn disconnect(&mut self, ctx: &mut Ctx, is_meant: impl Fn(&Link) -> bool) {
-        let to = self.link(is_meant).map(|mut link| {
+    fn disconnect(&mut self, ctx: &mut Ctx, is_target: impl Fn(&Link) -> bool) {
+        let to = self.link(is_target).map(|mut link| {
             link.sender.handle_disconnected();
             (link.connection, link.is_open) = (0, false);
             link.to
@@ -129,12 +129,12 @@ impl Process {
     }
 
     pub fn link_replied(&mut self, ctx: &mut Ctx, number: u64, reply: Option<LinkReply>) {
-        let is_meant = |link: &Link| link.connection == number;
+        let is_target = |link: &Link| link.connection == number;
         let Some(reply) = reply else {
-            return self.disconnect(ctx, is_meant);
+            return self.disconnect(ctx, is_target);
         };
         let affected =
-            self.link(is_meant).map(
+            self.link(is_target).map(
                 |mut link| match std::mem::replace(&mut link.is_open, true) {
                     true => link.sender.handle_reply(&reply),
                     false => link.sender.handle_first_reply(&reply),

@@ -103,7 +103,7 @@ impl Process {
             Input::Advance(group) => self.advance(ctx, group),
             Input::Status(group) => self.leader_changed(ctx, group),
             Input::LinkBroken(node) => self.link_broken(ctx, node),
-            Input::Client { conn, want } => self.client_wants(ctx, conn, want),
+            Input::Client { conn, action } => self.handle_client(ctx, conn, action),
         }
         self.pump(ctx);
     }

@@ -109,7 +109,7 @@ impl Process {
             Outcome::Pause(delay) => self.later(ctx, delay, move |this, _| {
                 this.proposer(key).core.handle_retry();
             }),
-            Outcome::Stale => self.end_life(ctx, "its proposals are stale"),
+            Outcome::Stale => self.end_incarnation(ctx, "its proposals are stale"),
             Outcome::Refused(why) => ctx.oracle.fail("refused", format!("{me}: {why}")),
             Outcome::Applied(index, replies) => {
                 for ((ordinal, then), reply) in replies {
@@ -125,6 +125,6 @@ impl Process {
         self.life()
             .proposers
             .get_mut(&key)
-            .expect("it sent a batch")
+            .expect("the proposer has sent a batch")
     }
 }

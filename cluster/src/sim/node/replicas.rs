@@ -11,10 +11,10 @@ use crate::sim::world::ctx::Ctx;
 use crate::snapshot::{read_records, write_records};
 use crate::state_time::StateTime;
 
-/// A replica is that far behind where it gets a snapshot.
+/// A replica that lags by more entries than this may get a snapshot.
 const SNAPSHOT_LAG: u64 = 30;
 
-/// A snapshot is written after so many entries.
+/// The number of entries between two snapshots.
 const SNAPSHOT_EVERY: u64 = 25;
 
 pub enum State {
@@ -48,7 +48,7 @@ impl Process {
         }
         if let Some(log) = ctx.logs.get_mut(&group) {
             log.applied.insert(self.idx, replica.applied);
-            log.beliefs.insert(self.idx, Default::default());
+            log.views.insert(self.idx, Default::default());
         }
         self.replicas.insert(group, replica);
     }
@@ -65,7 +65,7 @@ impl Process {
         self.replicas.get(&group)?.group()
     }
 
-    /// Applies what is committed, or a part of it.
+    /// Applies some or all of the committed entries.
     pub fn advance(&mut self, ctx: &mut Ctx, group: GroupId) {
         let (committed, first) = {
             let log = &ctx.logs[&group];
@@ -102,14 +102,14 @@ impl Process {
                     let mut effects = MetaEffects::default();
                     reply = meta
                         .apply(index, entry.term, data, &mut effects)
-                        .expect("it is understood");
+                        .expect("the entry is valid");
                     self.membership_changed |= effects.membership;
                 }
                 State::Group(state) => {
                     let mut effects = GroupEffects::default();
                     reply = state
                         .apply(group, index, data, &mut effects)
-                        .expect("it is understood");
+                        .expect("the entry is valid");
                     state.check_invariants();
                     applied.add(&mut effects);
                     news = effects.news;
@@ -128,13 +128,13 @@ impl Process {
                 .insert(group, snapshot);
         }
         self.answer_entry(ctx, group, (index, entry.term), reply);
-        self.kept_news(Some(&news));
+        self.queues_changed(Some(&news));
         self.step_duties(ctx, group, |duties, meta| {
             duties.handle_applied(applied, |node| meta.is_gone(node));
         });
     }
 
-    /// Takes over the state of the replica that is farthest.
+    /// Installs the newest snapshot that any node has.
     fn install(&mut self, ctx: &mut Ctx, group: GroupId) {
         let snapshots = ctx
             .machines
@@ -154,7 +154,7 @@ impl Process {
         ctx.oracle
             .check_digest(group, index, self.idx, || replica.digest());
         self.membership_changed |= group == GroupId::META;
-        self.kept_news(None);
+        self.queues_changed(None);
         let node = self.idx;
         ctx.note(|| format!("node {node}: snapshot of group {group} at {index}"));
     }
@@ -195,7 +195,7 @@ impl Replica {
             State::Meta(meta) => write_records(meta.records(), &mut out),
             State::Group(group) => write_records(group.records().unwrap(), &mut out),
         }
-        .expect("memory takes it");
+        .expect("a write to memory cannot fail");
         out.into()
     }
 
@@ -209,11 +209,11 @@ impl Replica {
             State::Group(group) => {
                 let mut restoring = Restoring::default();
                 let read = read_records(&mut data, |record| restoring.restore(record));
-                **group = restoring.done().expect("it was written whole");
+                **group = restoring.done().expect("the snapshot is complete");
                 read
             }
         }
-        .expect("it was written by a replica");
+        .expect("a replica wrote the snapshot");
         self.applied = index;
     }
 }

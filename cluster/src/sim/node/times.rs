@@ -26,7 +26,7 @@ impl Ctx {
     /// Other nodes that carry a group's time and would answer if they were asked now.
     fn carriers(&self, group: GroupId, me: usize) -> BTreeSet<usize> {
         let others = self.logs[&group].replicas.iter().copied();
-        let answers = |node: &usize| self.machines[*node].works() && self.net.is_whole(me, *node);
+        let answers = |node: &usize| self.machines[*node].works() && self.net.is_intact(me, *node);
         let carries = |node: &usize| self.oracle.carriers.contains(&(group, *node));
         others
             .filter(|node| *node != me && answers(node) && carries(node))

@@ -1,5 +1,5 @@
-//! Who votes in the groups of a simulation: it is changed while faults go on, in two commits, and whoever changes it may be cut off
-//! between them, as production is where its leader dies or a commit takes too long.
+//! Changes the voters during faults, by interpreting [`next_step`]. A change takes two commits and may be interrupted between
+//! them. In production, this happens if the leader dies or a commit takes too long.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +10,13 @@ use crate::sim::world::ctx::{Ctx, Event, id_of};
 use crate::sim::world::log::Voters;
 use crate::sim::world::net::MS;
 
-/// A change is given up between its commits, though its leader goes on.
+/// The probability that a leader abandons a change between its two commits.
 const CUT_PERCENT: u64 = 30;
 
 impl Ctx {
-    /// From now on all replicas of a group should vote but one; and all again a moment later, as the loss of another one may cost the
-    /// quorum until then.
-    pub fn want_voters(&mut self, group: GroupId) {
+    /// Removes one replica from the desired voters, or restores it. The replica is restored soon, because until then the loss of
+    /// another voter may cost the quorum.
+    pub fn pick_voters(&mut self, group: GroupId) {
         if self.healed {
             return;
         }
@@ -37,7 +37,7 @@ impl Ctx {
         }
     }
 
-    /// The leader appends an entry that says who votes. None = it does not lead, or the last such entry is not committed.
+    /// Appends a change of voters. Returns `None` if the node does not lead, or if the previous change is not committed.
     fn change_voters(
         &mut self,
         group: GroupId,
@@ -50,7 +50,7 @@ impl Ctx {
             return None;
         }
         let index = log.change_voters(voters.clone(), now);
-        self.note(|| format!("group {group}: at {index} vote {voters:?}"));
+        self.note(|| format!("group {group}: entry {index} sets {voters:?}"));
         self.after(delay, Event::Commit { group, term, index });
         Some(index)
     }
@@ -80,15 +80,15 @@ impl Process {
         let me = (self.idx, term);
         match next {
             Next::Done | Next::Wait => {}
-            Next::Add(_) | Next::Remove(_) => unreachable!("replicas stay where they are"),
+            Next::Add(_) | Next::Remove(_) => unreachable!("simulated replicas never move"),
             Next::Vote(to) => {
                 let is_last = |joint: &crate::raft::Joint| joint.old == to || joint.new == to;
                 match voters.joint {
                     Some(joint) if is_last(&joint) => {
                         ctx.change_voters(group, me, Voters::uniform(to));
                     }
-                    Some(joint) => self.begin_to_vote(ctx, group, term, (joint.new, to)),
-                    None => self.begin_to_vote(ctx, group, term, (voters.all, to)),
+                    Some(joint) => self.begin_change(ctx, group, term, (joint.new, to)),
+                    None => self.begin_change(ctx, group, term, (voters.all, to)),
                 }
             }
             Next::HandOver(to) => {
@@ -104,7 +104,7 @@ impl Process {
         }
     }
 
-    fn begin_to_vote(
+    fn begin_change(
         &mut self,
         ctx: &mut Ctx,
         group: GroupId,
@@ -116,15 +116,15 @@ impl Process {
             return;
         };
         if ctx.rng.percent(CUT_PERCENT) {
-            return ctx.note(|| format!("fault: group {group}: the change at {index} is cut"));
+            return ctx.note(|| format!("fault: group {group} abandons the change at {index}"));
         }
         self.after(ctx, ms(5), move |this, ctx| {
-            this.voting(ctx, group, (term, index))
+            this.finish_change(ctx, group, (term, index))
         });
     }
 
-    /// The second commit follows the first one, as long as this node leads.
-    pub fn voting(&mut self, ctx: &mut Ctx, group: GroupId, (term, index): (u64, u64)) {
+    /// Appends the final voters once the joint entry is committed, if this node still leads.
+    pub fn finish_change(&mut self, ctx: &mut Ctx, group: GroupId, (term, index): (u64, u64)) {
         let log = &ctx.logs[&group];
         let (at, voters) = log.voters().clone();
         let Some(joint) = voters.joint.filter(|_| at == index) else {
@@ -135,7 +135,7 @@ impl Process {
         }
         if log.committed < index {
             return self.after(ctx, ms(5), move |this, ctx| {
-                this.voting(ctx, group, (term, index))
+                this.finish_change(ctx, group, (term, index))
             });
         }
         ctx.change_voters(group, (self.idx, term), Voters::uniform(joint.new));

@@ -1,4 +1,4 @@
-//! The oracle's view of each entry as it is committed: who may propose what, in which order, and what it may change.
+//! Checks each entry when it is committed: its proposers, the order of its batches, and its effects on the state.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use flotte_proto::{
 };
 use prost::Message as _;
 
-use super::{Oracle, Proposer, WillFate, digest};
+use super::{Oracle, Proposer, WillState, digest};
 use crate::group::{Client, Effects};
 use crate::id::{GroupId, NodeRef};
 use crate::ledger::Line;
@@ -19,18 +19,18 @@ use crate::sim::world::log::Entry;
 use crate::sim::world::net::MS;
 use crate::sim::world::topics::{client_of, message_of};
 
-/// Digests are compared at every so-manyth index, where snapshots are taken, too.
+/// Digests are compared at multiples of this index. Snapshots are taken at the same indexes.
 const DIGEST_EVERY: u64 = 25;
 
 impl Oracle {
-    /// A proposer took a command. Returns its number.
+    /// Records a command that a proposer accepted. Returns its number.
     pub fn pushed(&mut self, proposer: Proposer, command: Bytes) -> u64 {
         let pushed = self.pushed.entry(proposer).or_default();
         pushed.push(command);
         pushed.len() as u64 - 1
     }
 
-    /// Whoever proposed a command got a reply.
+    /// Checks the reply that a proposer received for a command.
     pub fn resolved(&mut self, proposer: Proposer, ordinal: u64, index: u64, reply: &Bytes) {
         let replies = self.replies.get(&proposer);
         let expected = replies.and_then(|replies| replies.get(ordinal as usize));
@@ -43,12 +43,12 @@ impl Oracle {
     pub fn committed(&mut self, group: GroupId, index: u64, entry: &Entry, now: u64) {
         self.counts.entries += 1;
         let Some(data) = &entry.data else { return };
-        let decoded = GroupEntry::decode(data.clone()).expect("it was made here");
+        let decoded = GroupEntry::decode(data.clone()).expect("the entry is valid");
         let reply = match group {
             GroupId::META => self.meta_committed(index, entry.term, data),
             _ => self.group_committed(group, index, (data, &decoded), now),
         };
-        let replies = EntryReply::decode(reply).expect("it was made by apply");
+        let replies = EntryReply::decode(reply).expect("apply encoded the reply");
         for (batch, reply) in decoded.batches.iter().zip(&replies.batches) {
             if self.check_batch(group, index, batch, reply) {
                 self.check_opens(group, batch, reply);
@@ -68,7 +68,7 @@ impl Oracle {
         }
     }
 
-    /// A replica is at an index.
+    /// Compares a replica with the oracle's state at the same index.
     pub fn check_digest(
         &mut self,
         group: GroupId,
@@ -96,11 +96,11 @@ impl Oracle {
         let lacks =
             |member: &&flotte_proto::Member| FeatureLevel::from_wire(member.feature_level) < level;
         if level < before || known.clone().any(|member| lacks(&member)) {
-            let what = format!("{before} before, {level} now, of {known:?}");
+            let what = format!("{before} before, {level} now, members: {known:?}");
             self.fail("feature level", what);
         }
         self.counts.levels += u64::from(level > before);
-        reply.expect("it is understood")
+        reply.expect("the entry is valid")
     }
 
     fn group_committed(
@@ -124,7 +124,7 @@ impl Oracle {
         };
         let mut effects = Effects::default();
         let reply = state.apply(group, index, data, &mut effects);
-        let reply = reply.expect("it is understood");
+        let reply = reply.expect("the entry is valid");
         state.check_invariants();
         for (id, client) in before {
             if self.groups[&group].client(&id) != client.as_ref() {
@@ -143,13 +143,13 @@ impl Oracle {
         reply
     }
 
-    /// All wills that left their clients and are not done, those that wait for a former owner's word among them.
+    /// The fired wills that are not done, including those that wait for confirmation from a previous owner.
     fn outbox(&self, group: GroupId) -> impl Iterator<Item = (u64, Option<u64>)> {
         let outbox = self.groups[&group].outbox().iter();
         outbox.map(|(key, fired)| (key, message_of(&fired.will.payload)))
     }
 
-    /// Clients of which an entry has only commands of older epochs.
+    /// The clients for which an entry has only commands of older epochs.
     fn stale_clients(&self, group: GroupId, commands: &[Session]) -> Vec<(Bytes, Option<Client>)> {
         let mut stale: BTreeMap<Bytes, bool> = BTreeMap::new();
         for command in commands {
@@ -188,7 +188,7 @@ impl Oracle {
             .collect()
     }
 
-    /// Clients that said goodbye: their wills go with them.
+    /// Records the wills that Close commands discard.
     fn note_discards(&mut self, group: GroupId, commands: &[Session]) {
         for command in commands {
             if let Session::Close(close) = command
@@ -196,7 +196,7 @@ impl Oracle {
                 && let Some(client) = client_of(&close.client)
                 && self.groups.contains_key(&group)
             {
-                let of = |fate: &&mut WillFate| fate.client == client && fate.epoch == close.epoch;
+                let of = |fate: &&mut WillState| fate.client == client && fate.epoch == close.epoch;
                 for fate in self.wills.values_mut().filter(of) {
                     fate.discarded = true;
                 }
@@ -205,7 +205,7 @@ impl Oracle {
     }
 
     fn note_opens(&mut self, entry: &GroupEntry, reply: &Bytes, now: u64) {
-        let replies = EntryReply::decode(reply.clone()).expect("it was made by apply");
+        let replies = EntryReply::decode(reply.clone()).expect("apply encoded the reply");
         for (batch, reply) in entry.batches.iter().zip(replies.batches) {
             let Some(batch_reply::Result::Replies(replies)) = reply.result else {
                 continue;
@@ -224,24 +224,24 @@ impl Oracle {
 
     fn note_open(&mut self, client: usize, open: &flotte_proto::Open, reply: &OpenReply, now: u64) {
         let newest = self.newest.entry(client).or_default();
-        // A repeat of the batch gets the reply of before.
+        // A repeated batch gets its original reply.
         if reply.epoch <= newest.0 {
             return;
         }
         *newest = (reply.epoch, now);
-        self.lasting_opened(client, open, reply);
+        self.durable_opened(client, open, reply);
         self.counts.takeovers += u64::from(reply.former.is_some());
         if open.wills_first {
             self.wills_first.insert((client, reply.epoch));
         }
         let will = open.will.as_ref();
         if let Some((will, message)) = will.and_then(|w| Some((w, message_of(&w.payload)?))) {
-            let fate = WillFate::new(client, reply.epoch, will.delay_s);
+            let fate = WillState::new(client, reply.epoch, will.delay_s);
             self.wills.insert(message, fate);
         }
     }
 
-    /// An Open whose client had gone ends nothing that the client began after that.
+    /// An Open that its client has abandoned must not end a connection that the client opened afterwards.
     fn check_opens(&mut self, group: GroupId, batch: &Batch, reply: &BatchReply) {
         let Some(batch_reply::Result::Replies(replies)) = &reply.result else {
             return;
@@ -254,22 +254,22 @@ impl Oracle {
             let Some(conn) = self.opens.get(&(proposer, ordinal)).copied() else {
                 continue;
             };
-            let reply = OpenReply::decode(reply.clone()).expect("it was made by apply");
+            let reply = OpenReply::decode(reply.clone()).expect("apply encoded the reply");
             self.by_epoch.entry((group, reply.epoch)).or_insert(conn);
-            for former in [reply.former, reply.former_home].into_iter().flatten() {
-                let Some(former) = self.by_epoch.get(&(group, former.epoch)).copied() else {
+            for older in [reply.former, reply.former_home].into_iter().flatten() {
+                let Some(older) = self.by_epoch.get(&(group, older.epoch)).copied() else {
                     continue;
                 };
                 let gone = self.gone.get(&conn).copied().unwrap_or(u64::MAX);
-                if gone < self.began.get(&former).copied().unwrap_or(0) {
-                    let what = format!("conn {conn}, whose client had gone, ends conn {former}");
+                if gone < self.began.get(&older).copied().unwrap_or(0) {
+                    let what = format!("conn {conn}, whose client had gone, ends conn {older}");
                     self.fail("P4", what);
                 }
             }
         }
     }
 
-    /// A client whose newest connection stands is connected in the state, too.
+    /// If a client's newest connection is open, the group state must show the client as connected.
     fn check_connected(&mut self, group: GroupId) {
         let groups = self.groups.len() as u32;
         let mut wrong = Vec::new();
@@ -284,7 +284,7 @@ impl Oracle {
             let is_connected =
                 |client: &Client| client.epoch == alive.epoch && client.owner() == Some(alive.node);
             if !known.is_some_and(is_connected) {
-                wrong.push(format!("conn {conn} stands, and its client is offline"));
+                wrong.push(format!("conn {conn} is open but recorded as offline"));
             }
         }
         for what in wrong {
@@ -292,7 +292,7 @@ impl Oracle {
         }
     }
 
-    /// Batches are taken once, in order, and with what their proposer put into them. Says whether it was taken just now.
+    /// Checks that batches are accepted once, in order and unchanged. Returns whether this batch is newly accepted.
     fn check_batch(
         &mut self,
         group: GroupId,
@@ -311,7 +311,7 @@ impl Oracle {
         let taken = self.taken.entry((group, line, me.node)).or_default();
         let last = match me.incarnation.cmp(&taken.0) {
             std::cmp::Ordering::Less => {
-                let what = format!("a batch of {me} was taken after one of #{}", taken.0);
+                let what = format!("a batch of {me} was accepted after one of #{}", taken.0);
                 self.fail("proposer", what);
                 return false;
             }
@@ -330,31 +330,31 @@ impl Oracle {
         let expected = pushed.and_then(|all| all.get(first..first + batch.commands.len()));
         if batch.sequence != last + 1 || expected != Some(&batch.commands[..]) {
             let sequence = batch.sequence;
-            let what = format!("batch {sequence} of {me} was taken after {last} in group {group}");
+            let what = format!("batch {sequence} of {me} follows batch {last} in group {group}");
             self.fail("proposer", what);
         }
         true
     }
 
-    /// State time may go on from here: no replica carried it that a leader could have asked.
+    /// Records a permitted jump of state time: the leader could reach no replica that carried the time.
     pub fn time_jumped(&mut self, group: GroupId, time_ms: u64, now: u64) {
         let ahead = time_ms as i64 * 100 - (now / MS) as i64 * 112;
         let most = self.time_ahead.entry(group).or_insert(ahead);
         *most = ahead.max(*most);
     }
 
-    /// State time runs no more than a tenth faster than time, but for jumps that are allowed.
+    /// State time may run at most 10% faster than true time, except for permitted jumps.
     fn check_time(&mut self, group: GroupId, stamped_at: u64) {
         let time_ms = match self.groups.get(&group) {
             Some(state) => state.time_ms(),
             None => self.meta.time_ms(),
         };
-        // Clocks run up to a hundredth faster here, and milliseconds are rounded.
+        // The margin is larger, because simulated clocks run up to 1% fast and milliseconds are rounded.
         let ahead = time_ms as i64 * 100 - (stamped_at / MS) as i64 * 112;
         let most = self.time_ahead.entry(group).or_insert(ahead);
         let is_late = time_ms == self.time_last.insert(group, time_ms).unwrap_or(0);
         if ahead > *most + 300 && !is_late {
-            let what = format!("{} ms too many have passed", (ahead - *most) / 100);
+            let what = format!("the time is {} ms too far ahead", (ahead - *most) / 100);
             self.fail("state time", format!("group {group}: {what}"));
         } else if !is_late {
             *most = ahead.max(*most);

@@ -1,5 +1,5 @@
-//! What must hold for sessions that the cluster keeps: what is acknowledged to a publisher waits for each of them on a quorum, and arrives;
-//! a sequence number never means two messages; each copy is counted once; their routes say what they want.
+//! Checks durable sessions. An acknowledged message is committed to each matching queue, and is delivered. A sequence number
+//! never refers to two messages. Each copy is counted once. The routes match the subscriptions.
 
 use std::collections::BTreeMap;
 
@@ -12,24 +12,24 @@ use crate::sim::broker::durable::has_short_queue;
 use crate::sim::world::ctx::Msg;
 use crate::sim::world::topics::{client_id, group_of, matches, message_of};
 
-/// A session, and what its client knows of it.
+/// A durable session, and its client's view of it.
 #[derive(Debug, Default)]
-pub struct Lasting {
+pub struct DurableSession {
     /// Epoch of its first connection.
     since: u64,
-    /// Subscriptions with their SUBACK, and when that was.
+    /// The time of the SUBACK, by filter.
     subs: BTreeMap<usize, u64>,
     /// Messages that were ever in its queue, each with its sequence.
     held: BTreeMap<u64, u64>,
-    /// What the client was sent, by sequence.
+    /// The messages sent to the client, by sequence number.
     sent: BTreeMap<u64, u64>,
-    /// The same, where it has not acknowledged it.
+    /// The sent messages that the client has not acknowledged.
     unacked: BTreeMap<u64, u64>,
-    /// Of each connection that publishes, and topic.
+    /// The number of the last message sent, by publishing connection and topic.
     last_number: BTreeMap<(usize, usize), u64>,
 }
 
-/// A subscription that has to have a message: client, epoch of its session, filter, and when it was made.
+/// A subscription that must receive a message: the client, the first epoch of its session, the filter, and the SUBACK time.
 pub type Owed = (usize, u64, usize, u64);
 
 impl Oracle {
@@ -41,7 +41,7 @@ impl Oracle {
         has_short_queue(client, self.groups.len() as u32)
     }
 
-    /// What waits for a client, as committed.
+    /// The committed queue of a client.
     fn queue_of(&self, client: usize) -> Vec<QueuedCopy> {
         let state = &self.groups[&self.group_of(client)];
         let session = state.client(&client_id(client)).and_then(|c| c.session);
@@ -51,27 +51,27 @@ impl Oracle {
     // ---- entries ----
 
     /// An Open was committed.
-    pub fn lasting_opened(&mut self, client: usize, open: &Open, reply: &OpenReply) {
+    pub fn durable_opened(&mut self, client: usize, open: &Open, reply: &OpenReply) {
         if open.queue.is_none() {
             return;
         }
-        let known = self.lasting.contains_key(&client);
+        let known = self.durable.contains_key(&client);
         if reply.session_present && !known || !reply.session_present && known && !open.clean {
-            let what = format!("c{client} had a session: {known}, and hears the opposite");
+            let what = format!("c{client} had a session: {known}, but Session Present disagrees");
             self.fail("P1", what);
         }
         if reply.kept && !reply.session_present {
-            let session = Lasting {
+            let session = DurableSession {
                 since: reply.epoch,
-                ..Lasting::default()
+                ..DurableSession::default()
             };
-            self.lasting.insert(client, session);
+            self.durable.insert(client, session);
         }
     }
 
-    /// An entry of a group was committed: what is in its queues now?
+    /// Checks the queues of a group after a commit.
     pub fn check_queues(&mut self, group: GroupId) {
-        let clients: Vec<usize> = self.lasting.keys().copied().collect();
+        let clients: Vec<usize> = self.durable.keys().copied().collect();
         for client in clients {
             if self.group_of(client) == group {
                 let queue = self.queue_of(client);
@@ -88,7 +88,7 @@ impl Oracle {
         queue: &[QueuedCopy],
     ) -> Result<(), (&'static str, String)> {
         let is_short = self.has_short_queue(client);
-        let Some(session) = self.lasting.get_mut(&client) else {
+        let Some(session) = self.durable.get_mut(&client) else {
             return Ok(());
         };
         let mut waiting = BTreeMap::new();
@@ -116,24 +116,24 @@ impl Oracle {
 
     // ---- subscriptions ----
 
-    pub fn kept_subscribed(&mut self, conn: usize, client: usize, filter: usize, now: u64) {
+    pub fn durable_subscribed(&mut self, conn: usize, client: usize, filter: usize, now: u64) {
         self.counts.subacks += 1;
         let epoch = self.alive.get(&conn).map_or(0, |alive| alive.epoch);
-        let session = self.lasting.get_mut(&client);
+        let session = self.durable.get_mut(&client);
         if let Some(session) = session.filter(|session| session.since <= epoch) {
             session.subs.entry(filter).or_insert(now);
         }
     }
 
-    pub fn kept_unsubscribed(&mut self, client: usize, filter: usize) {
-        if let Some(session) = self.lasting.get_mut(&client) {
+    pub fn filter_removed(&mut self, client: usize, filter: usize) {
+        if let Some(session) = self.durable.get_mut(&client) {
             session.subs.remove(&filter);
         }
     }
 
-    /// Subscriptions to a topic.
-    pub fn lasting_subscribers(&self, topic: usize) -> Vec<Owed> {
-        let sessions = self.lasting.iter();
+    /// The durable subscriptions that match a topic.
+    pub fn durable_subscribers(&self, topic: usize) -> Vec<Owed> {
+        let sessions = self.durable.iter();
         let owed = sessions.flat_map(|(client, session)| {
             let subs = session.subs.iter();
             let subs = subs.filter(|(filter, _)| matches(**filter, topic));
@@ -142,17 +142,17 @@ impl Oracle {
         owed.collect()
     }
 
-    /// A publisher hears that its message is kept.
-    pub fn check_kept(&mut self, message: u64, owed: Vec<Owed>) {
+    /// Checks that an acknowledged message was queued for all subscriptions in `owed`.
+    pub fn check_queued(&mut self, message: u64, owed: Vec<Owed>) {
         for (client, since, filter, at) in owed {
-            let session = self.lasting.get(&client);
+            let session = self.durable.get(&client);
             let session = session.filter(|session| session.since == since);
             let Some(session) = session.filter(|one| one.subs.get(&filter) == Some(&at)) else {
                 continue;
             };
             // A short queue may have dropped it in the same entry.
             if !self.has_short_queue(client) && !session.held.contains_key(&message) {
-                let what = format!("message {message} is acknowledged, and not kept for c{client}");
+                let what = format!("message {message} is acked but not queued for c{client}");
                 self.fail("P1", what);
             }
         }
@@ -160,8 +160,8 @@ impl Oracle {
 
     // ---- clients ----
 
-    /// A client was sent a copy, and has it.
-    pub fn kept_sent(
+    /// Checks a copy that a client has received.
+    pub fn copy_sent(
         &mut self,
         conn: usize,
         (sequence, message): (u64, u64),
@@ -175,9 +175,9 @@ impl Oracle {
         if !alive.received.insert(message) {
             return self.fail("P9", format!("conn {conn} got message {message} twice"));
         }
-        self.counts.kept += 1;
-        // The client may have begun anew at another node.
-        let session = self.lasting.get_mut(&client);
+        self.counts.durable += 1;
+        // The client may have started a new session on another node.
+        let session = self.durable.get_mut(&client);
         let Some(session) = session.filter(|session| session.since <= epoch) else {
             return;
         };
@@ -187,7 +187,7 @@ impl Oracle {
             return self.fail("sequence", what);
         }
         if before.is_some() && !is_repeated {
-            let what = format!("c{client} got message {message} again, and not as a repeat");
+            let what = format!("c{client} got message {message} again without DUP");
             return self.fail("sequence", what);
         }
         if before.is_some() {
@@ -205,13 +205,13 @@ impl Oracle {
         }
     }
 
-    /// The node of a client has its acknowledgement.
-    pub fn kept_acked(&mut self, conn: usize, sequence: u64) {
+    /// A node has read a client's PUBACK.
+    pub fn copy_acked(&mut self, conn: usize, sequence: u64) {
         let alive = self.alive.get(&conn);
         let Some((client, epoch)) = alive.map(|alive| (alive.client, alive.epoch)) else {
             return;
         };
-        let session = self.lasting.get_mut(&client);
+        let session = self.durable.get_mut(&client);
         if let Some(session) = session.filter(|session| session.since <= epoch) {
             session.unacked.remove(&sequence);
         }
@@ -219,10 +219,10 @@ impl Oracle {
 
     // ---- the end ----
 
-    /// All clients are back, and have had the time to take what waited.
-    pub fn check_lasting(&mut self) {
+    /// The final checks. All clients have reconnected and have had time to drain their queues.
+    pub fn check_durable(&mut self) {
         let mut wrong: Vec<(&str, String)> = Vec::new();
-        for (client, session) in &self.lasting {
+        for (client, session) in &self.durable {
             let waiting = self.queue_of(*client).len();
             if waiting > 0 {
                 wrong.push(("liveness", format!("{waiting} messages wait for c{client}")));
@@ -232,7 +232,7 @@ impl Oracle {
             if !self.has_short_queue(*client)
                 && let Some(message) = lost.next()
             {
-                wrong.push(("P1", format!("message {message} never came to c{client}")));
+                wrong.push(("P1", format!("message {message} never reached c{client}")));
             }
         }
         wrong.extend(self.check_counts());
@@ -242,7 +242,7 @@ impl Oracle {
         }
     }
 
-    /// Each copy counts once, and became one thing.
+    /// Each copy must be counted once, with exactly one outcome.
     fn check_counts(&self) -> Vec<(&'static str, String)> {
         let mut wrong = Vec::new();
         for (group, state) in &self.groups {
@@ -254,17 +254,17 @@ impl Oracle {
             let (accepted, ended) = (copies.iter().sum::<u64>(), counts.dropped());
             let ended = ended.filter(|(reason, _)| reason.label() == "session_end");
             let gone = counts.delivered + ended.map(|(_, copies)| copies).sum::<u64>();
-            // Some came and went in one entry.
+            // The oracle misses copies that one entry both adds and removes.
             let is_right = counts.accepted >= accepted;
             if !is_right || !is_short && gone != counts.accepted {
-                let what = format!("{accepted} copies came to group {group}: {counts:?}");
+                let what = format!("{accepted} copies were queued in group {group}: {counts:?}");
                 wrong.push(("P8", what));
             }
         }
         wrong
     }
 
-    /// Meta has a route for all that the sessions want, and for nothing else.
+    /// The routes in the meta group must match the subscriptions of the sessions exactly.
     fn check_routes(&self) -> Vec<(&'static str, String)> {
         let mut wrong = Vec::new();
         for (group, state) in &self.groups {
@@ -280,7 +280,7 @@ impl Oracle {
                 routed.insert(filter.to_owned(), wants);
             });
             if wanted != routed {
-                let what = format!("group {group} wants {wanted:?}, and has {routed:?}");
+                let what = format!("group {group} wants {wanted:?}, but has the routes {routed:?}");
                 wrong.push(("routes", what));
             }
         }

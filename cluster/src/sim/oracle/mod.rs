@@ -1,5 +1,5 @@
-//! What must hold, checked as it happens. The oracle sees what no node can: what is committed, and what every client was told. It goes by
-//! its own replicas, to which the whole log is applied.
+//! Checks the promises during a run. Unlike a node, the oracle sees every commit and everything that clients receive.
+//! It applies all committed entries to its own replicas.
 
 pub mod committed;
 pub mod durable;
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use self::durable::{Lasting, Owed};
+use self::durable::{DurableSession, Owed};
 use super::world::ctx::{Machine, Msg};
 use super::world::net::MS;
 use super::world::topics::{WILLS, matches};
@@ -17,39 +17,39 @@ use crate::group::GroupState;
 use crate::id::{GroupId, NodeId, NodeRef};
 use crate::meta::MetaState;
 
-/// A former connection may go on for so long where nothing is disturbed.
+/// Without faults, a displaced connection may be served for at most this long.
 const OVERLAP_MAX: u64 = 4_000 * MS;
 
 pub type Proposer = (GroupId, Line, NodeRef);
 
 /// A connection that a node holds.
 #[derive(Debug)]
-pub struct Alive {
+pub struct OpenConn {
     pub client: usize,
     pub node: NodeRef,
     pub epoch: u64,
-    /// In its queue.
+    /// The messages that were delivered to the connection.
     pub received: BTreeSet<u64>,
-    /// Index of the newest retained message it has of each topic.
+    /// The index of the newest retained message received, by topic.
     retained: BTreeMap<usize, u64>,
-    /// Of each publisher and topic.
+    /// The number of the last message received, by publishing connection and topic.
     last_number: BTreeMap<(usize, usize), u64>,
-    /// The latest connection of each publisher that it heard, by its epoch.
+    /// The highest epoch from which a message was received, by publishing client.
     heard: BTreeMap<usize, u64>,
 }
 
-/// A subscription with its SUBACK.
+/// A subscription whose SUBACK was sent.
 #[derive(Debug, Clone, Copy)]
 struct Sub {
     node: NodeRef,
     since: u64,
-    /// The ReadIndex as of which it got what is retained.
+    /// The ReadIndex at which the retained messages were replayed.
     replay: Option<u64>,
 }
 
 /// A will that was committed.
 #[derive(Debug)]
-pub struct WillFate {
+pub struct WillState {
     pub client: usize,
     pub epoch: u64,
     pub delay_s: u32,
@@ -57,13 +57,13 @@ pub struct WillFate {
     pub fired: bool,
     /// When it was published for the first time.
     sent: Option<u64>,
-    /// Subscriptions that have to get it.
+    /// The subscriptions that must receive the will.
     expected: Vec<(usize, usize, u64)>,
 }
 
-impl WillFate {
-    pub fn new(client: usize, epoch: u64, delay_s: u32) -> WillFate {
-        WillFate {
+impl WillState {
+    pub fn new(client: usize, epoch: u64, delay_s: u32) -> WillState {
+        WillState {
             client,
             epoch,
             delay_s,
@@ -82,45 +82,45 @@ pub struct Oracle {
     pub groups: BTreeMap<GroupId, GroupState>,
     pub digests: BTreeMap<(GroupId, u64), u32>,
     pub pushed: BTreeMap<Proposer, Vec<Bytes>>,
-    /// Incarnation, sequence and number of commands that were taken of each node.
+    /// The incarnation and sequence number of the last accepted batch of each node.
     pub taken: BTreeMap<(GroupId, Line, NodeId), (u64, u64)>,
     pub replies: BTreeMap<Proposer, Vec<(u64, Bytes)>>,
-    /// Connections by what they proposed, and by the epoch that they got.
+    /// The connections by their Open command, and by their epoch.
     pub opens: BTreeMap<(Proposer, u64), usize>,
     pub by_epoch: BTreeMap<(GroupId, u64), usize>,
-    /// When clients connected, and when they went; by connection.
+    /// The times at which the client opened and left each connection.
     pub began: BTreeMap<usize, u64>,
     pub gone: BTreeMap<usize, u64>,
     leases: BTreeMap<usize, (NodeRef, u64)>,
-    /// How far state time was ahead of a clock that runs a tenth too fast, at most; and its last value.
+    /// The largest lead of state time over a clock that runs 12% fast, and the last state time.
     pub time_ahead: BTreeMap<GroupId, i64>,
     pub time_last: BTreeMap<GroupId, u64>,
     /// Nodes whose processes carry the time of a group.
     pub carriers: BTreeSet<(GroupId, usize)>,
-    pub alive: BTreeMap<usize, Alive>,
+    pub alive: BTreeMap<usize, OpenConn>,
     subs: BTreeMap<(usize, usize), Sub>,
-    /// Subscriptions that have to have a message before it is acknowledged.
+    /// The subscriptions that must receive each message before it is acknowledged.
     owed: BTreeMap<u64, Vec<(usize, usize, u64)>>,
-    /// Sessions that the cluster keeps, by client, and what they are owed.
-    pub lasting: BTreeMap<usize, Lasting>,
-    owed_lasting: BTreeMap<u64, Vec<Owed>>,
-    /// Copies that came to all sessions of a client.
+    /// The durable sessions by client, and the durable subscriptions that must receive each message.
+    pub durable: BTreeMap<usize, DurableSession>,
+    owed_durable: BTreeMap<u64, Vec<Owed>>,
+    /// The number of copies queued for each client, over all its sessions.
     pub accepted: BTreeMap<usize, u64>,
     /// The newest committed epoch of each client, and when it was committed.
     pub newest: BTreeMap<usize, (u64, u64)>,
-    pub wills: BTreeMap<u64, WillFate>,
-    /// Connections, by client and epoch, that publish nothing before the wills of the former ones.
+    pub wills: BTreeMap<u64, WillState>,
+    /// The connections, by client and epoch, whose publishes wait for the wills of previous connections.
     pub wills_first: BTreeSet<(usize, u64)>,
-    /// Client and epoch of all connections that ever were.
+    /// The client and epoch of each connection, including closed ones.
     connections: BTreeMap<usize, (usize, u64)>,
-    /// Indexes of retained messages, and those that were acknowledged.
+    /// The log index of each retained message, and the acknowledged retained messages.
     retained: BTreeMap<u64, u64>,
     retained_acked: Vec<(u64, usize)>,
     links: BTreeMap<(NodeRef, NodeRef), (Vec<u64>, usize)>,
     pub counts: Counts,
 }
 
-/// How much happened: a simulation in which nothing does proves nothing.
+/// Event counts. They show that the simulation had enough activity to test the promises.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Counts {
     pub acks: u64,
@@ -130,8 +130,8 @@ pub struct Counts {
     pub downs: u64,
     pub wills: u64,
     pub takeovers: u64,
-    /// Copies of sessions that the cluster keeps that came to their clients.
-    pub kept: u64,
+    /// Deliveries to clients with durable sessions.
+    pub durable: u64,
     /// How often the feature level rose.
     pub levels: u64,
 }
@@ -145,7 +145,7 @@ impl Oracle {
         }
     }
 
-    /// The first violation is the one that is told.
+    /// Records a violation. Only the first one is reported.
     pub fn fail(&mut self, promise: &str, what: impl Into<String>) {
         let what = format!("{promise}: {}", what.into());
         self.violation.get_or_insert(what);
@@ -162,11 +162,11 @@ impl Oracle {
         self.carriers.retain(|(_, carrier)| *carrier != node);
     }
 
-    /// After each step: whoever holds a lease is Up.
+    /// Checks after each step that every node with a lease is Up.
     pub fn step(&mut self, now: u64, machines: &[Machine]) {
         for (node, (me, deadline)) in &self.leases {
             if *deadline > machines[*node].boot_ns(now) && !self.meta.is_up(*me) {
-                let what = format!("P7: {me} holds a lease though it is committed that it is Down");
+                let what = format!("P7: {me} holds a lease after its Down was committed");
                 self.violation.get_or_insert(what);
             }
         }
@@ -179,7 +179,7 @@ impl Oracle {
         self.began.insert(conn, now);
     }
 
-    /// A client wants no more of a connection.
+    /// A client leaves a connection.
     pub fn gone(&mut self, conn: usize, now: u64) {
         self.gone.entry(conn).or_insert(now);
     }
@@ -189,7 +189,7 @@ impl Oracle {
     }
 
     pub fn opened(&mut self, conn: usize, client: usize, node: NodeRef, epoch: u64) {
-        let alive = Alive {
+        let alive = OpenConn {
             client,
             node,
             epoch,
@@ -207,20 +207,17 @@ impl Oracle {
         self.subs.retain(|(of, _), _| *of != conn);
     }
 
-    /// A node acknowledges something to a connection.
+    /// Checks that a node may send an acknowledgement on a connection.
     pub fn serves(&mut self, conn: usize, me: NodeRef, (now, calm_since): (u64, u64)) {
         if !self.meta.is_up(me) {
-            self.fail(
-                "P7",
-                format!("{me} acknowledges something though it is Down"),
-            );
+            self.fail("P7", format!("{me} sends an acknowledgement while Down"));
         }
         let Some(alive) = self.alive.get(&conn) else {
             return;
         };
         let newest = self.newest.get(&alive.client).copied().unwrap_or_default();
         if alive.epoch < newest.0 && now - newest.1.max(calm_since) > OVERLAP_MAX {
-            let what = format!("conn {conn} is served though epoch {} has come", newest.0);
+            let what = format!("conn {conn} is served after takeover by epoch {}", newest.0);
             self.fail("P4", what);
         }
     }
@@ -245,7 +242,7 @@ impl Oracle {
         self.subs.contains_key(&(conn, filter))
     }
 
-    /// Subscriptions to a topic that nothing excuses.
+    /// The subscriptions that match a topic, on nodes that are Up.
     pub fn subscribers(&self, topic: usize) -> Vec<(usize, usize, u64)> {
         let subs = self.subs.iter();
         let wanted =
@@ -255,8 +252,8 @@ impl Oracle {
             .collect()
     }
 
-    /// Whether a subscription has stood since, at a node that is Up.
-    fn stands(&self, (conn, filter, since): (usize, usize, u64)) -> bool {
+    /// Whether a subscription has existed without interruption, and its node is Up.
+    fn is_active(&self, (conn, filter, since): (usize, usize, u64)) -> bool {
         let sub = self.subs.get(&(conn, filter));
         sub.is_some_and(|sub| sub.since == since && self.meta.is_up(sub.node))
     }
@@ -269,8 +266,8 @@ impl Oracle {
     pub fn matched(&mut self, message: u64, msg: Msg) {
         let owed = self.subscribers(msg.topic);
         self.owed.insert(message, owed);
-        let owed = self.lasting_subscribers(msg.topic);
-        self.owed_lasting.insert(message, owed);
+        let owed = self.durable_subscribers(msg.topic);
+        self.owed_durable.insert(message, owed);
     }
 
     pub fn retained(&mut self, message: u64, index: u64) {
@@ -308,19 +305,19 @@ impl Oracle {
         }
     }
 
-    /// PUBACK goes out.
+    /// Checks that all subscribers have a message when its PUBACK is sent.
     pub fn acked(&mut self, message: u64, me: NodeRef) {
         self.counts.acks += 1;
         for owed in self.owed.remove(&message).unwrap_or_default() {
-            if self.stands(owed) && !self.has(owed.0, message) {
+            if self.is_active(owed) && !self.has(owed.0, message) {
                 let (conn, ..) = owed;
                 let what =
-                    format!("message {message}, acknowledged by {me}, is not at conn {conn}");
+                    format!("message {message}, acknowledged by {me}, is missing at conn {conn}");
                 self.fail("P3", what);
             }
         }
-        let owed = self.owed_lasting.remove(&message);
-        self.check_kept(message, owed.unwrap_or_default());
+        let owed = self.owed_durable.remove(&message);
+        self.check_queued(message, owed.unwrap_or_default());
         if let Some(index) = self.retained.get(&message) {
             self.retained_acked.push((*index, message as usize));
         }
@@ -347,15 +344,15 @@ impl Oracle {
 
     // ---- links ----
 
-    pub fn linked(&mut self, way: (NodeRef, NodeRef), message: u64) {
-        self.links.entry(way).or_default().0.push(message);
+    pub fn linked(&mut self, path: (NodeRef, NodeRef), message: u64) {
+        self.links.entry(path).or_default().0.push(message);
     }
 
-    pub fn arrived(&mut self, way: (NodeRef, NodeRef), message: u64) {
-        let (sent, next) = self.links.entry(way).or_default();
+    pub fn arrived(&mut self, path: (NodeRef, NodeRef), message: u64) {
+        let (sent, next) = self.links.entry(path).or_default();
         if sent.get(*next) != Some(&message) {
-            let (from, to) = way;
-            let what = format!("message {message} came from {from} to {to} out of its turn");
+            let (from, to) = path;
+            let what = format!("message {message} came from {from} to {to} out of order");
             return self.fail("P9", what);
         }
         *next += 1;
@@ -370,8 +367,8 @@ impl Oracle {
         }
     }
 
-    /// A will comes before what its client publishes through a later connection. Whoever subscribed after it was published may get it later:
-    /// it is published again while not all are known to have it.
+    /// A will must arrive before its client's publishes on a later connection. Subscriptions made after the will was first
+    /// published are exempt, because a will is published again until all destinations have confirmed it.
     fn heard_will(&mut self, conn: usize, message: u64) {
         let (Some(alive), Some(fate)) = (self.alive.get(&conn), self.wills.get(&message)) else {
             return;
@@ -383,7 +380,7 @@ impl Oracle {
         });
         if was_there && heard.is_some_and(|epoch| *epoch > fate.epoch) {
             let client = fate.client;
-            let what = format!("conn {conn} got will {message} after c{client} was back");
+            let what = format!("conn {conn} got will {message} after c{client} published again");
             self.fail("P5", what);
         }
     }
@@ -399,7 +396,7 @@ impl Oracle {
         }
         (fate.fired, fate.expected) = (true, expected);
         let (client, epoch) = (fate.client, fate.epoch);
-        let is_connected = |alive: &Alive| {
+        let is_connected = |alive: &OpenConn| {
             alive.client == client && alive.epoch == epoch && self.meta.is_up(alive.node)
         };
         let is_newest = self.newest.get(&client).is_some_and(|n| n.0 == epoch);
@@ -413,7 +410,7 @@ impl Oracle {
 
     // ---- the end ----
 
-    /// What must hold once all is healed and quiet.
+    /// The final checks, after all faults have ended and the cluster is idle.
     pub fn settled(&mut self, messages: &[Msg]) {
         let mut clients = BTreeMap::new();
         for (conn, alive) in &self.alive {
@@ -423,7 +420,7 @@ impl Oracle {
             }
         }
         self.check_wills();
-        self.check_lasting();
+        self.check_durable();
         for (index, message) in self.retained_acked.clone() {
             let topic = messages[message].topic;
             for (conn, filter, _) in self.subscribers(topic) {
@@ -437,8 +434,8 @@ impl Oracle {
         for (message, fate) in &self.wills {
             for expected in &fate.expected {
                 let has = self.has(expected.0, *message);
-                if !fate.discarded && self.stands(*expected) && !has {
-                    lost.push(format!("will {message} never came to conn {}", expected.0));
+                if !fate.discarded && self.is_active(*expected) && !has {
+                    lost.push(format!("will {message} never reached conn {}", expected.0));
                 }
             }
             let group = super::world::topics::group_of(fate.client, self.groups.len() as u32);
@@ -481,7 +478,7 @@ impl Oracle {
     }
 }
 
-/// Of records in whatever order.
+/// A checksum that does not depend on the order of the records.
 pub fn digest<M: prost::Message>(records: &[M]) -> u32 {
     let mut encoded: Vec<Vec<u8>> = records.iter().map(M::encode_to_vec).collect();
     encoded.sort_unstable();

@@ -1,11 +1,11 @@
-//! What all nodes of a simulation share: time, chance, the ways between them, the modelled logs, their disks and clocks, and the oracle.
+//! The state that all simulated nodes share: time, randomness, the network, the modelled logs, disks, clocks and the oracle.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::log::{Belief, Log, Voters};
+use super::log::{LeaderView, Log, Voters};
 use super::message::{Input, Message};
 use super::net::{MS, Net, Packet, Stream};
 use super::rng::Rng;
@@ -15,10 +15,10 @@ use crate::level::FeatureLevel;
 use crate::raft::{GroupStatus, Role};
 use crate::sim::oracle::Oracle;
 
-/// T, but where an operator has given it to some nodes and not to the others yet.
+/// The default T. Some nodes start with a multiple of it, as during a rolling change of the configuration.
 pub const T: u64 = 2_000 * MS;
 
-/// A rule that the modelled broker breaks, to show that the oracle notices. `tests/mutants` does the same to the product's steps.
+/// A rule that the broker stand-in breaks, to show that the oracle notices. Only `tests/mutants` breaks the product's steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Broken {
     /// SUBACK does not wait for the barrier.
@@ -43,7 +43,7 @@ pub enum Event {
         generation: u64,
         input: Input,
     },
-    /// Elections, and replicas that have fallen behind.
+    /// A periodic tick that runs elections and lets lagging replicas catch up.
     Pulse(GroupId),
     Commit {
         group: GroupId,
@@ -51,7 +51,7 @@ pub enum Event {
         index: u64,
     },
     Client(usize),
-    /// Other nodes should vote in a group.
+    /// Changes the desired voters of a group.
     Voters(GroupId),
     Fault,
     Undo(Undo),
@@ -78,18 +78,18 @@ pub struct Disk {
 #[derive(Debug, Default)]
 pub struct Machine {
     pub disk: Disk,
-    /// CLOCK_BOOTTIME is so far ahead, and runs so many millionths slower or faster.
+    /// The offset of CLOCK_BOOTTIME, and its rate in millionths of the true rate.
     boot_offset: u64,
     rate_ppm: u64,
-    /// The wall clock is set so far ahead or behind.
+    /// The error of the wall clock.
     pub wall_offset_ms: i64,
-    /// The feature level that its version knows.
+    /// The highest feature level that the node's version supports.
     pub level: u32,
-    /// Its configuration has T so many times.
+    /// The node's configured T, as a multiple of [`T`].
     pub t_times: u64,
-    /// Entries are applied so much later.
+    /// The additional delay before entries are applied.
     pub apply_delay: u64,
-    /// Counts the processes; inputs of earlier ones are dropped.
+    /// Increases with each crash. Inputs for previous processes are dropped.
     pub generation: u64,
     pub running: bool,
     pub paused: bool,
@@ -130,14 +130,14 @@ pub struct Conn {
     pub client: usize,
     pub node: usize,
     pub is_open: bool,
-    /// CONNACK came.
+    /// The client has received CONNACK.
     pub is_connected: bool,
     /// Delay of its will in seconds, and the message.
     pub will: Option<(u32, u64)>,
     pub expiry_s: u32,
     pub is_clean: bool,
-    /// The cluster keeps its session.
-    pub lasts: bool,
+    /// The session is durable.
+    pub durable: bool,
     pub numbers: u64,
 }
 
@@ -145,7 +145,7 @@ pub struct Conn {
 pub struct Msg {
     pub conn: usize,
     pub topic: usize,
-    /// Of its connection.
+    /// The position among the publishes of its connection.
     pub number: u64,
     pub retain: bool,
     pub is_will: bool,
@@ -165,19 +165,19 @@ pub struct Ctx {
     pub messages: Vec<Msg>,
     pub oracle: Oracle,
     pub broken: Option<Broken>,
-    /// Lines of what happened, where they are wanted.
+    /// The lines of the trace, if tracing is on.
     pub trace: Option<Vec<String>>,
     pub healed: bool,
-    /// Since when nothing was disturbed.
+    /// The last time at which a fault began or ended.
     pub calm_since: u64,
-    /// Entries take so long to be committed.
+    /// The maximum delay of a commit.
     pub commit_max: u64,
 }
 
 impl Ctx {
     pub fn new(seed: u64, nodes: usize, groups: u32, broken: Option<Broken>) -> Ctx {
         let mut rng = Rng::new(seed);
-        // Most begin with what this version knows; others get there node by node.
+        // Most runs start at the newest feature level. The others upgrade node by node.
         let level = match seed % 3 {
             0 => FeatureLevel::FIRST,
             _ => FeatureLevel::KNOWN,
@@ -209,7 +209,7 @@ impl Ctx {
         }
     }
 
-    /// A line of the trace.
+    /// Adds a line to the trace.
     pub fn note(&mut self, line: impl FnOnce() -> String) {
         if let Some(trace) = &mut self.trace {
             let line = line();
@@ -226,7 +226,7 @@ impl Ctx {
         self.at(self.now + delay, event);
     }
 
-    /// Something happens within a node, if its process lives then.
+    /// Schedules an input for a node. The input is dropped if the process ends first.
     pub fn input(&mut self, node: usize, delay: u64, input: Input) {
         let generation = self.machines[node].generation;
         let event = Event::Input {
@@ -253,7 +253,7 @@ impl Ctx {
         self.counter
     }
 
-    /// A monotonic clock of a node, as the type that cores take.
+    /// The monotonic clock of a node, as the `Instant` that the product's steps take.
     pub fn instant(&self, node: usize) -> Instant {
         self.base + Duration::from_nanos(self.machines[node].boot_ns(self.now))
     }
@@ -271,16 +271,16 @@ impl Ctx {
     /// A group as the replica on a node sees it.
     pub fn status(&self, group: GroupId, node: usize) -> GroupStatus {
         let log = &self.logs[&group];
-        let (belief, (since, voters)) = (log.belief(node), log.voters());
+        let (view, (since, voters)) = (log.view(node), log.voters());
         let replicas = log.replicas.iter().map(|node| id_of(*node));
         GroupStatus {
-            role: if belief.leader == Some(node) {
+            role: if view.leader == Some(node) {
                 Role::Leader
             } else {
                 Role::Follower
             },
-            term: belief.term,
-            leader: belief.leader.map(id_of),
+            term: view.term,
+            leader: view.leader.map(id_of),
             voters: voters.all.iter().copied().collect(),
             joint: voters.joint.clone().map(Into::into),
             learners: replicas.filter(|id| !voters.all.contains(id)).collect(),
@@ -293,25 +293,25 @@ impl Ctx {
         self.machines[node].boot_ns(self.now)
     }
 
-    pub fn belief(&self, group: GroupId, node: usize) -> Belief {
-        self.logs[&group].belief(node)
+    pub fn view(&self, group: GroupId, node: usize) -> LeaderView {
+        self.logs[&group].view(node)
     }
 
-    /// Whether a node would have answers of a quorum of a group.
+    /// Whether a quorum of the group would answer the node.
     pub fn has_quorum(&self, group: GroupId, node: usize) -> bool {
         self.is_heard_by(&self.logs[&group].voters().1, node)
     }
 
-    /// Whether a node has a vote and would have answers of a quorum of these voters.
+    /// Whether the node is active and a quorum of these voters would answer it.
     fn is_heard_by(&self, voters: &Voters, node: usize) -> bool {
         let answers = |id: &NodeId| {
             let other = self.node_of(*id);
-            self.machines[other].works() && self.net.is_whole(node, other)
+            self.machines[other].works() && self.net.is_intact(node, other)
         };
         self.machines[node].works() && voters.has_quorum(answers)
     }
 
-    /// Those that could be elected with a log that ends with an index.
+    /// The nodes that could win an election with a log that ends at `last`.
     pub fn electable(&self, group: GroupId, last: u64) -> Vec<usize> {
         let voters = &self.logs[&group].voters_at(last).1;
         let nodes = voters.all.iter().map(|id| self.node_of(*id));
@@ -320,7 +320,7 @@ impl Ctx {
             .collect()
     }
 
-    /// Has a node lead, with so many of the entries that were not committed.
+    /// Makes a node the leader. The first `kept` uncommitted entries survive.
     pub fn elect(&mut self, group: GroupId, node: usize, kept: u64) {
         let (now, delay) = (self.now, self.rng.range(MS, 30 * MS));
         let Some(log) = self.logs.get_mut(&group) else {
@@ -335,7 +335,7 @@ impl Ctx {
         self.after(delay, Event::Commit { group, term, index });
     }
 
-    /// The leader hands an entry to its log. None = it does not lead any more, though it believes so.
+    /// Appends an entry and schedules its commit. Returns its index, or `None` if the node is no longer the actual leader.
     pub fn append(
         &mut self,
         group: GroupId,

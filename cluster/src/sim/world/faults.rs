@@ -1,7 +1,7 @@
-//! What happens to the nodes of a simulation, and what its clients do.
+//! Injects faults, and generates the actions of the clients.
 
 use super::ctx::{Conn, Ctx, Event, Msg, Undo, id_of};
-use super::message::{Input, Want};
+use super::message::{Action, Input};
 use super::net::{Cut, MS};
 use super::run::{QUIET_FROM, World};
 use super::topics::{ALL, FILTERS, WILLS};
@@ -9,11 +9,11 @@ use crate::id::GroupId;
 use crate::level::FeatureLevel;
 use crate::sim::node::process::Process;
 
-/// A client that waits for its CONNACK goes elsewhere, each time it is looked at.
+/// The probability, on each turn, that a client stops waiting for its CONNACK.
 const GIVE_UP_PERCENT: u64 = 15;
 
 impl World {
-    /// One fault, and when the next one comes.
+    /// Injects one fault and schedules the next.
     pub fn fault(&mut self) {
         if self.ctx.healed {
             return;
@@ -22,22 +22,22 @@ impl World {
             return self.isolate_for_long();
         }
         let ctx = &mut self.ctx;
-        let (gap, lasts) = (ctx.rng.range(100, 1_200), ctx.rng.range(50, 3_500));
+        let (gap, duration) = (ctx.rng.range(100, 1_200), ctx.rng.range(50, 3_500));
         ctx.after(gap * MS, Event::Fault);
         ctx.calm_since = ctx.now;
         let nodes = self.processes.len();
         let (node, other) = (ctx.rng.index(nodes), ctx.rng.index(nodes));
-        let lasts = lasts * MS;
+        let duration = duration * MS;
         match ctx.rng.below(100) {
-            0..=17 => self.crash(node, lasts),
-            18..=20 => (0..nodes).for_each(|node| self.crash(node, lasts)),
-            21..=38 => self.pause(node, lasts),
-            39..=54 => self.cut(&[(node, other), (other, node)], lasts),
-            55..=66 => self.cut(&[(node, other)], lasts),
-            67..=76 => self.isolate(node, lasts),
+            0..=17 => self.crash(node, duration),
+            18..=20 => (0..nodes).for_each(|node| self.crash(node, duration)),
+            21..=38 => self.pause(node, duration),
+            39..=54 => self.cut(&[(node, other), (other, node)], duration),
+            55..=66 => self.cut(&[(node, other)], duration),
+            67..=76 => self.isolate(node, duration),
             77..=80 => {
-                let ways: Vec<(usize, usize)> = (0..nodes).map(|other| (other, node)).collect();
-                self.cut(&ways, lasts);
+                let paths: Vec<(usize, usize)> = (0..nodes).map(|other| (other, node)).collect();
+                self.cut(&paths, duration);
             }
             81..=86 => self.end_streams(node, other),
             87..=91 => {
@@ -48,13 +48,13 @@ impl World {
             92..=95 => {
                 ctx.note(|| format!("fault: node {node} applies slowly"));
                 ctx.machines[node].apply_delay = ctx.rng.range(20, 600) * MS;
-                ctx.after(lasts, Event::Undo(Undo::Speed));
+                ctx.after(duration, Event::Undo(Undo::Speed));
             }
             _ => {
-                ctx.note(|| "fault: all is slow".into());
+                ctx.note(|| "fault: the network and commits are slow".into());
                 ctx.net.slowness = ctx.rng.range(10, 150) * MS;
                 ctx.commit_max = ctx.rng.range(20, 200) * MS;
-                ctx.after(lasts, Event::Undo(Undo::Speed));
+                ctx.after(duration, Event::Undo(Undo::Speed));
             }
         }
     }
@@ -62,20 +62,20 @@ impl World {
     /// Isolates one node for longer than T, often the meta leader. No other fault prevents the majority from declaring it Down.
     fn isolate_for_long(&mut self) {
         let ctx = &mut self.ctx;
-        let (node, lasts) = (
+        let (node, duration) = (
             ctx.rng.index(self.processes.len()),
             ctx.rng.range(3_000, 4_500) * MS,
         );
         let leader = ctx.logs[&GroupId::META].truth.leader;
         let node = leader.filter(|_| ctx.rng.percent(50)).unwrap_or(node);
-        ctx.after(lasts + 500 * MS, Event::Fault);
+        ctx.after(duration + 500 * MS, Event::Fault);
         ctx.calm_since = ctx.now;
-        self.isolate(node, lasts);
+        self.isolate(node, duration);
     }
 
-    fn isolate(&mut self, node: usize, lasts: u64) {
-        let ways = (0..self.processes.len()).flat_map(|other| [(node, other), (other, node)]);
-        self.cut(&ways.collect::<Vec<_>>(), lasts);
+    fn isolate(&mut self, node: usize, duration: u64) {
+        let paths = (0..self.processes.len()).flat_map(|other| [(node, other), (other, node)]);
+        self.cut(&paths.collect::<Vec<_>>(), duration);
     }
 
     pub fn undo(&mut self, undo: Undo) {
@@ -83,7 +83,7 @@ impl World {
         match undo {
             Undo::Start(node) => self.start(node),
             Undo::Continue(node) => self.resume(node),
-            Undo::Heal(from, to) => self.heal_way(from, to),
+            Undo::Heal(from, to) => self.heal_path(from, to),
             Undo::Speed => {
                 self.ctx.net.slowness = 0;
                 self.ctx.commit_max = 8 * MS;
@@ -104,7 +104,7 @@ impl World {
         self.undo(Undo::Speed);
         for node in 0..self.processes.len() {
             for other in 0..self.processes.len() {
-                self.heal_way(node, other);
+                self.heal_path(node, other);
             }
             self.resume(node);
             self.start(node);
@@ -113,9 +113,9 @@ impl World {
 
     fn start(&mut self, node: usize) {
         if self.processes[node].is_none() {
-            // Some come back as a newer version.
+            // Some nodes restart with a newer version.
             let newer = u32::from(self.ctx.rng.percent(30));
-            // With a T that was changed in the configuration meanwhile.
+            // Some nodes restart with a different T.
             let t_times = 1 + u64::from(self.ctx.rng.percent(25));
             let machine = &mut self.ctx.machines[node];
             machine.level = (machine.level + newer).min(FeatureLevel::KNOWN.number());
@@ -123,12 +123,12 @@ impl World {
             machine.running = true;
             let level = machine.level;
             self.ctx
-                .note(|| format!("node {node} starts, of level {level}"));
+                .note(|| format!("node {node} starts at level {level}"));
             self.processes[node] = Some(Process::start(&mut self.ctx, node));
         }
     }
 
-    fn crash(&mut self, node: usize, lasts: u64) {
+    fn crash(&mut self, node: usize, duration: u64) {
         if self.processes[node].take().is_none() {
             return;
         }
@@ -142,7 +142,7 @@ impl World {
             log.ended(node);
         }
         ctx.oracle.process_ended(node);
-        ctx.after(lasts, Event::Undo(Undo::Start(node)));
+        ctx.after(duration, Event::Undo(Undo::Start(node)));
         for conn in 0..ctx.conns.len() {
             if ctx.conns[conn].node == node && ctx.conns[conn].is_open {
                 ctx.closed(conn);
@@ -153,12 +153,12 @@ impl World {
         }
     }
 
-    fn pause(&mut self, node: usize, lasts: u64) {
+    fn pause(&mut self, node: usize, duration: u64) {
         let machine = &mut self.ctx.machines[node];
         if machine.works() {
             machine.paused = true;
             self.ctx.note(|| format!("fault: node {node} is paused"));
-            self.ctx.after(lasts, Event::Undo(Undo::Continue(node)));
+            self.ctx.after(duration, Event::Undo(Undo::Continue(node)));
         }
     }
 
@@ -171,17 +171,17 @@ impl World {
         }
     }
 
-    fn cut(&mut self, ways: &[(usize, usize)], lasts: u64) {
+    fn cut(&mut self, paths: &[(usize, usize)], duration: u64) {
         let cut = match self.ctx.rng.percent(60) {
             true => Cut::Dropping,
             false => Cut::Stalling,
         };
-        self.ctx.note(|| format!("fault: {cut:?} {ways:?}"));
-        for (from, to) in ways.iter().filter(|(from, to)| from != to) {
-            self.ctx.net.cut(*from, *to, cut, self.ctx.now);
-            self.ctx.after(lasts, Event::Undo(Undo::Heal(*from, *to)));
+        self.ctx.note(|| format!("fault: {cut:?} {paths:?}"));
+        for &(from, to) in paths.iter().filter(|(from, to)| from != to) {
+            self.ctx.net.cut(from, to, cut, self.ctx.now);
+            self.ctx.after(duration, Event::Undo(Undo::Heal(from, to)));
             if cut == Cut::Dropping {
-                self.tell_broken(*from, *to);
+                self.notify_broken(from, to);
             }
         }
     }
@@ -189,17 +189,17 @@ impl World {
     fn end_streams(&mut self, a: usize, b: usize) {
         if a != b {
             self.ctx.net.end_streams(a, b);
-            self.tell_broken(a, b);
+            self.notify_broken(a, b);
         }
     }
 
-    fn tell_broken(&mut self, a: usize, b: usize) {
+    fn notify_broken(&mut self, a: usize, b: usize) {
         for (node, other) in [(a, b), (b, a)] {
             self.input(node, Input::LinkBroken(other));
         }
     }
 
-    fn heal_way(&mut self, from: usize, to: usize) {
+    fn heal_path(&mut self, from: usize, to: usize) {
         for packet in self.ctx.net.heal(from, to) {
             self.ctx.after(0, Event::Arrive { from, to, packet });
         }
@@ -216,16 +216,16 @@ impl World {
             .filter(|conn| of_client(&&ctx.conns[*conn]))
             .collect();
         if client >= self.clients {
-            return lasting_acts(ctx, client, &open);
+            return durable_acts(ctx, client, &open);
         }
-        // The last one only listens, for as long as it can.
+        // The last client only subscribes, and never disconnects by itself.
         let listens = client + 1 == self.clients;
         let Some(conn) = ctx.rng.pick(&open) else {
             return connect(ctx, client, listens);
         };
         if !ctx.conns[conn].is_connected {
             if !listens && ctx.rng.percent(GIVE_UP_PERCENT) {
-                want(ctx, conn, Want::Vanish);
+                act(ctx, conn, Action::Vanish);
                 ctx.conns[conn].is_open = false;
             }
             return;
@@ -233,24 +233,24 @@ impl World {
         let roll = ctx.rng.below(100);
         let filter = ctx.rng.index(FILTERS.len());
         match roll {
-            0..=2 if listens => want(ctx, conn, Want::Subscribe(ALL)),
+            0..=2 if listens => act(ctx, conn, Action::Subscribe(ALL)),
             _ if listens => {}
-            0..=17 => want(ctx, conn, Want::Subscribe(filter)),
-            18..=22 => want(ctx, conn, Want::Unsubscribe(filter)),
-            23..=26 => want(ctx, conn, Want::Leave),
-            27..=30 => want(ctx, conn, Want::Vanish),
+            0..=17 => act(ctx, conn, Action::Subscribe(filter)),
+            18..=22 => act(ctx, conn, Action::Unsubscribe(filter)),
+            23..=26 => act(ctx, conn, Action::Leave),
+            27..=30 => act(ctx, conn, Action::Vanish),
             31..=37 if open.len() < 3 => connect(ctx, client, false),
             _ => publish(ctx, conn),
         }
     }
 }
 
-/// A client whose session the cluster keeps: it comes and goes, and in the end it stays.
-fn lasting_acts(ctx: &mut Ctx, client: usize, open: &[usize]) {
+/// One turn of a client with a durable session. It connects and disconnects until `QUIET_FROM`, and then stays connected.
+fn durable_acts(ctx: &mut Ctx, client: usize, open: &[usize]) {
     let stays = ctx.now >= QUIET_FROM;
     let Some(conn) = ctx.rng.pick(open) else {
         let is_clean = !stays && ctx.rng.percent(25);
-        return connect_lasting(ctx, client, is_clean);
+        return connect_durable(ctx, client, is_clean);
     };
     let roll = ctx.rng.below(100);
     let filter = ctx.rng.index(FILTERS.len());
@@ -259,23 +259,23 @@ fn lasting_acts(ctx: &mut Ctx, client: usize, open: &[usize]) {
     }
     if !ctx.conns[conn].is_connected {
         if roll < GIVE_UP_PERCENT {
-            want(ctx, conn, Want::Vanish);
+            act(ctx, conn, Action::Vanish);
             ctx.conns[conn].is_open = false;
         }
         return;
     }
     match roll {
-        0..=17 => want(ctx, conn, Want::Subscribe(filter)),
-        18..=21 => want(ctx, conn, Want::Unsubscribe(filter)),
-        22..=29 => want(ctx, conn, Want::Leave),
-        30..=37 => want(ctx, conn, Want::Vanish),
-        38..=45 if open.len() < 3 => connect_lasting(ctx, client, roll <= 40),
+        0..=17 => act(ctx, conn, Action::Subscribe(filter)),
+        18..=21 => act(ctx, conn, Action::Unsubscribe(filter)),
+        22..=29 => act(ctx, conn, Action::Leave),
+        30..=37 => act(ctx, conn, Action::Vanish),
+        38..=45 if open.len() < 3 => connect_durable(ctx, client, roll <= 40),
         _ => {}
     }
 }
 
-/// At a node that has a replica of its group.
-fn connect_lasting(ctx: &mut Ctx, client: usize, is_clean: bool) {
+/// Connects to a node that has a replica of the client's group.
+fn connect_durable(ctx: &mut Ctx, client: usize, is_clean: bool) {
     let group: GroupId = ctx.group_of(client);
     let node = ctx.rng.pick(&ctx.logs[&group].replicas);
     let Some(node) = node.filter(|node| ctx.machines[*node].works()) else {
@@ -290,21 +290,21 @@ fn connect_lasting(ctx: &mut Ctx, client: usize, is_clean: bool) {
         will: None,
         expiry_s: 1_000_000,
         is_clean,
-        lasts: true,
+        durable: true,
         numbers: 0,
     });
     ctx.oracle.began(conn, ctx.now);
-    want(ctx, conn, Want::Connect);
+    act(ctx, conn, Action::Connect);
 }
 
-fn want(ctx: &mut Ctx, conn: usize, want: Want) {
+fn act(ctx: &mut Ctx, conn: usize, action: Action) {
     let delay = ctx.rng.below(MS);
-    if matches!(want, Want::Leave | Want::Vanish) {
+    if matches!(action, Action::Leave | Action::Vanish) {
         ctx.oracle.gone(conn, ctx.now);
     }
-    // One after the other, as they are read.
+    // The delay is far shorter than a client's turn, so its actions arrive in order.
     let node = ctx.conns[conn].node;
-    ctx.input(node, delay / 1_000, Input::Client { conn, want });
+    ctx.input(node, delay / 1_000, Input::Client { conn, action });
 }
 
 fn publish(ctx: &mut Ctx, conn: usize) {
@@ -318,7 +318,7 @@ fn publish(ctx: &mut Ctx, conn: usize) {
         retain,
         is_will: false,
     });
-    want(ctx, conn, Want::Publish(message));
+    act(ctx, conn, Action::Publish(message));
 }
 
 fn connect(ctx: &mut Ctx, client: usize, listens: bool) {
@@ -348,9 +348,9 @@ fn connect(ctx: &mut Ctx, client: usize, listens: bool) {
         will,
         expiry_s: if listens { 0 } else { expiry_s },
         is_clean: listens || expiry_s == 0,
-        lasts: false,
+        durable: false,
         numbers: 0,
     });
     ctx.oracle.began(conn, ctx.now);
-    want(ctx, conn, Want::Connect);
+    act(ctx, conn, Action::Connect);
 }

@@ -1,6 +1,6 @@
-//! A consensus group as a model: one line of entries of which a prefix is committed, the leader that may add to it, and what each
-//! node believes of that. What consensus promises holds by construction; all it leaves open is up to chance: which of the entries that
-//! were not committed survive an election, who learns of it how late, and how far each replica is.
+//! A model of a consensus group: one log with a committed prefix, its leader, and each node's view of the leader.
+//! The guarantees of consensus hold by construction. The rest is random: which uncommitted entries survive an election, when each
+//! node learns of the election, and how far each replica lags.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,9 +10,9 @@ use super::ctx::id_of;
 use crate::id::NodeId;
 use crate::raft::Joint;
 
-/// What a node takes for the state of a group.
+/// The term and the leader of a group, as one node sees them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Belief {
+pub struct LeaderView {
     pub term: u64,
     pub leader: Option<usize>,
 }
@@ -20,16 +20,16 @@ pub struct Belief {
 #[derive(Debug, Clone)]
 pub struct Entry {
     pub term: u64,
-    /// None: the first entry of a term, or one that changes who votes.
+    /// `None` for the first entry of a term, and for a change of voters.
     pub data: Option<Bytes>,
-    /// When it was stamped.
+    /// The simulated time at which the leader stamped the entry.
     pub stamped: u64,
 }
 
-/// Who votes by an entry of the log.
+/// The voters that a log entry sets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Voters {
-    /// While they change, those of both configurations.
+    /// During a change, the voters of both configurations.
     pub all: BTreeSet<NodeId>,
     pub joint: Option<Joint>,
 }
@@ -58,27 +58,27 @@ impl Voters {
 pub struct Log {
     /// Nodes with a replica.
     pub replicas: Vec<usize>,
-    /// Those that should vote.
+    /// The desired voters.
     pub goal: BTreeSet<NodeId>,
-    /// Those that do, each from an index on.
+    /// The actual voters, each set with the index of its entry.
     voters: Vec<(u64, Voters)>,
-    pub truth: Belief,
+    pub truth: LeaderView,
     entries: Vec<Entry>,
     pub committed: u64,
     /// First index of the term.
     pub first_of_term: u64,
-    pub beliefs: BTreeMap<usize, Belief>,
-    /// How far each replica is.
+    pub views: BTreeMap<usize, LeaderView>,
+    /// The applied index of each replica.
     pub applied: BTreeMap<usize, u64>,
-    /// Since when the leader has had no quorum, and how long that is borne.
+    /// The time since which no leader has had a quorum, and the election timeout.
     pub leaderless: Option<(u64, u64)>,
 }
 
 impl Log {
     pub fn new(replicas: Vec<usize>) -> Log {
-        let beliefs = replicas
+        let views = replicas
             .iter()
-            .map(|node| (*node, Belief::default()))
+            .map(|node| (*node, LeaderView::default()))
             .collect();
         let applied = replicas.iter().map(|node| (*node, 0)).collect();
         let everyone: BTreeSet<NodeId> = replicas.iter().map(|node| id_of(*node)).collect();
@@ -86,11 +86,11 @@ impl Log {
             replicas,
             voters: vec![(0, Voters::uniform(everyone.clone()))],
             goal: everyone,
-            truth: Belief::default(),
+            truth: LeaderView::default(),
             entries: Vec::new(),
             committed: 0,
             first_of_term: 1,
-            beliefs,
+            views,
             applied,
             leaderless: None,
         }
@@ -104,35 +104,35 @@ impl Log {
         &self.entries[index as usize - 1]
     }
 
-    pub fn belief(&self, node: usize) -> Belief {
-        self.beliefs.get(&node).copied().unwrap_or_default()
+    pub fn view(&self, node: usize) -> LeaderView {
+        self.views.get(&node).copied().unwrap_or_default()
     }
 
-    /// Who votes, and the index that says so. An entry counts from when it is in the log, committed or not.
+    /// The current voters and the index of their entry. An entry takes effect when it is appended, even before its commit.
     pub fn voters(&self) -> &(u64, Voters) {
         self.voters_at(self.last())
     }
 
-    /// The same of a log that ends with an index.
+    /// Like `voters`, for a log that ends at `last`.
     pub fn voters_at(&self, last: u64) -> &(u64, Voters) {
         let mut known = self.voters.iter().rev();
         let known = known.find(|(index, _)| *index <= last);
-        known.expect("the first ones are of index 0")
+        known.expect("the initial voters have index 0")
     }
 
-    /// The leader changes who votes. Returns the index.
+    /// Appends a change of voters. Returns its index.
     pub fn change_voters(&mut self, voters: Voters, now: u64) -> u64 {
         let index = self.append(None, now);
         self.voters.push((index, voters));
         index
     }
 
-    /// Whether a node leads, and not only believes so.
+    /// Whether a node is the actual leader, regardless of its own view.
     pub fn is_led_by(&self, node: usize, term: u64) -> bool {
         self.truth.leader == Some(node) && self.truth.term == term
     }
 
-    /// Takes an entry of the leader. Returns its index.
+    /// Appends an entry of the leader. Returns its index.
     pub fn append(&mut self, data: Option<Bytes>, stamped: u64) -> u64 {
         self.entries.push(Entry {
             term: self.truth.term,
@@ -142,19 +142,19 @@ impl Log {
         self.last()
     }
 
-    /// The process of a node is gone. Started again it leads no more without an election, as `enable_leader_restore: false` has it.
+    /// The process of a node has ended. After a restart it needs a new election to lead, as with `enable_leader_restore: false`.
     pub fn ended(&mut self, node: usize) {
         if self.truth.leader == Some(node) {
             self.truth.leader = None;
         }
     }
 
-    /// A node is elected, with `kept` of the entries that were not committed.
+    /// Makes a node the leader. The first `kept` uncommitted entries survive.
     pub fn elect(&mut self, node: usize, kept: u64, now: u64) {
         let last = self.committed + kept;
         self.entries.truncate(last as usize);
         self.voters.retain(|(index, _)| *index <= last);
-        self.truth = Belief {
+        self.truth = LeaderView {
             term: self.truth.term + 1,
             leader: Some(node),
         };

@@ -17,18 +17,18 @@ pub enum Message {
     LinkReply(u64, Option<LinkReply>),
 }
 
-/// What a client wants of the node that it is connected to.
+/// An action of a client on its connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Want {
+pub enum Action {
     Connect,
     Subscribe(usize),
     Unsubscribe(usize),
     Publish(u64),
-    /// PUBACK of a message that the cluster kept, by its sequence.
+    /// PUBACK in a durable session, with the sequence number of the message.
     Ack(u64),
-    /// DISCONNECT: without its will.
+    /// DISCONNECT, which discards the will.
     Leave,
-    /// The socket is gone.
+    /// The socket closes without a DISCONNECT.
     Vanish,
 }
 
@@ -48,6 +48,6 @@ pub enum Input {
     LinkBroken(usize),
     Client {
         conn: usize,
-        want: Want,
+        action: Action,
     },
 }

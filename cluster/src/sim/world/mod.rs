@@ -1,4 +1,4 @@
-//! The world around the nodes: time, chance, the network, the modelled logs, faults and clients.
+//! The environment of the nodes: time, randomness, the network, the modelled logs, faults and clients.
 
 pub mod ctx;
 pub mod faults;

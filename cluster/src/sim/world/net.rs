@@ -1,5 +1,5 @@
-//! The ways between the nodes: delayed, in order within a stream, cut in one or both directions. A cut may end the streams, and what was
-//! on its way is lost; or it may hold up all that is sent until it is healed.
+//! The network. Packets are delayed, but stay in order within a stream. A cut affects one or both directions.
+//! It either ends the streams and loses the packets in flight, or holds all packets until it heals.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +16,9 @@ pub enum Stream {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
-    /// Streams end, and cannot be made.
+    /// Streams end, and new ones cannot be opened.
     Dropping,
-    /// Nothing arrives before it is healed.
+    /// Packets are held until the cut heals.
     Stalling,
 }
 
@@ -29,7 +29,7 @@ pub struct Packet {
 }
 
 #[derive(Debug, Default)]
-struct Way {
+struct Path {
     cut: Option<(Cut, u64)>,
     /// When the last packet of each stream arrives.
     last: [u64; 2],
@@ -40,39 +40,39 @@ struct Way {
 
 #[derive(Debug, Default)]
 pub struct Net {
-    ways: BTreeMap<(usize, usize), Way>,
-    /// Packets take up to this much longer.
+    paths: BTreeMap<(usize, usize), Path>,
+    /// The maximum additional delay of a packet.
     pub slowness: u64,
 }
 
-/// A cut is noticed by keep-alives after so long.
+/// Keep-alives detect a cut after this time.
 const NOTICED_AFTER: u64 = 500 * MS;
 
 impl Net {
-    fn way(&mut self, from: usize, to: usize) -> &mut Way {
-        self.ways.entry((from, to)).or_default()
+    fn path(&mut self, from: usize, to: usize) -> &mut Path {
+        self.paths.entry((from, to)).or_default()
     }
 
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.ways
+        self.paths
             .get(&(from, to))
-            .is_some_and(|way| way.cut.is_some())
+            .is_some_and(|path| path.cut.is_some())
     }
 
-    /// Whether nothing is cut between two nodes.
-    pub fn is_whole(&self, a: usize, b: usize) -> bool {
+    /// Whether both directions between two nodes work.
+    pub fn is_intact(&self, a: usize, b: usize) -> bool {
         a == b || !self.is_cut(a, b) && !self.is_cut(b, a)
     }
 
-    /// Whether a node still takes another one for reached.
+    /// Whether `from` still considers `to` reachable.
     pub fn seems_reached(&self, from: usize, to: usize, now: u64) -> bool {
-        [(from, to), (to, from)].iter().all(|way| {
-            let cut = self.ways.get(way).and_then(|way| way.cut);
+        [(from, to), (to, from)].iter().all(|path| {
+            let cut = self.paths.get(path).and_then(|path| path.cut);
             cut.is_none_or(|(_, since)| now - since < NOTICED_AFTER)
         })
     }
 
-    /// When a packet arrives that is sent now; none = it never does.
+    /// Returns the arrival time and the stream generation of a packet that is sent now, or `None` if it is dropped.
     pub fn send(
         &mut self,
         from: usize,
@@ -81,8 +81,8 @@ impl Net {
         (now, rng): (u64, &mut Rng),
     ) -> Option<(u64, u64)> {
         let slowness = self.slowness;
-        let way = self.way(from, to);
-        if matches!(way.cut, Some((Cut::Dropping, _))) {
+        let path = self.path(from, to);
+        if matches!(path.cut, Some((Cut::Dropping, _))) {
             return None;
         }
         let mut delay = rng.range(MS / 5, 3 * MS);
@@ -90,19 +90,19 @@ impl Net {
             delay += rng.below(80 * MS);
         }
         delay += rng.below(slowness + 1);
-        let last = &mut way.last[stream as usize];
+        let last = &mut path.last[stream as usize];
         *last = (*last + 1).max(now + delay);
-        Some((*last, way.generation))
+        Some((*last, path.generation))
     }
 
-    /// A packet arrives. It may be lost with its stream, or held up.
+    /// Returns an arriving packet, unless it is lost with its stream or held by a cut.
     pub fn arrive(&mut self, from: usize, to: usize, packet: Packet) -> Option<Packet> {
-        let way = self.way(from, to);
-        match way.cut {
-            _ if packet.generation != way.generation => None,
+        let path = self.path(from, to);
+        match path.cut {
+            _ if packet.generation != path.generation => None,
             Some((Cut::Dropping, _)) => None,
             Some((Cut::Stalling, _)) => {
-                way.stalled.push(packet);
+                path.stalled.push(packet);
                 None
             }
             None => Some(packet),
@@ -110,25 +110,25 @@ impl Net {
     }
 
     pub fn cut(&mut self, from: usize, to: usize, cut: Cut, now: u64) {
-        self.way(from, to).cut.get_or_insert((cut, now));
+        self.path(from, to).cut.get_or_insert((cut, now));
         if cut == Cut::Dropping {
             self.end_streams(from, to);
         }
     }
 
-    /// All streams between two nodes end, and with them what is on its way.
+    /// Ends all streams between two nodes. The packets in flight are lost.
     pub fn end_streams(&mut self, a: usize, b: usize) {
         for (from, to) in [(a, b), (b, a)] {
-            let way = self.way(from, to);
-            way.generation += 1;
-            way.stalled.clear();
+            let path = self.path(from, to);
+            path.generation += 1;
+            path.stalled.clear();
         }
     }
 
-    /// Heals a way. Returns what it held up.
+    /// Heals one direction. Returns the packets that the cut held.
     pub fn heal(&mut self, from: usize, to: usize) -> Vec<Packet> {
-        let way = self.way(from, to);
-        way.cut = None;
-        std::mem::take(&mut way.stalled)
+        let path = self.path(from, to);
+        path.cut = None;
+        std::mem::take(&mut path.stalled)
     }
 }

@@ -1,4 +1,4 @@
-//! The one source of chance of a simulation: SplitMix64, the same on every machine and with every version of every library.
+//! The only source of randomness. SplitMix64 is implemented here, so that no platform or library version changes a run.
 
 #[derive(Debug, Clone)]
 pub struct Rng(u64);
@@ -16,7 +16,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Below `n`; 0 where `n` is 0.
+    /// A number in `0..n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         self.next().checked_rem(n).unwrap_or(0)
     }
@@ -25,12 +25,12 @@ impl Rng {
         self.below(n as u64) as usize
     }
 
-    /// From `low` to below `high`.
+    /// A number in `low..high`.
     pub fn range(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low)
     }
 
-    /// True so many times in a hundred.
+    /// Returns true with a probability of `hits` percent.
     pub fn percent(&mut self, hits: u64) -> bool {
         self.below(100) < hits
     }

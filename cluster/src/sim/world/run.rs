@@ -1,47 +1,47 @@
-//! The loop of a simulation: takes the next event, lets it happen, and asks the oracle.
+//! The event loop of a simulation. It runs the oracle's checks after each event.
 
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Batch, ClusterSettings, Found, GroupEntry, Member, Placement};
 use prost::Message as _;
 
 use super::ctx::{Broken, Ctx, Event, id_of};
-use super::log::{Belief, Log};
+use super::log::{LeaderView, Log};
 use super::message::Input;
 use super::net::MS;
 use crate::id::GroupId;
 use crate::sim::node::process::Process;
 use crate::sim::oracle::Counts;
 
-/// Faults and load go on for so long.
+/// The duration of the phase with faults and load.
 const FAULTS_FOR: u64 = 9_000 * MS;
-/// Then clients go on for so long, and then all comes to rest.
+/// After the faults, the load continues for `LOAD_AFTER`. The cluster then has `REST` to finish its work.
 const LOAD_AFTER: u64 = 2_000 * MS;
 const REST: u64 = 7_000 * MS;
-/// From then on clients whose sessions the cluster keeps stay where they are.
+/// From this time on, clients with durable sessions stay connected.
 pub const QUIET_FROM: u64 = FAULTS_FOR + LOAD_AFTER - 500 * MS;
-/// So many of them there are, beside the others.
-const LASTING: usize = 3;
+/// The number of clients with durable sessions, in addition to `World::clients`.
+const DURABLE_CLIENTS: usize = 3;
 const PULSE: u64 = 50 * MS;
 const GROUPS: u32 = 2;
 
 pub struct World {
     pub ctx: Ctx,
     pub processes: Vec<Option<Process>>,
-    /// What waits for nodes that are paused.
+    /// The inputs that wait for each paused node.
     pub held: Vec<Vec<Input>>,
     pub clients: usize,
     /// The only faults are long isolations of one node.
     pub isolates: bool,
 }
 
-/// What became of a simulation.
+/// The result of a simulation.
 #[derive(Debug)]
 pub struct Outcome {
     pub violation: Option<String>,
     pub trace: Vec<String>,
     pub steps: u64,
     pub counts: Counts,
-    /// Of all replicas at the end; two runs of one seed have the same.
+    /// The digest of the final state of all groups. It is equal for two runs of one seed.
     pub digest: u32,
 }
 
@@ -59,7 +59,7 @@ impl World {
             let delay = ctx.rng.below(800 * MS);
             ctx.after(delay, Event::Undo(super::ctx::Undo::Start(node)));
         }
-        for client in 0..clients + LASTING {
+        for client in 0..clients + DURABLE_CLIENTS {
             let delay = 700 * MS + ctx.rng.below(500 * MS);
             ctx.after(delay, Event::Client(client));
         }
@@ -84,7 +84,7 @@ impl World {
             self.ctx.now = at;
             steps += 1;
             let is_last = matches!(event, Event::End);
-            self.happen(event);
+            self.handle(event);
             self.ctx.oracle.step(at, &self.ctx.machines);
             if is_last || self.ctx.oracle.violation.is_some() {
                 break;
@@ -103,7 +103,7 @@ impl World {
         }
     }
 
-    /// The first entry of meta: who is a member.
+    /// Commits the founding entry of the meta group, which lists the members.
     fn found(&mut self) {
         let node = self.ctx.rng.index(self.processes.len());
         let members = (0..self.processes.len()).map(|node| Member {
@@ -145,7 +145,7 @@ impl World {
         self.commit(GroupId::META, 2);
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         match event {
             Event::Arrive { from, to, packet } => {
                 if let Some(packet) = self.ctx.net.arrive(from, to, packet) {
@@ -177,7 +177,7 @@ impl World {
                     self.client_acts(client);
                 }
             }
-            Event::Voters(group) => self.ctx.want_voters(group),
+            Event::Voters(group) => self.ctx.pick_voters(group),
             Event::Fault => self.fault(),
             Event::Undo(undo) => self.undo(undo),
             Event::Heal => self.heal(),
@@ -241,10 +241,10 @@ impl World {
         } else {
             self.elect(group, transfers);
         }
-        self.tell_replicas(group);
+        self.notify_replicas(group);
     }
 
-    /// After a timeout one that has a quorum is elected, with some of the entries that were not committed.
+    /// After a timeout, elects a node that reaches a quorum. A random prefix of the uncommitted entries survives.
     fn elect(&mut self, group: GroupId, at_once: bool) {
         let now = self.ctx.now;
         let timeout = self.ctx.rng.range(300, 900) * MS;
@@ -263,8 +263,8 @@ impl World {
         }
     }
 
-    /// Replicas learn who leads, and what is committed.
-    fn tell_replicas(&mut self, group: GroupId) {
+    /// Notifies the replicas of the leader and the commit index.
+    fn notify_replicas(&mut self, group: GroupId) {
         let log = &self.ctx.logs[&group];
         let (truth, committed) = (log.truth, log.committed);
         for node in log.replicas.clone() {
@@ -272,13 +272,13 @@ impl World {
                 continue;
             }
             let log = &self.ctx.logs[&group];
-            let (belief, applied) = (log.belief(node), log.applied[&node]);
+            let (view, applied) = (log.view(node), log.applied[&node]);
             let hears = self.hears_leader(group, node);
-            if hears && belief != truth && self.ctx.rng.percent(60) {
-                self.believe(group, node, truth);
-            } else if !hears && belief.leader.is_some() && self.ctx.rng.percent(4) {
+            if hears && view != truth && self.ctx.rng.percent(60) {
+                self.set_view(group, node, truth);
+            } else if !hears && view.leader.is_some() && self.ctx.rng.percent(4) {
                 let leader = None;
-                self.believe(group, node, Belief { leader, ..belief });
+                self.set_view(group, node, LeaderView { leader, ..view });
             }
             if hears && applied < committed {
                 let delay = self.ctx.machines[node].apply_delay;
@@ -287,13 +287,13 @@ impl World {
         }
     }
 
-    fn believe(&mut self, group: GroupId, node: usize, belief: Belief) {
+    fn set_view(&mut self, group: GroupId, node: usize, view: LeaderView) {
         // A node that is paused learns nothing.
         if self.ctx.machines[node].paused {
             return;
         }
         if let Some(log) = self.ctx.logs.get_mut(&group) {
-            log.beliefs.insert(node, belief);
+            log.views.insert(node, view);
         }
         self.ctx.input(node, 0, Input::Status(group));
     }
@@ -304,7 +304,7 @@ impl World {
         for (node, process) in self.processes.iter().enumerate() {
             let left = match process {
                 Some(process) => process.unfinished(&self.ctx),
-                None => vec!["it does not run".into()],
+                None => vec!["the process is not running".into()],
             };
             if !left.is_empty() {
                 let what = format!("node {node}: {}", left.join("; "));
@@ -332,15 +332,15 @@ impl World {
         for (group, log) in &self.ctx.logs {
             let (_, voters) = log.voters();
             if voters.joint.is_some() || voters.all != log.goal {
-                let what = format!("group {group} should have {:?} vote: {voters:?}", log.goal);
+                let what = format!("group {group} has {voters:?}, expected {:?}", log.goal);
                 return self.ctx.oracle.fail("voters", what);
             }
         }
-        // Versions only rise here.
+        // The simulation never downgrades a node.
         let lowest = self.ctx.machines.iter().map(|machine| machine.level).min();
         let level = self.ctx.oracle.meta.feature_level().number();
         if lowest != Some(level) {
-            let what = format!("the cluster is at level {level}, and all know {lowest:?}");
+            let what = format!("the cluster is at level {level}, but all nodes support {lowest:?}");
             return self.ctx.oracle.fail("feature level", what);
         }
         let messages = std::mem::take(&mut self.ctx.messages);

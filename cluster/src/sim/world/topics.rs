@@ -6,14 +6,14 @@ use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter, TopicName};
 use crate::id::GroupId;
 
 pub const TOPICS: [&str; 4] = ["t/0", "t/1", "t/2", "w"];
-/// Wills are published here.
+/// The index of the topic for wills.
 pub const WILLS: usize = 3;
 pub const FILTERS: [&str; 4] = ["t/0", "t/1", "t/+", "#"];
-/// It matches all.
+/// The index of the filter that matches all topics.
 pub const ALL: usize = 3;
 
 pub fn filter(index: usize) -> TopicFilter {
-    TopicFilter::try_from(FILTERS[index]).expect("it is one")
+    TopicFilter::try_from(FILTERS[index]).expect("the filter is valid")
 }
 
 pub fn subscription(index: usize) -> SubscriptionFilter {
@@ -24,7 +24,7 @@ pub fn subscription(index: usize) -> SubscriptionFilter {
 }
 
 pub fn matches(filter: usize, topic: usize) -> bool {
-    let name = TopicName::try_from(TOPICS[topic]).expect("it is one");
+    let name = TopicName::try_from(TOPICS[topic]).expect("the topic is valid");
     self::filter(filter).matches(&name)
 }
 
@@ -48,7 +48,7 @@ pub fn group_of(client: usize, groups: u32) -> GroupId {
     GroupId(1 + client as u32 % groups)
 }
 
-/// Messages are told apart by their payload.
+/// The payload identifies the message.
 pub fn payload(message: u64) -> Bytes {
     Bytes::copy_from_slice(&message.to_le_bytes())
 }
