@@ -153,7 +153,10 @@ class Broker:
 def three(program):
     """A cluster of three nodes, all of them ready."""
     with contextlib.ExitStack() as stack:
-        addresses = [free_address() for _ in range(9)]
+        addresses = []
+        while len(addresses) < 9:
+            if (address := free_address()) not in addresses:
+                addresses.append(address)
         members = []
         for place in range(3):
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="flotte-bench-"))

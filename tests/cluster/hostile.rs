@@ -17,7 +17,8 @@ mod watch;
 use std::time::{Duration, Instant};
 
 use flotte_tests::{
-    Broker, Client, Launch, Version, block_on, connect, fresh, publish, skip, subscribe, until,
+    Broker, Client, Launch, Version, admin, block_on, connect, fresh, publish, skip, subscribe,
+    until,
 };
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -292,12 +293,15 @@ fn very_deep_topics_are_refused_or_carried() {
     });
 }
 
-/// Clients subscribe to many filters in many packets and then leave. The node still serves others.
+/// Clients subscribe to many filters in many packets and then leave. Their subscriptions and routes are removed.
 #[test]
 fn subscription_churn_leaves_nothing_behind() {
     block_on(async {
         let node = impatient().start();
         let mut bystanders = Bystanders::at(&node).await;
+        let counts = || admin::metrics(node.admin(), ["flotte_subscriptions ", "flotte_routes{"]);
+        let before = counts().expect("the node serves metrics");
+        assert!(before.iter().all(|count| *count > 0.0), "{before:?}");
         for round in 0..5 {
             let mut client =
                 Client::connect(node.mqtt(), Version::V5, connect(fresh("churn"))).await;
@@ -310,10 +314,15 @@ fn subscription_churn_leaves_nothing_behind() {
                 client.send(filters).await;
             }
             for _ in 0..10 {
-                assert_eq!(client.recv_kind(9).await.codes().len(), 100);
+                assert_eq!(client.recv_kind(9).await.codes(), [0u8; 100]);
             }
             client.leave().await;
         }
+        let what = "only the bystander's subscription and route remain";
+        until(Duration::from_secs(60), what, || async {
+            (counts() == Some(before)).then_some(())
+        })
+        .await;
         bystanders.check().await;
     });
 }

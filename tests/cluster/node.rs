@@ -5,7 +5,6 @@ use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
 
@@ -281,16 +280,14 @@ fn second_listener_comes_from_the_file() {
     });
 }
 
-/// A node with a connected client exits with code 0 on SIGTERM.
+/// On SIGTERM, the node sends DISCONNECT to its client and exits with code 0.
 #[test]
 fn a_node_with_a_connected_client_stops_cleanly() {
     let mut node = Launch::new("single").start();
-    let mut client = block_on(Client::connect(
-        node.mqtt(),
-        Version::V5,
-        connect(fresh("c")),
-    ));
-    client.patience = Duration::from_secs(15);
-    assert_eq!(node.sigterm(), Some(0), "{}", node.log());
-    drop(client);
+    block_on(async {
+        let mut client = Client::connect(node.mqtt(), Version::V5, connect(fresh("c"))).await;
+        assert_eq!(node.sigterm(), Some(0), "{}", node.log());
+        assert_eq!(client.recv_kind(14).await.reason(), 0x9c);
+        client.expect_closed().await;
+    });
 }

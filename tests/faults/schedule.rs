@@ -68,7 +68,7 @@ impl fmt::Display for Step {
             hold,
             rest,
         } = self;
-        write!(f, "{kind:?} of n{node} for {hold:?}, then rest {rest:?}")
+        write!(f, "rest {rest:?}, then {kind:?} of n{node} for {hold:?}")
     }
 }
 

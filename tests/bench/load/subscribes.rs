@@ -81,10 +81,11 @@ impl Lanes {
             let filter = format!("bench/subscribe/{number}/state").into_bytes();
             let id = (turn % u64::from(u16::MAX)) as u16 + 1;
             wire::write_subscribe(lane.output(), id, &[filter], QoS::One);
-            match lane.next()? {
-                Packet::SubAck { codes } if codes.len() == 1 => {}
+            let codes = match lane.next()? {
+                Packet::SubAck { codes } => lane.bytes(codes),
                 other => anyhow::bail!("got {other:?}"),
-            }
+            };
+            ensure!(matches!(codes, [1]), "QoS 1 was not granted: {codes:02x?}");
             if due >= self.warmup {
                 let wait = (begin + due).elapsed();
                 waits.push(u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX));

@@ -192,10 +192,10 @@ pub async fn every_announced_alias_is_accepted(t: Target) {
     }
 }
 
-/// A new connection starts without aliases.
+/// A new connection starts without aliases, even if it resumes the session.
 pub async fn aliases_end_with_the_connection(t: Target) {
-    let topic = fresh("alias");
-    let mut publisher = t.client().await;
+    let (topic, id) = (fresh("alias"), fresh("c"));
+    let mut publisher = t.connect(t.durable(&id)).await;
     if alias_maximum(&publisher) == 0 {
         return;
     }
@@ -204,7 +204,8 @@ pub async fn aliases_end_with_the_connection(t: Target) {
         .await;
     t.settle(&mut publisher).await;
     publisher.leave().await;
-    let mut next = t.client().await;
+    let mut next = t.connect(t.durable(&id)).await;
+    assert!(next.session_present());
     next.send(publish("").props(props().u16(prop::TOPIC_ALIAS, 1)))
         .await;
     next.expect_refused(&[0x82]).await;

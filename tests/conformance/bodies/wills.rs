@@ -59,18 +59,22 @@ pub async fn will_fires_once(t: Target) {
     watcher.take("after").await;
 }
 
+/// A connection without a will publishes nothing, even if the previous connection of its session had a will.
 pub async fn no_will_no_message(t: Target) {
     let topic = fresh("will");
     let mut watcher = t.subscriber("#", 0).await;
     let id = fresh("c");
-    t.connect(connect(&id)).await.cut();
+    let with_will = t.durable(&id).will(will(&topic, "stale"));
+    t.connect(with_will).await.leave().await;
+    t.connect(t.durable(&id)).await.cut();
     // The next connection with this id is accepted only after the previous one is fully cleaned up.
     t.connect(connect(&id)).await.leave().await;
     t.publish_from_elsewhere(publish(&topic).payload("after"))
         .await;
     loop {
-        // Skip the messages of other tests.
         let message = watcher.recv_publish().await;
+        assert!(!message.topic().is_empty(), "an empty will: {message:?}");
+        // Other topics belong to other tests.
         if message.topic() == topic {
             assert_eq!(message.payload(), b"after");
             return;
