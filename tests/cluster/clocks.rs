@@ -12,7 +12,7 @@ use flotte_tests::{
 };
 use serde_json::json;
 
-use crate::upset::{Upset, Upsets};
+use crate::preload::{Upset, Upsets};
 
 const HOURS: i64 = 2 * 3_600;
 

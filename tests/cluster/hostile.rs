@@ -1,14 +1,14 @@
 //! Bad input: the offender is disconnected, other clients are still served, and memory stays bounded.
 
-mod away;
 mod browsers;
+mod cluster_port;
 mod descriptors;
+mod escaping;
 mod handshakes;
 mod logins;
 mod many;
-mod port;
+mod offline;
 mod slow;
-mod texts;
 mod tls;
 mod together;
 mod upgrades;

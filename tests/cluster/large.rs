@@ -1,6 +1,6 @@
 //! Large messages between nodes arrive whole, once and in order. Other traffic continues, and memory stays bounded.
 
-mod kept;
+mod durable;
 mod retained;
 mod wire;
 

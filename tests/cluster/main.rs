@@ -3,30 +3,28 @@
 //! Tests that leave the cluster as they found it share one (`common`); the others start their own.
 
 mod access;
-mod accounts;
-mod afar;
 mod backpressure;
 mod barrier;
 mod bootstrap;
 mod clocks;
 mod common;
+mod copy_metrics;
 mod cuts;
+mod diagnostics;
 mod discovery;
 mod drain;
+mod drain_disconnect;
 mod durable;
+mod durable_shares;
 mod founding;
 mod full_disk;
-mod goodbyes;
 mod hostile;
 mod identity;
 mod idle;
 mod interruptions;
 mod joining;
-mod kept;
 mod large;
-mod lasting_shares;
 mod leaders;
-mod leavers;
 mod limits;
 mod links;
 mod many_retained;
@@ -37,27 +35,29 @@ mod mountpoint;
 mod node;
 mod notices;
 mod operators;
-mod overtaken;
 mod owners;
+#[allow(dead_code)]
+#[path = "../faults/preload.rs"]
+mod preload;
+mod presence;
+mod queued_acl;
 mod rebalance;
 mod reload;
+mod remote_sessions;
 mod replay;
 mod restarts;
 mod resumption;
 mod retained;
-mod returning;
 mod rolling;
+mod share_reassignment;
 mod shared;
 mod soak;
 mod sockets;
+mod stale_publishes;
+mod stored_sessions;
 mod sys;
 mod takeover;
 mod tls;
 mod upgrade;
-#[allow(dead_code)]
-#[path = "../faults/upset.rs"]
-mod upset;
 mod verify;
 mod websocket;
-mod withdrawn;
-mod words;

@@ -101,7 +101,7 @@ fn every_clause_is_listed_with_a_test_that_exists() {
     let of_5_0 = [
         v5::NAMES,
         configured::limited_v5::NAMES,
-        configured::loose_v5::NAMES,
+        configured::permissive_v5::NAMES,
     ]
     .concat();
     check_version("3.1.1", CLAUSES_OF_3_1_1, &of_3_1_1);

@@ -60,34 +60,34 @@ pub mod limited_v5 {
     }
 }
 
-pub mod loose_v311 {
-    use crate::bodies::loose;
+pub mod permissive_v311 {
+    use crate::bodies::permissive;
     use crate::target::Setting;
     use flotte_tests::Version;
 
-    clauses! { Version::V311, Setting::Loose;
-        behaviour_connect_timeout => loose::connection_without_connect_ends,
-        behaviour_dollar_topics => loose::unreserved_dollar_topics_are_allowed,
-        behaviour_inflight_maximum => loose::messages_in_flight_are_limited,
-        behaviour_queued_qos0 => loose::qos0_waits_for_its_session,
-        behaviour_full_queue => loose::full_queue_drops_the_newest_messages,
+    clauses! { Version::V311, Setting::Permissive;
+        behaviour_connect_timeout => permissive::connection_without_connect_ends,
+        behaviour_dollar_topics => permissive::unreserved_dollar_topics_are_allowed,
+        behaviour_inflight_maximum => permissive::messages_in_flight_are_limited,
+        behaviour_queued_qos0 => permissive::qos0_waits_for_its_session,
+        behaviour_full_queue => permissive::full_queue_drops_the_newest_messages,
     }
 }
 
-pub mod loose_v5 {
-    use crate::bodies::loose;
+pub mod permissive_v5 {
+    use crate::bodies::permissive;
     use crate::target::Setting;
     use flotte_tests::Version;
 
-    clauses! { Version::V5, Setting::Loose;
-        behaviour_connect_timeout => loose::connection_without_connect_ends,
-        behaviour_dollar_topics => loose::unreserved_dollar_topics_are_allowed,
-        behaviour_inflight_maximum => loose::messages_in_flight_are_limited,
-        behaviour_queued_qos0 => loose::qos0_waits_for_its_session,
-        behaviour_full_queue => loose::full_queue_drops_the_newest_messages,
-        behaviour_expiry_frees_queue_space => loose::expired_messages_free_queue_space,
-        behaviour_keep_alive_maximum => loose::keep_alive_is_shortened_and_announced,
-        behaviour_payload_format => loose::payload_format_is_not_checked,
+    clauses! { Version::V5, Setting::Permissive;
+        behaviour_connect_timeout => permissive::connection_without_connect_ends,
+        behaviour_dollar_topics => permissive::unreserved_dollar_topics_are_allowed,
+        behaviour_inflight_maximum => permissive::messages_in_flight_are_limited,
+        behaviour_queued_qos0 => permissive::qos0_waits_for_its_session,
+        behaviour_full_queue => permissive::full_queue_drops_the_newest_messages,
+        behaviour_expiry_frees_queue_space => permissive::expired_messages_free_queue_space,
+        behaviour_keep_alive_maximum => permissive::keep_alive_is_shortened_and_announced,
+        behaviour_payload_format => permissive::payload_format_is_not_checked,
     }
 }
 

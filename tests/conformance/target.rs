@@ -26,11 +26,11 @@ pub enum Setting {
     /// Every limit is low and every optional feature is off.
     Limited,
     /// Permissive settings, and the limits that conflict with those of `Limited`.
-    Loose,
+    Permissive,
 }
 
 impl Setting {
-    const ALL: [Self; 3] = [Self::Usual, Self::Limited, Self::Loose];
+    const ALL: [Self; 3] = [Self::Usual, Self::Limited, Self::Permissive];
 
     fn apply(self, launch: Launch) -> Launch {
         let keys: &[(&str, &str)] = match self {
@@ -52,7 +52,7 @@ impl Setting {
                 ("MQTT__SESSION_EXPIRY_3X_S", "2"),
                 ("MQTT__RESPONSE_INFORMATION", "reply/%c"),
             ],
-            Self::Loose => &[
+            Self::Permissive => &[
                 ("MQTT__MAX_KEEP_ALIVE_S", "8"),
                 ("MQTT__CONNECT_TIMEOUT_S", "1"),
                 ("MQTT__DOLLAR_TOPICS", "allow"),
@@ -219,7 +219,7 @@ fn single(setting: Setting) -> &'static Broker {
 fn follower(setting: Setting) -> (SocketAddr, SocketAddr) {
     let (cluster, settings) = match setting {
         Setting::Usual => (&CLUSTER, [Setting::Usual; 3]),
-        Setting::Limited | Setting::Loose => (&MIXED, Setting::ALL),
+        Setting::Limited | Setting::Permissive => (&MIXED, Setting::ALL),
     };
     let start = || {
         let mut settings = settings.into_iter();
@@ -242,7 +242,7 @@ fn follower(setting: Setting) -> (SocketAddr, SocketAddr) {
             let follower = (leader + 1) % cluster.nodes.len();
             (cluster.mqtt(follower), cluster.mqtt(*leader))
         }
-        Setting::Limited | Setting::Loose => (
+        Setting::Limited | Setting::Permissive => (
             cluster.mqtt(setting as usize),
             cluster.mqtt(Setting::Usual as usize),
         ),

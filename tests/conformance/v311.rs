@@ -3,8 +3,9 @@
 use flotte_tests::Version;
 
 use crate::bodies::{
-    closing, connecting, disorder, exact, field, header, matching, ordering, pipelining,
-    publishing, retaining, sequence, sessions, slow, strings, subscribing, websocket, wills,
+    closing, compatibility, connecting, exact, header, matching, ordering, out_of_order,
+    pipelining, publishing, retaining, sequence, sessions, slow, strings, subscribing, websocket,
+    wills,
 };
 
 clauses! { Version::V311;
@@ -120,10 +121,10 @@ clauses! { Version::V311;
     mqtt_4_3_3_2_qos2_receiver => publishing::repeated_qos2_publish_is_delivered_once,
     mqtt_4_4_0_1_resend_on_reconnect => sessions::unacknowledged_packets_are_sent_again,
     mqtt_4_5_0_1_every_matching_session => sessions::message_reaches_every_matching_session,
-    mqtt_4_6_0_1_resent_in_another_order => disorder::reordered_resends_are_accepted,
-    mqtt_4_6_0_2_pubacks_in_another_order => disorder::reordered_pubacks_are_accepted,
-    mqtt_4_6_0_3_pubrecs_in_another_order => disorder::reordered_pubrecs_are_accepted,
-    mqtt_4_6_0_4_pubrels_in_another_order => disorder::reordered_pubrels_are_accepted,
+    mqtt_4_6_0_1_resent_in_another_order => out_of_order::reordered_resends_are_accepted,
+    mqtt_4_6_0_2_pubacks_in_another_order => out_of_order::reordered_pubacks_are_accepted,
+    mqtt_4_6_0_3_pubrecs_in_another_order => out_of_order::reordered_pubrecs_are_accepted,
+    mqtt_4_6_0_4_pubrels_in_another_order => out_of_order::reordered_pubrels_are_accepted,
     mqtt_4_6_0_5_every_topic_is_ordered => ordering::every_topic_is_ordered,
     mqtt_4_6_0_6_order_of_messages => ordering::messages_keep_their_order,
     mqtt_4_7_1_1_wildcards_in_filters_only => matching::wildcards_belong_in_filters_only,
@@ -153,12 +154,12 @@ clauses! { Version::V311;
     behaviour_slow_link_keep_alive => slow::keep_alive_holds,
     behaviour_slow_link_large_messages => slow::large_messages_flow,
     behaviour_slow_link_cut => slow::session_is_resumed_over_another_link,
-    behaviour_empty_will => field::empty_will_is_published_and_erases,
-    behaviour_will_of_each_connection => field::will_belongs_to_its_connection,
-    behaviour_empty_username => field::empty_username_and_password_are_well_formed,
-    behaviour_own_retained_message => field::own_retained_message_is_replayed,
-    behaviour_share_without_clients => field::messages_wait_for_the_only_member_of_a_share,
-    behaviour_bridge => field::bridge_gets_messages_as_published_and_none_of_its_own,
+    behaviour_empty_will => compatibility::empty_will_is_published_and_erases,
+    behaviour_will_of_each_connection => compatibility::will_belongs_to_its_connection,
+    behaviour_empty_username => compatibility::empty_username_and_password_are_well_formed,
+    behaviour_own_retained_message => compatibility::own_retained_message_is_replayed,
+    behaviour_share_without_clients => compatibility::messages_wait_for_the_only_member_of_a_share,
+    behaviour_bridge => compatibility::bridge_gets_messages_as_published_and_none_of_its_own,
     mqtt_6_0_0_1_binary_frames_only => websocket::text_frames_end_the_connection,
     mqtt_6_0_0_2_frames_are_no_packets => websocket::packets_need_not_align_with_frames,
     mqtt_6_0_0_3_clients_offer_mqtt => websocket::upgrade_requires_the_subprotocol,

@@ -16,8 +16,8 @@ use flotte_tests::ports::free_address;
 use flotte_tests::{Broker, Launch, Volume, admin, cluster};
 
 use crate::history::{Kind, NOBODY, Phase, Recorder, What};
+use crate::preload::{Upset, Upsets};
 use crate::schedule::{GUEST, MINORITY_GRACE_MS, NODE_DOWN_AFTER_MS, Possible, Step};
-use crate::upset::{Upset, Upsets};
 
 /// How long a healed cluster may take to become ready, on a busy machine.
 const READY_LIMIT: Duration = Duration::from_secs(60);

@@ -12,8 +12,8 @@ mod checker;
 mod durable;
 mod history;
 mod load;
+mod preload;
 mod schedule;
-mod upset;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -8,8 +8,8 @@ import signal
 import sys
 
 import bridges
-import own_steps
-import rounds
+import cli_steps
+import failover
 from clients.paho_client import PahoClient
 from cluster import Cluster
 from families import TRANSPORTS, Families
@@ -27,7 +27,7 @@ def main():
     only = more[1] if more else ""
     # The timeout sends SIGTERM. Clean up in that case, too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    table = Table([*(name for name, _, _ in STEPS), KEEP_ALIVE, rounds.STEP])
+    table = Table([*(name for name, _, _ in STEPS), KEEP_ALIVE, failover.STEP])
     try:
         with Cluster(flotte, TRANSPORTS) as cluster, Families(table, cluster) as families:
             rows = [client for client in families.rows() if only in client.title]
@@ -46,14 +46,14 @@ def main():
 def run(table, cluster, rows, only):
     other = PahoClient("5.0", "tcp", cluster.certificates)
     with Pool(ROWS) as pool:
-        whole = [] if only else [own_steps, bridges]
+        whole = [] if only else [cli_steps, bridges]
         taken = [pool.submit(steps.run_steps, table, cluster) for steps in whole]
         for place, client in enumerate(rows):
             turned = tuple(cluster.nodes[(place + offset) % len(cluster.nodes)] for offset in range(len(cluster.nodes)))
             taken.append(pool.submit(take_row, table, Scene(client, other, turned)))
         for row in taken:
             row.result()
-    rounds.run(table, cluster, rows, other)
+    failover.run(table, cluster, rows, other)
 
 
 def take_row(table, scene):

@@ -4,7 +4,6 @@
 //! this program is not hidden (no coordinated omission). Every delivery to every subscriber is checked.
 //! `tests/bench/run` starts the brokers and compares the results with the limits.
 
-mod away;
 mod bits;
 mod certificates;
 mod client;
@@ -13,6 +12,7 @@ mod crowd;
 mod engine;
 mod lane;
 mod link;
+mod offline;
 mod plan;
 mod process;
 mod report;
@@ -369,14 +369,14 @@ impl Subscribing {
 }
 
 impl Away {
-    fn run(&self) -> anyhow::Result<away::Report> {
+    fn run(&self) -> anyhow::Result<offline::Report> {
         let least = wire::PAYLOAD_BYTES_MIN;
         ensure!(self.payload >= least, "--payload: at least {least}");
         let publish_addrs = match self.publish_addr.as_slice() {
             [] => &self.addr,
             _ => &self.publish_addr,
         };
-        let course = away::Course {
+        let course = offline::Course {
             addrs: self.addr.clone(),
             publish_addrs: publish_addrs.clone(),
             pids: self.pid.clone(),
@@ -386,11 +386,11 @@ impl Away {
             payload_bytes: self.payload,
             lanes: self.lanes.min(self.sessions.max(1)),
             pace: match self.rate {
-                Some(rate) => away::Pace::Open(Rhythm::per_second(rate)?),
-                None => away::Pace::Window(self.window),
+                Some(rate) => offline::Pace::Open(Rhythm::per_second(rate)?),
+                None => offline::Pace::Window(self.window),
             },
         };
-        let mut report = away::Report::default();
+        let mut report = offline::Report::default();
         if self.only != Some(Half::Drain) {
             course.fill(&mut report)?;
         }

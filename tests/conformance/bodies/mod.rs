@@ -1,16 +1,16 @@
 //! The test bodies, by area. `v311` and `v5` map the clauses to them.
 
 pub mod closing;
+pub mod compatibility;
 pub mod connecting;
-pub mod disorder;
 pub mod exact;
-pub mod field;
 pub mod header;
 pub mod limited;
 pub mod limits;
-pub mod loose;
 pub mod matching;
 pub mod ordering;
+pub mod out_of_order;
+pub mod permissive;
 pub mod pipelining;
 pub mod properties;
 pub mod publishing;

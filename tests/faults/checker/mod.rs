@@ -3,11 +3,11 @@
 
 pub mod accounts;
 pub mod acked;
-pub mod kept;
 pub mod minority;
 pub mod one_connection;
 pub mod order;
 pub mod presence;
+pub mod retained;
 #[cfg(test)]
 mod script;
 pub mod shared;
@@ -47,7 +47,7 @@ pub fn check(events: &[Event]) -> Vec<Violation> {
     found.extend(shared::check(&view));
     found.extend(one_connection::check(&view));
     found.extend(wills::check(&view));
-    found.extend(kept::check(&view));
+    found.extend(retained::check(&view));
     found.extend(minority::check(&view));
     found.extend(order::check(&view));
     found.extend(presence::check(&view));

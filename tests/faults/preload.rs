@@ -1,4 +1,4 @@
-//! Machine faults: a wall clock that jumps, and a disk that is slow or fails. `upset.c` injects them inside the process.
+//! Machine faults: a wall clock that jumps, and a disk that is slow or fails. `preload.c` injects them inside the process.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -66,8 +66,8 @@ impl Upsets {
     /// Builds the library with the compiler that links Rust programs.
     pub fn new() -> Self {
         let dir = TempDir::new().expect("a directory");
-        let library = dir.path().join("upset.so");
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/faults/upset.c");
+        let library = dir.path().join("preload.so");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/faults/preload.c");
         let built = Command::new("cc")
             .args([
                 "-shared", "-fPIC", "-O1", "-Wall", "-Wextra", "-Werror", "-o",

@@ -4,18 +4,18 @@
 
 # Starts a node with the configuration of deploy/systemd and a password file, but on free loopback ports.
 asked_node_starts() {
-    mkdir -p "$room/asked"
-    printf 'secret\n' | "$flotte" passwd "$room/asked/passwords" alice || return 1
-    sed "s|/var/lib/flotte|$room/asked/data|; s|/etc/flotte/|$room/asked/|" deploy/systemd/flotte.toml >"$room/asked/flotte.toml"
-    "$flotte" serve --config "$room/asked/flotte.toml" --mqtt-bind 127.0.0.1:0 --cluster-bind 127.0.0.1:0 \
-        --admin-bind 127.0.0.1:0 >"$room/asked/log" 2>&1 &
+    mkdir -p "$room/live"
+    printf 'secret\n' | "$flotte" passwd "$room/live/passwords" alice || return 1
+    sed "s|/var/lib/flotte|$room/live/data|; s|/etc/flotte/|$room/live/|" deploy/systemd/flotte.toml >"$room/live/flotte.toml"
+    "$flotte" serve --config "$room/live/flotte.toml" --mqtt-bind 127.0.0.1:0 --cluster-bind 127.0.0.1:0 \
+        --admin-bind 127.0.0.1:0 >"$room/live/log" 2>&1 &
     asked_pid=$!
     local tries
     for ((tries = 0; tries < 300; tries++)); do
-        grep -q '^ready' "$room/asked/log" && return 0
+        grep -q '^ready' "$room/live/log" && return 0
         sleep 0.1
     done
-    cat "$room/asked/log"
+    cat "$room/live/log"
     return 1
 }
 
@@ -26,7 +26,7 @@ asked_health_check_passes() {
     echo "$words"
     [[ "$words" == "/flotte "* ]] || return 1
     # shellcheck disable=SC2086 # words are separated by spaces
-    FLOTTE_NODE__DATA_DIR="$room/asked/data" "$flotte" ${words#/flotte }
+    FLOTTE_NODE__DATA_DIR="$room/live/data" "$flotte" ${words#/flotte }
 }
 
 asked_unit_reloads() {
@@ -36,11 +36,11 @@ asked_unit_reloads() {
     [[ "$words" == "/usr/local/bin/flotte "* ]] || return 1
     words="${words#/usr/local/bin/flotte }"
     # shellcheck disable=SC2086 # words are separated by spaces
-    "$flotte" ${words//\/var\/lib\/flotte/$room/asked/data} || return 1
+    "$flotte" ${words//\/var\/lib\/flotte/$room/live/data} || return 1
     # The reload must fail if the password file cannot be read.
-    mv "$room/asked/passwords" "$room/asked/gone"
+    mv "$room/live/passwords" "$room/live/gone"
     # shellcheck disable=SC2086
-    ! "$flotte" ${words//\/var\/lib\/flotte/$room/asked/data}
+    ! "$flotte" ${words//\/var\/lib\/flotte/$room/live/data}
 }
 
 asked_node_ends() {

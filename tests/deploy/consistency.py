@@ -1,6 +1,6 @@
 """The files under deploy/ name the same ports, users, paths and nodes in many places: checks that they agree.
 
-Usage: agree.py RENDERED.yaml... (output of `kubectl kustomize`), run from the root of the repository.
+Usage: consistency.py RENDERED.yaml... (output of `kubectl kustomize`), run from the root of the repository.
 """
 
 import pathlib

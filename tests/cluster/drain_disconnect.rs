@@ -10,7 +10,7 @@ use flotte_tests::{
 };
 use serde_json::json;
 
-use crate::upset::{Upset, Upsets};
+use crate::preload::{Upset, Upsets};
 
 /// A draining node that waits only for one client to acknowledge a message.
 struct Waiting {
