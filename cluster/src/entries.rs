@@ -73,7 +73,7 @@ impl VoidLog {
         if let Some(times) = self.0.lock().handle((), Instant::now()) {
             tracing::error!(
                 %group, index, times, why,
-                "the log holds something that no version can apply: all nodes leave it out"
+                "the log holds something that no version can apply: all nodes skip it"
             );
         }
     }

@@ -72,7 +72,7 @@ pub enum Refused {
     #[error("the client identifier is in use by another user")]
     Taken,
     /// A limit on stored sessions or wills is reached, for the client's user or for all clients.
-    #[error("there is no room for more sessions or wills")]
+    #[error("the limit for sessions or wills is reached")]
     Full(KeptLimit),
 }
 
@@ -112,8 +112,6 @@ pub enum Unanswered {
     #[error("does not answer")]
     NotReached,
     /// The node's version does not support the query.
-    #[error(
-        "is of an older version, which tells other nodes nothing of its clients: ask it itself"
-    )]
+    #[error("runs an older version that cannot list its clients to other nodes: ask it directly")]
     OlderVersion,
 }

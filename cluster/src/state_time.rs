@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_clock_that_jumps_moves_it_by_a_tenth_at_most_and_never_back() {
+    fn a_wall_clock_jump_changes_the_speed_by_a_tenth_at_most() {
         let (mut clock, t) = (LeaderClock::default(), Instant::now());
         let begin = Stamp::of_ms(WALL, t);
         clock.stamp(WALL, t, begin);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_goes_on_from_what_it_carries_though_its_clock_is_wrong() {
+    fn a_new_leader_with_a_wrong_clock_continues_the_carried_time() {
         let (mut clock, t) = (LeaderClock::default(), Instant::now());
         let now = after(t, 60_000);
         let first = clock.stamp(WALL * 50, now, Stamp::of_ms(WALL, t));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_comes_back_goes_on_from_what_others_have_stamped_since() {
+    fn a_reelected_leader_continues_from_the_latest_stamp() {
         let (mut clock, t) = (LeaderClock::default(), Instant::now());
         clock.stamp(WALL, t, Stamp::of_ms(WALL, t));
         let others = Stamp::of_ms(WALL + 20_000, after(t, 10_000));
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_of_an_earlier_term_counts_no_more() {
+    fn a_stamp_of_an_earlier_term_is_discarded() {
         let (mut clock, t) = (LeaderClock::default(), Instant::now());
         clock.lead(1);
         clock.stamp(WALL * 9, t, Stamp::of_ms(WALL * 9, t));
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_lags_keeps_what_it_carries() {
+    fn a_lagging_replica_keeps_its_carried_time() {
         let (time, t) = (StateTime::default(), Instant::now());
         time.carry(Stamp::of_ms(WALL, t));
         let at = |ms| time.carried().map(|stamp| stamp.ms_at(after(t, ms)));
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_replica_is_told_late_does_not_set_it_back() {
+    fn a_late_answer_does_not_set_the_time_back() {
         let (time, t) = (StateTime::default(), Instant::now());
         time.moved_at(WALL + 9_000, after(t, 50));
         time.carry(Stamp::of_ms(WALL, t));

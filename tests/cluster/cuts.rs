@@ -181,7 +181,7 @@ fn a_cut_between_two_followers_takes_one_down_until_it_heals() {
         until_blocking(Duration::from_secs(30), "it says why it waits", || {
             let (code, why) = netns.inside(gone, || admin::get(netns::ADMIN_INSIDE, "/readyz"))?;
             assert_eq!(code, 503, "{why}");
-            why.contains("did not reach").then_some(())
+            why.contains("for a cut link").then_some(())
         });
         netns.heal(one);
         assert!(wait_is_up(netns, leader, gone));

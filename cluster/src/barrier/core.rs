@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn it_passes_when_all_others_have_applied() {
+    fn the_barrier_passes_when_all_other_nodes_have_applied() {
         let mut barrier = barrier();
         barrier.handle_wait(9, "w");
         assert_eq!(barrier.poll_asks(), [(node(2), 9), (node(3), 9)]);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_incarnation_has_applied_what_was_before_its_up() {
+    fn a_new_incarnation_counts_as_having_applied_its_up() {
         let mut barrier = barrier();
         barrier.handle_wait(9, "w");
         barrier.handle_applied(node(2), 9);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_passes_beyond_what_was_read_of_the_members() {
+    fn no_waiter_passes_beyond_the_index_of_the_member_list() {
         let mut barrier = Barrier::new(node(1));
         barrier.handle_members(&[(node(1), 1)], 8);
         barrier.handle_wait(8, "w");

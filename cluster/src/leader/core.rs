@@ -65,7 +65,7 @@ impl Screening {
                 let (group, node) = (self.group.to_string(), NodeId(batch.node_id));
                 counter!("flotte_raft_proposals_total", "group" => group, "result" => "unfit")
                     .increment(1);
-                warn!(%node, why, "a node proposes what cannot be applied: refused");
+                warn!(%node, why, "refused an invalid proposal");
                 Err(Some(response(reply_at(0, Reply::Refused(why)))))
             }
         }

@@ -170,7 +170,7 @@ impl Service {
                 self.counters.lost.increment(answers.len() as u64);
                 // `Stopped` is normal: the node is shutting down or the replica is being removed.
                 if error != SubmitError::Stopped {
-                    warn!(%error, "entry not taken");
+                    warn!(%error, "the log rejected an entry");
                 }
             }
         }

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_comes_after_the_end_counts_no_more() {
+    fn a_retired_lease_ignores_late_answers() {
         let lease = Lease::default();
         lease.retire();
         lease.extend(boot_ns() + 60_000_000_000);

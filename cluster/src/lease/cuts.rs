@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_apart_from_most_goes() {
+    fn the_node_with_the_most_cut_links_goes_down() {
         let mut cuts = Cuts::default();
         cuts.handle_report(NodeId(2), &ids(&[4, 5]), 0);
         assert_eq!(cuts.victim(NodeId(1), T, T, |_| true), Some(NodeId(2)));
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_stands_again_costs_nobody() {
+    fn a_healed_link_takes_no_node_down() {
         let mut cuts = Cuts::default();
         cuts.handle_report(NodeId(2), &ids(&[3, 4]), 0);
         cuts.handle_report(NodeId(2), &ids(&[4]), T / 2);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_reach_a_silent_node_stays() {
+    fn a_node_that_cannot_reach_a_silent_node_stays_up() {
         let mut cuts = Cuts::default();
         cuts.handle_report(NodeId(3), &ids(&[2]), 0);
         let heard = |node| node != NodeId(2);

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kick_goes_to_its_home_and_the_word_of_it_to_who_wants_it() {
+    fn a_kick_reaches_its_target_and_the_confirmation_returns() {
         let mut relay = Relay::default();
         relay.take(&mut renewal(ASKER, vec![kick(5)], vec![]));
         assert_eq!(relay.for_node(HOME), [kick(5)]);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_wants_any_more_is_forgotten() {
+    fn kicks_that_are_no_longer_requested_are_forgotten() {
         let mut relay = Relay::default();
         relay.take(&mut renewal(ASKER, vec![kick(5), kick(6)], vec![]));
         relay.take(&mut renewal(ASKER, vec![kick(6)], vec![]));
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn no_node_has_more_than_its_share_under_way() {
+    fn pending_kicks_are_limited_per_node() {
         let mut relay = Relay::default();
         let many = (0..1_000).map(kick).collect();
         relay.take(&mut renewal(ASKER, many, vec![]));

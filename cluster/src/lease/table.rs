@@ -100,7 +100,7 @@ struct Watch {
 }
 
 impl<T> LeaseTable<T> {
-    /// A keeper that does not lead yet.
+    /// A table that does not lead yet.
     pub fn new(me: NodeId, timing: Timing) -> Self {
         LeaseTable {
             timing,
@@ -353,7 +353,7 @@ mod tests {
         incarnation: 3,
     };
 
-    /// Gives all nodes the keeper's T.
+    /// Gives all nodes the table's T.
     fn served(up: &[NodeRef]) -> Vec<UpNode> {
         let served = |node: &NodeRef| UpNode {
             node: *node,
@@ -362,8 +362,8 @@ mod tests {
         up.iter().map(served).collect()
     }
 
-    /// A keeper for which OTHER has its own T.
-    fn keeper_of(down_after_ns: u64) -> LeaseTable<&'static str> {
+    /// A table for which OTHER has its own T.
+    fn table_of(down_after_ns: u64) -> LeaseTable<&'static str> {
         let mut table = table();
         table.handle_members(&served(&[ME]), u64::MAX, 0);
         let up = [ME, OTHER].map(|node| UpNode {
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condemned_node_gets_no_answer_even_from_a_read_under_way() {
+    fn a_condemned_node_gets_no_lease_from_a_read_in_flight() {
         let mut table = table();
         tick_to(&mut table, 50, 950);
         renew(&mut table, OTHER, 5, "late");
@@ -472,18 +472,18 @@ mod tests {
     #[test]
     fn a_node_whose_own_t_is_longer_is_waited_for_as_long() {
         assert_eq!(
-            down_at(&mut keeper_of(3 * T), 50),
+            down_at(&mut table_of(3 * T), 50),
             Some(3 * T),
             "since its Up"
         );
         assert_eq!(
-            down_at(&mut keeper_of(T / 2), 50),
+            down_at(&mut table_of(T / 2), 50),
             Some(T),
             "never shorter than ours"
         );
-        assert_eq!(down_at(&mut keeper_of(0), 50), Some(T), "it did not say");
+        assert_eq!(down_at(&mut table_of(0), 50), Some(T), "it did not say");
 
-        let mut elected = keeper_of(3 * T);
+        let mut elected = table_of(3 * T);
         tick_to(&mut elected, 50, 500);
         elected.handle_leadership(false, 500);
         elected.handle_leadership(true, 600);
@@ -493,7 +493,7 @@ mod tests {
             "since an election"
         );
 
-        let mut stalled = keeper_of(3 * T);
+        let mut stalled = table_of(3 * T);
         assert!(stalled.handle_tick(5 * T).is_empty());
         assert_eq!(
             down_at(&mut stalled, 5 * T + 50),
@@ -501,7 +501,7 @@ mod tests {
             "since a stall"
         );
 
-        let mut answered = keeper_of(3 * T);
+        let mut answered = table_of(3 * T);
         tick_to(&mut answered, 50, 500);
         renew(&mut answered, OTHER, 5, "x");
         answered.poll_read(500);
@@ -512,7 +512,7 @@ mod tests {
             "since an answer"
         );
 
-        let mut expelled = keeper_of(3 * T);
+        let mut expelled = table_of(3 * T);
         expelled.handle_expelled(&[OTHER.node]);
         assert_eq!(
             down_at(&mut expelled, 50),
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_without_a_quorum_counts_against_nobody() {
+    fn time_without_a_quorum_does_not_count_as_silence() {
         let mut table = table();
         tick_to(&mut table, 50, 500);
         table.handle_renewal(Renewal {
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_condemned_stays_so_while_there_is_no_quorum() {
+    fn a_node_stays_condemned_while_there_is_no_quorum() {
         let mut table = table();
         assert_eq!(tick_to(&mut table, 50, 1_000), [OTHER]);
         renew(&mut table, ME, 5, "me");
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn an_election_starts_the_count_anew() {
+    fn an_election_restarts_the_timers() {
         let mut table = table();
         tick_to(&mut table, 50, 900);
         table.handle_leadership(false, 900);
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_nodes_that_are_cut_off_from_each_other_one_is_taken_down_and_none_for_a_silent_one() {
+    fn a_cut_link_takes_one_node_down_unless_a_node_is_silent() {
         const THIRD: NodeRef = NodeRef {
             node: NodeId(3),
             incarnation: 1,

@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_qos_0_holds_back_nobody_and_leaves_room_for_the_rest() {
+    fn a_qos_0_flood_causes_no_backpressure_and_leaves_capacity() {
         let limits = LinkLimits {
             messages: 16,
             ..LIMITS
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_room_is_told_when_qos_0_alone_makes_it() {
+    fn sent_qos_0_messages_end_backpressure() {
         let mut sender = Sender::new(LIMITS);
         for _ in 0..3 {
             sender.push(message("zero"), None);
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_room_is_told_when_an_acknowledgement_makes_it() {
+    fn an_acknowledgement_ends_backpressure() {
         let mut sender = Sender::new(LIMITS);
         for ticket in 1..=4 {
             sender.push(message("x"), Some(ticket));
@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_node_releases_all_who_wait() {
+    fn the_end_of_a_link_releases_all_waiters() {
         let mut sender = Sender::new(LIMITS);
         sender.push(message("a"), Some(1));
         sender.poll_frame();
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_delivery_is_kept_until_its_member_has_done_it() {
+    fn a_shared_delivery_is_kept_until_it_is_settled() {
         let mut sender = Sender::new(LIMITS);
         for ticket in 1..=3 {
             sender.push(shared("x"), Some(ticket));
@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_connection_tells_what_is_still_open() {
+    fn a_new_connection_reports_the_open_deliveries() {
         let mut sender = Sender::new(LIMITS);
         for ticket in 1..=3 {
             sender.push(shared("x"), Some(ticket));
@@ -608,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn kept_deliveries_are_bounded() {
         let mut sender = Sender::new(LIMITS);
         for ticket in 1..=5 {
             sender.push(shared("x"), Some(ticket));

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_former_connection_delivers_nothing_once_the_next_has_begun() {
+    fn a_replaced_connection_delivers_nothing() {
         let mut rig = Rig::default();
         let (old, _) = rig.connect();
         // This frame waits for the lease. Meanwhile the sender loses the connection.
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeat_is_not_acknowledged_as_placed_where_it_was_not() {
+    fn a_duplicate_is_reported_as_not_placed_again() {
         let mut rig = Rig::default();
         let (from, _) = rig.connect();
         rig.deliver(&from, vec![shared(1, "a"), message(2, "b")]);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_of_a_node_that_is_gone_is_delivered_not_even_qos_0() {
+    fn a_gone_node_delivers_nothing_not_even_qos_0() {
         let mut rig = Rig::default();
         let (from, _) = rig.connect();
         rig.deliver(&from, vec![message(1, "before")]);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_of_a_superseded_start_is_delivered_not_even_qos_0() {
+    fn a_superseded_incarnation_delivers_nothing_not_even_qos_0() {
         let mut rig = Rig::default();
         let (from, _) = rig.connect();
         let newer = NodeRef {

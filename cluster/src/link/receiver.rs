@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_node_that_is_gone_nothing_is_taken_until_it_starts_anew() {
+    fn a_gone_node_is_rejected_until_it_restarts() {
         let mut receiver = Receiver::default();
         assert!(receiver.takes_from(FROM), "not known yet");
         receiver.handle(FROM, &mut numbered(1));

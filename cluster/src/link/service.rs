@@ -260,7 +260,7 @@ async fn run(peer: Arc<Peer>, network: Network) {
                         info!(times, %why, "link lost");
                     }
                 }
-                Err(e) => debug!(error = %e, "link not possible yet"),
+                Err(e) => debug!(error = %e, "cannot open the link yet"),
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(RETRY_MAX);
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_for_room_goes_on_as_soon_as_sent_qos_0_has_made_it() {
+    async fn a_waiter_continues_once_sent_qos_0_has_freed_capacity() {
         let shutdown = CancellationToken::new();
         let meta = Arc::new(a_founded_machine(2));
         let links = Links::new(network(&shutdown).await, meta, shutdown.clone());

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_dropped_is_settled_and_told_once() {
+    fn a_dropped_guard_is_reported_as_settled_once() {
         let keeps = Arc::new(Settlements::default());
         let connection = keeps.handle_connected().connection;
         let (one, two) = (keeps.keep(1), keeps.keep(2));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_connection_learns_what_is_open_and_the_old_one_tells_nothing_more() {
+    fn only_the_newest_connection_reports_settlements() {
         let keeps = Arc::new(Settlements::default());
         let old = keeps.handle_connected().connection;
         let (one, _two, three) = (keeps.keep(1), keeps.keep(2), keeps.keep(3));
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_found_no_member_is_known_until_it_is_confirmed() {
+    fn unplaced_deliveries_are_remembered_until_confirmed() {
         let keeps = Settlements::default();
         keeps.note_not_placed(4);
         keeps.note_not_placed(7);

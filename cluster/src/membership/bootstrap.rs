@@ -156,9 +156,7 @@ impl Bootstrap {
             Some(given) if given.holder != asked.holder => {
                 Err(format!("the grant is held by {}", given.holder))
             }
-            Some(given) if given.attempt > asked.attempt => {
-                Err("this attempt of it is over".into())
-            }
+            Some(given) if given.attempt > asked.attempt => Err("that attempt has ended".into()),
             _ => {
                 self.grant = Some(asked);
                 Ok(asked)
@@ -410,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_found_does_not_stand_in_the_way() {
+    fn a_node_that_cannot_found_does_not_block_the_founding() {
         // The node finds only two of three nodes, and the node with the lower id needs its grant.
         let mut node = Bootstrap::new(NodeId(3), 3, Some(given(3, 0)), 0);
         node.handle_probed(probed(1, Some(1)));

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_holds_something_while_a_replica_is_there_or_any_is_on_its_way() {
+    fn a_node_is_needed_while_it_has_a_replica_or_a_move_runs() {
         let (four, one) = (NodeId(4), GroupId(1));
         let mut placement = BTreeMap::from([(one, placed(&[1, 2, 3]))]);
         assert!(holds_nothing(four, &placement));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_voter_is_replaced_where_somebody_can_take_its_place() {
+    fn a_dead_voter_is_replaced_if_there_is_a_candidate() {
         let mut members = all_up(&[1, 2, 3, 4]);
         members.insert(NodeId(2), member(false, false));
         assert_eq!(
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_forgotten_votes_no_more() {
+    fn a_removed_member_loses_its_vote() {
         let members = all_up(&[1, 3]);
         assert_eq!(next_voters(&members, &[1, 2, 3], &[], 3), Some(vec![1, 3]));
     }
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn one_move_waits_for_another_unless_that_leads_to_a_node_that_is_no_more() {
+    fn a_move_waits_for_another_unless_its_target_is_gone() {
         let members = all_up(&[1, 2, 3, 4]);
         let moving = |ids: &[u64]| Placed {
             moving: true,
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_the_last_three_leaves_two_behind() {
+    fn two_replicas_remain_when_one_of_three_nodes_leaves() {
         let mut members = all_up(&[1, 2, 3]);
         members.insert(NodeId(3), member(true, true));
         let placement = BTreeMap::from([(GroupId(1), placed(&[1, 2, 3]))]);

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_went_down_is_not_taken_in_again_before_it_is_up() {
+    fn a_down_voter_is_not_added_again_before_it_is_up() {
         let (group, goal) = (Group::new(&[1], &[2]), goal(&[1, 2]));
         assert_eq!(group.next(&goal, &[1]), Next::Wait);
         assert_eq!(group.next(&goal, &[1, 2]), Next::Vote(set(&[1, 2])));

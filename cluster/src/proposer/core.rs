@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_than_a_window_is_under_way() {
+    fn at_most_one_window_is_in_flight() {
         let mut core = core();
         for ticket in 0..20 {
             push(&mut core, ticket);

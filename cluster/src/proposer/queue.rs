@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_finds_it_full_waits_until_half_of_it_is_free() {
+    async fn a_full_queue_blocks_callers_until_it_is_half_empty() {
         let (queue, mut core) = (Queue::default(), core());
         let command = Bytes::from(vec![0; COMMAND_BYTES]);
         push(&queue, FULL_BYTES / COMMAND_BYTES - 1, &command);
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_core_takes_no_more_than_its_bytes_and_the_queue_no_more_than_its_own() {
+    fn core_and_queue_each_have_a_byte_limit() {
         let (queue, mut core) = (Queue::default(), core());
         let command = Bytes::from(vec![0; COMMAND_BYTES]);
         let all = BYTES_MAX / COMMAND_BYTES;
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_bounded_by_count() {
+    fn the_number_of_queued_commands_is_bounded() {
         let queue = Queue::default();
         let taken = push(&queue, COMMANDS_MAX + 10, &Bytes::from_static(b"x"));
         assert_eq!(taken, COMMANDS_MAX);

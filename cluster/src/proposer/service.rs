@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_at_the_end_is_told() {
+    async fn waiting_callers_get_an_error_on_shutdown() {
         let shutdown = CancellationToken::new();
         let proposer = Proposer::start(
             ME,

@@ -29,7 +29,7 @@ impl Proposers {
     /// Proposes to the meta group, like [`Proposer::propose`].
     pub fn meta(&self, command: meta_command::Command) -> Proposed {
         if let Err(why) = crate::meta::check(&command) {
-            error!(why, "a command that cannot be applied: not proposed");
+            error!(why, "an invalid command was not proposed");
             return Box::pin(async { Err(Refused::NotServing) });
         }
         self.propose(GroupId::META, Line::Usual, command.into_bytes())

@@ -34,7 +34,7 @@ pub enum CallerKind {
     Unknown,
 }
 
-pub fn standing(node: &Node, id: NodeId) -> CallerKind {
+pub fn caller_kind(node: &Node, id: NodeId) -> CallerKind {
     let meta = node.meta.read();
     // The founder counts as a member, because it must propose the first member list.
     let founds = meta.cluster_id() == 0 && id.0 == node.identity.cluster_id();
@@ -53,7 +53,7 @@ pub fn standing(node: &Node, id: NodeId) -> CallerKind {
 pub fn accept(node: &Node, membership: &Membership, hello: &Hello) -> Result<(), String> {
     let id = NodeId(hello.node_id);
     if node.identity.cluster_id() != 0 {
-        return match standing(node, id) {
+        return match caller_kind(node, id) {
             CallerKind::Stranger => Err(format!("node {id} {NO_MEMBER_YET}")),
             // Accept a removed member, so that the replies to its proposals can report the removal.
             CallerKind::Member | CallerKind::Removed | CallerKind::Unknown => Ok(()),
@@ -82,9 +82,9 @@ pub fn judge(node: &Node, from: &PeerIdentity, request: &Body) -> Access {
     if !speaks_for_itself(from, request) {
         return Access::Refused("a node speaks for itself alone");
     }
-    let standing = standing(node, from.node_id);
+    let caller_kind = caller_kind(node, from.node_id);
     let in_group = || has_in_group(node, from.node_id, group_of(request));
-    match (standing, request) {
+    match (caller_kind, request) {
         (CallerKind::Member, _) | (CallerKind::Removed, Body::ProposeRequest(_)) => Access::Allowed,
         (CallerKind::Unknown, Body::RaftRequest(_) | Body::TimeRequest(_)) => Access::Allowed,
         (_, Body::RaftRequest(_) | Body::TimeRequest(_)) if in_group() => Access::Allowed,
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_speaks_for_another_node() {
+    fn a_caller_cannot_act_for_another_node() {
         let batch = |incarnation| Batch {
             node_id: 5,
             incarnation,

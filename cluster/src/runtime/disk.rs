@@ -9,7 +9,7 @@ use flotte_proto::{LoadRequest, envelope};
 use metrics::gauge;
 use tracing::{debug, error, info, warn};
 
-use super::members::draining::{correct_draining, serving, tell_draining};
+use super::members::draining::{announce_drain, correct_draining, serving};
 use super::node::Node;
 use crate::beat;
 use crate::disk_space::{DiskState, Usage};
@@ -38,21 +38,21 @@ pub async fn run_upkeep(node: Arc<Node>) {
     // The next time to ask whether other nodes have space.
     let mut ask = None;
     loop {
-        look_at_disk(&node, &mut room).await;
+        check_disk(&node, &mut room).await;
         if !room.is_full() {
             ask = None;
             keep_clients(&node).await;
         } else if Instant::now() >= *ask.get_or_insert_with(|| Instant::now() + PATIENCE) {
             ask = Some(Instant::now() + ASK_EVERY);
-            send_on(&node).await;
+            shed_clients(&node).await;
         }
         correct_draining(&node).await;
-        wait_for_look(&node).await;
+        wait_for_check(&node).await;
     }
 }
 
 /// Waits for the next disk check. The wait is shorter if the disk may soon be full or the journal is too long.
-async fn wait_for_look(node: &Node) {
+async fn wait_for_check(node: &Node) {
     let (usage, limits) = (node.disk.usage(), &node.config.disk);
     let has_plenty = usage.free > limits.enough(&usage) + PLENTY;
     let seldom = Instant::now() + LOOK_SELDOM;
@@ -66,7 +66,7 @@ async fn wait_for_look(node: &Node) {
     }
 }
 
-async fn look_at_disk(node: &Node, room: &mut DiskState) {
+async fn check_disk(node: &Node, room: &mut DiskState) {
     let groups = node.all_groups();
     let snapshots = groups.iter().map(Group::snapshot_bytes);
     let is_here = |id| groups.iter().any(|group| group.id() == id);
@@ -75,7 +75,7 @@ async fn look_at_disk(node: &Node, room: &mut DiskState) {
     // Read the free space after the file sizes, so that a file deleted in between counts as free.
     let (free, total) = match node.store.space() {
         Ok(space) => space,
-        Err(error) => return debug!(%error, "the disk does not say how much room there is"),
+        Err(error) => return debug!(%error, "cannot read the free disk space"),
     };
     let usage = Usage {
         free,
@@ -94,7 +94,7 @@ async fn look_at_disk(node: &Node, room: &mut DiskState) {
         if room.is_full() {
             error!(free, needed, %dir, "the disk is full: retained messages and new clients are refused until there is room");
         } else {
-            info!(free, needed, %dir, "there is room on the disk again: everything is taken");
+            info!(free, needed, %dir, "there is room on the disk again: requests are accepted");
         }
     }
     show(&usage, room);
@@ -103,7 +103,7 @@ async fn look_at_disk(node: &Node, room: &mut DiskState) {
     // Leave space for snapshots. Otherwise the reserve would be lent out again at once.
     let spare = free.saturating_sub(2 * (usage.largest + MARGIN));
     if let Err(error) = node.store.keep_reserve((free, total), spare) {
-        debug!(%error, "no room is reserved");
+        debug!(%error, "cannot reserve disk space");
     }
 }
 
@@ -115,11 +115,11 @@ async fn shorten_journal(node: &Node, groups: &[Group], usage: &Usage) {
     }
     let missing = (usage.largest + MARGIN).saturating_sub(usage.kept_free());
     if missing > 0 && node.store.lend_reserve(missing) {
-        warn!("a part of the reserved room on the disk is used for snapshots");
+        warn!("using a part of the disk reserve for snapshots");
     }
     for (id, upto) in node.host.journal.pinning(max / 2) {
         if let Some(group) = groups.iter().find(|group| group.id() == id) {
-            debug!(group = %id, upto, bytes = usage.journal, max, "its entries keep the journal long");
+            debug!(group = %id, upto, bytes = usage.journal, max, "old entries keep the journal long");
             // If the group has stopped, the code that stopped it cleans up.
             let _ = group.release(upto).await;
         }
@@ -127,7 +127,7 @@ async fn shorten_journal(node: &Node, groups: &[Group], usage: &Usage) {
 }
 
 /// Sends this node's clients to nodes that have disk space. If there is no such node, the clients stay.
-async fn send_on(node: &Node) {
+async fn shed_clients(node: &Node) {
     let others = serving(node).into_iter().map(|(id, _)| id);
     let others = others.filter(|id| *id != node.id);
     let asked = others.map(|id| async move { has_room(node, id).await.then_some(id) });
@@ -139,12 +139,12 @@ async fn send_on(node: &Node) {
     if to.is_empty() {
         return keep_clients(node).await;
     }
-    if !node.disk.sends_on.swap(true, Ordering::Relaxed) {
+    if !node.disk.sheds.swap(true, Ordering::Relaxed) {
         warn!(
             nodes = to.len(),
-            "the disk is full here and not elsewhere: clients and leaderships go there"
+            "the disk is full: moving clients and leaderships to other nodes"
         );
-        tell_draining(node).await;
+        announce_drain(node).await;
     }
     node.local.load(Some(Shed { keep: 0, to }));
 }
@@ -157,8 +157,8 @@ async fn has_room(node: &Node, peer: NodeId) -> bool {
 
 /// Stops sending clients and leaderships to other nodes.
 async fn keep_clients(node: &Node) {
-    if node.disk.sends_on.swap(false, Ordering::Relaxed) {
-        tell_draining(node).await;
+    if node.disk.sheds.swap(false, Ordering::Relaxed) {
+        announce_drain(node).await;
     }
 }
 
@@ -173,7 +173,7 @@ async fn shrink_snapshots(groups: &[Group], room: &DiskState) {
         }
     };
     for group in groups.iter().filter(is_worth_it) {
-        debug!(group = %group.id(), "its snapshot is much longer than what it holds now");
+        debug!(group = %group.id(), "the snapshot is much larger than the current state");
         // If the group has stopped, the code that stopped it cleans up.
         let _ = group.snapshot().await;
     }

@@ -11,7 +11,7 @@ use flotte_proto::{
 use futures::future::BoxFuture;
 use tracing::warn;
 
-use super::callers::{Access, CallerKind, STRANGER, accept, becomes_member, judge, standing};
+use super::callers::{Access, CallerKind, STRANGER, accept, becomes_member, caller_kind, judge};
 use super::clients::remote_read_server::read_sessions;
 use super::incoming_links::receive;
 use super::lifecycle::Runtime;
@@ -79,7 +79,7 @@ impl Handler for Inbound {
 
     fn is_member(&self, id: NodeId) -> bool {
         let runtime = self.runtime.get();
-        runtime.is_some_and(|runtime| standing(&runtime.node, id) == CallerKind::Member)
+        runtime.is_some_and(|runtime| caller_kind(&runtime.node, id) == CallerKind::Member)
     }
 
     fn link(&self, from: PeerIdentity, link: InboundLink) -> BoxFuture<'static, ()> {
@@ -126,11 +126,7 @@ fn answer(runtime: Arc<Runtime>, from: &PeerIdentity, request: Body) -> BoxFutur
         }
         Body::SessionsRequest(request) => Box::pin(read_sessions(node, from.node_id, request)),
         other => {
-            warn!(
-                peer = from.name,
-                ?other,
-                "a request of a kind that this version does not know"
-            );
+            warn!(peer = from.name, ?other, "received an unsupported request");
             Box::pin(async { error("unknown kind of request") })
         }
     }
@@ -153,7 +149,7 @@ fn propose(node: &Node, request: ProposeRequest) -> BoxFuture<'static, Body> {
     Box::pin(async move {
         response
             .await
-            .map_or_else(|| error("no answer can come"), Body::ProposeResponse)
+            .map_or_else(|| error("the proposal got no reply"), Body::ProposeResponse)
     })
 }
 

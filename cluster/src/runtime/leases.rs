@@ -90,7 +90,7 @@ impl Leases {
                         life.barrier.handle_lowest(lease.lowest_applied);
                         life.kicks.handle_lease(lease);
                     }
-                    Renewed::Down => return warn!(incarnation = life.me.incarnation, "this start of the node was declared down"),
+                    Renewed::Down => return warn!(incarnation = life.me.incarnation, "this incarnation was declared down"),
                     Renewed::Nothing => {}
                 },
                 Ok(()) = status.changed() => {}
@@ -139,8 +139,8 @@ async fn lead(node: Arc<Node>, mut requests: mpsc::Receiver<Request>) {
                 for down in core.handle_tick(life.as_ref().map(|life| life.me), boot_ns()) {
                     let name = node.name_of(NodeId(down.node_id));
                     match down.cut {
-                        true => warn!(node = name, "it and another node do not reach each other: declared down"),
-                        false => warn!(node = name, "no sign of it: declared down"),
+                        true => warn!(node = name, "two nodes do not reach each other: declared down"),
+                        false => warn!(node = name, "no lease renewals: declared down"),
                     }
                     // The proposer retries until the Down is committed or this incarnation ends.
                     drop(life.as_ref().map(|life| life.proposers.meta(Command::Down(down))));

@@ -24,7 +24,7 @@ use super::members::discovery::Discovery;
 use super::members::draining::{Successors, hand_over};
 use super::members::join_requests::BANNED;
 use super::members::leader_balance::spread_leaders;
-use super::members::meta_leader::run_care;
+use super::members::meta_leader::maintain_members;
 use super::members::probes::Membership;
 use super::members::replicas::run_groups;
 use super::node::Node;
@@ -88,13 +88,16 @@ impl Runtime {
         let time = Arc::clone(node.meta.time());
         sync_time(node, node.meta_group.clone(), time, end);
         tokio::spawn(run_groups(Arc::clone(node), payloads));
-        tokio::spawn(run_care(Arc::clone(node), Arc::clone(&self.membership)));
+        tokio::spawn(maintain_members(
+            Arc::clone(node),
+            Arc::clone(&self.membership),
+        ));
         spawn_until(end, spread_leaders(Arc::clone(node)));
         spawn_until(end, run_upkeep(Arc::clone(node)));
         spawn_until(end, async move {
             join(
                 this.outages.watch_quorums(),
-                this.outages.reporter.tell_waits(),
+                this.outages.reporter.log_waits(),
             )
             .await;
         });
@@ -111,7 +114,7 @@ impl Runtime {
         let looking = Arc::clone(&self.membership);
         tokio::spawn(async move { looking.find_again().await });
         self.node
-            .progress("waiting for the cluster to take this node in");
+            .progress("waiting for the cluster to accept this node");
         if !self.node.meta_group.is_initialized().await.unwrap_or(true) {
             self.membership.ask_to_join().await;
         }
@@ -132,7 +135,7 @@ impl Runtime {
             };
             let begun = tokio::select! {
                 begun = begun => begun,
-                () = self.outcast() => return self.node.die_banned(BANNED),
+                () = self.banned() => return self.node.die_banned(BANNED),
             };
             match begun {
                 Ok(life) => self.serve(Arc::new(life)).await,
@@ -158,7 +161,7 @@ impl Runtime {
 
     /// Resolves once other nodes report this node as banned. A removed node gets no more log entries, so it must ask. It asks
     /// only while it has no lease.
-    async fn outcast(&self) {
+    async fn banned(&self) {
         let mut look = beat::interval(LOOK_EVERY);
         let mut unleased = 0;
         loop {
@@ -202,7 +205,7 @@ impl Runtime {
             let missing = self.node.meta.read().awaited_by(self.node.id, is_whole);
             let Some(missing) = missing else { return };
             self.node.progress(format!(
-                "this node was taken down as it and another one did not reach each other: it waits until it and node {} do",
+                "this node was taken down for a cut link: it waits for connections to and from node {}",
                 self.node.name_of(missing)
             ));
             tokio::select! {
@@ -288,7 +291,7 @@ impl Runtime {
             () = self.leases.renew(&life, &self.outages) => {}
             () = life.tasks.end.cancelled() => {}
             () = self.superseded(&life) => {}
-            () = self.outcast() => self.node.die_banned(BANNED),
+            () = self.banned() => self.node.die_banned(BANNED),
         }
         self.node.lease.give_up();
         *self.node.life.write() = None;
@@ -296,7 +299,7 @@ impl Runtime {
         life.links.end();
         self.node.lives.send_modify(|lives| *lives += 1);
         if !self.node.leaving.is_cancelled() {
-            warn!("this start of the node is over: all clients are closed");
+            warn!("this incarnation has ended: closing all clients");
             self.node.local.reset().await;
         }
     }

@@ -60,7 +60,7 @@ pub enum LogKey {
 pub struct Disk {
     pub is_full: AtomicBool,
     /// This node is sending its clients to other nodes that have disk space.
-    pub sends_on: AtomicBool,
+    pub sheds: AtomicBool,
     pub usage: Mutex<Usage>,
 }
 
@@ -163,7 +163,7 @@ impl Node {
 
     /// Tells whether clients and leaderships should move away, on an operator's request or because the disk is full.
     pub fn is_draining(&self) -> bool {
-        self.draining.load(Ordering::Acquire) || self.disk.sends_on.load(Ordering::Relaxed)
+        self.draining.load(Ordering::Acquire) || self.disk.sheds.load(Ordering::Relaxed)
     }
 
     /// Returns a session group's local state once it has applied `index`, or `None` without a local replica.
@@ -208,7 +208,7 @@ impl Node {
         }
         let why = why.into();
         if let Err(error) = self.store.set_refused(&why) {
-            warn!(%error, "it is not written down here that the cluster refuses this node");
+            warn!(%error, "cannot record on disk that the cluster refuses this node");
         }
         self.die(FatalError::Refused(why));
     }

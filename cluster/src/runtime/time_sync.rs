@@ -87,13 +87,13 @@ fn log_jump(group: &Group, from_ms: u64, clocks_ms: u64, silent: &[NodeId]) {
     let silent: Vec<String> = silent.iter().map(|id| group.name_of(*id)).collect();
     let group = group.id();
     if from_ms == 0 {
-        debug!(%group, clocks_ms, "a group begins: state time is that of the voters' clocks");
+        debug!(%group, clocks_ms, "new group: state time starts from the voters' clocks");
     } else if silent.is_empty() && group != GroupId::META {
         // The meta group already logs this at info level for all groups.
         debug!(%group, from_ms, clocks_ms, "all replicas were down");
     } else if silent.is_empty() {
-        info!(%group, from_ms, clocks_ms, "all replicas were down: state time goes on by the clocks of the voters");
+        info!(%group, from_ms, clocks_ms, "all replicas were down: state time continues from the voters' clocks");
     } else {
-        warn!(%group, from_ms, clocks_ms, ?silent, "no replica that answers has run since before: state time goes on by the clocks of the voters that do");
+        warn!(%group, from_ms, clocks_ms, ?silent, "all reachable replicas have restarted: state time continues from their clocks");
     }
 }

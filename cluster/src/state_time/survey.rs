@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_carries_the_time_is_enough_with_a_quorum() {
+    fn one_carrier_and_a_quorum_are_enough() {
         let t = Instant::now();
         let mut survey = survey(5, &[], t);
         survey.handle_reply(NodeId(4), carries(77), t);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_counts_as_it_has_passed_since() {
+    fn the_latest_carried_time_wins_and_keeps_running() {
         let t = Instant::now();
         let mut survey = survey(3, &[], t);
         survey.handle_reply(NodeId(2), carries(1_000), t);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_counts_once_and_from_those_who_were_asked() {
+    fn duplicate_and_unsolicited_answers_are_ignored() {
         let t = Instant::now();
         let mut survey = survey(3, &[], t);
         survey.handle_reply(NodeId(9), carries(77), t);

@@ -180,7 +180,7 @@ fn large(publisher: &'static str, number: u8) -> Forward {
 }
 
 #[test]
-fn what_is_just_not_large_goes_whole() {
+fn a_message_at_the_threshold_is_not_split() {
     let mut bench = Bench::new();
     bench.sender.push(message("p", 1, LARGE_BYTES), Some(1));
     assert_eq!(bench.sender.poll_frame().len(), 1);
@@ -188,7 +188,7 @@ fn what_is_just_not_large_goes_whole() {
 }
 
 #[test]
-fn small_messages_of_others_pass_and_those_of_the_same_publisher_do_not() {
+fn only_small_messages_of_other_publishers_overtake() {
     let mut bench = Bench::new();
     bench.sender.push(small("p", 1), Some(1));
     bench.sender.push(large("p", 2), Some(2));
@@ -236,7 +236,7 @@ fn several_large_messages_go_in_turn() {
 }
 
 #[test]
-fn no_more_than_a_window_is_on_its_way() {
+fn at_most_one_window_is_in_flight() {
     let mut bench = Bench::new();
     bench.sender.push(message("p", 1, 4 << 20), Some(1));
     let mut bytes = 0;
@@ -358,7 +358,7 @@ fn frames_of_the_old_connection_that_come_late_change_nothing() {
 }
 
 #[test]
-fn a_part_of_what_is_done_begins_nothing_anew() {
+fn a_late_part_does_not_restart_a_finished_message() {
     let mut bench = Bench::new();
     bench.sender.push(large("p", 1), Some(1));
     let first = bench.sender.poll_part().expect("a part");
@@ -369,7 +369,7 @@ fn a_part_of_what_is_done_begins_nothing_anew() {
 }
 
 #[test]
-fn a_new_incarnation_of_the_sender_ends_what_it_had_begun() {
+fn a_new_incarnation_drops_the_partial_messages_of_the_sender() {
     let mut bench = Bench::new();
     bench.sender.push(large("p", 1), Some(1));
     bench.send();
@@ -386,7 +386,7 @@ fn a_new_incarnation_of_the_sender_ends_what_it_had_begun() {
 }
 
 #[test]
-fn a_sender_that_is_gone_leaves_nothing_and_begins_nothing() {
+fn a_gone_sender_has_no_partial_messages() {
     let mut bench = Bench::new();
     bench.sender.push(large("p", 1), Some(1));
     bench.sender.push(large("q", 2), Some(2));
@@ -399,7 +399,7 @@ fn a_sender_that_is_gone_leaves_nothing_and_begins_nothing() {
 }
 
 #[test]
-fn the_end_of_the_other_node_releases_all_who_wait() {
+fn the_end_of_a_link_releases_all_waiters() {
     let mut bench = Bench::new();
     bench.sender.push(large("p", 1), Some(1));
     bench.run();
@@ -423,7 +423,7 @@ fn one_whose_answer_is_open_at_the_end_may_have_been_placed() {
 }
 
 #[test]
-fn what_the_other_node_holds_is_bounded() {
+fn the_memory_of_the_receiver_is_bounded() {
     let mut bench = Bench::new();
     for number in 0..=GOING_MAX {
         let publisher = Bytes::from(number.to_string());
@@ -487,7 +487,7 @@ fn a_bad_peer_is_found_out() {
 }
 
 #[test]
-fn a_message_without_all_of_its_parts_is_not_taken() {
+fn a_message_with_missing_parts_is_rejected() {
     let mut receiver = Receiver::default();
     let parts = part(1, 0, 20, 10);
     receiver.handle_part(FROM, &parts).expect("a good part");
@@ -507,7 +507,7 @@ fn a_message_without_all_of_its_parts_is_not_taken() {
 }
 
 #[test]
-fn who_waits_behind_others_hears_that_they_go_on() {
+fn queued_publishers_get_progress_reports() {
     let mut sender = Sender::new(LinkLimits {
         messages: 1_000,
         bytes: usize::MAX,

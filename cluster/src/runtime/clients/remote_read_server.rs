@@ -46,7 +46,7 @@ pub async fn read_sessions(node: Arc<Node>, from: NodeId, request: SessionsReque
             let news = replica.machine.remote_polls().news(from, asked.begins);
             let news = tokio::time::timeout(NEWS_EVERY, news);
             let Some(news) = replica.stop.run_until_cancelled(news).await else {
-                return Body::Error(format!("the replica of {group} here is no more"));
+                return Body::Error(format!("the replica of {group} here has stopped"));
             };
             let news = news.unwrap_or_default();
             SessionsResponse {
@@ -61,7 +61,7 @@ pub async fn read_sessions(node: Arc<Node>, from: NodeId, request: SessionsReque
             Err(error) => return Body::Error(error.to_string()),
         },
         Some(Ask::Subscribers(asked)) => former_subscribers(&replica, &asked),
-        None => return Body::Error("a question of an unknown kind".into()),
+        None => return Body::Error("unknown kind of query".into()),
     };
     Body::SessionsResponse(SessionsResponse {
         index: replica.machine.read().index(),

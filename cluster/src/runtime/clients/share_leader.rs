@@ -152,7 +152,7 @@ impl GroupLeader {
         let is_asking = in_flight.asking.as_ref();
         if !remote.is_empty() && is_asking.is_none_or(JoinHandle::is_finished) {
             let (node, life) = (Arc::clone(&self.node), Arc::clone(&self.life));
-            let asking = end_former_afar(node, life, self.group, remote);
+            let asking = end_former_remotely(node, life, self.group, remote);
             in_flight.asking = Some(tokio::spawn(asking));
         }
     }
@@ -224,7 +224,7 @@ fn end_member(life: &Incarnation, group: GroupId, member: Absent) {
 }
 
 /// Works like [`GroupLeader::end_former`], for clients of groups without a local replica.
-async fn end_former_afar(
+async fn end_former_remotely(
     node: Arc<Node>,
     life: Arc<Incarnation>,
     group: GroupId,

@@ -41,9 +41,9 @@ impl Newcomers {
         match known.map(|found| found.is_ok_and(|found| *found == Some(true))) {
             Ok(true) => Ok(()),
             Ok(false) => Err(format!(
-                "node {name:?} does not answer at {address}, where `cluster.advertise` has it"
+                "node {name:?} does not answer at {address}, its `cluster.advertise` address"
             )),
-            Err(_) => Err(format!("node {name:?} is being looked for at {address}")),
+            Err(_) => Err(format!("node {name:?} is being probed at {address}")),
         }
     }
 

@@ -102,7 +102,7 @@ impl Discovery {
         let (holds, trouble) = match answer {
             Ok((addresses, ttl)) => {
                 if resolved.addresses != addresses {
-                    info!(discover_dns = %what, ?addresses, "nodes to ask");
+                    info!(discover_dns = %what, ?addresses, "discovered nodes");
                 }
                 resolved.addresses = addresses;
                 (ttl.unwrap_or_default().clamp(ASK_EVERY, HOLDS_MAX), None)

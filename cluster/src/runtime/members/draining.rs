@@ -32,18 +32,18 @@ pub enum Successors {
 /// that it can. Resolves once the commit and the handovers have finished or timed out.
 pub async fn drain(node: &Node) {
     node.draining.store(true, Ordering::Release);
-    tell_draining(node).await;
+    announce_drain(node).await;
     hand_over(node, node.all_groups(), Successors::Staying).await;
 }
 
 /// Cancels a drain. Resolves after the commit or a timeout.
 pub async fn undrain(node: &Node) {
     node.draining.store(false, Ordering::Release);
-    tell_draining(node).await;
+    announce_drain(node).await;
 }
 
 /// Announces whether this node is draining, either on an operator's request or because its disk is full.
-pub async fn tell_draining(node: &Node) {
+pub async fn announce_drain(node: &Node) {
     if let Some(life) = node.life() {
         let draining = node.is_draining();
         let command = meta_command::Command::Draining(Draining { draining });
@@ -61,7 +61,7 @@ pub async fn correct_draining(node: &Node) {
     };
     let wanted = node.is_draining();
     if said.is_some_and(|said| said != wanted) && node.lease.held() {
-        tell_draining(node).await;
+        announce_drain(node).await;
     }
 }
 
@@ -119,19 +119,19 @@ pub fn elsewhere(node: &Node, listener: &str, protocol: &str, only: &[NodeId]) -
 }
 
 /// Transfers this node's leaderships to eligible nodes, if there are any. The transfers run concurrently.
-pub async fn hand_over(node: &Node, groups: Vec<Group>, heirs: Successors) {
+pub async fn hand_over(node: &Node, groups: Vec<Group>, successors: Successors) {
     let led = groups.into_iter().filter(Group::is_leader);
     let handed = led.filter_map(|group| {
-        let heir = heir(node, &group, heirs);
+        let successor = successor(node, &group, successors);
         // Failures are ignored. Callers that need the transfer check again later.
-        (heir.is_some() || heirs == Successors::Any)
-            .then_some(async move { drop(group.transfer_leader(heir).await) })
+        (successor.is_some() || successors == Successors::Any)
+            .then_some(async move { drop(group.transfer_leader(successor).await) })
     });
     join_all(handed).await;
 }
 
 /// Chooses the next leader of a group: a voter that is connected and Up, preferably with a nearly complete log.
-fn heir(node: &Node, group: &Group, heirs: Successors) -> Option<NodeId> {
+fn successor(node: &Node, group: &Group, successors: Successors) -> Option<NodeId> {
     let (near, status) = (group.caught_up(LAG_MAX), group.status());
     let meta = node.meta.read();
     let member = |id: &NodeId| meta.members().get(id).filter(|member| member.up);
@@ -146,7 +146,7 @@ fn heir(node: &Node, group: &Group, heirs: Successors) -> Option<NodeId> {
         .filter(|id| near.contains(id))
         .collect();
     let choices = [best, staying, able];
-    let count = match heirs {
+    let count = match successors {
         Successors::Near => 1,
         Successors::Staying => 2,
         Successors::Any => 3,
@@ -160,9 +160,9 @@ fn stays(member: &Member) -> bool {
 }
 
 /// Picks by group id, to spread one node's leaderships over the other nodes.
-fn pick(heirs: &[NodeId], group: GroupId) -> Option<NodeId> {
+fn pick(successors: &[NodeId], group: GroupId) -> Option<NodeId> {
     let turn = usize::try_from(group.0).unwrap_or(0);
-    heirs.get(turn % heirs.len().max(1)).copied()
+    successors.get(turn % successors.len().max(1)).copied()
 }
 
 #[cfg(test)]
@@ -170,9 +170,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_heirs_share_the_groups() {
-        let heirs = [NodeId(7), NodeId(9)];
-        let picked: Vec<_> = (1..=4).map(|group| pick(&heirs, GroupId(group))).collect();
+    fn leaderships_are_spread_over_the_successors() {
+        let successors = [NodeId(7), NodeId(9)];
+        let picked: Vec<_> = (1..=4)
+            .map(|group| pick(&successors, GroupId(group)))
+            .collect();
         assert_eq!(
             picked,
             [9, 7, 9, 7].map(|id| Some(NodeId(id))),

@@ -159,7 +159,7 @@ impl Membership {
         };
         let refused = match request.ask() {
             Ask::Nothing => None,
-            Ask::Join => self.let_join(hello).await.err(),
+            Ask::Join => self.admit(hello).await.err(),
             ask => {
                 let expect = request.bootstrap_expect;
                 self.change_grants(|bootstrap| bootstrap.handle_request(ask, grant, expect))

@@ -101,7 +101,7 @@ impl Membership {
             return Ok(());
         }
         Err(format!(
-            "node {} ({:?}) comes as its start {}, and a later one of it, or another process with this number, is known: its disk is an older copy",
+            "node {} ({:?}) has incarnation {}, but a later incarnation or another process is known: its disk is an older copy",
             NodeId(hello.node_id),
             hello.name,
             hello.incarnation
@@ -109,7 +109,7 @@ impl Membership {
     }
 
     /// Handles the join request of another node.
-    pub(crate) async fn let_join(&self, hello: &Hello) -> Result<(), String> {
+    pub(crate) async fn admit(&self, hello: &Hello) -> Result<(), String> {
         let id = NodeId(hello.node_id);
         if self.node.meta.read().members().contains_key(&id) {
             return Ok(());
@@ -117,7 +117,7 @@ impl Membership {
         if self.node.meta_group.status().leader != Some(self.node.id) {
             return Err("this node does not lead".into());
         }
-        judge_newcomer(hello, self.node.meta.read().members().values())?;
+        check_newcomer(hello, self.node.meta.read().members().values())?;
         let join = Join {
             node_id: id.0,
             name: hello.name.clone(),
@@ -144,14 +144,14 @@ impl Membership {
 }
 
 /// Limits the member count, name and address, as every node stores them. A newcomer replaces members with the same name.
-fn judge_newcomer<'a>(
+fn check_newcomer<'a>(
     hello: &Hello,
     members: impl Iterator<Item = &'a Member>,
 ) -> Result<(), String> {
     let others = members.filter(|member| member.name != hello.name).count();
     if others >= MEMBERS_MAX {
         return Err(format!(
-            "the cluster has {others} members, and takes no more"
+            "the cluster has {others} members, which is the limit"
         ));
     }
     // The same rule as in the configuration.
@@ -187,7 +187,7 @@ mod tests {
             };
             (1..=count).map(member).collect()
         };
-        let judge = |hello: &Hello, count| judge_newcomer(hello, members(count).iter());
+        let judge = |hello: &Hello, count| check_newcomer(hello, members(count).iter());
         let new = hello("new", "new:7883");
         assert_eq!(judge(&new, MEMBERS_MAX - 1), Ok(()));
         assert!(judge(&new, MEMBERS_MAX).is_err());

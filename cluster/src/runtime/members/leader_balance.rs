@@ -28,12 +28,12 @@ pub async fn spread_leaders(node: Arc<Node>) {
         look.tick().await;
         let groups = node.session_groups();
         let fit = groups.iter().filter_map(|group| fit_leader(&node, group));
-        for (id, heir) in handovers.handle_look(fit.collect()) {
+        for (id, successor) in handovers.handle_look(fit.collect()) {
             if let Some(group) = groups.iter().find(|group| group.id() == id)
-                && keeps_up(&node, group, heir).await
+                && keeps_up(&node, group, successor).await
             {
-                let result = group.transfer_leader(Some(heir)).await;
-                debug!(group = %id, ?result, "handed to its preferred leader");
+                let result = group.transfer_leader(Some(successor)).await;
+                debug!(group = %id, ?result, "handed over to the preferred leader");
             }
         }
     }
@@ -41,7 +41,7 @@ pub async fn spread_leaders(node: Arc<Node>) {
 
 /// If this node leads a group in place of its preferred leader, returns that leader once it serves and has caught up.
 fn fit_leader(node: &Node, group: &Group) -> Option<(GroupId, NodeId)> {
-    let heir = preferred_leader(group.id(), group.status().voters.iter().copied())?;
+    let successor = preferred_leader(group.id(), group.status().voters.iter().copied())?;
     let is_settled = || {
         let meta = node.meta.read();
         let placed = meta.placement().get(&group.id());
@@ -49,22 +49,22 @@ fn fit_leader(node: &Node, group: &Group) -> Option<(GroupId, NodeId)> {
             && placed.is_some_and(|placed| !placed.moving)
     };
     let is_fit = group.is_leader()
-        && heir != node.id
+        && successor != node.id
         && is_settled()
-        && serving(node).iter().any(|(id, _)| *id == heir)
-        && group.caught_up(LAG_MAX).contains(&heir);
-    is_fit.then_some((group.id(), heir))
+        && serving(node).iter().any(|(id, _)| *id == successor)
+        && group.caught_up(LAG_MAX).contains(&successor);
+    is_fit.then_some((group.id(), successor))
 }
 
 /// Sends an empty query as a test: a replica answers only after it has applied the index in the query.
-async fn keeps_up(node: &Node, group: &Group, heir: NodeId) -> bool {
+async fn keeps_up(node: &Node, group: &Group, successor: NodeId) -> bool {
     let request = Body::SessionsRequest(SessionsRequest {
         group: group.id().0,
         index: group.applied(),
         ask: Some(Ask::Subscribers(SubscribersAsked::default())),
     });
     node.network
-        .call(heir, request, APPLIED_WITHIN)
+        .call(successor, request, APPLIED_WITHIN)
         .await
         .is_ok()
 }

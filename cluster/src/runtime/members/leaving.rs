@@ -19,17 +19,15 @@ pub enum LeaveError {
     #[error("`{0}` is no member of the cluster")]
     Unknown(String),
     /// No member would remain.
-    #[error("`{0}` is the last member: there is nobody to leave its sessions to")]
+    #[error("`{0}` is the last member: no node could take over its sessions")]
     Last(String),
     /// A node cannot remove itself by force, because it could not confirm its own removal.
     #[error(
-        "`{0}` is the node that was asked, and cannot say when it is gone: ask another node to remove it"
+        "`{0}` is the node that was asked, and cannot confirm its own removal: ask another node to remove it"
     )]
     Itself(String),
     /// The member is Down, so it cannot hand over its replicas.
-    #[error(
-        "`{0}` is down and cannot hand over what it holds: start it, or remove it with --force"
-    )]
+    #[error("`{0}` is down and cannot hand over its replicas: start it, or remove it with --force")]
     Down(String),
     /// A group would lose its majority.
     #[error("`{name}` cannot be removed now: {why}")]
@@ -56,7 +54,7 @@ impl Membership {
     /// Asks any member to leave, and resolves once the request is committed. The member's replicas move afterwards. With `force`,
     /// removes the member whether it is Up or Down, and resolves when it is removed.
     pub async fn leave(&self, name: &str, force: bool) -> Result<(), LeaveError> {
-        let id = self.judge_leave(name, force)?;
+        let id = self.check_leave(name, force)?;
         let leaving = Leaving {
             node_id: id.0,
             stays: false,
@@ -102,7 +100,7 @@ impl Membership {
         found.ok_or_else(|| LeaveError::Unknown(name.to_owned()))
     }
 
-    fn judge_leave(&self, name: &str, force: bool) -> Result<NodeId, LeaveError> {
+    fn check_leave(&self, name: &str, force: bool) -> Result<NodeId, LeaveError> {
         let (id, member) = self.member(name)?;
         let meta = self.node.meta.read();
         let others = meta.members().iter().filter(|(other, _)| **other != id);
@@ -218,7 +216,7 @@ impl Membership {
             info!("has left the cluster");
             self.left.store(true, Ordering::Release);
             if let Err(error) = self.node.store.set_left() {
-                warn!(%error, "it is not written down here that this node has left");
+                warn!(%error, "cannot record on disk that this node has left");
             }
         }
         has_left

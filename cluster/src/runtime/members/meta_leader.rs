@@ -25,7 +25,7 @@ const SILENT_TS: u32 = 5;
 
 /// Maintains the membership while this node leads the meta group. This task waits for commits, so it is separate from the
 /// task that declares nodes Down, which must never wait.
-pub async fn run_care(node: Arc<Node>, members: Arc<Membership>) {
+pub async fn maintain_members(node: Arc<Node>, members: Arc<Membership>) {
     let mut tick = beat::interval(CARE_EVERY);
     let mut membership = node.meta.membership();
     loop {
@@ -39,7 +39,7 @@ pub async fn run_care(node: Arc<Node>, members: Arc<Membership>) {
         if node.meta_group.leader().is_none() {
             members.find_again().await;
         }
-        care(&node).await;
+        maintain(&node).await;
     }
 }
 
@@ -48,7 +48,7 @@ fn leads_and_something_expired(node: &Node) -> bool {
     node.meta_group.is_leader() && end.is_some_and(|end| end <= node.meta.time().now_ms())
 }
 
-async fn care(node: &Node) {
+async fn maintain(node: &Node) {
     let status = node.meta_group.status();
 
     // Until its first Up, this process is replaying the log and may see an outdated member list.
@@ -58,13 +58,13 @@ async fn care(node: &Node) {
     if leads_and_something_expired(node) {
         node.meta_leader.advance();
     }
-    care_for_voters(node, &status).await;
+    adjust_voters(node, &status).await;
     move_replicas(node);
-    forget_the_gone(node);
+    remove_expired_members(node);
 }
 
 /// Takes one step towards a meta group that contains exactly the cluster's members, with the right number of voters.
-async fn care_for_voters(node: &Node, status: &GroupStatus) {
+async fn adjust_voters(node: &Node, status: &GroupStatus) {
     let (members, settings) = {
         let meta = node.meta.read();
         (meta.members().clone(), *meta.settings())
@@ -115,7 +115,7 @@ fn move_replicas(node: &Node) {
 
 /// Runs on the meta leader. Removes Down members that were expelled, that have been Down for too long, or that handed over
 /// all their replicas but failed before they could commit their leave.
-fn forget_the_gone(node: &Node) {
+fn remove_expired_members(node: &Node) {
     let Some(life) = node.life() else { return };
     let now = node.meta.time().now_ms();
     let after = node.config.forget_after;
@@ -143,7 +143,7 @@ fn forget_the_gone(node: &Node) {
     };
     let Some((id, name)) = gone else { return };
     if node.is_due(LogKey::Forgotten(id)).is_some() {
-        warn!(node = name, "is forgotten: it is no member any more");
+        warn!(node = name, "removing a member that is down");
     }
     let forget = life
         .proposers
@@ -153,7 +153,7 @@ fn forget_the_gone(node: &Node) {
             && let Ok(refused) = RefusedReply::decode(reply)
             && !refused.reason.is_empty()
         {
-            info!(node = name, why = %refused.reason, "not forgotten");
+            info!(node = name, why = %refused.reason, "cannot remove the member");
         }
     });
 }

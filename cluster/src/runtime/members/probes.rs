@@ -83,7 +83,7 @@ impl Membership {
     pub(crate) fn adopt(&self, cluster_id: u64) -> Result<(), crate::store::StoreError> {
         info!(
             cluster = format_args!("{cluster_id:016x}"),
-            "belongs to a cluster now"
+            "this node now belongs to a cluster"
         );
         self.node.store.set_cluster_id(cluster_id)?;
         self.node.identity.set_cluster_id(cluster_id);

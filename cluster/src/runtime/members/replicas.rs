@@ -128,7 +128,7 @@ async fn give_up_meta(node: &Node) {
         if let Some(times) = node.is_due(LogKey::MetaGivenUp) {
             warn!(
                 times,
-                "this node leads the meta group and has no lease: another one is to lead it"
+                "this node leads the meta group and has no lease: handing it over"
             );
         }
         hand_over(node, vec![node.meta_group.clone()], Successors::Near).await;
@@ -148,7 +148,7 @@ async fn hold(
         None if is_placed => start_replica(node, id, placed, payloads).await,
         // An outgoing replica still takes part until the move is finished.
         Some(replica) if !is_placed && !placed.moving => {
-            info!(group = %id, "its replica here is no more");
+            info!(group = %id, "stopping the local replica");
             node.groups.write().remove(&id);
             replica.machine.retire();
             if let Some(life) = node.life() {
@@ -159,7 +159,7 @@ async fn hold(
             if !node.disk.is_full()
                 && let Err(error) = replica.group.compact().await
             {
-                warn!(group = %id, %error, "there is no new snapshot of it");
+                warn!(group = %id, %error, "cannot write a last snapshot");
             }
             replica.group.shutdown().await;
             Ok(())
@@ -238,8 +238,8 @@ pub async fn clear_leftovers(node: &Node, placement: &BTreeMap<GroupId, Placed>)
             continue;
         }
         match node.host.clear(*id).await {
-            Ok(()) => info!(group = %id, "the log of its former replica is removed"),
-            Err(error) => warn!(group = %id, %error, "the log of its former replica stays"),
+            Ok(()) => info!(group = %id, "removed the log of a moved replica"),
+            Err(error) => warn!(group = %id, %error, "cannot remove the log of a moved replica"),
         }
     }
 }

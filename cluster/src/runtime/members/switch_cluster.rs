@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_joined_is_said_in_words() {
+    fn a_refused_join_has_a_clear_reason() {
         let none = ProbeResponse::default();
         let founding = ProbeResponse {
             members: Vec::new(),

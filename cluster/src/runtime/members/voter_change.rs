@@ -41,7 +41,7 @@ pub async fn change_members(
         Err(_) => format!("no commit within {limit:?}"),
     };
     let times = node.is_due(line)?;
-    info!(group = %group.id(), %why, times, "the members of a group do not change yet");
+    info!(group = %group.id(), %why, times, "a membership change of a group is stuck");
     None
 }
 
@@ -78,7 +78,7 @@ async fn step(
             let node = members.get(&new).map(NodeInfo::from).unwrap_or_default();
             let name = node.name.clone();
             group.add_learner(new, node).await?;
-            info!(group = %id, node = name, "gets a replica");
+            info!(group = %id, node = name, "added a replica");
         }
         Next::Vote(voters) => {
             let names = names(&voters, group);
@@ -86,17 +86,17 @@ async fn step(
             match status.joint {
                 None => info!(group = %id, voters = names, "the voters changed"),
                 Some(_) => {
-                    info!(group = %id, voters = names, "finished a change of the voters that was cut off")
+                    info!(group = %id, voters = names, "finished an interrupted change of the voters")
                 }
             }
         }
-        Next::HandOver(heir) => {
-            group.transfer_leader(heir).await?;
+        Next::HandOver(successor) => {
+            group.transfer_leader(successor).await?;
         }
         Next::Remove(learners) => {
             let names = names(&learners, group);
             group.remove_learners(learners).await?;
-            info!(group = %id, nodes = names, "take no part in the group any more");
+            info!(group = %id, nodes = names, "removed replicas from the group");
         }
     }
     Ok(false)
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_new_leader_finishes_what_the_former_one_had_begun() {
+    async fn a_new_leader_finishes_an_interrupted_change() {
         let goal = Goal {
             voters: ids(&[1, 2, 3]),
             learners: BTreeSet::new(),

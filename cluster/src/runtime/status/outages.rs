@@ -147,7 +147,7 @@ impl Outages {
                 let why = self.reporter.why_unleased();
                 warn!(
                     times,
-                    why, "lost the lease to serve: nothing is taken from clients"
+                    why, "lost the lease to serve: not reading from clients"
                 );
             }
             Notice::Back(after) => info!(?after, "has the lease to serve again"),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_comes_and_goes_has_a_line_a_minute_that_says_how_it_stands() {
+    fn a_flapping_lease_is_logged_once_a_minute_with_its_state() {
         let (mut core, begin) = (Core::default(), Instant::now());
         let mut lines = Vec::new();
         for second in 0..60 {

@@ -38,7 +38,7 @@ impl View<'_> {
         self.this_node(&mut problems);
         if let Some((free, needed)) = self.full {
             problems.push(format!(
-                "the disk of this node is full: {} MiB are free and {} MiB have to be; retained messages and new clients are refused",
+                "the disk of this node is full: {} MiB are free and {} MiB are needed; retained messages and new clients are refused",
                 free >> 20,
                 needed >> 20
             ));
@@ -62,7 +62,7 @@ impl View<'_> {
             State::NoQuorum => {
                 let since = self.unleased_ms.map(|ms| format!(" for {}", duration(ms)));
                 problems.push(format!(
-                    "this node has had no lease to serve{}, as {}: it takes nothing from clients",
+                    "this node has had no lease to serve{}, as {}: it does not read from clients",
                     since.unwrap_or_default(),
                     self.why_unleased()
                 ));
@@ -70,10 +70,7 @@ impl View<'_> {
         }
         problems.extend(self.trouble.clone());
         if !self.nodes.is_empty() {
-            problems.push(
-                "what is said here of other nodes is what this node heard last, and may be old"
-                    .into(),
-            );
+            problems.push("this node's information about other nodes may be old".into());
         }
     }
 
@@ -135,7 +132,7 @@ impl View<'_> {
         }
         if !leaderless.is_empty() {
             problems.push(format!(
-                "no leader of {}: an election is under way",
+                "no leader of {}: an election is in progress",
                 groups_named(&leaderless)
             ));
         }
@@ -404,10 +401,10 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_says_how_much_is_missing_and_what_it_means() {
+    fn a_full_disk_is_reported_with_sizes_and_consequences() {
         let mut known = known();
         known.full = Some((3 << 20, 64 << 20));
-        let words = "is full: 3 MiB are free and 64 MiB have to be; retained messages and new";
+        let words = "is full: 3 MiB are free and 64 MiB are needed; retained messages and new";
         let problems = known.problems();
         assert!(problems[0].contains(words), "{problems:?}");
     }
@@ -423,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn one_node_down_is_told_with_its_time_and_takes_no_quorum() {
+    fn one_down_node_is_reported_with_its_downtime() {
         let mut known = known();
         (known.nodes[0].up, known.nodes[0].connected) = (false, false);
         assert_eq!(
@@ -433,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn a_minority_says_who_is_missing_where_and_that_it_may_be_old() {
+    fn a_minority_reports_the_missing_nodes_and_its_stale_view() {
         let mut known = known();
         known.state = State::NoQuorum;
         (known.nodes[0].up, known.nodes[0].connected) = (false, false);
@@ -467,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_session_group_says_what_it_means_for_clients() {
+    fn a_lost_session_group_is_reported_with_its_effect_on_clients() {
         let mut known = known();
         (known.nodes[0].up, known.nodes[0].connected) = (false, false);
         known.groups[2].voters.pop();
@@ -503,7 +500,7 @@ mod tests {
         known.groups[1].leader = None;
         assert_eq!(
             known.problems(),
-            ["no leader of group 1: an election is under way"]
+            ["no leader of group 1: an election is in progress"]
         );
     }
 
@@ -534,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_is_told() {
+    fn leaving_and_draining_nodes_are_reported() {
         let mut known = known();
         known.nodes[0].leaving = true;
         known.nodes[1].draining = true;
@@ -547,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn two_nodes_are_warned_and_a_node_that_joins_says_what_it_waits_for() {
+    fn a_pair_of_nodes_and_a_joining_node_are_reported() {
         let mut known = known();
         known.nodes.pop();
         known.groups.clear();

@@ -62,7 +62,7 @@ impl std::fmt::Display for Answer {
 
 impl Reporter {
     /// Logs what this node is waiting for, whenever it has not been Up for a while.
-    pub async fn tell_waits(&self) {
+    pub async fn log_waits(&self) {
         let mut lives = self.node.lives.subscribe();
         let mut pause = FIRST;
         loop {
@@ -73,13 +73,13 @@ impl Reporter {
                     return;
                 }
             } else if timeout(pause, lives.changed()).await.is_err() {
-                self.tell_wait().await;
+                self.log_wait().await;
                 pause = EVERY;
             }
         }
     }
 
-    async fn tell_wait(&self) {
+    async fn log_wait(&self) {
         let mut addresses = self.membership.discovery.addresses().await;
         let known = self.node.store.addresses().unwrap_or_default();
         addresses.extend(known.into_iter().map(|(_, address)| address));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn each_answer_is_named_for_what_it_is() {
+    fn probe_answers_are_classified() {
         let of = |mine, response: &ProbeResponse| Answer::of(&hello(1, mine), response);
         assert_eq!(of(0, &response(1, 0, 3)), Answer::Itself);
         assert_eq!(of(0, &response(2, 0, 3)), Answer::Waits(3));
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_is_named_where_it_is_why() {
+    fn the_key_that_causes_the_wait_is_named() {
         use Answer::{Itself, Member, No, Waits};
         let unset = told(0, &[Waits(0)]).unwrap();
         assert!(unset.contains("`cluster.bootstrap_expect` is not set"));
