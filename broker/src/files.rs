@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::auth::acl::{Acl, AclFileError};
 use crate::auth::{Authenticator, PasswordFileError};
 use crate::config::Config;
-use crate::transport::{Layering, TlsError};
+use crate::transport::{Layering, NodeTls, TlsError};
 
 /// The warning for rules that name users although no client can authenticate as a user.
 pub const NOBODY: &str = "`acl.file` has rules for users, but no client can log in as a user without `auth.password-file` or `auth.certificate`";
@@ -18,6 +18,7 @@ pub struct Files {
     pub acl: Acl,
     /// The TLS and WebSocket setup of each listener, in configuration order.
     pub layerings: Vec<Layering>,
+    pub node_tls: Option<NodeTls>,
 }
 
 /// What is wrong with a file; the message names it.
@@ -53,12 +54,18 @@ impl Files {
             or_record(layering, &mut errors)
         });
         let layerings = layerings.collect();
+        let node_tls = config
+            .cluster
+            .has_tls()
+            .then(|| NodeTls::new(&config.cluster));
+        let node_tls = node_tls.and_then(|read| or_record(read, &mut errors));
         or_record(data_directory(&config.node.data_dir), &mut errors);
         match (auth, acl) {
             (Some(auth), Some(acl)) if errors.is_empty() => Ok(Files {
                 auth,
                 acl,
                 layerings,
+                node_tls,
             }),
             _ => Err(errors),
         }

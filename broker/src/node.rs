@@ -153,29 +153,26 @@ async fn serve(
     })?;
     let starting = Starting::new(controls.stop.clone());
     let config = loaded.config;
-    let Files {
-        auth,
-        acl,
-        layerings,
-    } = files(&config)?;
-    let ports = ports::take(&config, layerings).await?;
+    // Note the versions of the files before they are read, so that no change is missed.
+    let watched = reload::watched_files(&config);
+    let files = files(&config)?;
+    let ports = ports::take(&config, files.layerings).await?;
     tokio::spawn(metrics::keep_up(recorder.clone()));
     let shutdown = CancellationToken::new();
     let local = Arc::new(LocalClients::default());
-    let to_start = cluster_config(&config, ports.cluster, &ports.listeners);
+    let (node_tls, access) = (files.node_tls, (files.auth, files.acl));
+    let to_start = cluster_config(&config, ports.cluster, &ports.listeners, node_tls.as_ref());
     let cluster = Cluster::start(to_start, local.clone(), shutdown.clone())
         .await
         .map_err(|e| refused_start(&e))?;
     drop(starting);
-    let shared = share(config, cluster.clone(), (auth, acl), &ports.listeners);
+    let shared = share(config, cluster.clone(), access, &ports.listeners);
     local.set(Arc::clone(&shared));
     watch(&shared, &shutdown);
-    let reloader = Reloader::new(
-        &shared,
-        (sources, loaded.effective),
-        log,
-        vec![reload::certificates(Arc::clone(&shared))],
-    );
+    let reloader = Reloader::new(&shared, (sources, loaded.effective), log, watched, node_tls);
+    if shared.config.node.watch_files {
+        tokio::spawn(Arc::clone(&reloader).watch());
+    }
     tokio::spawn(reload_at(hangup, Arc::clone(&reloader)));
     let admin = Admin::bind(&shared.config, ports.admin).map_err(|e| {
         error!(bind = %shared.config.admin.bind, error = %e, "cannot open the admin port");

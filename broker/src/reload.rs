@@ -3,14 +3,17 @@
 //! All parts are read before any is applied, and each is applied atomically. A part that cannot be read keeps its old state and
 //! does not block the others. Changes to other configuration keys are reported as needing a restart.
 
+mod watch;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use metrics::counter;
+use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use tracing::{error, info, warn};
 
+use self::watch::{POLL_EVERY, WatchedFiles};
 use crate::auth::acl::Subject;
 use crate::config::log::Level;
 use crate::config::{self, Config, Effective, Sources};
@@ -18,15 +21,60 @@ use crate::interface::model::{Reload, ReloadedPart};
 use crate::log;
 use crate::session::{Session, Wake};
 use crate::state::Shared;
+use crate::transport::NodeTls;
 
 /// Applies a part that has been read. Returns warnings.
-pub type Apply = Box<dyn FnOnce() -> Result<Vec<String>, String> + Send>;
+type Apply = Box<dyn FnOnce() -> Result<Vec<String>, String> + Send>;
 
-/// Reads a part without applying it. The argument is `None` if the configuration could not be loaded.
-pub type Read = Box<dyn Fn(Option<&Config>) -> Result<Apply, String> + Send + Sync>;
+/// Reads a part without applying it.
+type Read = Box<dyn Fn(Cause<'_>) -> Result<Apply, String> + Send + Sync>;
+
+/// Why a part is reloaded.
+#[derive(Clone, Copy)]
+enum Cause<'a> {
+    /// An operator asked for it. Holds the configuration, if it could be loaded.
+    Request(Option<&'a Config>),
+    FileChanged,
+}
+
+impl<'a> Cause<'a> {
+    fn config(self) -> Result<&'a Config, &'static str> {
+        match self {
+            Cause::Request(Some(config)) => Ok(config),
+            _ => Err("the configuration cannot be read"),
+        }
+    }
+}
+
+const USERS: &str = "users";
+const RULES: &str = "acl";
+const CERTIFICATES: &str = "certificates";
+const NODE_CERTIFICATES: &str = "node certificates";
+
+/// The files of each part that has files.
+pub type Watched = BTreeMap<&'static str, WatchedFiles>;
+
+pub fn watched_files(config: &Config) -> Watched {
+    let listeners = config.listeners.iter();
+    let listeners = listeners.flat_map(|one| {
+        [
+            &one.tls_cert,
+            &one.tls_key,
+            &one.tls_client_ca,
+            &one.tls_crl,
+        ]
+    });
+    let nodes = config.cluster.tls_files().map(|(_, path)| path);
+    Watched::from([
+        (USERS, WatchedFiles::new([&config.auth.password_file])),
+        (RULES, WatchedFiles::new([&config.acl.file])),
+        (CERTIFICATES, WatchedFiles::new(listeners)),
+        (NODE_CERTIFICATES, WatchedFiles::new(nodes)),
+    ])
+}
 
 /// A part of the node that can be reloaded.
-pub struct Part {
+struct Part {
     name: &'static str,
     read: Read,
 }
@@ -38,15 +86,17 @@ pub struct Reloader {
     effective: Vec<Effective>,
     parts: Vec<Part>,
     log: log::Handle,
-    /// Allows only one reload at a time.
-    turn: Mutex<()>,
+    /// Locked during a reload, so that only one runs at a time.
+    watched: Mutex<Watched>,
+    /// The error of each part whose files could not be reloaded.
+    failures: Mutex<BTreeMap<&'static str, String>>,
 }
 
 impl Part {
     /// A part that reloads in two steps: `read` returns the function that applies the result.
-    pub fn new(
+    fn new(
         name: &'static str,
-        read: impl Fn(Option<&Config>) -> Result<Apply, String> + Send + Sync + 'static,
+        read: impl Fn(Cause<'_>) -> Result<Apply, String> + Send + Sync + 'static,
     ) -> Self {
         Self {
             name,
@@ -55,7 +105,7 @@ impl Part {
     }
 
     /// A part that reloads in one step. `reload` must check everything before it changes anything, and returns warnings.
-    pub fn in_one_step(
+    fn in_one_step(
         name: &'static str,
         reload: impl Fn() -> Result<Vec<String>, String> + Send + Sync + 'static,
     ) -> Self {
@@ -68,12 +118,13 @@ impl Part {
 }
 
 impl Reloader {
-    /// Creates a reloader for the built-in parts and `others`.
+    /// Creates a reloader for all configured parts.
     pub fn new(
         shared: &Arc<Shared>,
         (sources, effective): (Sources, Vec<Effective>),
         log: log::Handle,
-        others: Vec<Part>,
+        watched: Watched,
+        node_tls: Option<NodeTls>,
     ) -> Arc<Self> {
         let mut parts = vec![log_level(log.clone()), limits(Arc::clone(shared))];
         if shared.auth.has_passwords() {
@@ -82,19 +133,25 @@ impl Reloader {
         if shared.config.acl.file.is_some() {
             parts.push(rules(Arc::clone(shared)));
         }
-        parts.extend(others);
+        parts.push(certificates(Arc::clone(shared)));
+        parts.extend(node_tls.map(node_certificates));
+        for name in watched.keys() {
+            gauge!("flotte_reload_failed", "part" => *name).set(0);
+        }
         Arc::new(Self {
             sources,
             effective,
             parts,
             log,
-            turn: Mutex::new(()),
+            watched: Mutex::new(watched),
+            failures: Mutex::default(),
         })
     }
 
     /// Reloads all parts and reports the result of each; blocks.
     pub fn reload(&self) -> Reload {
-        let _turn = self.turn.lock();
+        let mut watched = self.watched.lock();
+        watched.values_mut().for_each(WatchedFiles::handle_reading);
         let loaded = Config::load(&self.sources);
         let config = loaded.as_ref().ok().map(|loaded| &loaded.config);
         let failed = loaded.as_ref().err().map(|errors| {
@@ -113,14 +170,75 @@ impl Reloader {
         let read = self
             .parts
             .iter()
-            .map(|part| (part.name, (part.read)(config)));
+            .map(|part| (part.name, (part.read)(Cause::Request(config))));
         let read: Vec<_> = read.collect();
         for (name, read) in read {
             let applied = read.and_then(|apply| apply());
+            if let Some(files) = watched.get_mut(name) {
+                self.record(name, files, applied.as_ref().err());
+            }
             report.parts.push(reloaded(name, applied));
         }
         log_report(&report);
         report
+    }
+
+    /// Reloads the parts whose files change. Never returns.
+    pub async fn watch(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(POLL_EVERY).await;
+            let this = Arc::clone(&self);
+            if let Err(error) = tokio::task::spawn_blocking(move || this.reload_changed()).await
+                && error.is_panic()
+            {
+                error!(%error, "reload failed");
+            }
+        }
+    }
+
+    fn reload_changed(&self) {
+        let mut watched = self.watched.lock();
+        for part in &self.parts {
+            let Some(files) = watched.get_mut(part.name) else {
+                continue;
+            };
+            if !files.poll(Instant::now()) {
+                continue;
+            }
+            let read = match files.empty_file() {
+                Some(path) => Err(format!("{path:?} is empty")),
+                None => (part.read)(Cause::FileChanged),
+            };
+            // A writer may have begun during the read.
+            if !files.poll(Instant::now()) {
+                continue;
+            }
+            files.handle_done();
+            let applied = read.and_then(|apply| apply());
+            if self.record(part.name, files, applied.as_ref().err()) {
+                log_part(&reloaded(part.name, applied));
+            }
+        }
+    }
+
+    /// Records the result of a part. Returns false if it only repeats the previous failure.
+    fn record(&self, part: &'static str, files: &mut WatchedFiles, error: Option<&String>) -> bool {
+        gauge!("flotte_reload_failed", "part" => part).set(u8::from(error.is_some()));
+        let mut failures = self.failures.lock();
+        let Some(error) = error else {
+            failures.remove(part);
+            return true;
+        };
+        files.handle_failure(Instant::now());
+        failures.insert(part, error.clone()).as_ref() != Some(error)
+    }
+
+    /// One sentence for each part that runs on outdated files.
+    pub fn problems(&self) -> Vec<String> {
+        let sentence = |(part, error)| {
+            format!("{part}: not reloaded, so the previous files stay in use: {error}")
+        };
+        self.failures.lock().iter().map(sentence).collect()
     }
 
     /// Sets the log level. The next reload restores the configured level.
@@ -148,8 +266,8 @@ impl Reloader {
 }
 
 fn log_level(log: log::Handle) -> Part {
-    Part::new("log level", move |config| {
-        let config = config.ok_or("the configuration cannot be read")?;
+    Part::new("log level", move |cause| {
+        let config = cause.config()?;
         let (log, level) = (log.clone(), config.log.level.clone());
         log::check(&level).map_err(|error| error.to_string())?;
         Ok(Box::new(move || {
@@ -160,8 +278,8 @@ fn log_level(log: log::Handle) -> Part {
 }
 
 fn limits(shared: Arc<Shared>) -> Part {
-    Part::new("limits", move |config| {
-        let config = config.ok_or("the configuration cannot be read")?;
+    Part::new("limits", move |cause| {
+        let config = cause.config()?;
         let (shared, limits) = (Arc::clone(&shared), config.limits.clone());
         Ok(Box::new(move || {
             shared.admission.set(&limits);
@@ -172,11 +290,22 @@ fn limits(shared: Arc<Shared>) -> Part {
 
 /// Reloads users. Clients of deleted users are disconnected (0x87). A changed password disconnects nobody.
 fn users(shared: Arc<Shared>) -> Part {
-    Part::new("users", move |_| {
+    Part::new(USERS, move |cause| {
         let table = shared
             .auth
             .read_again()
             .map_err(|error| error.to_string())?;
+        if let (Cause::FileChanged, Some(table), Some(path)) =
+            (cause, &table, &shared.config.auth.password_file)
+        {
+            // Nobody reads the warnings of an automatic reload, and a damaged file would disconnect the users that it lacks.
+            let problem = table.problems().first().map(ToString::to_string);
+            if let Some(why) = problem.or(table.is_empty().then(|| "it has no user".into())) {
+                return Err(format!(
+                    "{path:?}: {why}; `flotte ctl reload` applies it anyway"
+                ));
+            }
+        }
         let shared = Arc::clone(&shared);
         Ok(Box::new(move || {
             let Some(table) = table else {
@@ -218,8 +347,8 @@ fn close_denied(shared: &Shared, sessions: &[Arc<Session>]) {
 }
 
 /// Reloads certificates. Disconnects (0x87) clients whose certificate is revoked or whose CA is no longer trusted.
-pub fn certificates(shared: Arc<Shared>) -> Part {
-    Part::in_one_step("certificates", move || {
+fn certificates(shared: Arc<Shared>) -> Part {
+    Part::in_one_step(CERTIFICATES, move || {
         let warnings = shared.listeners.reload()?;
         let shared = Arc::clone(&shared);
         // Verification takes 0.1 ms per client, so it runs in the background and may finish after the response.
@@ -229,6 +358,14 @@ pub fn certificates(shared: Arc<Shared>) -> Part {
             close_distrusted(&shared);
         }
         Ok(warnings)
+    })
+}
+
+/// Reloads `[cluster.tls]`. Connections to nodes that are no longer trusted end.
+fn node_certificates(tls: NodeTls) -> Part {
+    Part::in_one_step(NODE_CERTIFICATES, move || {
+        tls.reload().map_err(|error| error.to_string())?;
+        Ok(Vec::new())
     })
 }
 
@@ -248,7 +385,7 @@ fn close_distrusted(shared: &Shared) {
 
 /// Reloads the access rules. They apply at once to publishes and to deliveries on existing subscriptions.
 fn rules(shared: Arc<Shared>) -> Part {
-    Part::new("acl", move |_| {
+    Part::new(RULES, move |_| {
         let acl = shared.router.acl();
         let rules = acl.read_again().map_err(|error| error.to_string())?;
         let shared = Arc::clone(&shared);
@@ -280,13 +417,15 @@ fn reloaded(name: &str, result: Result<Vec<String>, String>) -> ReloadedPart {
 }
 
 fn log_report(report: &Reload) {
-    for part in &report.parts {
-        match &part.error {
-            None => info!(part = part.name, "reloaded"),
-            Some(error) => error!(part = part.name, error, "not reloaded"),
-        }
-    }
+    report.parts.iter().for_each(log_part);
     for key in &report.restart {
         warn!(key, "changed; it needs a restart");
+    }
+}
+
+fn log_part(part: &ReloadedPart) {
+    match &part.error {
+        None => info!(part = part.name, "reloaded"),
+        Some(error) => error!(part = part.name, error, "not reloaded"),
     }
 }

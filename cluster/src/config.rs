@@ -11,6 +11,7 @@ pub use crate::disk_space::DiskLimits;
 pub use crate::group::Usage;
 use crate::level::FeatureLevel;
 pub use crate::meta::RetainedLimits;
+pub use crate::net::{Credentials, Tls};
 
 /// Longest election timeout of the meta group, in ms.
 pub const META_ELECTION_MS_MAX: u64 = 600;
@@ -25,6 +26,8 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Address on which this node listens for other nodes.
     pub bind: SocketAddr,
+    /// Mutual TLS between nodes.
+    pub tls: Option<Tls>,
     /// The host:port at which other nodes reach this node. `None` means the bound address.
     pub advertise: Option<String>,
     /// The client endpoints of this node. Other nodes redirect their clients to them.

@@ -256,6 +256,35 @@ tests:
               summary: "The journal of Flotte node a does not get shorter"
               description: "It has 1GiB. A group without a quorum, or a disk without space for a snapshot, prevents truncation; `flotte ctl status` reports both."
 
+  - name: a node certificate is named in time and a failed reload once it lasts
+    interval: 10s
+    input_series:
+      - series: flotte_tls_node_certificate_expiry_timestamp_seconds{job="flotte", instance="a"}
+        values: 605400x120
+      - series: flotte_reload_failed{job="flotte", instance="a", part="users"}
+        values: 1x120
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: FlotteNodeCertificateExpires
+        exp_alerts: []
+      - eval_time: 11m
+        alertname: FlotteNodeCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, job: flotte, instance: a}
+            exp_annotations:
+              summary: "The cluster certificate of Flotte node a expires"
+              description: "Once it has expired, the node can neither reconnect to other nodes nor start. Replace the files of cluster.tls."
+      - eval_time: 9m
+        alertname: FlotteReloadFailed
+        exp_alerts: []
+      - eval_time: 11m
+        alertname: FlotteReloadFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, job: flotte, instance: a, part: users}
+            exp_annotations:
+              summary: "Flotte node a runs on outdated files: users"
+              description: "The changed files cannot be used, and the next start may fail. `flotte ctl status` names the file and the reason."
+
   - name: a certificate is named in time and a revocation list once it has expired
     interval: 10s
     input_series:
@@ -274,7 +303,7 @@ tests:
           - exp_labels: {severity: warning, job: flotte, instance: a, listener: mqtts}
             exp_annotations:
               summary: "The certificate of listener mqtts of Flotte node a expires"
-              description: "Once it has expired, clients do not connect any more. Replace the listener's tls.cert file and its key, then reload (SIGHUP or flotte ctl reload)."
+              description: "Once it has expired, clients do not connect any more. Replace the listener's tls.cert file and its key."
       - eval_time: 9m
         alertname: FlotteRevocationListExpired
         exp_alerts: []
@@ -284,7 +313,7 @@ tests:
           - exp_labels: {severity: warning, job: flotte, instance: a, listener: mqtts}
             exp_annotations:
               summary: "A revocation list of listener mqtts of Flotte node a has expired"
-              description: "Certificates revoked since then are accepted. With tls.crl_expired = refuse, all clients of that authority are refused. Replace the listener's tls.crl file, then reload (SIGHUP or flotte ctl reload)."
+              description: "Certificates revoked since then are accepted. With tls.crl_expired = refuse, all clients of that authority are refused. Replace the listener's tls.crl file."
 
   - name: queues that stay nearly full are named, whoever leads their group
     interval: 1m

@@ -128,7 +128,24 @@ groups:
           severity: warning
         annotations:
           summary: "The certificate of listener {{ $labels.listener }} of Flotte node {{ $labels.instance }} expires"
-          description: "Once it has expired, clients do not connect any more. Replace the listener's tls.cert file and its key, then reload (SIGHUP or flotte ctl reload)."
+          description: "Once it has expired, clients do not connect any more. Replace the listener's tls.cert file and its key."
+
+      - alert: FlotteNodeCertificateExpires
+        expr: flotte_tls_node_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster certificate of Flotte node {{ $labels.instance }} expires"
+          description: "Once it has expired, the node can neither reconnect to other nodes nor start. Replace the files of cluster.tls."
+
+      - alert: FlotteReloadFailed
+        expr: flotte_reload_failed > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Flotte node {{ $labels.instance }} runs on outdated files: {{ $labels.part }}"
+          description: "The changed files cannot be used, and the next start may fail. `flotte ctl status` names the file and the reason."
 
       # The list lacks the certificates that were revoked after it was issued.
       - alert: FlotteRevocationListExpired
@@ -137,4 +154,4 @@ groups:
           severity: warning
         annotations:
           summary: "A revocation list of listener {{ $labels.listener }} of Flotte node {{ $labels.instance }} has expired"
-          description: "Certificates revoked since then are accepted. With tls.crl_expired = refuse, all clients of that authority are refused. Replace the listener's tls.crl file, then reload (SIGHUP or flotte ctl reload)."
+          description: "Certificates revoked since then are accepted. With tls.crl_expired = refuse, all clients of that authority are refused. Replace the listener's tls.crl file."

@@ -73,11 +73,11 @@ class Broker:
         ready = self.wait_until(lambda: re.search(rf"\bready\b.*?\b{self.listener}=(\S+)", self.log.read_text()))
         self.addr = ready.group(1)
 
-    def start_member(self, name, joins, binds):
+    def start_member(self, name, joins, binds, settings):
         """Starts a cluster member. `binds` are its MQTT, admin and cluster addresses; `joins` are all cluster addresses."""
         flags = [f"--{kind}-bind={address}" for kind, address in zip(("mqtt", "admin", "cluster"), binds)]
         flags += [f"--join={address}" for address in joins] + [f"--bootstrap-expect={len(joins)}", f"--node-name={name}"]
-        self.spawn([self.program, "serve", "--data-dir", self.directory / "data", *flags])
+        self.spawn([self.program, "serve", "--data-dir", self.directory / "data", *flags], settings)
         self.addr, self.admin = binds[:2]
 
     def is_ready(self):
@@ -150,7 +150,7 @@ class Broker:
 
 
 @contextlib.contextmanager
-def three(program):
+def three(program, settings=None):
     """A cluster of three nodes, all of them ready."""
     with contextlib.ExitStack() as stack:
         addresses = []
@@ -162,11 +162,21 @@ def three(program):
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="flotte-bench-"))
             member = Broker(program, directory)
             stack.callback(member.stop)
-            member.start_member(f"n{place + 1}", addresses[6:], addresses[place::3])
+            member.start_member(f"n{place + 1}", addresses[6:], addresses[place::3], settings)
             members.append(member)
         for member in members:
             member.wait_until(member.is_ready)
         yield members
+
+
+@contextlib.contextmanager
+def three_with_tls(program):
+    """Like `three`, with mutual TLS between the nodes."""
+    with tempfile.TemporaryDirectory(prefix="flotte-bench-") as certs:
+        subprocess.run([program, "config", "dev-certs", certs], check=True, capture_output=True)
+        keys = {"CERT": f"{certs}/node.pem", "KEY": f"{certs}/node.key", "CA": f"{certs}/ca.pem", "NAMES": "flotte-node"}
+        with three(program, {f"FLOTTE_CLUSTER__TLS__{key}": value for key, value in keys.items()}) as members:
+            yield members
 
 
 def free_address():

@@ -298,9 +298,21 @@ fn without_a_certificate_the_next_method_is_asked() {
 
 #[test]
 fn a_reload_applies_new_tls_files_and_keeps_connections() {
+    replace_tls_files(Some(Broker::sighup));
+}
+
+#[test]
+fn changed_tls_files_apply_without_a_reload() {
+    replace_tls_files(None);
+}
+
+/// The node watches its files only if there is no `reload`.
+fn replace_tls_files(reload: Option<fn(&Broker)>) {
     block_on(async {
         let authority = Authority::new();
-        let node = asking(&authority, "required").start();
+        let node = asking(&authority, "required")
+            .env("FLOTTE_NODE__WATCH_FILES", reload.is_none())
+            .start();
         let (seven, eight) = (authority.client("seven", 7), authority.client("eight", 8));
         let mut there = tls_client(&node, &authority, Some(&eight)).await;
         let shown = async |identity: &Identity| {
@@ -312,7 +324,7 @@ fn a_reload_applies_new_tls_files_and_keeps_connections() {
         let before = shown(&eight).await;
         authority.revoke(&[7]);
         let renewed = authority.renew_server();
-        node.sighup();
+        reload.inspect(|reload| reload(&node));
         until(STOP_LIMIT, "the new certificate", async || {
             (shown(&eight).await == renewed.cert).then_some(())
         })
@@ -325,7 +337,7 @@ fn a_reload_applies_new_tls_files_and_keeps_connections() {
         there.fence().await;
         // An invalid key file is logged and changes nothing.
         authority.write("server.key", "no key");
-        node.sighup();
+        reload.inspect(|reload| reload(&node));
         until(STOP_LIMIT, "a log line about the key", async || {
             node.logged("listener.mqtts.tls.key").then_some(())
         })

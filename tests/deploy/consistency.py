@@ -70,7 +70,7 @@ def check_kubernetes_cluster(file, by_kind, spec, pod, container, config):
     names = [f"flotte-{ordinal}.{spec['serviceName']}:{PORTS['cluster']}" for ordinal in range(spec["replicas"])]
     expect(cluster["join"] == names, f"{file}: join is {cluster['join']}, the pods are {names}")
     expect(cluster["bootstrap_expect"] == spec["replicas"], f"{file}: bootstrap_expect is not replicas")
-    expect(cluster["insecure"] is True, f"{file}: cluster.insecure has to be true until there is TLS between nodes")
+    expect(cluster["insecure"] is True, f"{file}: cluster.insecure has to be true without certificates for the nodes")
     expect(config["auth"]["allow_anonymous"] is False, f"{file}: anonymous clients are allowed")
     expect(spec["podManagementPolicy"] == "Parallel", f"{file}: pods are started one by one")
     expect(headless["clusterIP"] == "None", f"{file}: the service of the set is not headless")

@@ -16,6 +16,7 @@ pub mod reaper;
 pub mod received;
 pub mod release;
 pub mod run;
+pub mod secret;
 pub mod skip;
 pub mod slow;
 pub mod tls;

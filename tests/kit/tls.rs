@@ -140,6 +140,22 @@ impl Authority {
         self.sign(params)
     }
 
+    /// A certificate with this DNS name for both server and client authentication, valid until the start of `year`.
+    pub fn node(&self, name: &str, year: i32) -> Identity {
+        let mut params = CertificateParams::new([name.to_owned()]).expect("a name");
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        self.sign(params)
+    }
+
+    /// The certificate of this CA.
+    pub fn pem(&self) -> String {
+        self.issuer.pem()
+    }
+
     fn sign(&self, params: CertificateParams) -> Identity {
         let key = KeyPair::generate().expect("a key");
         let cert = params.signed_by(&key, &self.issuer).expect("a certificate");

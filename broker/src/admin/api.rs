@@ -22,7 +22,8 @@ pub(super) fn routes() -> axum::Router<Context> {
 }
 
 async fn status(State(context): State<Context>) -> Json<model::Status> {
-    let status = context.shared.cluster().status();
+    let mut status = context.shared.cluster().status();
+    status.problems.extend(context.reloader.problems());
     let clients = context
         .shared
         .registry

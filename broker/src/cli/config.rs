@@ -1,4 +1,4 @@
-//! `flotte config check | show | default | reference`: checks or prints a configuration without starting a node.
+//! `flotte config check | show | default | reference | dev-certs`: checks or prints a configuration without starting a node.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -8,11 +8,11 @@ use std::time::SystemTime;
 use clap::Subcommand;
 
 use super::serve::{a_file, refused};
-use super::written;
+use super::{dev_certs, written};
 use crate::config::{Config, FILE_VARIABLE, Sources, default_file, effective_values, reference};
 use crate::files::{Files, NOBODY};
-use crate::interface::Exit;
 use crate::interface::output::{note, print};
+use crate::interface::{Exit, Failure as _};
 use crate::transport::Layering;
 
 #[derive(Debug, Subcommand)]
@@ -39,6 +39,14 @@ pub enum Command {
     },
     /// Print the manual page of all keys, in Markdown.
     Reference,
+    /// Create a CA and certificates for trying out TLS, and print a configuration that uses them.
+    DevCerts {
+        /// The directory for the files. No file is overwritten.
+        dir: PathBuf,
+        /// A further name or IP address for the server certificate, beside localhost. May be repeated.
+        #[arg(long = "host", value_name = "NAME")]
+        hosts: Vec<String>,
+    },
 }
 
 impl Command {
@@ -49,6 +57,7 @@ impl Command {
             Self::Show { file } => show(file),
             Self::Default { file: None } => written(print(&default_file())),
             Self::Default { file: Some(path) } => make_default_file(&path),
+            Self::DevCerts { dir, hosts } => make_dev_certs(dir, &hosts),
             Self::Reference => written(print(&reference())),
         }
     }
@@ -95,6 +104,19 @@ fn show(file: Option<PathBuf>) -> Exit {
         Ok(loaded) => written(print(&effective_values(&loaded.effective))),
         Err(errors) => refused(&errors),
     }
+}
+
+fn make_dev_certs(dir: PathBuf, hosts: &[String]) -> Exit {
+    let dir = std::path::absolute(&dir).unwrap_or(dir);
+    if let Err(error) = dev_certs::create(&dir, hosts) {
+        note(format_args!("flotte: {error}"));
+        return error.exit();
+    }
+    note(format_args!(
+        "created ca, node, server and client (.pem and .key) in {}, valid for a year; a configuration that uses them:",
+        dir.display()
+    ));
+    written(print(&dev_certs::configuration(&dir, "127.0.0.1:8883")))
 }
 
 fn make_default_file(path: &Path) -> Exit {

@@ -5,6 +5,7 @@ mod client;
 mod config;
 mod ctl;
 mod dev;
+mod dev_certs;
 mod passwd;
 mod serve;
 mod verify;

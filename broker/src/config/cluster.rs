@@ -19,8 +19,8 @@ pub const DEFAULT_BIND: Address = Address::loopback(7883);
 
 section! {
     /// How nodes find each other. A single node is a cluster of one.
-    /// This version has no TLS between nodes, so anyone who can reach the cluster port can act as a member. A non-loopback
-    /// address therefore needs `insecure = true`.
+    /// Without TLS, anyone who can reach the cluster port can act as a member. A non-loopback address therefore needs
+    /// `[cluster.tls]` or `insecure = true`.
     "cluster" {
         /// Where other nodes connect.
         bind: Address = DEFAULT_BIND;
@@ -53,20 +53,37 @@ section! {
         /// A node that is Down for this time is removed from the cluster, unless a group would lose its majority. Unset: never.
         /// Use the same value on all nodes.
         forget_after_s: Option<u64> = None, in 1..=315_360_000;
-        /// Allows a cluster port without TLS on a non-loopback address.
+        /// Allows a cluster port without TLS on a non-loopback address. Beside `tls`, nodes use TLS where both have it and
+        /// still accept plain connections: this is for changing a running cluster over.
         insecure: bool = false;
-    }
-    later {
-        /// The certificate of this node, PEM.
-        "tls.cert": Option<PathBuf> = None;
-        /// The private key of this node, PEM.
-        "tls.key": Option<PathBuf> = None;
-        /// The CA that signs the certificates of nodes, PEM.
-        "tls.ca": Option<PathBuf> = None;
+        /// The certificate of this node, followed by the certificates of its issuers, PEM. It must allow both server and client
+        /// authentication. All nodes may share one certificate.
+        tls_cert ["tls.cert"]: Option<PathBuf> = None, reload Content;
+        /// The private key of the certificate, PEM.
+        tls_key ["tls.key"]: Option<PathBuf> = None, reload Content;
+        /// The CAs that sign the certificates of nodes, PEM.
+        tls_ca ["tls.ca"]: Option<PathBuf> = None, reload Content;
+        /// A certificate belongs to a node if one of its alternative names (DNS name, IP address or URI) is listed here. One `*`
+        /// stands for any text without a dot, slash or colon, as in `flotte-*.nodes.example`. Required with `tls`.
+        tls_names ["tls.names"]: Vec<String> = Vec::new();
     }
 }
 
 impl Config {
+    /// The files of `[cluster.tls]`, each with its key.
+    pub fn tls_files(&self) -> [(&'static str, &Option<PathBuf>); 3] {
+        [
+            ("cert", &self.tls_cert),
+            ("key", &self.tls_key),
+            ("ca", &self.tls_ca),
+        ]
+    }
+
+    /// Whether any key of `[cluster.tls]` is set.
+    pub fn has_tls(&self) -> bool {
+        self.tls_files().iter().any(|(_, file)| file.is_some()) || !self.tls_names.is_empty()
+    }
+
     /// The address at which other nodes reach this node. `bound` is the local address of the cluster port.
     pub fn advertised(&self, bound: SocketAddr) -> HostPort {
         self.advertise.clone().unwrap_or_else(|| bound.into())

@@ -42,7 +42,7 @@ pub use print::{default_file, effective_values};
 pub use reference::reference;
 pub use section::{Effective, Reload};
 pub use types::{HostPort, ListenerName, NoHostPort, NoSize, NodeName, Size};
-pub use value::Raw;
+pub use value::{Raw, quoted};
 
 use layer::{GivenListener, Layers, default_listener};
 use section::{Availability, Given, Key, Reader, Section};

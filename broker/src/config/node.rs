@@ -12,6 +12,8 @@ section! {
         name: Option<NodeName> = None;
         /// The directory for the journal, snapshots and the node's identity. Only one node can use it at a time.
         data_dir: PathBuf = PathBuf::from("./flotte-data");
+        /// Reloads users, rules, certificates and revocation lists once a changed file has been still for two seconds.
+        watch_files: bool = true;
     }
 }
 

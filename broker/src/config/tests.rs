@@ -289,10 +289,6 @@ fn unimplemented_keys_and_values_are_reported() {
             "[[listener]]\nproxy_protocol = true\n",
             "`listener.proxy_protocol = true`",
         ),
-        (
-            "[cluster.tls]\ncert = \"a.pem\"\n",
-            "`cluster.tls.cert = \"a.pem\"`",
-        ),
         ("[auth]\nchain = [\"jwt\"]\n", "`auth.chain = [\"jwt\"]`"),
         (
             "[auth.jwt]\nissuer = \"me\"\n",

@@ -215,11 +215,13 @@ impl Checked<'_> {
 
     fn cluster(&mut self) {
         let cluster = &self.config.cluster;
-        if !cluster.bind.is_loopback() && !cluster.insecure {
+        if cluster.has_tls() {
+            self.cluster_tls();
+        } else if !cluster.bind.is_loopback() && !cluster.insecure {
             self.refuse(
                 "cluster.bind",
-                "this version has no TLS between nodes, so anyone who reaches the cluster port can act as a member: \
-                 a non-loopback address needs `cluster.insecure = true`",
+                "without TLS, anyone who reaches the cluster port can act as a member: \
+                 a non-loopback address needs `[cluster.tls]` or `cluster.insecure = true`",
             );
         }
         if cluster.bind.is_unspecified() && cluster.advertise.is_none() {
@@ -236,6 +238,29 @@ impl Checked<'_> {
             self.warnings.push(
                 "cluster.bootstrap_expect is more than 1, cluster.join is empty and cluster.discover_dns unset: this node can only wait for other nodes to contact it".into(),
             );
+        }
+    }
+
+    fn cluster_tls(&mut self) {
+        let cluster = &self.config.cluster;
+        for (key, file) in cluster.tls_files() {
+            if file.is_none() {
+                let why = "TLS between nodes needs `cert`, `key`, `ca` and `names`";
+                self.refuse(&format!("cluster.tls.{key}"), why);
+            }
+        }
+        let is_bad = |name: &String| name.is_empty() || name.matches('*').count() > 1;
+        if cluster.tls_names.is_empty() {
+            let why = "list the alternative names in the certificates of the nodes, such as [\"*.nodes.example\"]: \
+                       the CA may also sign other certificates";
+            self.refuse("cluster.tls.names", why);
+        } else if cluster.tls_names.iter().any(is_bad) {
+            let why = "a name must not be empty, and has at most one `*`";
+            self.refuse("cluster.tls.names", why);
+        }
+        if cluster.insecure {
+            let warning = "cluster.insecure lets anyone bypass cluster.tls: remove it once all nodes have TLS";
+            self.warnings.push(warning.into());
         }
     }
 

@@ -10,10 +10,10 @@ use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::{self, QueueLimits};
 use flotte_mqtt::session::{InboundConfig, OutboundConfig, Overflow};
 
-use crate::config::Size;
-use crate::config::{self, Config, DiscoverDns};
+use crate::config::{self, Config, DiscoverDns, Size};
 use crate::listener::{Listener, endpoints};
 use crate::session::Limits;
+use crate::transport::NodeTls;
 
 /// How many in-flight windows may be sent to a client before the acknowledgements of the first are committed.
 const WINDOWS: u32 = 4;
@@ -85,12 +85,14 @@ pub(super) fn cluster_config(
     config: &Config,
     bind: SocketAddr,
     listeners: &[Listener],
+    tls: Option<&NodeTls>,
 ) -> handle::Config {
     let cluster = &config.cluster;
     handle::Config {
         node_name: config.node.effective_name().to_string(),
         data_dir: config.node.data_dir.clone(),
         bind,
+        tls: tls.map(NodeTls::for_cluster),
         advertise: cluster.advertise.as_ref().map(ToString::to_string),
         endpoints: endpoints(config, bind, listeners),
         join: cluster.join.iter().map(ToString::to_string).collect(),

@@ -24,7 +24,7 @@ pub use detect::WireProtocol;
 pub use layered::LayerError;
 use layered::{Layered, Layers};
 pub use stream::{Accepted, Stream};
-pub use tls::{Loaded, Session, Tls, TlsError, private_key};
+pub use tls::{Loaded, NodeTls, Session, Tls, TlsError, private_key};
 pub use ws::{Origins, Rules, WebSocket};
 
 /// A connected socket.

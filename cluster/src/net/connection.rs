@@ -13,7 +13,6 @@ use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 use tonic::Request;
-use tonic::transport::server::Connected;
 
 use crate::eviction::{Place, Places};
 
@@ -59,7 +58,7 @@ impl Caller {
 
     /// The caller of a request.
     pub(super) fn of<T>(request: &Request<T>) -> Option<&Self> {
-        request.extensions().get()
+        request.extensions().get::<Option<Self>>()?.as_ref()
     }
 
     /// Marks the connection as carrying a member's stream, so it is never evicted.
@@ -122,7 +121,7 @@ impl Stranger {
 /// An accepted connection.
 pub(super) struct Connection {
     stream: TcpStream,
-    caller: Caller,
+    pub caller: Caller,
 }
 
 impl Connection {
@@ -131,14 +130,6 @@ impl Connection {
             tracing::debug!(%error, "cannot set TCP_NODELAY on a cluster connection");
         }
         Self { stream, caller }
-    }
-}
-
-impl Connected for Connection {
-    type ConnectInfo = Caller;
-
-    fn connect_info(&self) -> Caller {
-        self.caller.clone()
     }
 }
 

@@ -8,6 +8,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::Names;
+use super::connector::Connector;
+use super::tls::{explain, tls_error};
 
 /// Timeout for each step.
 const STEP_MAX: Duration = Duration::from_secs(1);
@@ -15,6 +17,8 @@ const STEP_MAX: Duration = Duration::from_secs(1);
 const CONNECT: [u8; 14] = *b"\x10\x0c\x00\x04MQTT\x09\x02\x00\x0a\x00\x00";
 /// The first byte of a CONNACK.
 const CONNACK: u8 = 0x20;
+/// The first byte of a TLS alert.
+const ALERT: u8 = 0x15;
 
 /// Why no node answers at an address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -31,6 +35,12 @@ pub enum Diagnosis {
     /// The port is an MQTT port for clients.
     #[error("speaks MQTT: that is a port for clients; the default port for nodes is 7883")]
     Mqtt,
+    /// The port accepts only TLS.
+    #[error("accepts only TLS: if that is a cluster port, this node needs `[cluster.tls]`")]
+    NeedsTls,
+    /// The TLS handshake fails for this reason.
+    #[error("{0}")]
+    Handshake(String),
     /// The port accepts connections, but answers neither as a node nor with MQTT.
     #[error("accepts connections, but does not answer as a node")]
     Other,
@@ -63,6 +73,21 @@ impl Diagnosis {
         last
     }
 
+    /// Diagnoses an open port for a node that has TLS.
+    pub(super) async fn of_handshake(address: &str, connector: Connector) -> Self {
+        let failure = async {
+            let to = format!("http://{address}").parse().ok()?;
+            let error = match connector.open(to).await {
+                // In TLS 1.3, a client learns at its first read that the server has refused its certificate.
+                Ok(mut stream) => stream.read_u8().await.err()?,
+                Err(error) => return Some(error.to_string()),
+            };
+            tls_error(&error).map(|_| explain(&error))
+        };
+        let failure = timeout(STEP_MAX, failure).await.ok().flatten();
+        failure.map_or(Self::Other, Self::Handshake)
+    }
+
     async fn on(mut stream: TcpStream) -> Self {
         let asked = async {
             stream.write_all(&CONNECT).await?;
@@ -70,6 +95,7 @@ impl Diagnosis {
         };
         match timeout(STEP_MAX, asked).await {
             Ok(Ok(CONNACK)) => Self::Mqtt,
+            Ok(Ok(ALERT)) => Self::NeedsTls,
             _ => Self::Other,
         }
     }

@@ -8,17 +8,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotte_proto::node_server::NodeServer;
-use futures::Stream;
+use futures::{Stream, StreamExt};
 use metrics::counter;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 use tonic::transport::Server;
 
 use super::NetError;
 use super::connection::{Caller, Connection};
-use super::first_message::Opened;
+use super::first_message::{Opened, turned_away};
 use super::network::{CONNECTION_WINDOW, STREAM_WINDOW, Shared, chain};
 use super::service::Service;
+use super::tls::{self, Tls};
 use crate::descriptors;
 use crate::eviction::Places;
 use crate::log_limit::LogLimit;
@@ -46,6 +48,12 @@ pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
     let service = NodeServer::new(Service::new(Arc::clone(&shared)))
         .max_decoding_message_size(config.frame_bytes_max());
     let strangers = Places::new(descriptors::share(1, STRANGERS_MAX));
+    let lines = Mutex::default();
+    // A connection is a stranger during its handshake, so the limits for strangers also bound the handshakes.
+    let streams = incoming(listener, strangers)
+        .map(|(connection, from)| secure(connection, from, config.tls.as_ref(), &lines))
+        .buffer_unordered(usize::MAX)
+        .filter_map(|stream| async { stream.map(io::Result::Ok) });
     let serving = Server::builder()
         .http2_keepalive_interval(Some(config.keep_alive_interval))
         .http2_keepalive_timeout(Some(config.keep_alive_timeout))
@@ -54,10 +62,7 @@ pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
         .max_concurrent_streams(STREAMS_MAX)
         .http2_max_header_list_size(HEADER_BYTES_MAX)
         .add_service(Opened(service))
-        .serve_with_incoming_shutdown(
-            incoming(listener, strangers),
-            shared.shutdown.clone().cancelled_owned(),
-        );
+        .serve_with_incoming_shutdown(streams, shared.shutdown.clone().cancelled_owned());
     if let Err(error) = serving.await {
         tracing::error!(error = chain(&error), "the cluster port failed");
     }
@@ -67,16 +72,16 @@ pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
 fn incoming(
     listener: TcpListener,
     strangers: Places,
-) -> impl Stream<Item = Result<Connection, io::Error>> {
+) -> impl Stream<Item = (Connection, SocketAddr)> {
     let parts = (listener, strangers, LogLimit::default());
     futures::stream::unfold(parts, |(listener, strangers, mut lines)| async {
         loop {
             match listener.accept().await {
-                Ok((stream, _)) => {
+                Ok((stream, from)) => {
                     let closed = counter!("flotte_strangers_closed_total");
                     let free = strangers.take(|| closed.increment(1)).await?;
                     let connection = Connection::new(stream, Caller::new(&strangers, free));
-                    return Some((Ok(connection), (listener, strangers, lines)));
+                    return Some(((connection, from), (listener, strangers, lines)));
                 }
                 Err(error) => {
                     if let Some(times) = lines.handle((), std::time::Instant::now()) {
@@ -87,4 +92,33 @@ fn incoming(
             }
         }
     })
+}
+
+/// Runs the TLS handshake if there is one. Counts and logs a refusal, but not a connection that only closes, like a health check.
+async fn secure(
+    connection: Connection,
+    from: SocketAddr,
+    tls: Option<&Tls>,
+    lines: &Mutex<LogLimit<bool>>,
+) -> Option<tls::Stream> {
+    let caller = connection.caller.clone();
+    let accepted = match tls {
+        Some(tls) => tls.accept(connection).await,
+        None => Ok(tls::Stream::plain(connection)),
+    };
+    let error = match accepted {
+        Ok(mut stream) => {
+            stream.caller = Some(caller);
+            return Some(stream);
+        }
+        Err(error) => error,
+    };
+    tls::tls_error(&error)?;
+    turned_away("tls");
+    // Port scans have their own limit, so that they cannot hide a refused certificate.
+    let times = lines
+        .lock()
+        .handle(tls::looks_plain(&error), std::time::Instant::now())?;
+    tracing::warn!(%from, times, reason = tls::explain(&error), "TLS handshake on the cluster port failed");
+    None
 }

@@ -10,6 +10,7 @@
 mod backoff;
 mod calls;
 mod connection;
+mod connector;
 mod diagnosis;
 mod first_message;
 mod identity;
@@ -20,6 +21,7 @@ mod network;
 mod outbox;
 mod peer;
 mod service;
+mod tls;
 
 #[cfg(test)]
 mod tests;
@@ -42,12 +44,14 @@ pub use link::{InboundLink, OutboundLink};
 pub use names::{NameError, Names};
 pub use network::Network;
 use outbox::OutboxLimits;
+pub use tls::{Credentials, Tls};
 
 /// Limits and timeouts of the transport.
 #[derive(Clone, Debug)]
 pub struct NetConfig {
     /// The resolver for the host names of nodes.
     pub names: Names,
+    pub tls: Option<Tls>,
     /// Timeout for name resolution, connect and handshake together.
     pub connect_timeout: Duration,
     /// Interval between pings on an idle connection.
@@ -76,6 +80,7 @@ impl Default for NetConfig {
     fn default() -> Self {
         Self {
             names: Names::system(),
+            tls: None,
             connect_timeout: Duration::from_secs(2),
             keep_alive_interval: Duration::from_secs(1),
             keep_alive_timeout: Duration::from_secs(2),

@@ -8,7 +8,6 @@ use std::time::Duration;
 use flotte_proto::envelope::Body;
 use flotte_proto::node_client::NodeClient;
 use flotte_proto::{ProbeRequest, ProbeResponse};
-use hyper_util::client::legacy::connect::HttpConnector;
 use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -18,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::{Channel, Endpoint};
 
+use super::connector::Connector;
 use super::peer::Peer;
 use super::{
     Answer, CallError, Diagnosis, Handler, Identity, NetConfig, NetError, NodeId, OutboundLink,
@@ -224,7 +224,13 @@ impl Network {
 
     /// Diagnoses why no node answers at `host:port`.
     pub async fn diagnose(&self, address: &str) -> Diagnosis {
-        Diagnosis::at(address, &self.shared.config.names).await
+        let config = &self.shared.config;
+        match Diagnosis::at(address, &config.names).await {
+            Diagnosis::Other | Diagnosis::NeedsTls if config.tls.is_some() => {
+                Diagnosis::of_handshake(address, Connector::new(config)).await
+            }
+            found => found,
+        }
     }
 
     /// Opens a link stream to a node, on a connection of its own.
@@ -270,9 +276,7 @@ impl Shared {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
-        let mut connector = HttpConnector::new_with_resolver(self.config.names.clone());
-        connector.set_nodelay(true);
-        connector.set_connect_timeout(Some(self.config.connect_timeout));
+        let connector = Connector::new(&self.config);
         let connected = endpoint.connect_with_connector(connector).await;
         connected.map_err(|error| chain(&error))
     }

@@ -140,6 +140,7 @@ async fn open_network(
     let network = Network::start(
         NetConfig {
             names: names.clone(),
+            tls: config.tls.clone(),
             ..NetConfig::default()
         },
         bound,

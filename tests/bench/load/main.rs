@@ -236,9 +236,12 @@ struct Common {
     /// A second broker under the same load, in turns with the first.
     #[arg(long)]
     versus: Option<SocketAddr>,
-    /// Process of the second broker.
+    /// The second broker's address for publishers (default: --versus).
     #[arg(long, requires = "versus")]
-    versus_pid: Option<u32>,
+    versus_publish: Option<SocketAddr>,
+    /// Processes of the second broker.
+    #[arg(long, requires = "versus", value_delimiter = ',')]
+    versus_pid: Vec<u32>,
     /// Seconds of one turn where there are two brokers.
     #[arg(long, default_value_t = 0.25)]
     slice_s: f64,
@@ -326,8 +329,11 @@ fn run(shape: Shape) -> anyhow::Result<Vec<Report>> {
         engines.push(Engine::connect(
             versus_plan,
             broker.settings(
-                Listeners::one(addr),
-                common.versus_pid.into_iter().collect(),
+                Listeners {
+                    publishers: vec![common.versus_publish.unwrap_or(addr)],
+                    ..Listeners::one(addr)
+                },
+                common.versus_pid.clone(),
             )?,
         )?);
     }

@@ -6,6 +6,7 @@ mod nodes;
 mod plan;
 mod ready;
 
+use futures::FutureExt as _;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -45,6 +46,12 @@ pub struct Arguments {
     /// The WebSocket port of the first node, for browsers (path /mqtt). Each further node adds 10,000. Default: no WebSocket.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     ws_port: Option<u16>,
+    /// Use mutual TLS between the nodes, and add TLS listeners. The certificates are created in the data directory.
+    #[arg(long)]
+    tls: bool,
+    /// The MQTT over TLS port of the first node. Each further node adds 10,000.
+    #[arg(long, value_name = "PORT", default_value_t = 8883, requires = "tls", value_parser = clap::value_parser!(u16).range(1..))]
+    mqtts_port: u16,
     /// How much the nodes log: error, warn, info, debug or trace.
     #[arg(long, value_name = "LEVEL", default_value = "info")]
     log_level: String,
@@ -78,6 +85,8 @@ pub enum DevError {
     DataDirectory { path: PathBuf, source: io::Error },
     #[error("{node} cannot be started: {source}")]
     Start { node: String, source: io::Error },
+    #[error(transparent)]
+    Certificates(#[from] super::dev_certs::CertsError),
     #[error("setup failed: {0}")]
     Setup(#[source] io::Error),
 }
@@ -86,6 +95,7 @@ impl Failure for DevError {
     fn exit(&self) -> Exit {
         match self {
             Self::PortsTooHigh { .. } | Self::PortsClash { .. } => Exit::Usage,
+            Self::Certificates(error) => error.exit(),
             Self::PortBusy { .. } => Exit::CannotBind,
             Self::DataDirectory { .. } => Exit::DataDirectory,
             Self::Start { .. } | Self::Setup(_) => Exit::Refused,
@@ -98,6 +108,7 @@ impl Arguments {
     pub fn run(self) -> Result<Exit, DevError> {
         let plan = Plan::make(&self)?;
         plan.check_ports()?;
+        plan.write_tls_files()?;
         // Use one thread that lives as long as this process. The kernel sends the parent death signal to a node when the thread
         // that spawned it exits, even if the process continues.
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -172,7 +183,7 @@ async fn supervise(plan: &Plan) -> Result<Exit, DevError> {
 async fn stop(mut nodes: Nodes, signals: &mut Signals) {
     note("flotte dev: stopping all nodes; press Ctrl-C again to kill them");
     nodes.terminate();
-    let mut limit = std::pin::pin!(sleep(STOP_TIMEOUT));
+    let mut limit = std::pin::pin!(sleep(STOP_TIMEOUT).fuse());
     loop {
         tokio::select! {
             ended = nodes.next_end() => match ended {
@@ -204,13 +215,22 @@ fn announce(plan: &Plan, nodes: &Nodes) {
         let pid = nodes
             .pid_of(&node.name)
             .map_or_else(|| "ended".to_owned(), |pid| format!("pid {pid}"));
+        let mqtts = node.mqtts.map(|mqtts| format!("  mqtts {mqtts}"));
         let ws = node.ws.map(|ws| format!("  ws://{ws}/mqtt"));
         text.push_str(&format!(
-            "  {}  mqtt {}{}  admin http://{}  {pid}\n",
+            "  {}  mqtt {}{}{}  admin http://{}  {pid}\n",
             node.name,
             node.mqtt,
+            mqtts.unwrap_or_default(),
             ws.unwrap_or_default(),
             node.admin
+        ));
+    }
+    if let Some(mqtts) = plan.nodes.first().and_then(|node| node.mqtts) {
+        let ca = plan::shell_word(&plan.certs.join("ca.pem").to_string_lossy());
+        text.push_str(&format!(
+            "\nThe nodes use mutual TLS. For a client with TLS, use: -p {} --cafile {ca}\n",
+            mqtts.port()
         ));
     }
     if let (Some(first), Some(last)) = (plan.nodes.first(), plan.nodes.last()) {

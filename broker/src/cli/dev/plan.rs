@@ -9,6 +9,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use super::{Arguments, DevError};
+use crate::cli::dev_certs;
 
 /// More would need ports above 65,535.
 pub const NODES_MAX: u8 = 5;
@@ -20,6 +21,8 @@ const PORT_STEP: u16 = 10_000;
 pub struct Plan {
     pub nodes: Vec<NodePlan>,
     pub log_level: String,
+    /// With `--tls`, this directory holds the certificates and a configuration file for each node.
+    pub certs: PathBuf,
     /// The temporary directory. It is deleted with its content when the plan is dropped.
     _scratch: Option<ScratchDirectory>,
 }
@@ -29,6 +32,7 @@ pub struct Plan {
 pub struct NodePlan {
     pub name: String,
     pub mqtt: SocketAddr,
+    pub mqtts: Option<SocketAddr>,
     pub ws: Option<SocketAddr>,
     pub cluster: SocketAddr,
     pub admin: SocketAddr,
@@ -38,11 +42,13 @@ pub struct NodePlan {
 impl Plan {
     /// Gives every node its name, addresses and directory.
     pub fn make(arguments: &Arguments) -> Result<Self, DevError> {
+        let mqtts_port = arguments.tls.then_some(arguments.mqtts_port);
         let bases = [
             ("--mqtt-port", Some(arguments.mqtt_port)),
             ("--cluster-port", Some(arguments.cluster_port)),
             ("--admin-port", Some(arguments.admin_port)),
             ("--ws-port", arguments.ws_port),
+            ("--mqtts-port", mqtts_port),
         ];
         let bases = bases.map(|(flag, port)| Some((flag, port?)));
         let bases: Vec<_> = bases.into_iter().flatten().collect();
@@ -77,6 +83,7 @@ impl Plan {
             let name = format!("dev-{}", index + 1);
             Some(NodePlan {
                 mqtt: address(arguments.mqtt_port, index)?,
+                mqtts: mqtts_port.and_then(|port| address(port, index)),
                 ws: arguments.ws_port.and_then(|port| address(port, index)),
                 cluster: address(arguments.cluster_port, index)?,
                 admin: address(arguments.admin_port, index)?,
@@ -88,6 +95,7 @@ impl Plan {
         Ok(Self {
             nodes,
             log_level: arguments.log_level.clone(),
+            certs: data_dir.join("certs"),
             _scratch: scratch,
         })
     }
@@ -100,6 +108,7 @@ impl Plan {
                 ("--cluster-port", Some(node.cluster)),
                 ("--admin-port", Some(node.admin)),
                 ("--ws-port", node.ws),
+                ("--mqtts-port", node.mqtts),
             ];
             for (flag, address) in all {
                 let Some(address) = address else { continue };
@@ -114,10 +123,34 @@ impl Plan {
         Ok(())
     }
 
+    /// Writes the files for `--tls`. Keeps the certificates of an earlier run, because clients may trust them.
+    pub fn write_tls_files(&self) -> Result<(), DevError> {
+        for node in &self.nodes {
+            let Some(mqtts) = node.mqtts else { continue };
+            if !self.certs.join("ca.pem").exists() {
+                dev_certs::create(&self.certs, &[])?;
+            }
+            let (path, text) = (
+                self.config_of(node),
+                dev_certs::configuration(&self.certs, &mqtts.to_string()),
+            );
+            std::fs::write(&path, text)
+                .map_err(|source| DevError::DataDirectory { path, source })?;
+        }
+        Ok(())
+    }
+
+    fn config_of(&self, node: &NodePlan) -> PathBuf {
+        self.certs.join(format!("{}.toml", node.name))
+    }
+
     /// The command line arguments that start `node`.
     pub fn arguments_of(&self, node: &NodePlan) -> Vec<OsString> {
         let mut arguments: Vec<OsString> = vec!["serve".into()];
         let mut flag = |flag: &str, value: OsString| arguments.extend([flag.into(), value]);
+        if node.mqtts.is_some() {
+            flag("--config", self.config_of(node).into());
+        }
         flag("--node-name", node.name.clone().into());
         flag("--data-dir", node.data_dir.clone().into());
         flag("--mqtt-bind", node.mqtt.to_string().into());
@@ -183,7 +216,7 @@ pub fn program() -> String {
     shell_word(&below.unwrap_or(here).to_string_lossy())
 }
 
-fn shell_word(word: &str) -> String {
+pub fn shell_word(word: &str) -> String {
     let plain = |char: char| char.is_ascii_alphanumeric() || "-_./:=,@".contains(char);
     if !word.is_empty() && word.chars().all(plain) {
         word.to_owned()

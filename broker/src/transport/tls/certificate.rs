@@ -6,7 +6,8 @@ use std::time::SystemTime;
 
 use flotte_mqtt::ByteStr;
 use x509_cert::crl::CertificateList;
-use x509_cert::der::{Decode as _, Encode as _, asn1, oid::AssociatedOid as _};
+use x509_cert::der::oid::AssociatedOid as _;
+use x509_cert::der::{Decode as _, Encode as _, asn1};
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::{DirectoryString, GeneralName};
 use x509_cert::{Certificate, Version};
@@ -59,6 +60,15 @@ pub fn public_key(der: &[u8]) -> Option<Vec<u8>> {
     key.to_der().ok()
 }
 
+/// All subject alternative names of type DNS, URI or IP address.
+pub fn host_names(der: &[u8]) -> Vec<String> {
+    let certificate = Certificate::from_der(der).ok();
+    let names = certificate.as_ref().and_then(alternative_names);
+    let is_host = |name: &&GeneralName| !matches!(name, GeneralName::Rfc822Name(_));
+    let hosts = names.iter().flatten().filter(is_host);
+    hosts.filter_map(name_text).collect()
+}
+
 fn common_name(certificate: &Certificate) -> Option<String> {
     const COMMON_NAME: asn1::ObjectIdentifier = asn1::ObjectIdentifier::new_unwrap("2.5.4.3");
     let subject = certificate.tbs_certificate().subject();
@@ -74,18 +84,24 @@ fn common_name(certificate: &Certificate) -> Option<String> {
 
 /// The first subject alternative name of type DNS, e-mail, URI or IP address.
 fn alternative_name(certificate: &Certificate) -> Option<String> {
-    let extensions = certificate.tbs_certificate().extensions()?;
-    let names = extensions
-        .iter()
-        .find(|extension| extension.extn_id == SubjectAltName::OID)?;
+    alternative_names(certificate)?.iter().find_map(name_text)
+}
+
+fn alternative_names(certificate: &Certificate) -> Option<Vec<GeneralName>> {
+    let mut extensions = certificate.tbs_certificate().extensions()?.iter();
+    let names = extensions.find(|extension| extension.extn_id == SubjectAltName::OID)?;
     let names = SubjectAltName::from_der(names.extn_value.as_bytes()).ok()?;
-    names.0.iter().find_map(|name| match name {
+    Some(names.0)
+}
+
+fn name_text(name: &GeneralName) -> Option<String> {
+    match name {
         GeneralName::DnsName(name)
         | GeneralName::Rfc822Name(name)
         | GeneralName::UniformResourceIdentifier(name) => Some(name.to_string()),
         GeneralName::IpAddress(address) => address_text(address.as_bytes()),
         _ => None,
-    })
+    }
 }
 
 fn address_text(bytes: &[u8]) -> Option<String> {

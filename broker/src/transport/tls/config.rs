@@ -1,52 +1,31 @@
 //! Loads a listener's certificate, key, CAs and revocation lists, at startup and on reload. A reload is atomic, and takes effect
 //! only if all files are valid.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use metrics::{describe_gauge, gauge};
 use parking_lot::RwLock;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::pki_types::CertificateRevocationListDer;
 use rustls::server::VerifierBuilderError;
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{CipherSuite, InconsistentKeys, RootCertStore, ServerConfig};
-use sha2::{Digest as _, Sha256};
+use rustls::sign::SingleCertAndKey;
+use rustls::{CipherSuite, ServerConfig};
 use tracing::warn;
 
 use super::certificate::{self, Identity};
+use super::pem::{PemReader, TlsError};
 use super::session::Session;
 use super::settings::{CurrentSettings, TlsSettings};
 use super::verifier::{Clients, Trust};
 use crate::config::listener::{self, ClientCert, CrlExpired, Protocol};
-use crate::text_file::{self, TextError};
 
 /// Gauges, in seconds since 1970.
 const CERTIFICATE_END: &str = "flotte_tls_certificate_expiry_timestamp_seconds";
 /// A hint about the most common defect of a revocation list that can be decoded.
 const LIST_ADVICE: &str = ": the list must be version 2 and name its next update; use `openssl ca -gencrl` with `crlnumber` set";
 const CRL_END: &str = "flotte_tls_crl_expiry_timestamp_seconds";
-
-/// Why the files of a listener cannot be used; the message names key and file.
-#[derive(Debug, thiserror::Error)]
-pub enum TlsError {
-    #[error("{key} = {path:?} cannot be read: {source}")]
-    Unreadable {
-        key: String,
-        path: PathBuf,
-        source: TextError,
-    },
-    #[error("{key} = {path:?}: {problem}")]
-    Unusable {
-        key: String,
-        path: PathBuf,
-        problem: String,
-    },
-    #[error("{key} is not set")]
-    Missing { key: String },
-}
 
 /// TLS of one listener.
 #[derive(Debug)]
@@ -191,33 +170,20 @@ impl Tls {
 
 impl Files {
     fn read(&self) -> Result<Arc<Current>, TlsError> {
-        let (cert, key) = (
-            required(&self.cert, self, "cert")?,
-            required(&self.key, self, "key")?,
-        );
-        let mut seen = Sha256::new();
-        let chain: Vec<CertificateDer<'_>> = self.pem("cert", cert, "certificate", &mut seen)?;
-        let holds = chain.first().and_then(|first| certificate::holds(first));
-        let (certificate_begin, certificate_end) = holds.unzip();
-        let bytes = self.bytes("key", key, &mut seen)?;
-        let private = private_key(&bytes).map_err(|why| self.unusable("key", key, why))?;
+        let mut files = PemReader::new(format!("listener.{}.tls", self.listener));
+        let cert = files.required("cert", &self.cert)?;
+        let key = files.required("key", &self.key)?;
         let provider = Arc::new(provider());
-        let certified = certified(chain, private, &provider).map_err(|e| match e {
-            rustls::Error::InconsistentKeys(_) => self.unusable(
-                "key",
-                key,
-                format!("not the key of the certificate {cert:?}; the server certificate must be first in that file"),
-            ),
-            rustls::Error::General(problem) => {
-                let taken = "supported keys are RSA with at least 2,048 bits, ECDSA with P-256, P-384 or P-521, and Ed25519";
-                self.unusable("key", key, format!("{problem}: {taken}"))
-            }
-            e => self.unusable("cert", cert, e.to_string()),
-        })?;
+        let certified = files.certified(cert, key, &provider)?;
+        let holds = certified
+            .cert
+            .first()
+            .and_then(|own| certificate::holds(own));
+        let (certificate_begin, certificate_end) = holds.unzip();
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
-            .map_err(|e| self.unusable("cert", cert, e.to_string()))?;
-        let (clients, crl_end) = self.clients(&provider, &mut seen)?;
+            .map_err(|e| files.unusable("cert", cert, e.to_string()))?;
+        let (clients, crl_end) = self.clients(&provider, &mut files)?;
         let builder = match &clients {
             Some(clients) => builder.with_client_cert_verifier(Arc::clone(clients) as _),
             None => builder.with_no_client_auth(),
@@ -227,12 +193,12 @@ impl Files {
         config.ignore_client_order = true;
         config.alpn_protocols = self.protocols.clone();
         config.ticketer = aws_lc_rs::Ticketer::new()
-            .map_err(|e| self.unusable("key", key, format!("cannot create ticket keys: {e}")))?;
+            .map_err(|e| files.unusable("key", key, format!("cannot create ticket keys: {e}")))?;
         // One ticket is enough, because a device has one connection at a time.
         config.send_tls13_tickets = 1;
         Ok(Arc::new(Current {
             terms: Arc::new(TlsSettings::new(config, clients)),
-            digest: seen.finalize().into(),
+            digest: files.digest(),
             certificate_begin,
             certificate_end,
             crl_end,
@@ -243,21 +209,15 @@ impl Files {
     fn clients(
         &self,
         provider: &Arc<CryptoProvider>,
-        seen: &mut Sha256,
+        files: &mut PemReader,
     ) -> Result<(Option<Arc<Clients>>, Option<SystemTime>), TlsError> {
         if self.client_cert == ClientCert::None {
             return Ok((None, None));
         }
-        let file = required(&self.client_ca, self, "client_ca")?;
-        let mut authorities = RootCertStore::empty();
-        let trusted: Vec<CertificateDer<'_>> = self.pem("client_ca", file, "certificate", seen)?;
-        for certificate in trusted {
-            authorities
-                .add(certificate)
-                .map_err(|e| self.unusable("client_ca", file, e.to_string()))?;
-        }
+        let file = files.required("client_ca", &self.client_ca)?;
+        let authorities = files.authorities("client_ca", file)?;
         let lists: Option<Vec<CertificateRevocationListDer<'_>>> = match &self.crl {
-            Some(crl) => Some(self.pem("crl", crl, "revocation list", seen)?),
+            Some(crl) => Some(files.pem("crl", crl, "revocation list")?),
             None => None,
         };
         let ends = lists.iter().flatten();
@@ -273,54 +233,11 @@ impl Files {
         let clients = Clients::new(trust, provider).map_err(|e| match (&self.crl, e) {
             (Some(crl), VerifierBuilderError::InvalidCrl(e)) => {
                 let error = rustls::Error::from(e);
-                self.unusable("crl", crl, format!("{error}{LIST_ADVICE}"))
+                files.unusable("crl", crl, format!("{error}{LIST_ADVICE}"))
             }
-            (_, e) => self.unusable("client_ca", file, e.to_string()),
+            (_, e) => files.unusable("client_ca", file, e.to_string()),
         })?;
         Ok((Some(Arc::new(clients)), crl_end))
-    }
-
-    /// Reads all items of one type from a PEM file. Fails if there is none.
-    fn pem<T: PemObject>(
-        &self,
-        key: &str,
-        path: &Path,
-        what: &str,
-        seen: &mut Sha256,
-    ) -> Result<Vec<T>, TlsError> {
-        let bytes = self.bytes(key, path, seen)?;
-        let items: Result<Vec<T>, pem::Error> = T::pem_slice_iter(&bytes).collect();
-        match items {
-            Ok(items) if items.is_empty() => {
-                Err(self.unusable(key, path, no_pem(what, &pem::Error::NoItemsFound)))
-            }
-            Ok(items) => Ok(items),
-            Err(e) => Err(self.unusable(key, path, no_pem(what, &e))),
-        }
-    }
-
-    fn bytes(&self, key: &str, path: &Path, seen: &mut Sha256) -> Result<Vec<u8>, TlsError> {
-        let read = text_file::read_pem(path).map(String::into_bytes);
-        let bytes = read.map_err(|source| TlsError::Unreadable {
-            key: self.key(key),
-            path: path.to_owned(),
-            source,
-        })?;
-        // Hash each file separately, so that the boundaries between files are unambiguous.
-        seen.update(Sha256::digest(&bytes));
-        Ok(bytes)
-    }
-
-    fn unusable(&self, key: &str, path: &Path, problem: String) -> TlsError {
-        TlsError::Unusable {
-            key: self.key(key),
-            path: path.to_owned(),
-            problem,
-        }
-    }
-
-    fn key(&self, key: &str) -> String {
-        format!("listener.{}.tls.{key}", self.listener)
     }
 }
 
@@ -337,53 +254,6 @@ fn provider() -> CryptoProvider {
     let suites = &mut provider.cipher_suites;
     suites.sort_by_key(|suite| !CHACHA20.contains(&suite.suite()));
     provider
-}
-
-/// Pairs a certificate with its key. Also allows X.509 v1, which rustls cannot parse: clients decide whether to trust it.
-fn certified(
-    chain: Vec<CertificateDer<'static>>,
-    private: PrivateKeyDer<'static>,
-    provider: &CryptoProvider,
-) -> Result<CertifiedKey, rustls::Error> {
-    let Some(first) = chain
-        .first()
-        .filter(|first| certificate::is_version_1(first))
-    else {
-        return CertifiedKey::from_der(chain, private, provider);
-    };
-    let key = provider.key_provider.load_private_key(private)?;
-    let of_key = key.public_key().map(|key| key.to_vec());
-    if of_key != certificate::public_key(first) {
-        return Err(InconsistentKeys::KeyMismatch.into());
-    }
-    Ok(CertifiedKey::new(chain, key))
-}
-
-/// Parses the private key in a PEM file. The error is a message for the operator.
-pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
-    PrivateKeyDer::from_pem_slice(pem).map_err(|error| {
-        let is_encrypted = pem.windows(9).any(|word| word == b"ENCRYPTED");
-        match is_encrypted {
-            true => {
-                "the private key has a passphrase: remove it with `openssl pkey -in OLD -out NEW`"
-                    .to_owned()
-            }
-            false => no_pem("private key", &error),
-        }
-    })
-}
-
-fn no_pem(what: &str, error: &pem::Error) -> String {
-    match error {
-        pem::Error::NoItemsFound => format!("the file has no {what} in PEM format"),
-        error => format!("no {what} in PEM format: {error}"),
-    }
-}
-
-fn required<'a>(path: &'a Option<PathBuf>, files: &Files, key: &str) -> Result<&'a Path, TlsError> {
-    path.as_deref().ok_or_else(|| TlsError::Missing {
-        key: files.key(key),
-    })
 }
 
 #[cfg(test)]

@@ -2,10 +2,15 @@
 
 mod certificate;
 mod config;
+mod node_verifier;
+mod nodes;
+mod pem;
 mod resumption;
 mod session;
 mod settings;
 mod verifier;
 
-pub use config::{Loaded, Tls, TlsError, private_key};
+pub use config::{Loaded, Tls};
+pub use nodes::NodeTls;
+pub use pem::{TlsError, private_key};
 pub use session::{Session, SessionError};

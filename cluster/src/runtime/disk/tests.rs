@@ -72,6 +72,7 @@ async fn node(dir: &std::path::Path, shutdown: &CancellationToken) -> Cluster {
         node_name: "alone".to_owned(),
         data_dir: dir.to_owned(),
         bind: ([127, 0, 0, 1], 0).into(),
+        tls: None,
         advertise: None,
         endpoints: Vec::new(),
         join: Vec::new(),

@@ -6,7 +6,8 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
     IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
 };
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier as _;
 use tempfile::TempDir;
 
@@ -134,12 +135,11 @@ fn files_are_accepted_however_they_were_saved() {
         format!("{cert}{ca}").replace('\n', "\r\n  "),
     ] {
         fixture.write("cert.pem", &same);
-        let tls = Tls::new(&fixture.config).unwrap();
-        let chain = tls.files.pem::<CertificateDer<'_>>(
+        Tls::new(&fixture.config).unwrap();
+        let chain = PemReader::new("tls".into()).pem::<CertificateDer<'_>>(
             "cert",
             &fixture.dir.path().join("cert.pem"),
             "certificate",
-            &mut Sha256::new(),
         );
         assert_eq!(chain.unwrap().len(), 2, "{same:?}");
     }
