@@ -3,7 +3,9 @@
 use std::sync::{Arc, OnceLock};
 
 use flotte_cluster::handle::{FiredWill, Kept, Kick, Load, Local, Shed, Wanted, WillPlaced};
-use flotte_cluster::wire::{ClientsRequest, ClientsResponse, Forward, SharePick, WillKey};
+use flotte_cluster::wire::{
+    ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, SharePick, WillKey,
+};
 use flotte_mqtt::session::{DropReason, Keeper, Message, Tally};
 use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter};
 use flotte_mqtt::{ByteStr, ClientId, QoS};
@@ -108,6 +110,11 @@ impl Local for LocalClients {
             return futures::future::ready(ClientsResponse::default()).boxed();
         };
         local_clients::answer(shared, request).boxed()
+    }
+
+    fn logins(&self, request: &LoginsRequest) -> LoginsResponse {
+        let page = self.shared.get().map(|shared| shared.auth.logins(request));
+        page.unwrap_or_default()
     }
 
     fn load(&self, shed: Option<Shed>) -> Load {

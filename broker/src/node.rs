@@ -210,6 +210,8 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     tokio::spawn(async move { state.notices.keep_up().await });
     let ends = Arc::clone(shared);
     tokio::spawn(async move { ends.listeners.warn_of_expiry().await });
+    let learner = Arc::clone(shared);
+    tokio::spawn(async move { learner.auth.learn_logins(learner.cluster()).await });
     tokio::spawn(legacy_sessions::end_them(Arc::clone(shared)));
     if let Some(sys) = Sys::new(&shared.config.sys, shared) {
         let values = Arc::clone(&sys);

@@ -1,6 +1,7 @@
 //! The broker's interface to the cluster. The cluster's interface to the broker is in `port`.
 
 mod clients;
+mod logins;
 mod membership;
 mod operators;
 mod sessions;

@@ -47,9 +47,10 @@ pub mod wire {
     pub use flotte_proto::{
         Addressee, ClientConnection, ClientSession, ClientsPage, ClientsRequest, ClientsResponse,
         Close, Endpoint, Enqueue, EnqueueReply, Fate, Forward, KeptClient, KeptLimit, KeptPage,
-        KeptShare, LedGroup, MatchingFilter, NamedClients, Open, Origin, Overflow, Publication,
-        QueueLimits, Replay, ReplayStep, Replayed, Retain, RetainedMessage, SharePick,
-        ShareStrategy, Subscription, Why, WhyAsk, Will, WillAuthor, WillKey,
+        KeptShare, LedGroup, Login, LoginsRequest, LoginsResponse, MatchingFilter, NamedClients,
+        Open, Origin, Overflow, Publication, QueueLimits, Replay, ReplayStep, Replayed, Retain,
+        RetainedMessage, SharePick, ShareStrategy, Subscription, Why, WhyAsk, Will, WillAuthor,
+        WillKey,
     };
 
     pub use crate::will_keys::WillKeys;

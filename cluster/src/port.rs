@@ -1,7 +1,9 @@
 //! The traits that the broker implements for the cluster, and the errors that it gets back. `runtime` and `handle` both build on them.
 
 use bytes::Bytes;
-use flotte_proto::{ClientsRequest, ClientsResponse, Forward, KeptLimit, WillKey};
+use flotte_proto::{
+    ClientsRequest, ClientsResponse, Forward, KeptLimit, LoginsRequest, LoginsResponse, WillKey,
+};
 use futures::future::BoxFuture;
 
 use crate::group::FiredWill;
@@ -30,6 +32,8 @@ pub trait Local: Send + Sync + 'static {
     fn reset(&self) -> BoxFuture<'static, ()>;
     /// Answers an operator's query about the local clients.
     fn clients(&self, request: ClientsRequest) -> BoxFuture<'static, ClientsResponse>;
+    /// Returns a page of the passwords that this node knows to be correct.
+    fn logins(&self, request: &LoginsRequest) -> LoginsResponse;
     /// Returns the client counts. With `shed`, also starts to disconnect the surplus clients.
     fn load(&self, shed: Option<Shed>) -> Load;
 }

@@ -52,6 +52,7 @@ mod retained;
 mod rolling;
 mod share_reassignment;
 mod shared;
+mod shared_logins;
 mod soak;
 mod sockets;
 mod stale_publishes;

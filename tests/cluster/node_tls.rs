@@ -30,7 +30,7 @@ fn issue(secret: &Secret, issuer: &Authority, trusted: &[&Authority]) {
     ]);
 }
 
-fn secret(issuer: &Authority, trusted: &[&Authority]) -> Secret {
+pub fn secret(issuer: &Authority, trusted: &[&Authority]) -> Secret {
     let secret = Secret::empty();
     issue(&secret, issuer, trusted);
     secret
@@ -45,7 +45,7 @@ fn variables(secret: &Secret) -> [(&'static str, String); 4] {
     ]
 }
 
-fn with_tls(launch: Launch, secret: &Secret) -> Launch {
+pub fn with_tls(launch: Launch, secret: &Secret) -> Launch {
     variables(secret)
         .into_iter()
         .fold(launch, |launch, (key, value)| launch.env(key, value))

@@ -71,6 +71,14 @@ impl Hash {
         }
     }
 
+    /// Bytes that depend on the salt and the password, and so identify this hash.
+    pub fn as_bytes(&self) -> &[u8] {
+        match self {
+            Self::Argon2id(text) | Self::Bcrypt(text) => text.as_bytes(),
+            Self::Sha512(salted) | Self::Pbkdf2 { salted, .. } => salted.hash.as_slice(),
+        }
+    }
+
     /// Whether `password` is correct. A wrong password takes the same time.
     pub fn verify(&self, password: &[u8]) -> bool {
         match self {

@@ -9,6 +9,7 @@ mod hash;
 mod password_file;
 mod permits;
 mod problem;
+mod shared_logins;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

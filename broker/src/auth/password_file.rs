@@ -4,7 +4,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
+use flotte_cluster::wire::{Login, LoginsRequest, LoginsResponse};
 use hashbrown::{HashMap, HashSet};
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
@@ -20,6 +23,8 @@ const USER_BYTES_MAX: usize = 65_535;
 const PROBLEMS_MAX: usize = 10;
 /// Longer passwords are not cached, because hashing them for the cache lookup would block an async worker.
 const REMEMBERED_PASSWORD_BYTES_MAX: usize = 1024;
+/// Logins in one answer to another node. The answers share a stream with consensus, so they stay small.
+const PAGE_LOGINS_MAX: usize = 256;
 
 /// The users of a password file. Replaced as a whole by a reload.
 pub struct PasswordTable {
@@ -29,15 +34,30 @@ pub struct PasswordTable {
     refused: HashSet<Box<str>, foldhash::quality::RandomState>,
     /// The first few errors in the file.
     problems: Vec<Problem<ProblemKind>>,
-    /// The random key for the digests of cached passwords. It never leaves this process.
+    /// The random key that chooses the stand-ins of unknown names. It never leaves this process.
     secret: [u8; 32],
+    /// A random number. Other nodes name it with their position in `cached`.
+    id: u64,
+    /// The indexes of the users with a cached password, oldest first. Each user appears at most once.
+    cached: Mutex<Vec<u32>>,
 }
 
 struct User {
     name: Arc<str>,
     hash: Hash,
-    /// The keyed digest of the first verified password. It saves the slow hash when many clients reconnect.
+    /// The digest of the first verified password. It saves the slow hash when many clients reconnect.
     verified: OnceLock<[u8; 32]>,
+}
+
+impl User {
+    /// The user's hash salts the digest. So the digest is valid at every node with the same hash, and at no other.
+    fn digest(&self, password: &[u8]) -> [u8; 32] {
+        sha256(&[b"password", self.hash.as_bytes(), password])
+    }
+
+    fn fingerprint(&self) -> [u8; 32] {
+        sha256(&[b"hash", self.hash.as_bytes()])
+    }
 }
 
 /// The user to verify against. An unknown name gets a stand-in user, so that both cases take the same time.
@@ -135,23 +155,73 @@ impl PasswordTable {
             refused,
             problems,
             secret: rand::random(),
+            id: rand::random(),
+            cached: Mutex::default(),
         })
     }
 
     /// Copies the cached passwords from the previous table, for users whose hash is unchanged.
     pub fn remember_as(&mut self, previous: &PasswordTable) {
-        // The copied digests are valid only with the previous key.
+        // Keep the stand-ins, or a change in timing would reveal which names are unknown.
         self.secret = previous.secret;
         for (name, at) in &previous.by_name {
             let theirs = &previous.users[*at as usize];
             let Some(verified) = theirs.verified.get() else {
                 continue;
             };
-            let ours = self.by_name.get(name).map(|at| &self.users[*at as usize]);
-            if let Some(ours) = ours.filter(|ours| ours.hash == theirs.hash) {
-                let _ = ours.verified.set(*verified);
+            if let Some(&ours) = self.by_name.get(name)
+                && self.users[ours as usize].hash == theirs.hash
+            {
+                self.cache(ours, *verified);
             }
         }
+    }
+
+    /// Differs for each table that is read.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Returns the next page of cached passwords for another node.
+    pub fn logins(&self, request: &LoginsRequest) -> LoginsResponse {
+        let from = if request.table == self.id {
+            request.read
+        } else {
+            0
+        };
+        let cached = self.cached.lock();
+        let page = cached.iter().skip(from as usize).take(PAGE_LOGINS_MAX);
+        let login = |at: &u32| {
+            let user = &self.users[*at as usize];
+            Some(Login {
+                user: user.name.to_string(),
+                fingerprint: Bytes::copy_from_slice(&user.fingerprint()),
+                digest: Bytes::copy_from_slice(user.verified.get()?),
+            })
+        };
+        let logins: Vec<Login> = page.filter_map(login).collect();
+        let next = Some(LoginsRequest {
+            table: self.id,
+            read: from + logins.len() as u64,
+        });
+        LoginsResponse { logins, next }
+    }
+
+    /// Caches a password that another node has verified against the same hash. Returns the user's name if the login is new.
+    pub fn learn(&self, login: &Login) -> Option<&str> {
+        let at = *self.by_name.get(login.user.as_str())?;
+        let (user, digest) = (&self.users[at as usize], login.digest[..].try_into().ok()?);
+        (login.fingerprint[..] == user.fingerprint() && self.cache(at, digest))
+            .then_some(&user.name)
+    }
+
+    /// Returns false if the user has a cached password already.
+    fn cache(&self, at: u32, digest: [u8; 32]) -> bool {
+        let is_new = self.users[at as usize].verified.set(digest).is_ok();
+        if is_new {
+            self.cached.lock().push(at);
+        }
+        is_new
     }
 
     /// How many users there are.
@@ -178,7 +248,7 @@ impl PasswordTable {
     /// real user's.
     pub fn candidate(&self, name: &str) -> Candidate {
         // Always compute the digest, so timing does not reveal which users exist.
-        let digest = self.digest(name.as_bytes());
+        let digest = sha256(&[&self.secret, name.as_bytes()]);
         match self.by_name.get(name) {
             Some(at) => Candidate {
                 at: *at,
@@ -202,7 +272,7 @@ impl PasswordTable {
         }
         let user = self.users.get(candidate.at as usize)?;
         // Always compute the digest, so timing does not reveal which users exist.
-        let digest = self.digest(password);
+        let digest = user.digest(password);
         let verified = user.verified.get().filter(|_| candidate.known)?;
         bool::from(digest.ct_eq(verified)).then(|| Arc::clone(&user.name))
     }
@@ -215,19 +285,15 @@ impl PasswordTable {
             return None;
         }
         if password.len() <= REMEMBERED_PASSWORD_BYTES_MAX {
-            // Another thread may have cached the password already.
-            let _ = user.verified.set(self.digest(password));
+            self.cache(candidate.at, user.digest(password));
         }
         Some(Arc::clone(&user.name))
     }
+}
 
-    fn digest(&self, password: &[u8]) -> [u8; 32] {
-        Sha256::new()
-            .chain_update(self.secret)
-            .chain_update(password)
-            .finalize()
-            .into()
-    }
+fn sha256(parts: &[&[u8]]) -> [u8; 32] {
+    let digest = parts.iter().fold(Sha256::new(), Sha256::chain_update);
+    digest.finalize().into()
 }
 
 /// Whether a line holds no user: it is empty or a comment.
@@ -383,6 +449,53 @@ mod tests {
         table.verify(ann, b"a");
         assert_eq!(table.remembered(ann, b"a").as_deref(), Some("ann"));
         assert_eq!(table.remembered(ann, b"wrong"), None);
+    }
+
+    #[test]
+    fn another_table_learns_all_logins_page_by_page() {
+        let names = || (0..PAGE_LOGINS_MAX + 1).map(|n| format!("u{n}"));
+        let text: String = names().map(|n| format!("{n}:{}\n", sha512(&n))).collect();
+        let (ours, theirs) = (table(&text), table(&text));
+        for name in names() {
+            theirs.verify(theirs.candidate(&name), name.as_bytes());
+        }
+        // A position in another table does not count.
+        let mut request = LoginsRequest {
+            table: ours.id(),
+            read: 7,
+        };
+        for expected in [PAGE_LOGINS_MAX, 1, 0] {
+            let page = theirs.logins(&request);
+            assert_eq!(
+                page.logins
+                    .iter()
+                    .filter_map(|login| ours.learn(login))
+                    .count(),
+                expected
+            );
+            request = page.next.unwrap();
+        }
+        for name in names() {
+            assert!(
+                ours.remembered(ours.candidate(&name), name.as_bytes())
+                    .is_some()
+            );
+            assert_eq!(ours.remembered(ours.candidate(&name), b"wrong"), None);
+        }
+    }
+
+    #[test]
+    fn a_login_for_another_hash_is_not_learned() {
+        let [old, new] = ["old", "new"].map(|word| table(&format!("ann:{}\n", sha512(word))));
+        old.verify(old.candidate("ann"), b"old");
+        assert_eq!(
+            new.learn(&old.logins(&LoginsRequest::default()).logins[0]),
+            None
+        );
+        let ann = new.candidate("ann");
+        assert_eq!(new.remembered(ann, b"old"), None);
+        new.verify(ann, b"new");
+        assert!(new.remembered(ann, b"new").is_some());
     }
 
     #[test]

@@ -21,6 +21,7 @@ const COUNTERS: &[(&str, &str)] = &[
     ("flotte_connects_total", "CONNECTs, by result"),
     ("flotte_disconnects_total", "Ended connections, by reason"),
     ("flotte_subscriptions_refused_total", "Subscriptions refused because of a limit, by reason"),
+    ("flotte_auth_logins_learned_total", "Verified passwords that this node learned from other nodes"),
     ("flotte_auth_total", "Authentication attempts, by method and result"),
     ("flotte_acl_denied_total", "Operations denied by the ACL, by action"),
     ("flotte_tls_handshakes_failed_total", "TLS handshakes that ended with an error"),

@@ -171,6 +171,12 @@ impl Network {
         self.shared.caller_changes.subscribe()
     }
 
+    /// Whether every connection of this node uses TLS.
+    pub fn requires_tls(&self) -> bool {
+        let tls = self.shared.config.tls.as_ref();
+        tls.is_some_and(|tls| !tls.allows_plain)
+    }
+
     /// Sends a request and waits for the response. Fails at once if there is no stream.
     pub async fn call(
         &self,

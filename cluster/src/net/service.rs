@@ -431,6 +431,7 @@ fn is_request(body: &Body) -> bool {
         | Body::ReadIndexRequest(_)
         | Body::TimeRequest(_)
         | Body::LoadRequest(_)
+        | Body::LoginsRequest(_)
         | Body::ClientsRequest(_)
         | Body::SessionsRequest(_) => true,
         Body::Hello(_)
@@ -444,6 +445,7 @@ fn is_request(body: &Body) -> bool {
         | Body::ReadIndexResponse(_)
         | Body::TimeResponse(_)
         | Body::LoadResponse(_)
+        | Body::LoginsResponse(_)
         | Body::ClientsResponse(_)
         | Body::SessionsResponse(_) => false,
     }

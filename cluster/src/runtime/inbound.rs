@@ -124,6 +124,12 @@ fn answer(runtime: Arc<Runtime>, from: &PeerIdentity, request: Body) -> BoxFutur
         Body::ClientsRequest(request) => {
             Box::pin(async move { Body::ClientsResponse(node.local.clients(request).await) })
         }
+        Body::LoginsRequest(request) => Box::pin(async move {
+            match node.network.requires_tls() {
+                true => Body::LoginsResponse(node.local.logins(&request)),
+                false => error("this node allows plain connections, so it shares no logins"),
+            }
+        }),
         Body::SessionsRequest(request) => Box::pin(read_sessions(node, from.node_id, request)),
         other => {
             warn!(peer = from.name, ?other, "received an unsupported request");

@@ -2201,7 +2201,7 @@ pub struct Envelope {
     pub may_wait: bool,
     #[prost(
         oneof = "envelope::Body",
-        tags = "2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43"
+        tags = "2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43, 60, 61"
     )]
     pub body: ::core::option::Option<envelope::Body>,
 }
@@ -2257,6 +2257,10 @@ pub mod envelope {
         SessionsRequest(super::SessionsRequest),
         #[prost(message, tag = "43")]
         SessionsResponse(super::SessionsResponse),
+        #[prost(message, tag = "60")]
+        LoginsRequest(super::LoginsRequest),
+        #[prost(message, tag = "61")]
+        LoginsResponse(super::LoginsResponse),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2395,6 +2399,35 @@ pub struct LoadResponse {
     /// The number of disconnects that are not committed yet.
     #[prost(uint64, tag = "4")]
     pub closing: u64,
+}
+/// Asks for the passwords that the callee knows to be correct. Only nodes that require TLS send or answer it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoginsRequest {
+    /// The id of the callee's user table. If the callee has another table, it answers from the beginning.
+    #[prost(uint64, tag = "1")]
+    pub table: u64,
+    /// The number of logins of that table which the caller has read.
+    #[prost(uint64, tag = "2")]
+    pub read: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LoginsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub logins: ::prost::alloc::vec::Vec<Login>,
+    /// The request for the next page.
+    #[prost(message, optional, tag = "2")]
+    pub next: ::core::option::Option<LoginsRequest>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Login {
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// Identifies the user's hash in the password file. The login counts only at nodes that have the same hash.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub fingerprint: ::prost::bytes::Bytes,
+    /// SHA-256 over that hash and the password.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub digest: ::prost::bytes::Bytes,
 }
 /// An operator's request about the callee's clients.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -47,6 +47,9 @@ impl Local for Nobody {
     fn clients(&self, _: ClientsRequest) -> BoxFuture<'static, ClientsResponse> {
         Box::pin(async { ClientsResponse::default() })
     }
+    fn logins(&self, _: &flotte_proto::LoginsRequest) -> flotte_proto::LoginsResponse {
+        flotte_proto::LoginsResponse::default()
+    }
     fn load(&self, _: Option<Shed>) -> Load {
         Load {
             clients: 0,
