@@ -1,4 +1,4 @@
-# Three nodes and a Prometheus on this machine, to try a cluster:
+# Three nodes, a Prometheus and a Grafana (http://127.0.0.1:3000) on this machine, to try a cluster:
 #
 #   docker compose -f deploy/compose/compose.yaml up --build --wait
 #   flotte sub -p 1883 -t 'try/#' &  flotte pub -p 21883 -t try/it -m hello     (or mosquitto_sub, mosquitto_pub)
@@ -91,6 +91,29 @@ services:
     networks:
       cluster:
         ipv4_address: 172.30.71.20
+
+  grafana:
+    image: docker.io/grafana/grafana:12.1.0
+    restart: unless-stopped
+    environment:
+      # Everybody may look, and nobody can log in.
+      GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_AUTH_DISABLE_LOGIN_FORM: "true"
+      GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION: "true"
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/flotte.json
+      # It needs nothing from the internet.
+      GF_ANALYTICS_REPORTING_ENABLED: "false"
+      GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
+      GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES: "false"
+      GF_PLUGINS_PREINSTALL_DISABLED: "true"
+    ports:
+      - "127.0.0.1:3000:3000"
+    volumes:
+      - ./grafana.yaml:/etc/grafana/provisioning/datasources/prometheus.yaml:ro
+      - ../grafana/flotte.json:/etc/grafana/dashboards/flotte.json:ro
+    networks:
+      cluster:
+        ipv4_address: 172.30.71.21
 
 networks:
   cluster:

@@ -1,4 +1,4 @@
-# Scrapes the three nodes of compose.yaml. The alert rules use `job` as the name of the cluster.
+# Scrapes the three nodes of compose.yaml. Alerts and the dashboard name the cluster by `job`, and a node by `instance`.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
@@ -10,8 +10,8 @@ scrape_configs:
   - job_name: flotte
     static_configs:
       - targets: ["172.30.71.11:8080"]
-        labels: {node: node1}
+        labels: {instance: node1}
       - targets: ["172.30.71.12:8080"]
-        labels: {node: node2}
+        labels: {instance: node2}
       - targets: ["172.30.71.13:8080"]
-        labels: {node: node3}
+        labels: {instance: node3}

@@ -68,6 +68,7 @@ tests:
             exp_annotations:
               summary: "Flotte node b cannot be scraped"
               description: "No metrics from b of flotte for a minute. The cluster tolerates the loss of a minority of its nodes. Restore this node before a second one fails."
+              runbook_url: deploy/docs/monitoring.md#flottenodeunreachable
       - eval_time: 2m
         alertname: FlotteNodeDown
         exp_alerts:
@@ -75,6 +76,7 @@ tests:
             exp_annotations:
               summary: "1 node(s) of the Flotte cluster flotte are down"
               description: "Their clients have to reconnect to other nodes; until then, their durable sessions are offline. `flotte ctl nodes` shows which nodes are down."
+              runbook_url: deploy/docs/monitoring.md#flottenodedown
 
   - name: a dead node is named under any job name, for as long as it is dead, and nobody else's targets are
     interval: 10s
@@ -100,6 +102,7 @@ tests:
             exp_annotations:
               summary: "Flotte node a cannot be scraped"
               description: "No metrics from a of kubernetes-pods for a minute. The cluster tolerates the loss of a minority of its nodes. Restore this node before a second one fails."
+              runbook_url: deploy/docs/monitoring.md#flottenodeunreachable
       - {eval_time: 4h, alertname: FlotteNodeUnreachable, exp_alerts: *dead}
 
   - name: a node that never answered is named where all others of its job are nodes
@@ -119,6 +122,7 @@ tests:
             exp_annotations:
               summary: "Flotte node b cannot be scraped"
               description: "No metrics from b of mqtt for a minute. The cluster tolerates the loss of a minority of its nodes. Restore this node before a second one fails."
+              runbook_url: deploy/docs/monitoring.md#flottenodeunreachable
 
   - name: no lease anywhere is no quorum, and not a lost lease of each
     interval: 10s
@@ -135,9 +139,28 @@ tests:
             exp_annotations:
               summary: "The Flotte cluster flotte has no quorum"
               description: "No node holds a serve lease, so none serves clients. A majority of the voters must be running and reach each other; /readyz of each node gives the reason."
+              runbook_url: deploy/docs/monitoring.md#flottenoquorum
       - eval_time: 2m
         alertname: FlotteLeaseLost
         exp_alerts: []
+
+  - name: a healthy cluster does not hide another one with the same job and instance names
+    interval: 10s
+    input_series:
+      - series: flotte_lease_seconds_left{namespace="red", job="mqtt", instance="a"}
+        values: 0x30
+      - series: flotte_lease_seconds_left{namespace="blue", job="mqtt", instance="a"}
+        values: 1x30
+    alert_rule_test:
+      - {eval_time: 2m, alertname: FlotteLeaseLost, exp_alerts: []}
+      - eval_time: 2m
+        alertname: FlotteNoQuorum
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: red, job: mqtt}
+            exp_annotations:
+              summary: "The Flotte cluster mqtt has no quorum"
+              description: "No node holds a serve lease, so none serves clients. A majority of the voters must be running and reach each other; /readyz of each node gives the reason."
+              runbook_url: deploy/docs/monitoring.md#flottenoquorum
 
   - name: one node without a lease is named
     interval: 10s
@@ -157,6 +180,7 @@ tests:
             exp_annotations:
               summary: "Flotte node a has lost its serve lease"
               description: "The node does not serve its clients and disconnects them after cluster.minority_grace_ms. Check its links to the other nodes, its disk, and whether its machine stalls; /readyz gives the reason."
+              runbook_url: deploy/docs/monitoring.md#flotteleaselost
 
   - name: a slow disk is named
     interval: 10s
@@ -175,6 +199,7 @@ tests:
             exp_annotations:
               summary: "The disk of Flotte node a is slow to sync"
               description: "1 in 100 syncs of the journal takes longer than 496ms. Clients that connect, subscribe or set retained messages wait for it; past cluster.node_down_after_ms the node may be declared down."
+              runbook_url: deploy/docs/monitoring.md#flottefsyncslow
 
   - name: dropped copies are summed over nodes and told by reason
     interval: 10s
@@ -191,6 +216,7 @@ tests:
             exp_annotations:
               summary: "The Flotte cluster flotte drops messages: queue_full"
               description: "2 copies a second for five minutes. A subscriber is slower than its publishers, or a limit ([session], [limits]) is too low for this load."
+              runbook_url: deploy/docs/monitoring.md#flottecopiesdropped
 
   - name: a disk is named while it fills up, and once it is full
     interval: 10s
@@ -209,6 +235,7 @@ tests:
             exp_annotations:
               summary: "The disk of Flotte node a is filling up"
               description: "512MiB are free on the volume of its data directory. Below 64 MiB plus the size of its largest snapshot, the node refuses retained messages and new clients."
+              runbook_url: deploy/docs/monitoring.md#flottediskfilling
       - eval_time: 9m
         alertname: FlotteDiskFull
         exp_alerts: []
@@ -222,6 +249,7 @@ tests:
             exp_annotations:
               summary: "The disk of Flotte node a is full"
               description: "The node refuses retained messages and new clients. It recovers automatically when space is free. Enlarge the volume, or remove the files of other programs."
+              runbook_url: deploy/docs/monitoring.md#flottediskfull
 
   - name: a process without open files for more clients is named
     interval: 10s
@@ -239,6 +267,7 @@ tests:
             exp_annotations:
               summary: "Flotte node a is running out of file descriptors"
               description: "It refuses new clients, or soon will. Raise the limit of open files of its process (LimitNOFILE, ulimit -n), or spread its clients over more nodes."
+              runbook_url: deploy/docs/monitoring.md#flotteopenfilesshort
 
   - name: a journal that does not get shorter is named
     interval: 10s
@@ -255,6 +284,7 @@ tests:
             exp_annotations:
               summary: "The journal of Flotte node a does not get shorter"
               description: "It has 1GiB. A group without a quorum, or a disk without space for a snapshot, prevents truncation; `flotte ctl status` reports both."
+              runbook_url: deploy/docs/monitoring.md#flottejournallong
 
   - name: a node certificate is named in time and a failed reload once it lasts
     interval: 10s
@@ -274,6 +304,7 @@ tests:
             exp_annotations:
               summary: "The cluster certificate of Flotte node a expires"
               description: "Once it has expired, the node can neither reconnect to other nodes nor start. Replace the files of cluster.tls."
+              runbook_url: deploy/docs/monitoring.md#flottenodecertificateexpires
       - eval_time: 9m
         alertname: FlotteReloadFailed
         exp_alerts: []
@@ -284,6 +315,7 @@ tests:
             exp_annotations:
               summary: "Flotte node a runs on outdated files: users"
               description: "The changed files cannot be used, and the next start may fail. `flotte ctl status` names the file and the reason."
+              runbook_url: deploy/docs/monitoring.md#flottereloadfailed
 
   - name: a certificate is named in time and a revocation list once it has expired
     interval: 10s
@@ -304,6 +336,7 @@ tests:
             exp_annotations:
               summary: "The certificate of listener mqtts of Flotte node a expires"
               description: "Once it has expired, clients do not connect any more. Replace the listener's tls.cert file and its key."
+              runbook_url: deploy/docs/monitoring.md#flottecertificateexpires
       - eval_time: 9m
         alertname: FlotteRevocationListExpired
         exp_alerts: []
@@ -314,6 +347,7 @@ tests:
             exp_annotations:
               summary: "A revocation list of listener mqtts of Flotte node a has expired"
               description: "Certificates revoked since then are accepted. With tls.crl_expired = refuse, all clients of that authority are refused. Replace the listener's tls.crl file."
+              runbook_url: deploy/docs/monitoring.md#flotterevocationlistexpired
 
   - name: queues that stay nearly full are named, whoever leads their group
     interval: 1m
@@ -333,3 +367,138 @@ tests:
             exp_annotations:
               summary: "Queues of the Flotte cluster flotte are nearly full"
               description: "Queues above 80 % of their limits ([session]): 2. A full queue drops or refuses messages. `flotte ctl sessions` and `flotte ctl clients` show their owners."
+              runbook_url: deploy/docs/monitoring.md#flottequeuesnearlyfull
+
+  - name: a cluster that vanishes is named, although its job goes on in another namespace
+    interval: 1m
+    input_series:
+      - series: flotte_build_info{namespace="red", job="mqtt", instance="a"}
+        values: 1x5 stale
+      - series: flotte_build_info{namespace="blue", job="mqtt", instance="a"}
+        values: 1x5 stale
+      - series: flotte_build_info{namespace="blue", job="mqtt", instance="b"}
+        values: 1x10
+    alert_rule_test:
+      - {eval_time: 6m, alertname: FlotteClusterUnreachable, exp_alerts: []}
+      - eval_time: 8m
+        alertname: FlotteClusterUnreachable
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: red, job: mqtt}
+            exp_annotations:
+              summary: "No node of the Flotte cluster mqtt can be scraped"
+              description: "All nodes have stopped, or Prometheus no longer finds or reaches them. This alert ends an hour after the last scrape."
+              runbook_url: deploy/docs/monitoring.md#flotteclusterunreachable
+
+  - name: a group without a leader is named, but not while its leader may be a node without metrics
+    interval: 1m
+    input_series:
+      - series: flotte_raft_role{job="mqtt", instance="a", group="0"}
+        values: 3x10
+      - series: flotte_raft_role{job="mqtt", instance="a", group="1"}
+        values: 1x10
+      - series: flotte_raft_role{job="mqtt", instance="b", group="1"}
+        values: _x5 2x5
+      - series: flotte_nodes{job="mqtt", instance="a", state="up"}
+        values: 2x10
+      - series: flotte_lease_seconds_left{job="mqtt", instance="a"}
+        values: 1x10
+      - series: flotte_lease_seconds_left{job="mqtt", instance="b"}
+        values: _x5 1x5
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FlotteGroupLeaderless, exp_alerts: []}
+      - eval_time: 7m
+        alertname: FlotteGroupLeaderless
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mqtt}
+            exp_annotations:
+              summary: "1 group(s) of the Flotte cluster mqtt have no leader"
+              description: "Clients of these groups cannot connect, and messages for their durable sessions wait. `flotte ctl status` names the missing replicas."
+              runbook_url: deploy/docs/monitoring.md#flottegroupleaderless
+
+  - name: a lease that is lost once is no alert, three times is
+    interval: 1m
+    input_series:
+      - series: flotte_leases_lost_total{job="mqtt", instance="a"}
+        values: 0x5 1x14 2 3 4
+    alert_rule_test:
+      - {eval_time: 20m, alertname: FlotteLeaseUnstable, exp_alerts: []}
+      - eval_time: 23m
+        alertname: FlotteLeaseUnstable
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, instance: a}
+            exp_annotations:
+              summary: "Flotte node a loses its serve lease again and again"
+              description: "It has lost the lease at least three times in 15 minutes, and its clients waited each time. Check its CPU limit, its disk and its network."
+              runbook_url: deploy/docs/monitoring.md#flotteleaseunstable
+
+  - name: a node that keeps restarting is named, and other programs are not
+    interval: 1m
+    input_series:
+      - series: process_cpu_seconds_total{job="mqtt", instance="a"}
+        values: 9 1 9 1 9 1 9
+      - series: flotte_build_info{job="mqtt", instance="a"}
+        values: 1x6
+      - series: process_cpu_seconds_total{job="mqtt", instance="web"}
+        values: 9 1 9 1 9 1 9
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FlotteNodeRestarting, exp_alerts: []}
+      - eval_time: 6m
+        alertname: FlotteNodeRestarting
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, instance: a}
+            exp_annotations:
+              summary: "Flotte node a restarts again and again"
+              description: "It has restarted 3 times in 30 minutes. Its exit code and the end of its log give the reason."
+              runbook_url: deploy/docs/monitoring.md#flottenoderestarting
+
+  - name: a node that stays above its memory mark is named
+    interval: 1m
+    input_series:
+      - series: flotte_memory_above_high_water{job="mqtt", instance="a"}
+        values: 0 1 0 1x5
+    alert_rule_test:
+      - {eval_time: 3m, alertname: FlotteMemoryShort, exp_alerts: []}
+      - eval_time: 5m
+        alertname: FlotteMemoryShort
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, instance: a}
+            exp_annotations:
+              summary: "Flotte node a is short of memory"
+              description: "It is above limits.memory_high_water. It refuses new clients and subscriptions, and slows publishers down."
+              runbook_url: deploy/docs/monitoring.md#flottememoryshort
+
+  - name: clients that a limit refuses are named, and wrong passwords are not
+    interval: 1m
+    input_series:
+      - series: flotte_connects_total{job="mqtt", instance="a", result="too_many"}
+        values: 0+6x15
+      - series: flotte_connects_total{job="mqtt", instance="a", result="refused"}
+        values: 0+6x15
+    alert_rule_test:
+      - {eval_time: 9m, alertname: FlotteClientsRefused, exp_alerts: []}
+      - eval_time: 12m
+        alertname: FlotteClientsRefused
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, result: too_many}
+            exp_annotations:
+              summary: "The Flotte cluster mqtt refuses clients: too_many"
+              description: "A limit has kept clients out for ten minutes. The log names them."
+              runbook_url: deploy/docs/monitoring.md#flotteclientsrefused
+
+  - name: a link that keeps dropping is named
+    interval: 1m
+    input_series:
+      - series: flotte_link_dropped_total{job="mqtt", instance="a"}
+        values: 0+120x15
+      - series: flotte_link_dropped_total{job="mqtt", instance="b"}
+        values: 7x15
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FlotteLinkDrops, exp_alerts: []}
+      - eval_time: 10m
+        alertname: FlotteLinkDrops
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, instance: a}
+            exp_annotations:
+              summary: "Flotte node a drops messages for other nodes"
+              description: "A full link drops 2 QoS 0 messages a second. Another node or the network is too slow."
+              runbook_url: deploy/docs/monitoring.md#flottelinkdrops

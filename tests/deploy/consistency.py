@@ -156,10 +156,15 @@ def check_compose():
         expect(f"{name}:{config['node']['data_dir']}" in node["volumes"], f"{COMPOSE}: the volume of {name}")
     with open("deploy/compose/prometheus.yaml", encoding="utf-8") as stream:
         (job,) = yaml.safe_load(stream)["scrape_configs"]
-    scraped = {target: entry["labels"]["node"] for entry in job["static_configs"] for target in entry["targets"]}
+    scraped = {target: entry["labels"]["instance"] for entry in job["static_configs"] for target in entry["targets"]}
     served = {f"{node['networks']['cluster']['ipv4_address']}:{PORTS['admin']}": name for name, node in nodes.items()}
     expect(scraped == served, f"{COMPOSE}: Prometheus scrapes {scraped}")
+    (source,) = yaml.safe_load(pathlib.Path("deploy/compose/grafana.yaml").read_text(encoding="utf-8"))["datasources"]
+    prometheus = compose["services"]["prometheus"]["networks"]["cluster"]["ipv4_address"]
+    expect(source["url"] == f"http://{prometheus}:9090", f"{COMPOSE}: Grafana asks {source['url']}")
     for name, service in compose["services"].items():
+        for file in (volume.split(":")[0] for volume in service["volumes"] if volume.startswith(".")):
+            expect((pathlib.Path(COMPOSE).parent / file).is_file(), f"{COMPOSE}: {name} mounts {file}, which is missing")
         for port in service["ports"]:
             expect(port.startswith("127.0.0.1:"), f"{COMPOSE}: {name} publishes {port}, and anonymous clients are allowed")
             expect(not port.endswith(f":{PORTS['cluster']}"), f"{COMPOSE}: {name} publishes its cluster port")

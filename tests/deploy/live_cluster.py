@@ -1,0 +1,145 @@
+"""Starts nodes, clients and a Prometheus on free loopback ports, for live_monitoring.py."""
+
+import json
+import os
+import re
+import subprocess
+import time
+import urllib.error
+import urllib.parse
+import urllib.request
+from pathlib import Path
+
+PATIENCE_S = float(os.environ.get("FLOTTE_TEST_PATIENCE_S", "60"))
+# The job has no "flotte" in its name, and has characters that are special in a regular expression.
+JOB = "mqtt (eu+us)"
+USER, PASSWORD = "alice", "secret"
+
+
+class Failed(Exception):
+    """What the test waited for did not happen."""
+
+
+def wait_for(problems):
+    """Waits until the generator function `problems` yields nothing."""
+    deadline = time.monotonic() + PATIENCE_S
+    while found := list(problems()):
+        if time.monotonic() > deadline:
+            raise Failed("\n".join(found))
+        time.sleep(0.5)
+
+
+class Processes:
+    """Runs processes in a directory, with their logs in it. Kills them at the end."""
+
+    def __init__(self, directory):
+        self.directory = Path(directory)
+        self.running = {}
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for process in self.running.values():
+            process.kill()
+            process.wait()
+
+    def run(self, *command, text=""):
+        done = subprocess.run(command, cwd=self.directory, input=text, capture_output=True, text=True, timeout=PATIENCE_S)
+        if done.returncode != 0:
+            raise Failed(f"{command}: {done.stderr}")
+        return done.stdout
+
+    def start(self, name, *command):
+        with open(self.directory / f"{name}.log", "wb") as log:
+            self.running[name] = subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
+
+    def log(self, name):
+        return (self.directory / f"{name}.log").read_text(encoding="utf-8")
+
+    def logged(self, name, pattern):
+        """Waits for a line of a log, and returns the first group of the pattern."""
+
+        def missing():
+            if not re.search(pattern, text := self.log(name), flags=re.MULTILINE):
+                yield f"{name} has not logged {pattern}:\n{text[-2000:]}"
+
+        wait_for(missing)
+        return re.search(pattern, self.log(name), flags=re.MULTILINE)[1]
+
+
+def configure(processes, flotte):
+    """Writes flotte.toml. It turns on every feature that has metrics of its own."""
+    directory = processes.directory
+    tls = processes.run(flotte, "config", "dev-certs", ".").replace("127.0.0.1:8883", "127.0.0.1:0")
+    (directory / "index").touch()
+    (directory / "ca.cnf").write_text("[ca]\ndefault_ca = own\n[own]\ndatabase = index\ncrlnumber = number\ndefault_md = sha256\n")
+    (directory / "number").write_text("01\n")
+    processes.run("openssl", *"ca -config ca.cnf -cert ca.pem -keyfile ca.key -gencrl -crldays 30 -out crl.pem".split())
+    processes.run(flotte, "passwd", "passwords", USER, text=PASSWORD)
+    (directory / "flotte.toml").write_text(f"""{tls}tls.crl = "crl.pem"
+
+[auth.password-file]
+file = "passwords"
+""")
+
+
+def start_cluster(processes, flotte, namespace, size):
+    """Returns the addresses of each node, by the names in its ready line."""
+    nodes, join = {}, []
+    for index in range(size):
+        name = f"{namespace}-{index}"
+        binds = [f"--{port}-bind=127.0.0.1:0" for port in ("mqtt", "cluster", "admin")]
+        processes.start(name, flotte, "serve", "--config=flotte.toml", f"--node-name={name}", f"--data-dir={name}", *binds, *join)
+        nodes[name] = dict(pair.split("=") for pair in processes.logged(name, r"^ready (.*)\n").split())
+        join = join or ["--join", nodes[name]["cluster"]]
+    return nodes
+
+
+def start_clients(processes, flotte, nodes):
+    """Starts durable and live sessions that publish and subscribe at all nodes."""
+    addresses = [node["mqtt"] for node in nodes.values()]
+    command = [flotte, "verify", "-u", USER, "-P", PASSWORD, "--subscribers=1", "--live=3", *addresses]
+    processes.start("clients", *command)
+
+    def not_running():
+        if "kill any node now" not in (log := processes.log("clients")):
+            yield f"the clients have not started: {log}"
+            # `verify` gives up if a node refuses its first connection. A node on a busy machine may do so.
+            if processes.running["clients"].poll() is not None:
+                processes.start("clients", *command)
+
+    wait_for(not_running)
+
+
+class Prometheus:
+    """Scrapes clusters, given as namespace and nodes. All have the same job, and their instances have the same names."""
+
+    def __init__(self, processes, binary, rules, clusters):
+        targets = [
+            {"targets": [node["admin"]], "labels": {"namespace": namespace, "instance": f"node-{index}"}}
+            for namespace, nodes in clusters.items()
+            for index, node in enumerate(nodes.values())
+        ]
+        config = {
+            "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+            "rule_files": [str(Path(rules).resolve())],
+            "scrape_configs": [{"job_name": JOB, "static_configs": targets}],
+        }
+        (processes.directory / "prometheus.yml").write_text(json.dumps(config))
+        flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", "--web.listen-address=127.0.0.1:0"]
+        processes.start("prometheus", binary, *flags)
+        self.address = processes.logged("prometheus", r'msg="Listening on".* address=(\S+)\n')
+        processes.logged("prometheus", "(Server is ready)")
+
+    def get(self, path, **arguments):
+        url = f"http://{self.address}/api/v1/{path}?{urllib.parse.urlencode(arguments)}"
+        try:
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=PATIENCE_S) as answer:
+                return json.load(answer)["data"]
+        except urllib.error.HTTPError as error:
+            raise Failed(f"{arguments}: {error.read().decode()}") from error
+
+    def query(self, query):
+        """Pairs of labels and value."""
+        return [(series["metric"], float(series["value"][1])) for series in self.get("query", query=query)["result"]]
