@@ -1,13 +1,15 @@
-//! The files named in the configuration: users, rules, certificates and the data directory. A node reads them before it opens any
-//! port. `flotte config check` uses the same code, so it finds the same errors.
+//! The files named in the configuration: users, rules, tokens, certificates and the data directory. A node reads them before it
+//! opens any port. `flotte config check` uses the same code, so it finds the same errors.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::admin_access::{AdminAccess, TokensError, TokensFile};
 use crate::auth::acl::{Acl, AclFileError};
 use crate::auth::{Authenticator, PasswordFileError};
-use crate::config::Config;
-use crate::transport::{Layering, NodeTls, TlsError};
+use crate::config::{Config, admin};
+use crate::transport::{Layering, NodeTls, Tls, TlsError};
 
 /// The warning for rules that name users although no client can authenticate as a user.
 pub const NOBODY: &str = "`acl.file` has rules for users, but no client can log in as a user without `auth.password-file` or `auth.certificate`";
@@ -19,6 +21,7 @@ pub struct Files {
     /// The TLS and WebSocket setup of each listener, in configuration order.
     pub layerings: Vec<Layering>,
     pub node_tls: Option<NodeTls>,
+    pub admin: AdminAccess,
 }
 
 /// What is wrong with a file; the message names it.
@@ -30,6 +33,8 @@ pub enum FileError {
     Rules(#[from] AclFileError),
     #[error(transparent)]
     Tls(#[from] TlsError),
+    #[error(transparent)]
+    Tokens(#[from] TokensError),
     #[error("node.data_dir = {data_dir:?}: {file:?} is a file and has to be a directory")]
     DataDirectory { data_dir: PathBuf, file: PathBuf },
 }
@@ -59,6 +64,7 @@ impl Files {
             .has_tls()
             .then(|| NodeTls::new(&config.cluster));
         let node_tls = node_tls.and_then(|read| or_record(read, &mut errors));
+        let admin = admin_access(&config.admin, &mut errors);
         or_record(data_directory(&config.node.data_dir), &mut errors);
         match (auth, acl) {
             (Some(auth), Some(acl)) if errors.is_empty() => Ok(Files {
@@ -66,9 +72,19 @@ impl Files {
                 acl,
                 layerings,
                 node_tls,
+                admin,
             }),
             _ => Err(errors),
         }
+    }
+}
+
+fn admin_access(config: &admin::Config, errors: &mut Vec<FileError>) -> AdminAccess {
+    let tokens = config.tokens_file.as_deref().map(TokensFile::new);
+    let tls = config.tls_cert.is_some().then(|| Tls::for_admin(config));
+    AdminAccess {
+        tokens: tokens.and_then(|read| or_record(read, errors).map(Arc::new)),
+        tls: tls.and_then(|read| or_record(read, errors).map(Arc::new)),
     }
 }
 

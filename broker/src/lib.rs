@@ -1,6 +1,7 @@
 //! Flotte, a clustered MQTT broker for fleets of devices.
 
 pub mod admin;
+pub mod admin_access;
 pub mod admission;
 pub mod auth;
 pub mod cli;
@@ -16,6 +17,7 @@ pub mod listener;
 pub mod local;
 pub mod log;
 pub mod metrics;
+pub mod network;
 pub mod node;
 pub mod notices;
 mod ports;

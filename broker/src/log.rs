@@ -17,6 +17,9 @@ use crate::config::log::{Config, Format, Level};
 use crate::visible::{self, Visible};
 use fields::Fields;
 
+/// The target of audit lines. They are written at every log level.
+pub const AUDIT: &str = "flotte::audit";
+
 /// Changes the level of the running process.
 #[derive(Debug, Clone)]
 pub struct Handle {
@@ -122,12 +125,13 @@ pub fn check(level: &Level) -> Result<(), Error> {
 
 /// Turns `level` into filter directives. A plain level applies to Flotte's crates, and libraries only warn. Explicit directives
 /// are passed unchanged. openraft is silent except for debugging: it warns many times a second about a dead peer, and logs
-/// requests during shutdown as errors. Flotte reports the relevant events itself.
+/// requests during shutdown as errors. Flotte reports the relevant events itself. rustls is silent too, because any stranger
+/// can make it warn.
 fn directives(level: &Level) -> String {
     match level.as_str() {
         plain @ "off" => plain.to_owned(),
-        plain @ "error" => format!("{plain},openraft=off"),
-        plain @ ("warn" | "info") => format!("warn,openraft=off,flotte={plain}"),
+        plain @ "error" => format!("{plain},openraft=off,rustls=off"),
+        plain @ ("warn" | "info") => format!("warn,openraft=off,rustls=off,flotte={plain}"),
         plain @ ("debug" | "trace") => format!("warn,flotte={plain}"),
         directives => directives.to_owned(),
     }
@@ -138,8 +142,12 @@ fn filter(level: &Level) -> Result<EnvFilter, Error> {
         level: level.as_str().to_owned(),
         reason,
     };
+    // Drop any directive for the audit lines, so that an operator cannot turn them off.
+    let (asked, audit) = (directives(level), format!("{AUDIT}=info"));
+    let others = asked.split(',').filter(|one| !one.contains(AUDIT));
+    let all: Vec<&str> = others.chain([audit.as_str()]).collect();
     EnvFilter::builder()
-        .parse(directives(level))
+        .parse(all.join(","))
         .map_err(|error| wrong(error.to_string()))
 }
 
@@ -253,6 +261,14 @@ mod tests {
             "error,openraft=trace",
             || tracing::enabled!(target: "flotte", tracing::Level::WARN)
         ));
+    }
+
+    #[test]
+    fn no_level_turns_the_audit_lines_off() {
+        for level in ["off", "error", "flotte=off", "warn,flotte::audit=off"] {
+            let audits = || tracing::enabled!(target: AUDIT, tracing::Level::INFO);
+            assert!(enabled(level, audits), "{level}");
+        }
     }
 
     #[test]

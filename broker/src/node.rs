@@ -169,12 +169,13 @@ async fn serve(
     let shared = share(config, cluster.clone(), access, &ports.listeners);
     local.set(Arc::clone(&shared));
     watch(&shared, &shutdown);
-    let reloader = Reloader::new(&shared, (sources, loaded.effective), log, watched, node_tls);
+    let origin = (sources, loaded.effective);
+    let reloader = Reloader::new(&shared, origin, log, watched, node_tls, files.admin.clone());
     if shared.config.node.watch_files {
         tokio::spawn(Arc::clone(&reloader).watch());
     }
     tokio::spawn(reload_at(hangup, Arc::clone(&reloader)));
-    let admin = Admin::bind(&shared.config, ports.admin).map_err(|e| {
+    let admin = Admin::bind(&shared.config, ports.admin, files.admin).map_err(|e| {
         error!(bind = %shared.config.admin.bind, error = %e, "cannot open the admin port");
         Exit::CannotBind
     })?;

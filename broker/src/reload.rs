@@ -3,6 +3,7 @@
 //! All parts are read before any is applied, and each is applied atomically. A part that cannot be read keeps its old state and
 //! does not block the others. Changes to other configuration keys are reported as needing a restart.
 
+mod admin;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use parking_lot::Mutex;
 use tracing::{error, info, warn};
 
 use self::watch::{POLL_EVERY, WatchedFiles};
+use crate::admin_access::AdminAccess;
 use crate::auth::acl::Subject;
 use crate::config::log::Level;
 use crate::config::{self, Config, Effective, Sources};
@@ -65,11 +67,17 @@ pub fn watched_files(config: &Config) -> Watched {
         ]
     });
     let nodes = config.cluster.tls_files().map(|(_, path)| path);
+    let admin_tls = [&config.admin.tls_cert, &config.admin.tls_key];
     Watched::from([
         (USERS, WatchedFiles::new([&config.auth.password_file])),
         (RULES, WatchedFiles::new([&config.acl.file])),
         (CERTIFICATES, WatchedFiles::new(listeners)),
         (NODE_CERTIFICATES, WatchedFiles::new(nodes)),
+        (
+            admin::TOKENS,
+            WatchedFiles::new([&config.admin.tokens_file]),
+        ),
+        (admin::CERTIFICATE, WatchedFiles::new(admin_tls)),
     ])
 }
 
@@ -125,6 +133,7 @@ impl Reloader {
         log: log::Handle,
         watched: Watched,
         node_tls: Option<NodeTls>,
+        admin: AdminAccess,
     ) -> Arc<Self> {
         let mut parts = vec![log_level(log.clone()), limits(Arc::clone(shared))];
         if shared.auth.has_passwords() {
@@ -135,6 +144,8 @@ impl Reloader {
         }
         parts.push(certificates(Arc::clone(shared)));
         parts.extend(node_tls.map(node_certificates));
+        parts.extend(admin.tokens.map(admin::tokens));
+        parts.extend(admin.tls.map(admin::certificate));
         for name in watched.keys() {
             gauge!("flotte_reload_failed", "part" => *name).set(0);
         }

@@ -3,6 +3,7 @@
 //! Tests that leave the cluster as they found it share one (`common`); the others start their own.
 
 mod access;
+mod admin_port;
 mod backpressure;
 mod barrier;
 mod bootstrap;
@@ -41,6 +42,7 @@ mod owners;
 #[path = "../faults/preload.rs"]
 mod preload;
 mod presence;
+mod proxies;
 mod queued_acl;
 mod rebalance;
 mod reload;

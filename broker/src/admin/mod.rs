@@ -1,11 +1,15 @@
-//! The admin port: health, readiness, metrics and the API, over HTTP. Without tokens, the API is not served on an address that
-//! other hosts can reach. The socket in the data directory always serves it, and only the node's user can open that socket.
+//! The admin port: health, readiness, metrics and the API, over HTTP or HTTPS. Without tokens, the API is not served on an
+//! address that other hosts can reach. The socket in the data directory always serves it, and only the node's user can open that
+//! socket.
 
 mod api;
+mod audit;
 mod clients;
 mod escape;
+mod gate;
 mod gauges;
 mod groups;
+mod https;
 pub(crate) mod local_clients;
 mod membership;
 mod operations;
@@ -16,6 +20,7 @@ mod sessions;
 mod topics;
 mod why;
 
+use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -38,6 +43,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use crate::admin_access::AdminAccess;
 use crate::config::Config;
 use crate::config::admin::Exposure;
 use crate::interface::SOCKET;
@@ -45,6 +51,8 @@ use crate::listener::Port;
 use crate::reload::Reloader;
 use crate::state::Shared;
 use crate::unix_socket::SocketFile;
+use audit::Audit;
+use gate::{Gate, Policy};
 use server::CONNECTIONS_MAX;
 
 /// Only the node's own user may connect to the socket.
@@ -53,11 +61,10 @@ const SOCKET_BACKLOG: i32 = 1_024;
 const PORT_BACKLOG: i32 = 4_096;
 
 /// The admin port and its socket, bound.
-#[derive(Debug)]
 pub struct Admin {
     listener: TcpListener,
     address: SocketAddr,
-    exposure: Exposure,
+    access: AdminAccess,
     /// `None` if the socket could not be created in the data directory.
     socket: Option<(UnixListener, SocketFile)>,
 }
@@ -88,7 +95,7 @@ pub struct Controls {
 
 impl Admin {
     /// Opens the port and binds the socket in the already locked data directory. A failure of the socket is only logged.
-    pub fn bind(config: &Config, mut port: Port) -> io::Result<Admin> {
+    pub fn bind(config: &Config, mut port: Port, access: AdminAccess) -> io::Result<Admin> {
         port.open(PORT_BACKLOG)?;
         let listener = TcpListener::from_std(port.into_socket().into())?;
         let path = config.node.data_dir.join(SOCKET);
@@ -99,7 +106,7 @@ impl Admin {
         Ok(Admin {
             address: listener.local_addr()?,
             listener,
-            exposure: config.admin.exposure(),
+            access,
             socket: socket.ok(),
         })
     }
@@ -126,20 +133,31 @@ impl Admin {
             open,
             controls,
         };
+        let AdminAccess { tokens, tls } = self.access;
+        let policy = match (tokens, context.shared.config.admin.exposure()) {
+            (Some(tokens), _) => Policy::Tokens(tokens),
+            (None, Exposure::Full) => Policy::Loopback,
+            (None, Exposure::MonitoringOnly) => Policy::MonitoringOnly,
+        };
+        let audit = Arc::new(Audit::default());
+        let guarded = |policy| Gate::before(routes(), policy, &context, &audit);
+        let port_routes = guarded(policy);
         let port = server::serve(
             self.listener,
-            origin_guard::guarded(self.exposure, &context),
+            |stream| https::open(stream, tls.clone(), port_routes.clone()),
             Places::new(share(2, CONNECTIONS_MAX)),
             shutdown.clone(),
         );
         let socket = async {
             if let Some((listener, _file)) = self.socket {
-                let routes = origin_guard::guarded_socket(context);
+                let routes = guarded(Policy::Socket);
+                let open = |stream| ready(Some((stream, routes.clone())));
                 let places = Places::new(share(1, CONNECTIONS_MAX));
-                server::serve(listener, routes, places, shutdown).await;
+                server::serve(listener, open, places, shutdown.clone()).await;
             }
         };
-        tokio::join!(port, socket);
+        let upkeep = async { tokio::join!(audit.keep_up(), https::warn_of_expiry(tls.as_deref())) };
+        tokio::join!(port, socket, shutdown.run_until_cancelled(upkeep));
     }
 }
 
@@ -148,23 +166,22 @@ fn bind_socket(path: &Path) -> io::Result<(UnixListener, SocketFile)> {
     Ok((UnixListener::from_std(OwnedFd::from(socket).into())?, file))
 }
 
-fn routes(exposure: Exposure) -> Router<Context> {
-    let mut routes = Router::new()
+/// All routes. The [`Gate`] decides who may use them.
+fn routes() -> Router<Context> {
+    let all = api::routes()
+        .merge(clients::routes())
+        .merge(operations::routes())
+        .merge(membership::routes())
+        .merge(sessions::routes())
+        .merge(groups::routes())
+        .merge(why::routes())
+        .merge(topics::routes());
+    Router::new()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
-        .route("/metrics", get(metrics));
-    if exposure == Exposure::Full {
-        let all = api::routes()
-            .merge(clients::routes())
-            .merge(operations::routes())
-            .merge(membership::routes())
-            .merge(sessions::routes())
-            .merge(groups::routes())
-            .merge(why::routes())
-            .merge(topics::routes());
-        routes = routes.nest("/api/v1", all.layer(map_response(escape::shown)));
-    }
-    routes.fallback(problem::not_found)
+        .route("/metrics", get(metrics))
+        .nest("/api/v1", all.layer(map_response(escape::shown)))
+        .fallback(problem::not_found)
 }
 
 async fn healthz() -> &'static str {

@@ -1,58 +1,29 @@
 //! Protects the admin API from web pages. Any page that an operator visits can send cross-site requests to the admin port. With
 //! DNS rebinding it can also read the responses. So the API accepts only known host names and rejects foreign origins. A browser
-//! reaches the unix socket only through a forwarded port, under any host name, so only the origin is checked there.
+//! reaches the unix socket only through a forwarded port, under any host name, so only the origin is checked there. The same holds
+//! for a request with a valid token, because a page does not know the token.
 
-use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{HeaderMap, Method, StatusCode, Version, header};
-use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 
+use super::Context;
 use super::problem::problem;
-use super::{Context, routes};
-use crate::config::admin::Exposure;
 use crate::host::{Authority, Host, Origin};
 use crate::visible::cut;
 
-/// Paths without checks: load balancers and Prometheus request them under any host name.
-const MONITORING: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
 /// Maximum characters of a host or origin quoted in an error. No DNS name is longer.
 const SHOWN_CHARS_MAX: usize = 253;
 
-/// The routes of the port. Without the API there is nothing to guard.
-pub(super) fn guarded(exposure: Exposure, context: &Context) -> Router {
-    let routes = routes(exposure).with_state(context.clone());
-    match exposure {
-        Exposure::Full => routes.layer(from_fn_with_state(context.clone(), guard)),
-        Exposure::MonitoringOnly => routes,
-    }
-}
-
-/// The routes of the socket.
-pub(super) fn guarded_socket(context: Context) -> Router {
-    let routes = routes(Exposure::Full).with_state(context.clone());
-    routes.layer(from_fn_with_state(context, guard_socket))
-}
-
-async fn guard(State(context): State<Context>, request: Request, next: Next) -> Response {
-    if MONITORING.contains(&request.uri().path()) {
-        return next.run(request).await;
-    }
+/// Checks the host and the origin of a request.
+pub(super) fn check_host_and_origin(context: &Context, request: &Request) -> Result<(), Refusal> {
     let listed = &context.shared.config.admin.hosts;
-    let checked = check(&request, listed, |host| is_of_a_node(&context, host));
-    answer(checked, request, next).await
+    check(request, listed, |host| is_of_a_node(context, host))
 }
 
-async fn guard_socket(State(context): State<Context>, request: Request, next: Next) -> Response {
-    let checked = check(&request, &context.shared.config.admin.hosts, |_| true);
-    answer(checked, request, next).await
-}
-
-async fn answer(checked: Result<(), Refusal>, request: Request, next: Next) -> Response {
-    match checked {
-        Ok(()) => next.run(request).await,
-        Err(refusal) => refusal.into_response(),
-    }
+/// Checks the origin of a request, and accepts any host.
+pub(super) fn check_origin(context: &Context, request: &Request) -> Result<(), Refusal> {
+    check(request, &context.shared.config.admin.hosts, |_| true)
 }
 
 /// Whether a member has this name, or advertises it.
@@ -68,7 +39,7 @@ fn is_of_a_node(context: &Context, host: &Host) -> bool {
 
 /// Why a request is rejected.
 #[derive(Debug, PartialEq, Eq)]
-enum Refusal {
+pub(super) enum Refusal {
     Malformed(&'static str),
     /// The host is not a known name of this node.
     Host(String),

@@ -21,6 +21,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use metrics::counter;
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 use tokio_util::sync::CancellationToken;
@@ -40,25 +41,37 @@ const BODY_KIB_MAX: usize = 64;
 
 /// Serves until shutdown, then finishes the pending requests. A connection is never evicted while its request is processed. It
 /// can be evicted while the response is sent. Otherwise a client that never reads would keep its slot.
-pub(super) async fn serve<L: Listener>(
+///
+/// `open` prepares an accepted stream and chooses its routes. Meanwhile the connection counts as idle, so a slow TLS handshake
+/// times out or is evicted. Each request has the peer's address among its extensions.
+pub(super) async fn serve<L, S, F>(
     mut listener: L,
-    routes: Router,
+    open: impl Fn(L::Io) -> F,
     places: Places,
     shutdown: CancellationToken,
-) {
+) where
+    L: Listener<Addr: Clone + Sync + 'static>,
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    F: Future<Output = Option<(S, Router)>> + Send + 'static,
+{
     let tasks = TaskTracker::new();
     let accepting = async {
         loop {
             // `accept` logs errors itself, and pauses if there are too many open files.
-            let (stream, _) = listener.accept().await;
+            let (stream, peer) = listener.accept().await;
             let permit = places.take(|| ended("room")).await;
             let state = IdleState::new(Arc::clone(places.line()));
-            tasks.spawn(serve_connection(
-                stream,
-                routes.clone(),
-                state,
-                (shutdown.clone(), permit),
-            ));
+            let (opening, shutdown) = (open(stream), shutdown.clone());
+            tasks.spawn(async move {
+                let opened = tokio::select! {
+                    opened = opening => opened,
+                    () = poll_fn(|cx| state.poll_over(cx)) => None,
+                    () = shutdown.cancelled() => None,
+                };
+                if let Some((stream, routes)) = opened {
+                    serve_connection(stream, peer, routes, state, (shutdown, permit)).await;
+                }
+            });
         }
     };
     shutdown.run_until_cancelled(accepting).await;
@@ -73,13 +86,15 @@ fn ended(reason: &'static str) {
 /// Serves one connection until it closes.
 async fn serve_connection<S>(
     stream: S,
+    peer: impl Clone + Send + Sync + 'static,
     routes: Router,
     state: Arc<IdleState>,
     (shutdown, _permit): (CancellationToken, Option<OwnedSemaphorePermit>),
 ) where
-    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let service = service_fn(|request: hyper::Request<Incoming>| {
+    let service = service_fn(|mut request: hyper::Request<Incoming>| {
+        request.extensions_mut().insert(peer.clone());
         let (routes, state) = (routes.clone(), Arc::clone(&state));
         async move { Ok::<_, Infallible>(answer(request.map(Body::new), routes, &state).await) }
     });

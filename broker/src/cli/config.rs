@@ -81,7 +81,8 @@ fn check(file: Option<PathBuf>, no_files: bool) -> Exit {
             for problem in files.auth.problems() {
                 note(format_args!("warning: {}: {problem}", users.display()));
             }
-            for tls in files.layerings.iter().filter_map(Layering::tls) {
+            let listeners = files.layerings.iter().filter_map(Layering::tls);
+            for tls in listeners.chain(files.admin.tls.as_deref()) {
                 for warning in tls.warnings(SystemTime::now()) {
                     note(format_args!("warning: {warning}"));
                 }

@@ -91,6 +91,11 @@ tls.cert = {server}
 tls.key = {server_key}
 tls.client_ca = {ca}
 tls.client_cert = "optional"
+
+# For HTTPS on the admin port. `flotte ctl --url https://...` then needs --cafile {ca}.
+# [admin.tls]
+# cert = {server}
+# key = {server_key}
 "#
     )
 }

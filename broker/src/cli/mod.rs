@@ -1,13 +1,15 @@
-//! The command line: `flotte serve | dev | pub | sub | verify | passwd | config | ctl`. Each command is a module that parses its
-//! arguments, does its work and ends with an [`Exit`].
+//! The command line: `flotte serve | dev | pub | sub | verify | passwd | token | config | ctl`. Each command is a module that
+//! parses its arguments, does its work and ends with an [`Exit`].
 
 mod client;
 mod config;
 mod ctl;
 mod dev;
 mod dev_certs;
+mod edited_file;
 mod passwd;
 mod serve;
+mod token;
 mod verify;
 
 use std::io;
@@ -38,6 +40,9 @@ enum Command {
     Verify(verify::Arguments),
     /// Add, change or delete a user of a password file.
     Passwd(passwd::Arguments),
+    /// Create, list or revoke tokens of the admin port.
+    #[command(subcommand)]
+    Token(token::Command),
     /// Check, show or write a configuration.
     #[command(subcommand)]
     Config(config::Command),
@@ -55,6 +60,7 @@ impl Cli {
             Command::Sub(arguments) => reported(arguments.run()),
             Command::Verify(arguments) => reported(arguments.run()),
             Command::Passwd(arguments) => reported(arguments.run()),
+            Command::Token(command) => reported(command.run()),
             Command::Config(command) => command.run(),
             Command::Ctl(arguments) => reported(arguments.run()),
         }
@@ -123,7 +129,7 @@ mod tests {
         assert_eq!(
             names,
             [
-                "serve", "dev", "pub", "sub", "verify", "passwd", "config", "ctl"
+                "serve", "dev", "pub", "sub", "verify", "passwd", "token", "config", "ctl"
             ]
         );
     }

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use super::address::Address;
 use super::section::section;
-use super::types::Nothing;
 use super::value::{Raw, Refusal, Setting, quoted};
 use crate::host::Host;
 
@@ -15,28 +14,34 @@ pub const DEFAULT_BIND: Address = Address::loopback(8080);
 /// Which endpoints the admin port serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exposure {
-    /// All endpoints, because only this machine can reach the port.
+    /// All endpoints, because the API needs a token, or only this machine can reach the port.
     Full,
-    /// Only /healthz, /readyz and /metrics: the port is open to the network, and this version has no tokens.
+    /// Only /healthz, /readyz and /metrics: the port is open to the network, and has no tokens.
     MonitoringOnly,
 }
 
 section! {
     /// The HTTP port for operators and monitoring.
-    /// This version has no tokens, so on a non-loopback address the port serves only /healthz, /readyz and /metrics.
+    /// On a non-loopback address it serves only /healthz, /readyz and /metrics until `tokens_file` is set.
     "admin" {
         /// The address and port.
         bind: Address = DEFAULT_BIND;
         /// Additional host names of this port, such as the name of a reverse proxy: `["flotte.example"]`. The API always accepts
         /// `localhost`, IP addresses, node names and the names in `cluster.advertise`. It rejects other names (403), so that a
-        /// third-party web page cannot use the API.
+        /// third-party web page cannot use the API. A request with a valid token may use any name.
         hosts: Vec<Host> = Vec::new();
+        /// A file of hashed tokens, made with `flotte token new`. With it, the API is served on any address, and every request to
+        /// it needs a token, also from loopback. /healthz, /readyz, /metrics and the socket in the data directory need none.
+        tokens_file: Option<PathBuf> = None, reload Content;
+        /// The certificate of this port, followed by the certificates of its issuers, PEM. With it, the port serves only HTTPS.
+        tls_cert ["tls.cert"]: Option<PathBuf> = None, reload Content;
+        /// The private key of the certificate, PEM.
+        tls_key ["tls.key"]: Option<PathBuf> = None, reload Content;
+        /// Allows `tokens_file` on a non-loopback address without `tls`. Set it only if a proxy or a service mesh encrypts the
+        /// traffic: whoever reads a request can use its token.
+        insecure: bool = false;
     }
     later {
-        /// Who may use the API from the network.
-        "tokens_file": Option<PathBuf> = None;
-        /// The certificate and key of this port.
-        "tls": Option<Nothing> = None;
         /// Whether the dashboard is served.
         "dashboard": bool = true;
     }
@@ -59,7 +64,7 @@ impl Setting for Host {
 impl Config {
     /// What the admin port answers.
     pub fn exposure(&self) -> Exposure {
-        if self.bind.is_loopback() {
+        if self.bind.is_loopback() || self.tokens_file.is_some() {
             Exposure::Full
         } else {
             Exposure::MonitoringOnly

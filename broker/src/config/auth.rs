@@ -55,7 +55,7 @@ impl Config {
     /// authentication method is configured.
     pub fn is_open_out_of_the_box(&self, listener: &listener::Config) -> bool {
         let explicit = listener.allow_anonymous.or(self.allow_anonymous);
-        explicit.is_none() && self.methods().is_empty() && listener.bind.is_local()
+        explicit.is_none() && self.methods().is_empty() && listener.is_local()
     }
 
     /// The authentication methods to try, in order.

@@ -4,11 +4,14 @@
 use super::{known_keys, nearest};
 
 const PREFIX: &str = "FLOTTE_";
-/// Variables that are not configuration keys: the configuration file, the node for `flotte ctl`, the password for `flotte pub`
-/// and `sub`, and the parent process of a `flotte dev` node.
-const OTHERS: [&str; 4] = [
+/// Variables that are not configuration keys: the configuration file, the node and credentials for `flotte ctl`, the password
+/// for `flotte pub` and `sub`, and the parent process of a `flotte dev` node.
+const OTHERS: [&str; 7] = [
     "FLOTTE_CONFIG",
     "FLOTTE_URL",
+    "FLOTTE_TOKEN",
+    "FLOTTE_TOKEN_FILE",
+    "FLOTTE_CAFILE",
     "FLOTTE_PASSWORD",
     "FLOTTE_DEV_PARENT",
 ];

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -13,6 +13,7 @@ use super::address::Address;
 use super::section::section;
 use super::types::{HostPort, ListenerName, ShortText};
 use super::value::{Raw, Refusal, Setting, TextSetting, choice, quoted};
+use crate::network::Network;
 
 choice! {
     /// The protocol of a listener.
@@ -161,6 +162,10 @@ impl TextSetting for Bind {
     const ALLOWED: &str = "an IP address or a name of this machine, and a port, like 127.0.0.1:1883, [::1]:1883 or localhost:1883, or the path of a unix socket, like unix:/run/flotte.sock";
 }
 
+impl TextSetting for Network {
+    const ALLOWED: &str = "an IP address, or a network like 10.0.0.0/8 or fd00::/8";
+}
+
 impl Setting for Mountpoint {
     fn allowed() -> Cow<'static, str> {
         "a topic name that has no wildcards and does not begin with `$`".into()
@@ -183,11 +188,26 @@ impl Config {
     pub fn default_bind(&self) -> Bind {
         Address::loopback(self.protocol.default_port()).into()
     }
+
+    /// Whether clients come through a proxy.
+    pub fn is_behind_proxy(&self) -> bool {
+        !self.proxies.is_empty()
+    }
+
+    /// Whether all clients are on this machine. A proxy on this machine may serve anybody.
+    pub fn is_local(&self) -> bool {
+        self.bind.is_local() && !self.is_behind_proxy()
+    }
+
+    /// Whether `ip` is one of the listener's proxies.
+    pub fn is_proxy(&self, ip: IpAddr) -> bool {
+        self.proxies.iter().any(|network| network.contains(ip))
+    }
 }
 
 section! {
     /// Where clients connect. There can be any number of listeners; the default is one, mqtt on 127.0.0.1:1883.
-    /// A listener on a non-loopback address needs authentication, or an explicit `allow_anonymous = true`.
+    /// A listener on a non-loopback address or behind a proxy needs authentication, or an explicit `allow_anonymous = true`.
     "listener" {
         /// The name in metrics, in the ready line and in variables (FLOTTE_LISTENER__NAME__KEY). Unset: the protocol's name.
         name: ListenerName = ListenerName::mqtt();
@@ -211,7 +231,7 @@ section! {
         /// they send, and removes it from messages to them. ACL rules see the full topic.
         mountpoint: Option<Mountpoint> = None;
         /// The address that other nodes give to clients when they redirect them to this listener. Unset: the address of `bind`,
-        /// with the host of `cluster.advertise` in place of a wildcard address.
+        /// with the host of `cluster.advertise` in place of a wildcard address; none for a listener with `proxies`.
         advertise: Option<HostPort> = None;
         /// The servers to which the broker redirects a 5.0 client of this listener (0x9C, 0x9D). The format follows the standard:
         /// "host" or "host:port", separated by spaces. Unset: `mqtt.server_reference`, or if that is also unset, a listener of
@@ -241,10 +261,16 @@ section! {
         /// The certificate field that becomes the user name if `auth.chain` has "certificate": "cn" (common name), "dn" (the
         /// whole subject, in RFC 4514 format) or "san" (the first alternative name).
         tls_identity ["tls.identity"]: CertIdentity = CertIdentity::CommonName;
-    }
-    later {
-        /// Whether a proxy in front sends the client's address (PROXY protocol).
-        "proxy_protocol": bool = false;
+        /// Whether every connection begins with a PROXY protocol header, version 1 or 2, that has the client's address.
+        /// Connections that do not come from `proxies` are closed.
+        proxy_protocol: bool = false;
+        /// The addresses or networks of the load balancers in front of this listener, such as `["10.0.0.0/8"]`. They are trusted
+        /// to tell the client's address: in the PROXY header, or for "ws" and "wss" without `proxy_protocol`, in the header
+        /// `X-Forwarded-For`.
+        proxies: Vec<Network> = Vec::new();
+        /// Whether the client certificate that the proxy has verified counts as the client's certificate. The user name is the
+        /// common name in the PROXY version 2 header. It needs `proxy_protocol`, and "certificate" in `auth.chain`.
+        proxy_identity: bool = false;
     }
 }
 
@@ -297,6 +323,8 @@ mod tests {
     #[test]
     fn conflicting_settings_are_refused_by_key() {
         let tls = "tls = { cert = \"c\", key = \"k\", client_ca = \"a\" }\n";
+        let proxies = "allow_anonymous = true\nproxies = [\"10.0.0.0/8\"]\n";
+        let proxied = format!("{proxies}proxy_protocol = true\n");
         for (toml, key) in [
             ("protocol = \"mqtts\"\n".to_owned(), "tls.cert"),
             ("protocol = \"wss\"\ntls.cert = \"c\"\n".to_owned(), "tls.key"),
@@ -315,6 +343,11 @@ mod tests {
             ("ws_paths = [\"/mqtt\"]\n".to_owned(), "ws_paths"),
             ("protocol = \"ws\"\nws_paths = [\"mqtt\"]\n".to_owned(), "ws_paths"),
             ("protocol = \"unix\"\n".to_owned(), "bind"),
+            ("proxy_protocol = true\n".to_owned(), "proxies"),
+            ("proxy_identity = true\n".to_owned(), "proxy_identity"),
+            (proxies.to_owned(), "proxies"),
+            (format!("{proxied}protocol = \"unix\"\nbind = \"/a\"\n"), "proxy_protocol"),
+            (format!("{proxied}proxy_identity = true\ntls.identity = \"dn\"\n"), "tls.identity"),
             ("bind = \"/run/flotte.sock\"\n".to_owned(), "bind"),
         ] {
             let error = load(&format!("[[listener]]\nname = \"x\"\n{toml}")).unwrap_err();
@@ -322,6 +355,24 @@ mod tests {
                 error.contains(&format!("`listener.x.{key}")) && error.contains("is refused"),
                 "{toml}: {error}"
             );
+        }
+    }
+
+    #[test]
+    fn a_listener_behind_a_proxy_is_not_open_by_default() {
+        for how in ["proxy_protocol = true", "protocol = \"ws\""] {
+            let toml = format!("[[listener]]\nproxies = [\"127.0.0.1\"]\n{how}\n");
+            let error = load(&toml).unwrap_err();
+            assert!(
+                error.contains("behind a proxy needs authentication"),
+                "{error}"
+            );
+            let listeners = load(&format!("{toml}allow_anonymous = true")).unwrap();
+            let unset = Config {
+                allow_anonymous: None,
+                ..listeners[0].clone()
+            };
+            assert!(!Whole::default().auth.takes_anonymous(&unset));
         }
     }
 

@@ -285,19 +285,12 @@ fn durability_can_be_set_per_topic() {
 #[test]
 fn unimplemented_keys_and_values_are_reported() {
     for (toml, shown) in [
-        (
-            "[[listener]]\nproxy_protocol = true\n",
-            "`listener.proxy_protocol = true`",
-        ),
         ("[auth]\nchain = [\"jwt\"]\n", "`auth.chain = [\"jwt\"]`"),
         (
             "[auth.jwt]\nissuer = \"me\"\n",
             "`auth.jwt.issuer = \"me\"`",
         ),
-        (
-            "[admin]\ntokens_file = \"t\"\n",
-            "`admin.tokens_file = \"t\"`",
-        ),
+        ("[admin]\ndashboard = false\n", "`admin.dashboard = false`"),
     ] {
         let error = error(toml);
         assert!(
@@ -309,13 +302,7 @@ fn unimplemented_keys_and_values_are_reported() {
 
 #[test]
 fn an_unimplemented_key_accepts_its_default() {
-    config(
-        "[[listener]]
-proxy_protocol = false
-[admin]
-dashboard = true
-",
-    );
+    config("[admin]\ndashboard = true\n");
 }
 
 #[test]
@@ -645,6 +632,22 @@ fn a_node_bootstraps_alone_or_with_the_expected_nodes_or_only_joins() {
             .len(),
         1
     );
+}
+
+#[test]
+fn tokens_on_the_network_need_tls_or_a_deliberate_choice() {
+    let open = "[admin]\nbind = \"0.0.0.0:8080\"\ntokens_file = \"t\"\n";
+    let refused = error(open);
+    assert!(
+        refused.contains("`admin.tls.cert`") && refused.contains("`admin.insecure = true`"),
+        "{refused}"
+    );
+    assert!(error(&format!("{open}tls.cert = \"c\"")).contains("`admin.tls.key"));
+    for way_out in ["insecure = true", "tls = { cert = \"c\", key = \"k\" }"] {
+        let admin = config(&format!("{open}{way_out}")).admin;
+        assert_eq!(admin.exposure(), admin::Exposure::Full);
+    }
+    config("[admin]\ntokens_file = \"t\"\n");
 }
 
 #[test]

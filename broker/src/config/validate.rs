@@ -26,6 +26,7 @@ impl Checked<'_> {
         self.names_are_different();
         self.addresses_are_different();
         self.cluster();
+        self.admin();
     }
 
     fn authentication(&mut self) {
@@ -43,8 +44,9 @@ impl Checked<'_> {
                     .into(),
             );
         }
-        let asks =
-            |listener: &listener::Config| listener.tls_client_cert != listener::ClientCert::None;
+        let asks = |listener: &listener::Config| {
+            listener.tls_client_cert != listener::ClientCert::None || listener.proxy_identity
+        };
         if methods.contains(&auth::Method::Certificate) && !self.config.listeners.iter().any(asks) {
             self.warnings.push(
                 "auth.chain has \"certificate\", but no listener asks for one (`tls.client_cert`)"
@@ -79,12 +81,15 @@ impl Checked<'_> {
         let key = |key: &str| format!("listener.{}.{key}", listener.name);
         let auth = &self.config.auth;
         let explicit = listener.allow_anonymous.or(auth.allow_anonymous);
-        if !listener.bind.is_local() && auth.methods().is_empty() && explicit != Some(true) {
-            self.refuse(
-                &key("bind"),
-                "a listener on a non-loopback address needs authentication (`auth.password-file.file`), \
-                 or an explicit `auth.allow_anonymous = true`",
+        if !listener.is_local() && auth.methods().is_empty() && explicit != Some(true) {
+            let (cause, place) = match listener.bind.is_local() {
+                true => ("proxies", "behind a proxy"),
+                false => ("bind", "on a non-loopback address"),
+            };
+            let why = format!(
+                "a listener {place} needs authentication (`auth.password-file.file`), or an explicit `auth.allow_anonymous = true`"
             );
+            self.refuse(&key(cause), &why);
         } else if explicit == Some(false) && auth.methods().is_empty() {
             self.warnings.push(format!("nobody can connect to listener {}: anonymous clients are refused and no authentication is configured", listener.name));
         }
@@ -98,6 +103,55 @@ impl Checked<'_> {
             self.refuse(&key("versions"), "a version is listed twice");
         }
         self.transport(listener);
+        self.proxies(listener);
+    }
+
+    fn proxies(&mut self, listener: &listener::Config) {
+        let key = |key: &str| format!("listener.{}.{key}", listener.name);
+        if listener.proxy_protocol && listener.protocol == listener::Protocol::Unix {
+            let why = "a unix socket has no addresses to check against `proxies`: use \"mqtt\" on 127.0.0.1";
+            self.refuse(&key("proxy_protocol"), why);
+        } else if listener.proxy_protocol && !listener.is_behind_proxy() {
+            let why = "`proxy_protocol` needs the addresses of the load balancers, such as [\"10.0.0.0/8\"]: \
+                       whoever may send a PROXY header can claim any address";
+            self.refuse(&key("proxies"), why);
+        } else if listener.is_behind_proxy()
+            && !listener.proxy_protocol
+            && !listener.protocol.is_ws()
+        {
+            let why = "set `proxy_protocol = true`: only \"ws\" and \"wss\" have the header `X-Forwarded-For`";
+            self.refuse(&key("proxies"), why);
+        }
+        if listener
+            .proxies
+            .iter()
+            .any(|network| network.is_everything())
+        {
+            self.warnings.push(format!(
+                "{} trusts every address: whoever reaches the port can claim any client address",
+                key("proxies")
+            ));
+        }
+        if !listener.proxy_identity {
+            return;
+        }
+        if !listener.proxy_protocol {
+            let why = "the identity comes in the PROXY header: set `proxy_protocol = true`";
+            self.refuse(&key("proxy_identity"), why);
+        } else if listener.tls_identity != listener::CertIdentity::CommonName {
+            let why = "a PROXY header has only the common name: with `proxy_identity`, use \"cn\"";
+            self.refuse(&key("tls.identity"), why);
+        } else if !self
+            .config
+            .auth
+            .methods()
+            .contains(&auth::Method::Certificate)
+        {
+            let key = key("proxy_identity");
+            self.warnings.push(format!(
+                "{key} has no effect without \"certificate\" in auth.chain"
+            ));
+        }
     }
 
     /// Checks that the keys of a listener fit its protocol.
@@ -261,6 +315,22 @@ impl Checked<'_> {
         if cluster.insecure {
             let warning = "cluster.insecure lets anyone bypass cluster.tls: remove it once all nodes have TLS";
             self.warnings.push(warning.into());
+        }
+    }
+
+    fn admin(&mut self) {
+        let admin = &self.config.admin;
+        let is_exposed = admin.tokens_file.is_some() && !admin.bind.is_loopback();
+        let incomplete = "TLS on the admin port needs a certificate and its key";
+        match (&admin.tls_cert, &admin.tls_key) {
+            (Some(_), None) => self.refuse("admin.tls.key", incomplete),
+            (None, Some(_)) => self.refuse("admin.tls.cert", incomplete),
+            (None, None) if is_exposed && !admin.insecure => self.refuse(
+                "admin.tokens_file",
+                "without TLS, tokens cross the network in clear text: a non-loopback `admin.bind` needs `admin.tls.cert` and \
+                 `admin.tls.key`, or `admin.insecure = true` behind a proxy that ends TLS",
+            ),
+            _ => {}
         }
     }
 

@@ -72,7 +72,7 @@ impl Arrival {
         if !shared.cluster().lease().held() || shared.cluster().is_full() {
             return Err(ReasonCode::ServerUnavailable.into());
         }
-        let certificate = self.socket.peer();
+        let certificate = self.certificate();
         let attempt = Attempt {
             listener: &self.listener.config,
             username: connect.username.as_ref().map(ByteStr::as_str),

@@ -11,7 +11,7 @@ use super::{Deadline, Worker};
 use crate::admission::Refusal;
 use crate::session::Signal;
 use crate::state::ListenerInfo;
-use crate::transport::Socket;
+use crate::transport::{ForwardedFor, Socket};
 
 /// A socket whose handshake is not finished.
 pub(super) struct Arrival {
@@ -23,7 +23,12 @@ pub(super) struct Arrival {
     /// Set if the client will be rejected, whatever its CONNECT contains.
     pub(super) refusal: Option<Refusal>,
     pub(super) deadline: Deadline,
+    /// The socket's peer at first. Behind a proxy it is the client's address by the time CONNECT is read.
     pub(super) peer: SocketAddr,
+    /// Set if the peer is trusted to send `X-Forwarded-For`.
+    pub(super) forwarded: Option<Arc<ForwardedFor>>,
+    /// The verified common name in the PROXY header.
+    pub(super) proxy_identity: Option<Box<str>>,
     pub(super) listener: Arc<ListenerInfo>,
     /// The client's maximum packet size, once CONNECT is read.
     pub(super) packet_bytes_max: usize,

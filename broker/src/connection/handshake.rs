@@ -17,6 +17,7 @@ use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::session::Peer;
 use flotte_mqtt::{ByteStr, PacketType, Version};
 use metrics::counter;
+use tracing::field::display;
 use tracing::{Span, debug};
 
 use super::admit::{Admitted, Denied};
@@ -24,7 +25,7 @@ use super::arrival::Arrival;
 use super::timers::Since;
 use super::wait_queue::WaitQueue;
 use super::worker_state::Accepted;
-use super::{Connection, Worker, access, read_some, resuming};
+use super::{Connection, Worker, access, proxied, read_some, resuming};
 use crate::admission::Refusal;
 use crate::config::listener::Protocol;
 use crate::drain;
@@ -48,9 +49,10 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
         counted,
         rejection,
     } = accepted;
+    let forwarded = proxied::forwarded_for(&listener.config, peer);
     // Allocate the socket here, not before this task is spawned. Otherwise long-lived connection state would take the memory that
     // the previous handshake task freed, and every task would need new memory.
-    let socket = match listener.layering.accept(stream) {
+    let socket = match listener.layering.accept(stream, forwarded.clone()) {
         Ok(socket) => socket,
         Err(error) => return debug!(%error, "socket not usable"),
     };
@@ -70,6 +72,8 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
         refusal,
         deadline,
         peer,
+        forwarded,
+        proxy_identity: None,
         listener,
         packet_bytes_max: usize::MAX,
         claimed: ByteStr::default(),
@@ -99,9 +103,16 @@ impl Arrival {
             None => admission.arrivals.enter(&self.listener.arrivals),
             Some(_) => admission.refused.enter(),
         };
+        if self.listener.config.proxy_protocol {
+            self.read_proxy_header(&mut place).await?;
+        }
         let connect = self
             .read_connect(&mut decoder, &mut buffer, (&mut pending, &mut place))
             .await?;
+        if self.listener.config.is_behind_proxy() {
+            self.peer = self.known_peer();
+            Span::current().record("peer", display(self.peer));
+        }
         if !place.leave() {
             // Another client already took the slot, because a busy worker read this CONNECT too late.
             self.refusal.get_or_insert(Refusal::TooMany);
@@ -190,13 +201,21 @@ impl Arrival {
                     },
                 },
                 () = place.sent_away() => {
-                    self.log(Cause::Refused("no CONNECT yet, and other clients need the slot"), || "");
-                    counter!("flotte_connects_total", "result" => "displaced").increment(1);
-                    self.socket.cut();
+                    self.displace();
                     return None;
                 },
             }
         }
+    }
+
+    /// Closes a connection whose slot another client needs.
+    pub(super) fn displace(&self) {
+        self.log(
+            Cause::Refused("no CONNECT yet, and other clients need the slot"),
+            || "",
+        );
+        counter!("flotte_connects_total", "result" => "displaced").increment(1);
+        self.socket.cut();
     }
 
     /// Buffers the bytes just read until the handshake ends. Returns `false` if the budget is exceeded: close the connection.
@@ -402,7 +421,7 @@ impl Arrival {
 
     /// Logs a notice about this client.
     pub(super) fn log<D: Display>(&self, cause: Cause, detail: impl FnOnce() -> D) {
-        let peer = self.peer.to_string();
+        let peer = self.known_peer().to_string();
         let client = match self.claimed.as_str() {
             "" => &peer,
             claimed => claimed,

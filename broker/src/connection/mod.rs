@@ -18,6 +18,7 @@ mod latency;
 mod opening;
 mod orphaned_publishes;
 mod packets;
+mod proxied;
 mod publish;
 mod replays;
 mod requests;

@@ -103,7 +103,13 @@ async fn run(
             () = shutdown.cancelled() => None,
         };
         let Some(accepted) = next else { return };
-        let span = debug_span!("client", peer = %accepted.peer, client = tracing::field::Empty);
+        // Behind a proxy, the handshake records the address once it knows the client's.
+        let peer = (!accepted.listener.config.is_behind_proxy()).then_some(accepted.peer);
+        let span = debug_span!(
+            "client",
+            peer = peer.map(display),
+            client = tracing::field::Empty
+        );
         let task = handshake::run(Rc::clone(&worker), accepted);
         tokio::task::spawn_local(task.instrument(span));
     }

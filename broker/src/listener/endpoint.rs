@@ -31,7 +31,8 @@ fn reached_at(config: &listener::Config, bound: &Bind, node: &HostPort) -> Optio
     if let Some(advertised) = &config.advertise {
         return Some(advertised.to_string());
     }
-    let bound = bound.address()?;
+    // Clients must not be sent past the proxy.
+    let bound = bound.address().filter(|_| !config.is_behind_proxy())?;
     if bound.ip().is_unspecified() {
         let host: Option<IpAddr> = node.host().parse().ok();
         return match host {
@@ -80,6 +81,12 @@ mod tests {
         assert_eq!(reached("127.0.0.1:1883", "flotte-0.flotte:7883"), None);
         assert_eq!(reached("0.0.0.0:1883", "0.0.0.0:7883"), None);
         assert_eq!(reached("unix:/run/a.sock", "10.0.0.1:7883"), None);
+        let proxied = listener::Config {
+            proxies: vec!["10.0.0.0/8".parse().unwrap()],
+            ..listener::Config::default()
+        };
+        let (bound, node) = ("10.0.0.1:1883".parse().unwrap(), "n1:7883".parse().unwrap());
+        assert_eq!(reached_at(&proxied, &bound, &node), None);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use tracing::{debug, info, warn};
 
 use crate::admission::Refusal;
 use crate::connection::{Accepted, ConnectionGuard};
+use crate::notices::Cause;
 use crate::state::{ListenerInfo, Shared};
 use crate::transport;
 
@@ -28,6 +29,17 @@ impl Intake {
 
     /// Prepares a socket for a worker. Returns `None` if the socket was closed.
     pub(super) fn take(&self, stream: transport::Accepted, peer: SocketAddr) -> Option<Accepted> {
+        let config = &self.info.config;
+        // This comes first, so that a stranger uses up no limit and evicts nobody.
+        if config.proxy_protocol && !config.is_proxy(peer.ip()) {
+            counter!("flotte_connects_total", "result" => "proxy").increment(1);
+            let cause = Cause::Refused("the address is not in the listener's `proxies`");
+            let listener = || format!("listener {}", config.name);
+            self.shared
+                .notices
+                .log(cause, &peer.ip().to_string(), listener);
+            return None;
+        }
         let admission = Arc::clone(&self.shared.admission);
         let (stream, refusal) = match admission.descriptors.set_apart(stream) {
             Ok(stream) => (stream, self.refusal()),

@@ -23,6 +23,7 @@ const COUNTERS: &[(&str, &str)] = &[
     ("flotte_subscriptions_refused_total", "Subscriptions refused because of a limit, by reason"),
     ("flotte_auth_logins_learned_total", "Verified passwords that this node learned from other nodes"),
     ("flotte_auth_total", "Authentication attempts, by method and result"),
+    ("flotte_admin_requests_refused_total", "Requests that the admin port or socket refused, by reason"),
     ("flotte_acl_denied_total", "Operations denied by the ACL, by action"),
     ("flotte_tls_handshakes_failed_total", "TLS handshakes that ended with an error"),
     ("flotte_packets_too_large_total", "Packets above mqtt.max_packet_size; each closes its connection"),

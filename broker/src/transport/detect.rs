@@ -1,5 +1,7 @@
 //! Detects a client's protocol from its first bytes. Clients often use the wrong port, and the log explains that mistake.
 
+use proxy_protocol_rs::V2_SIGNATURE;
+
 /// The protocol directly on top of a socket, or on top of TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WireProtocol {
@@ -7,6 +9,8 @@ pub enum WireProtocol {
     Tls,
     /// Includes WebSocket, which starts with an HTTP request.
     Http,
+    /// A header of the PROXY protocol.
+    Proxy,
 }
 
 impl WireProtocol {
@@ -17,6 +21,9 @@ impl WireProtocol {
             [0x16, 3, ..] => Some(WireProtocol::Tls),
             // CONNECT.
             [0x10, ..] => Some(WireProtocol::Mqtt),
+            _ if first.starts_with(b"PROXY ") || first.starts_with(V2_SIGNATURE) => {
+                Some(WireProtocol::Proxy)
+            }
             _ => {
                 let is_http = |method: &&[u8]| first.starts_with(method);
                 let methods: [&[u8]; 6] =
@@ -47,6 +54,9 @@ impl WireProtocol {
             (WireProtocol::Http, WireProtocol::Mqtt) => Some(
                 "the client speaks MQTT without WebSocket: use an \"mqtt\" listener, or \"mqtts\" for TLS",
             ),
+            (_, WireProtocol::Proxy) => Some(
+                "a load balancer sends a PROXY header that this port does not expect: set `proxy_protocol` and `proxies`",
+            ),
             _ => None,
         }
     }
@@ -58,7 +68,9 @@ mod tests {
 
     #[test]
     fn each_protocol_is_detected_by_its_first_bytes() {
-        let begins: [(&[u8], WireProtocol); 4] = [
+        let begins: [(&[u8], WireProtocol); 6] = [
+            (b"PROXY UNKNOWN\r\n", WireProtocol::Proxy),
+            (V2_SIGNATURE, WireProtocol::Proxy),
             (&[0x16, 3, 1, 2, 0, 1], WireProtocol::Tls),
             (&[0x10, 12, 0, 4], WireProtocol::Mqtt),
             (b"GET /mqtt HTTP/1.1\r\n", WireProtocol::Http),

@@ -5,6 +5,8 @@ mod client;
 mod detect;
 mod layered;
 mod linger;
+mod proxy;
+mod proxy_header;
 mod stream;
 mod tls;
 mod ws;
@@ -25,7 +27,7 @@ pub use layered::LayerError;
 use layered::{Layered, Layers};
 pub use stream::{Accepted, Stream};
 pub use tls::{Loaded, NodeTls, Session, Tls, TlsError, private_key};
-pub use ws::{Origins, Rules, WebSocket};
+pub use ws::{ForwardedFor, Origins, Rules, WebSocket};
 
 /// A connected socket.
 #[derive(Debug)]
@@ -64,6 +66,7 @@ impl Layering {
                 },
                 paths: config.ws_paths.clone().into(),
                 packet_bytes_max,
+                forwarded: None,
             }),
             Protocol::Mqtt | Protocol::Mqtts | Protocol::Unix => None,
         };
@@ -75,14 +78,22 @@ impl Layering {
         self.tls.as_ref()
     }
 
-    /// Registers an accepted socket with this thread's runtime and adds the layers.
-    pub fn accept(&self, accepted: Accepted) -> io::Result<Arc<Socket>> {
+    /// Registers an accepted socket with this thread's runtime and adds the layers. With `forwarded`, a WebSocket upgrade stores
+    /// the client's address there.
+    pub fn accept(
+        &self,
+        accepted: Accepted,
+        forwarded: Option<Arc<ForwardedFor>>,
+    ) -> io::Result<Arc<Socket>> {
         let stream = Stream::register(accepted)?;
         let tls = match &self.tls {
             Some(tls) => Some(tls.accept().map_err(io::Error::other)?),
             None => None,
         };
-        let ws = self.ws.clone().map(WebSocket::server);
+        let ws = self
+            .ws
+            .clone()
+            .map(|rules| WebSocket::server(Rules { forwarded, ..rules }));
         Ok(Arc::new(Socket::new(stream, tls, ws)))
     }
 }

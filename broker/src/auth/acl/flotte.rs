@@ -10,9 +10,10 @@ use toml::de::{DeTable, DeValue};
 use super::identifiers::Identifier;
 use super::pattern::Pattern;
 use super::rules::{Action, QosSet, Refusal, Rule};
-use super::subject::{Glob, Network, User, Who};
+use super::subject::{Glob, User, Who};
 use crate::auth::problem::{Problem, Problems};
 use crate::config::acl::Effect;
+use crate::network::Network;
 use crate::{text_file, toml_hints};
 
 const KEYS: [&str; 10] = [

@@ -15,6 +15,7 @@ use flotte_mqtt::text::TextError;
 
 pub use publish::PubArguments;
 pub use subscribe::SubArguments;
+pub(super) use tls::certificates;
 
 use crate::interface::{Exit, Failure};
 

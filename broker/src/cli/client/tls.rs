@@ -72,7 +72,8 @@ fn trusted(
         .map_err(|error| unusable(cafile, error))
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
+/// Reads all certificates of a PEM file. Fails if there is none.
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
     let text = text_file::read_pem(path).map_err(|error| unusable(path, error))?;
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match read {

@@ -1,6 +1,6 @@
 //! A blocking HTTP client for the admin API. It uses the socket in a node's data directory, or the admin port.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -8,12 +8,13 @@ use serde_json::Value;
 use ureq::Agent;
 use ureq::config::Config;
 use ureq::http::StatusCode;
+use ureq::tls::TlsConfig;
 use ureq::unversioned::resolver::DefaultResolver;
 
+use super::credentials::{Credentials, CredentialsError, explain_tls};
 use super::socket::SocketConnector;
 use crate::interface::model::{Problem, Ready};
 use crate::interface::{Exit, Failure, SOCKET};
-use crate::text_file;
 use crate::unix_socket;
 
 /// The default timeout of a request.
@@ -22,8 +23,6 @@ pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 const DEFAULT_URL: &str = "http://127.0.0.1:8080";
 /// The size limit of a response body.
 const ANSWER_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// The size limit of a token file, which has one line.
-const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -39,8 +38,8 @@ pub enum CtlError {
     Unexpected { url: String, reason: String },
     #[error("invalid URL {url:?}: {reason}")]
     BadUrl { url: String, reason: String },
-    #[error("{}: the token cannot be read: {reason}", path.display())]
-    Token { path: PathBuf, reason: String },
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
     #[error("the result cannot be written: {0}")]
     Output(#[source] std::io::Error),
 }
@@ -50,7 +49,7 @@ impl Failure for CtlError {
         match self {
             Self::Unreachable { .. } | Self::Unexpected { .. } => Exit::Unreachable,
             Self::Refused(_) | Self::Unknown(_) => Exit::Refused,
-            Self::BadUrl { .. } | Self::Token { .. } => Exit::Usage,
+            Self::BadUrl { .. } | Self::Credentials(_) => Exit::Usage,
             Self::Output(_) => Exit::DiskFailed,
         }
     }
@@ -68,7 +67,6 @@ pub enum Target {
 }
 
 /// The admin API of one node.
-#[derive(Debug)]
 pub struct Api {
     agent: Agent,
     /// Without a slash at the end.
@@ -82,41 +80,51 @@ pub struct Api {
 }
 
 impl Api {
-    /// Creates a client. No request is sent yet.
-    pub fn new(target: &Target, token_file: Option<&Path>) -> Result<Self, CtlError> {
-        let authorization = token_file
-            .map(read_token)
-            .transpose()?
-            .map(|token| format!("Bearer {token}"));
-        let (url, no_socket) = match target {
-            Target::Url(url) => (url.as_str(), None),
-            Target::DataDir(dir) => return Ok(Self::at_socket(dir.join(SOCKET), authorization)),
+    /// Creates a client. No request is sent yet. The token goes only to a URL that the user has named: a socket needs none, and any
+    /// local user may listen at the default URL.
+    pub fn new(target: &Target, credentials: &Credentials) -> Result<Self, CtlError> {
+        let (url, no_socket, token) = match target {
+            Target::Url(url) => (url.as_str(), None, credentials.token()?),
+            Target::DataDir(dir) => return Ok(Self::at_socket(dir.join(SOCKET))),
             Target::Near(dir) => {
                 let path = dir.join(SOCKET);
                 match unix_socket::connect(&path) {
-                    Ok(_) => return Ok(Self::at_socket(path, authorization)),
-                    Err(error) => (DEFAULT_URL, Some(format!("{}: {error}", path.display()))),
+                    Ok(_) => return Ok(Self::at_socket(path)),
+                    Err(error) => (
+                        DEFAULT_URL,
+                        Some(format!("{}: {error}", path.display())),
+                        None,
+                    ),
                 }
             }
         };
-        check_url(url)?;
+        let tls = match url.split_once("://") {
+            Some(("http", _)) => TlsConfig::default(),
+            Some(("https", _)) => credentials.tls()?,
+            _ => {
+                return Err(CtlError::BadUrl {
+                    url: url.to_owned(),
+                    reason: "it has to begin with http:// or https://".to_owned(),
+                });
+            }
+        };
         Ok(Self {
-            agent: config().new_agent(),
+            agent: config(tls).new_agent(),
             url: url.trim_end_matches('/').to_owned(),
             socket: None,
             no_socket,
-            authorization,
+            authorization: token.map(|token| format!("Bearer {token}")),
         })
     }
 
-    fn at_socket(path: PathBuf, authorization: Option<String>) -> Self {
-        let connector = SocketConnector(path.clone());
+    fn at_socket(path: PathBuf) -> Self {
+        let (config, connector) = (config(TlsConfig::default()), SocketConnector(path.clone()));
         Self {
-            agent: Agent::with_parts(config(), connector, DefaultResolver::default()),
+            agent: Agent::with_parts(config, connector, DefaultResolver::default()),
             url: "http://127.0.0.1".to_owned(),
             socket: Some(path),
             no_socket: None,
-            authorization,
+            authorization: None,
         }
     }
 
@@ -128,10 +136,23 @@ impl Api {
         }
     }
 
+    /// `GET /healthz`: succeeds if the node is alive.
+    pub fn alive(&self) -> Result<(), CtlError> {
+        let answer = self.agent.get(format!("{}/healthz", self.url)).call();
+        match self.answer(answer)?.trim() {
+            "alive" => Ok(()),
+            _ => Err(self.unexpected(&"/healthz does not say \"alive\"")),
+        }
+    }
+
     /// `GET /readyz`: whether the node serves clients, and why not.
     pub fn ready(&self) -> Result<Ready, CtlError> {
         let answer = self.agent.get(format!("{}/readyz", self.url)).call();
-        let (_, text) = self.read(answer)?;
+        let text = match &answer {
+            // The port expects TLS, and says so.
+            Ok(head) if head.status() == StatusCode::BAD_REQUEST => self.answer(answer)?,
+            _ => self.read(answer)?.1,
+        };
         serde_json::from_str(&text).map_err(|error| self.unexpected(&error))
     }
 
@@ -230,7 +251,7 @@ impl Api {
                 url: self.target(),
                 reason: match &self.no_socket {
                     Some(why) => format!("{error} (also tried {why})"),
-                    None => error.to_string(),
+                    None => explain_tls(&error).unwrap_or_else(|| error.to_string()),
                 },
             },
         };
@@ -249,45 +270,17 @@ impl Api {
     }
 }
 
-fn config() -> Config {
+fn config(tls: TlsConfig) -> Config {
     Agent::config_builder()
+        .tls_config(tls)
         .http_status_as_error(false)
         .timeout_global(Some(ANSWER_TIMEOUT))
+        // A redirect would lead to an address that the user has not named.
         .max_redirects(0)
         // Ignore proxy settings: the admin port is never behind a forward proxy.
         .proxy(None)
         .user_agent(concat!("flotte/", env!("CARGO_PKG_VERSION")))
         .build()
-}
-
-fn check_url(url: &str) -> Result<(), CtlError> {
-    let reason = if url.starts_with("http://") {
-        return Ok(());
-    } else if url.starts_with("https://") {
-        "https is not available in this version"
-    } else {
-        "it has to begin with http://"
-    };
-    Err(CtlError::BadUrl {
-        url: url.to_owned(),
-        reason: reason.to_owned(),
-    })
-}
-
-fn read_token(path: &Path) -> Result<String, CtlError> {
-    let failed = |reason: String| CtlError::Token {
-        path: path.to_owned(),
-        reason,
-    };
-    let text = text_file::read(path, TOKEN_FILE_BYTES_MAX);
-    let text = text.map_err(|error| failed(error.to_string()))?;
-    let token = text.trim();
-    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(failed(
-            "it has to be one line of printable characters".to_owned(),
-        ));
-    }
-    Ok(token.to_owned())
 }
 
 /// Percent-encodes a text, such as a client identifier, as a URL path segment.
@@ -303,4 +296,27 @@ pub fn path_segment(text: &str) -> String {
         }
         segment
     })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use clap::{Args as _, FromArgMatches as _};
+
+    use super::*;
+
+    #[test]
+    fn only_a_named_url_gets_the_token() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("token");
+        std::fs::write(&file, "\u{feff}secret\r\n").unwrap();
+        let words = ["ctl", "--token-file", file.to_str().unwrap()];
+        let matches = Credentials::augment_args(clap::Command::new("ctl")).get_matches_from(words);
+        let credentials = Credentials::from_arg_matches(&matches).unwrap();
+        let sent = |target| Api::new(&target, &credentials).unwrap().authorization;
+        let named = sent(Target::Url(DEFAULT_URL.into()));
+        assert_eq!(named.as_deref(), Some("Bearer secret"));
+        assert_eq!(sent(Target::Near(dir.path().into())), None);
+        assert_eq!(sent(Target::DataDir(dir.path().into())), None);
+    }
 }

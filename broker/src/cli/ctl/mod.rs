@@ -1,5 +1,7 @@
 //! `flotte ctl`: queries a running node through its socket or admin port, and prints the response as text or JSON.
 
+mod credentials;
+mod health;
 mod http;
 mod join;
 mod leave;
@@ -18,9 +20,12 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use credentials::Credentials;
+use health::ready;
 pub use http::CtlError;
 use http::{Api, Target, path_segment};
 use sessions::SessionsCommand;
+pub(super) use table::Table;
 
 use crate::config::node;
 use crate::interface::Exit;
@@ -40,9 +45,8 @@ pub struct Arguments {
     /// The data directory of the node to contact, on this machine.
     #[arg(long, global = true, value_name = "DIR", conflicts_with = "url")]
     data_dir: Option<PathBuf>,
-    /// A file with the bearer token to send.
-    #[arg(long, global = true, value_name = "FILE")]
-    token_file: Option<PathBuf>,
+    #[command(flatten)]
+    credentials: Credentials,
     /// Print the answer as JSON.
     #[arg(long, global = true)]
     json: bool,
@@ -54,8 +58,15 @@ pub struct Arguments {
 enum Command {
     /// The node, its cluster and its groups.
     Status,
-    /// Check that the node serves clients. If not, print the reason and exit with 1. For health checks.
+    /// Check that the node serves clients. If not, print the reason and exit with 1.
     Ready,
+    /// A health check for containers: exit with 0 if the node is alive, and with 1 in every other case. Without a URL it asks only
+    /// the socket in the data directory.
+    Health {
+        /// Also require that the node serves clients.
+        #[arg(long)]
+        ready: bool,
+    },
     /// The members of the cluster.
     Nodes,
     /// The session groups, each with its leader, the lag of its slowest replica, and its size.
@@ -183,10 +194,13 @@ impl Arguments {
     /// Sends the request and prints the response.
     pub fn run(self) -> Result<Exit, CtlError> {
         let target = self.target(|variable| std::env::var_os(variable));
-        let api = Api::new(&target, self.token_file.as_deref())?;
+        if let Command::Health { ready } = self.command {
+            return health::check(target, &self, ready);
+        }
+        let api = Api::new(&target, &self.credentials)?;
         let text = match self.command {
             Command::Status => self.shown(api.get("/status", &[])?, show::status)?,
-            Command::Ready => return ready(&api, self.json),
+            Command::Ready | Command::Health { .. } => return ready(&api, self.json),
             Command::Nodes => {
                 let answer = api.get("/nodes", &[])?;
                 self.shown(answer, |page: &Page<Node>| show::nodes(&page.items))?
@@ -296,22 +310,6 @@ impl Arguments {
             })?;
         Ok(show(&answer))
     }
-}
-
-/// Exits with 0 only if the node serves clients.
-fn ready(api: &Api, json: bool) -> Result<Exit, CtlError> {
-    let answer = api.ready()?;
-    if json {
-        write(&pretty(&json!(answer)))?;
-    }
-    if !answer.ready {
-        let reasons = answer.reasons.join("; ");
-        return Err(CtlError::Refused(format!("not ready: {reasons}")));
-    }
-    if !json {
-        write("ready\n")?;
-    }
-    Ok(Exit::Done)
 }
 
 fn retained(api: &Api, json: bool, command: Option<RetainedCommand>) -> Result<Exit, CtlError> {

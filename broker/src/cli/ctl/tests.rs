@@ -417,7 +417,7 @@ fn requests_work_over_the_admin_socket() {
             |s| s.try_clone().unwrap(),
         )
     });
-    let api = Api::new(&Target::DataDir(dir.path().into()), None).unwrap();
+    let api = Api::new(&Target::DataDir(dir.path().into()), &Credentials::default()).unwrap();
     assert_eq!(ready(&api, false).unwrap(), Exit::Done);
     let error = ready(&api, false).unwrap_err();
     assert_eq!(
@@ -441,7 +441,7 @@ fn the_unreachable_error_names_the_socket() {
 
 #[test]
 fn a_bad_url_exits_with_2() {
-    for url in ["127.0.0.1:8080", "https://127.0.0.1:8080", "http://"] {
+    for url in ["127.0.0.1:8080", "ftp://127.0.0.1:8080", "http://"] {
         assert_eq!(run(url, "status").unwrap_err().exit(), Exit::Usage, "{url}");
     }
 }

@@ -1,5 +1,5 @@
-//! Loads a listener's certificate, key, CAs and revocation lists, at startup and on reload. A reload is atomic, and takes effect
-//! only if all files are valid.
+//! Loads the certificate, key, CAs and revocation lists of a listener or the admin port, at startup and on reload. A reload is
+//! atomic, and takes effect only if all files are valid.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use super::pem::{PemReader, TlsError};
 use super::session::Session;
 use super::settings::{CurrentSettings, TlsSettings};
 use super::verifier::{Clients, Trust};
-use crate::config::listener::{self, ClientCert, CrlExpired, Protocol};
+use crate::config::admin;
+use crate::config::listener::{self, CertIdentity, ClientCert, CrlExpired, Protocol};
 
 /// Gauges, in seconds since 1970.
 const CERTIFICATE_END: &str = "flotte_tls_certificate_expiry_timestamp_seconds";
@@ -27,7 +28,7 @@ const CERTIFICATE_END: &str = "flotte_tls_certificate_expiry_timestamp_seconds";
 const LIST_ADVICE: &str = ": the list must be version 2 and name its next update; use `openssl ca -gencrl` with `crlnumber` set";
 const CRL_END: &str = "flotte_tls_crl_expiry_timestamp_seconds";
 
-/// TLS of one listener.
+/// TLS of one listener, or of the admin port.
 #[derive(Debug)]
 pub struct Tls {
     files: Files,
@@ -59,6 +60,8 @@ struct Current {
 struct Files {
     /// The name of the listener, for messages.
     listener: String,
+    /// The table of the configuration, for errors.
+    table: String,
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
     client_ca: Option<PathBuf>,
@@ -78,6 +81,7 @@ impl Tls {
         };
         let files = Files {
             listener: config.name.to_string(),
+            table: format!("listener.{}.tls", config.name),
             cert: config.tls_cert.clone(),
             key: config.tls_key.clone(),
             client_ca: config.tls_client_ca.clone(),
@@ -86,8 +90,27 @@ impl Tls {
             crl_expired: config.tls_crl_expired,
             protocols: protocols.iter().map(|name| name.to_vec()).collect(),
         };
+        Tls::of(files, Identity(config.tls_identity))
+    }
+
+    /// Reads the files of the admin port; blocks.
+    pub fn for_admin(config: &admin::Config) -> Result<Tls, TlsError> {
+        let files = Files {
+            listener: "admin".into(),
+            table: "admin.tls".into(),
+            cert: config.tls_cert.clone(),
+            key: config.tls_key.clone(),
+            client_ca: None,
+            client_cert: ClientCert::None,
+            crl: None,
+            crl_expired: CrlExpired::Accept,
+            protocols: vec![b"http/1.1".into()],
+        };
+        Tls::of(files, Identity(CertIdentity::CommonName))
+    }
+
+    fn of(files: Files, identity: Identity) -> Result<Tls, TlsError> {
         let current = files.read()?;
-        let identity = Identity(config.tls_identity);
         describe_gauge!(
             CERTIFICATE_END,
             "When the certificate of a listener expires, in seconds since 1970"
@@ -122,6 +145,11 @@ impl Tls {
     /// A session for a connection that was accepted.
     pub fn accept(&self) -> Result<Session, rustls::Error> {
         Session::server(&self.in_force, self.identity)
+    }
+
+    /// The settings in force, for a caller that runs the session itself.
+    pub fn server_config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.current.read().terms.config)
     }
 
     /// Exports the expiry times of the certificate and revocation lists, and logs each file that is not valid at `now`.
@@ -170,7 +198,7 @@ impl Tls {
 
 impl Files {
     fn read(&self) -> Result<Arc<Current>, TlsError> {
-        let mut files = PemReader::new(format!("listener.{}.tls", self.listener));
+        let mut files = PemReader::new(self.table.clone());
         let cert = files.required("cert", &self.cert)?;
         let key = files.required("key", &self.key)?;
         let provider = Arc::new(provider());

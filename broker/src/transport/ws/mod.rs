@@ -1,6 +1,7 @@
 //! MQTT over WebSocket (RFC 6455; MQTT 5.0, section 6): the upgrade and the frames. It does no IO.
 
 mod client;
+mod forwarded;
 mod frame;
 mod upgrade;
 
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use client::Handshake;
+pub use forwarded::ForwardedFor;
 pub use frame::Closed;
 use frame::{Decoder, Opcode, Side, put_close, put_frame};
 use upgrade::{Answer, Request};
@@ -56,6 +58,8 @@ pub struct Rules {
     pub paths: Arc<[String]>,
     /// The maximum size of an MQTT packet.
     pub packet_bytes_max: u64,
+    /// Set for a single connection, if its peer is trusted to send `X-Forwarded-For`.
+    pub forwarded: Option<Arc<ForwardedFor>>,
 }
 
 impl Rules {

@@ -135,6 +135,12 @@ impl Offer {
                 ));
             }
         };
+        if let Some(forwarded) = &rules.forwarded {
+            let entries: Vec<&str> = headers.tokens("x-forwarded-for").collect();
+            let why =
+                "the proxy has put something into `X-Forwarded-For` that is not an IP address";
+            forwarded.read(&entries).map_err(|_| bad_request(why))?;
+        }
         Ok(Offer {
             accept: accept_of(key),
             protocol,
