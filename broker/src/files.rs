@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use crate::admin_access::{AdminAccess, TokensError, TokensFile};
 use crate::auth::acl::{Acl, AclFileError};
-use crate::auth::{Authenticator, PasswordFileError};
+use crate::auth::{AuthFileError, Authenticator};
 use crate::config::{Config, admin};
 use crate::transport::{Layering, NodeTls, Tls, TlsError};
 
 /// The warning for rules that name users although no client can authenticate as a user.
-pub const NOBODY: &str = "`acl.file` has rules for users, but no client can log in as a user without `auth.password-file` or `auth.certificate`";
+pub const NOBODY: &str = "`acl.file` has rules for users, but no client can log in as a user without `auth.password-file`, `auth.certificate`, `auth.jwt` or `auth.http`";
 
 /// The loaded files, ready for use.
 pub struct Files {
@@ -28,7 +28,7 @@ pub struct Files {
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     #[error(transparent)]
-    Users(#[from] PasswordFileError),
+    Users(#[from] AuthFileError),
     #[error(transparent)]
     Rules(#[from] AclFileError),
     #[error(transparent)]
@@ -52,7 +52,11 @@ impl Files {
         // Leave half of the timeout for the rest of the handshake. A password check is wasted if CONNACK comes too late.
         let timeout = Duration::from_secs(u64::from(config.mqtt.connect_timeout_s)) / 2;
         let auth = or_record(Authenticator::new(&config.auth, timeout), &mut errors);
-        let acl = or_record(Acl::new(&config.acl), &mut errors);
+        let acl = match config.auth.gives_rules() {
+            true => Acl::always_on(&config.acl),
+            false => Acl::new(&config.acl),
+        };
+        let acl = or_record(acl, &mut errors);
         let packet_bytes_max = config.mqtt.max_packet_size.value();
         let layerings = config.listeners.iter().filter_map(|listener| {
             let layering = Layering::new(listener, &config.auth, packet_bytes_max);

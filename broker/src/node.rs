@@ -209,6 +209,9 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     tokio::spawn(Arc::clone(&shared.router).follow_shares());
     let state = Arc::clone(shared);
     tokio::spawn(async move { state.notices.keep_up().await });
+    if let Some(jwt) = shared.auth.jwt() {
+        jwt.start_fetching();
+    }
     let ends = Arc::clone(shared);
     tokio::spawn(async move { ends.listeners.warn_of_expiry().await });
     let learner = Arc::clone(shared);

@@ -17,6 +17,8 @@ use tracing::{error, info, warn};
 use self::watch::{POLL_EVERY, WatchedFiles};
 use crate::admin_access::AdminAccess;
 use crate::auth::acl::Subject;
+use crate::auth::http::Http;
+use crate::auth::jwt::Jwt;
 use crate::config::log::Level;
 use crate::config::{self, Config, Effective, Sources};
 use crate::interface::model::{Reload, ReloadedPart};
@@ -49,6 +51,8 @@ impl<'a> Cause<'a> {
 }
 
 const USERS: &str = "users";
+const JWT: &str = "jwt";
+const HTTP: &str = "http";
 const RULES: &str = "acl";
 const CERTIFICATES: &str = "certificates";
 const NODE_CERTIFICATES: &str = "node certificates";
@@ -68,7 +72,14 @@ pub fn watched_files(config: &Config) -> Watched {
     });
     let nodes = config.cluster.tls_files().map(|(_, path)| path);
     let admin_tls = [&config.admin.tls_cert, &config.admin.tls_key];
+    let auth = &config.auth;
+    let keys = auth.jwt_key_files().into_iter().chain([&auth.jwt_jwks_ca]);
     Watched::from([
+        (JWT, WatchedFiles::new(keys)),
+        (
+            HTTP,
+            WatchedFiles::new([&auth.http_ca, &auth.http_headers_file]),
+        ),
         (USERS, WatchedFiles::new([&config.auth.password_file])),
         (RULES, WatchedFiles::new([&config.acl.file])),
         (CERTIFICATES, WatchedFiles::new(listeners)),
@@ -139,6 +150,8 @@ impl Reloader {
         if shared.auth.has_passwords() {
             parts.push(users(Arc::clone(shared)));
         }
+        parts.extend(shared.auth.jwt().map(|_| jwt(Arc::clone(shared))));
+        parts.extend(shared.auth.http().map(|_| http(Arc::clone(shared))));
         if shared.config.acl.file.is_some() {
             parts.push(rules(Arc::clone(shared)));
         }
@@ -327,6 +340,26 @@ fn users(shared: Arc<Shared>) -> Part {
             close_unknown(&shared);
             Ok(warnings)
         }))
+    })
+}
+
+/// Reloads the keys of tokens. Connected clients stay until their tokens expire.
+fn jwt(shared: Arc<Shared>) -> Part {
+    Part::in_one_step(JWT, move || {
+        let reloaded = shared.auth.jwt().map_or(Ok(()), Jwt::reload);
+        reloaded
+            .map(|()| Vec::new())
+            .map_err(|error| error.to_string())
+    })
+}
+
+/// Reloads the CAs and headers for the HTTP service.
+fn http(shared: Arc<Shared>) -> Part {
+    Part::in_one_step(HTTP, move || {
+        let reloaded = shared.auth.http().map_or(Ok(()), Http::reload);
+        reloaded
+            .map(|()| Vec::new())
+            .map_err(|error| error.to_string())
     })
 }
 

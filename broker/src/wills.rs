@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use crate::auth::acl::Subject;
+use crate::auth::acl::{OwnRules, Subject};
 use crate::connection::{RetainRefusal, may_publish_will, retain_command};
 use crate::router::{Notify, Outgoing, Placing, properties_from, qos_from, topic_from};
 use crate::session::{flush_dirty, now_ms};
@@ -50,7 +50,10 @@ fn subject_of(author: WillAuthor, client: ClientId) -> Subject {
     let address: &[u8] = &author.address;
     let v4 = <[u8; 4]>::try_from(address).map(IpAddr::from);
     let ip = v4.or_else(|_| <[u8; 16]>::try_from(address).map(IpAddr::from));
-    Subject::new(author.user.map(Into::into), client, ip.ok())
+    let mut subject = Subject::new(author.user.map(Into::into), client, ip.ok());
+    // None of the client's own rules matched this will, or it would have no author.
+    subject.own_rules = author.has_own_rules.then(OwnRules::default);
+    subject
 }
 
 async fn route(shared: Arc<Shared>, mut message: Outgoing, wanted: Wanted) -> Option<WillPlaced> {

@@ -25,12 +25,15 @@ impl FeatureLevel {
     /// Session groups store durable sessions and their queued messages.
     pub const DURABLE_SESSIONS: FeatureLevel = FeatureLevel(4);
 
+    /// A will says whether its client brought its own access rules.
+    pub const OWN_RULES: FeatureLevel = FeatureLevel(5);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 
     /// The highest level that this version supports. Raise it when you add a command, a field that changes the effect of a
     /// command, or a kind of snapshot record.
-    pub const KNOWN: FeatureLevel = FeatureLevel(4);
+    pub const KNOWN: FeatureLevel = FeatureLevel(5);
 
     /// Converts the number from a message. 0 (not set) means the first level.
     pub fn from_wire(number: u32) -> FeatureLevel {

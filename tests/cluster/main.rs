@@ -4,6 +4,7 @@
 
 mod access;
 mod admin_port;
+mod authentication;
 mod backpressure;
 mod barrier;
 mod bootstrap;

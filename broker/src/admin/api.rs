@@ -24,6 +24,7 @@ pub(super) fn routes() -> axum::Router<Context> {
 async fn status(State(context): State<Context>) -> Json<model::Status> {
     let mut status = context.shared.cluster().status();
     status.problems.extend(context.reloader.problems());
+    status.problems.extend(context.shared.auth.outages());
     let clients = context
         .shared
         .registry

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::api::LIMIT_MAX;
 use super::clients::PAGE_BYTES_MAX;
-use super::{groups, why};
+use super::{acl_test, groups, why};
 use crate::session::{Session, Wake};
 use crate::state::Shared;
 
@@ -50,6 +50,10 @@ pub async fn answer(shared: Arc<Shared>, request: ClientsRequest) -> ClientsResp
         }
         Some(ClientsAsk::Why(ask)) => ClientsResponse {
             why: why::known(&shared, &ask),
+            ..ClientsResponse::default()
+        },
+        Some(ClientsAsk::AclTest(ask)) => ClientsResponse {
+            acl_decision: acl_test::of_connected(&shared, &ask),
             ..ClientsResponse::default()
         },
         Some(ClientsAsk::Named(named)) => {

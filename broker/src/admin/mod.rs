@@ -2,6 +2,7 @@
 //! address that other hosts can reach. The socket in the data directory always serves it, and only the node's user can open that
 //! socket.
 
+mod acl_test;
 mod api;
 mod audit;
 mod clients;
@@ -175,6 +176,7 @@ fn routes() -> Router<Context> {
         .merge(sessions::routes())
         .merge(groups::routes())
         .merge(why::routes())
+        .merge(acl_test::routes())
         .merge(topics::routes());
     Router::new()
         .route("/healthz", get(healthz))

@@ -1,17 +1,22 @@
-//! Authentication: anonymous access, the password file and client certificates. This module knows no packets. The connection maps
-//! an [`AuthError`] to the reason code of its MQTT version.
+//! Authentication: anonymous access, the password file, client certificates, tokens and an HTTP service. `chain` asks the methods
+//! in order. This module knows no packets. The connection maps an [`AuthError`] to the reason code of its MQTT version.
 //!
 //! Password verification is slow on purpose, so it runs on blocking threads, a few at a time, behind a fair queue. A verified
 //! password is cached while its hash in the file stays the same, so a reconnecting fleet does not pay the cost again.
 
 pub mod acl;
+mod chain;
 mod hash;
+pub mod http;
+pub mod jwt;
+mod login;
 mod password_file;
 mod permits;
 mod problem;
+mod service;
 mod shared_logins;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,9 +28,12 @@ use crate::config;
 use crate::config::auth::Method;
 
 pub use hash::{Hash, HashError, hash_new};
+pub use login::{Attempt, AuthError, Identity, Proof, SetupError, shown_name};
 pub use password_file::{FILE_BYTES_MAX, PasswordFileError, PasswordTable, ProblemKind, is_blank};
 pub use problem::Problem;
 
+use http::Http;
+use jwt::Jwt;
 use permits::{Called, Permit, Permits};
 
 /// A longer wait for a verification permit is logged.
@@ -34,6 +42,9 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 /// Decides who may connect. One per node, shared by all listeners.
 pub struct Authenticator {
     config: config::auth::Config,
+    chain: Vec<Method>,
+    jwt: Option<Jwt>,
+    http: Option<Http>,
     /// Set if the password file is in the chain of methods. The lock guards only the pointer.
     passwords: Option<Passwords>,
     permits: Arc<Permits>,
@@ -49,76 +60,18 @@ struct Passwords {
     table: RwLock<Arc<PasswordTable>>,
 }
 
-/// The credentials and origin of a connecting client.
-#[derive(Debug, Clone, Copy)]
-pub struct Attempt<'a> {
-    pub listener: &'a config::listener::Config,
-    pub username: Option<&'a str>,
-    pub password: Option<&'a [u8]>,
-    /// The identity from the client's verified certificate.
-    pub certificate: Option<&'a str>,
-    pub peer: SocketAddr,
-}
-
-/// Who a client is.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Identity {
-    /// The authenticated user name. `None` for an anonymous client, even if its CONNECT has a name.
-    pub username: Option<Arc<str>>,
-    pub proof: Proof,
-}
-
-/// How a client proved who it is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Proof {
-    /// The client was accepted without authentication.
-    Anonymous,
-    PasswordFile,
-    Certificate,
-}
-
-/// Why a client may not connect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum AuthError {
-    /// Wrong user name or password; the client does not learn which. 0x86, 3.x: 4.
-    #[error("bad user name or password")]
-    BadCredentials,
-    /// The client sent a user name, but no configured method can verify it. The client gets the code for a wrong password.
-    #[error("no method could verify the user name")]
-    NoMethod,
-    /// The client sent no credentials, and the listener rejects anonymous clients. 0x87, 3.x: 5.
-    #[error("not authorized")]
-    NotAuthorized,
-    /// The queue is full, the wait timed out, or the verification itself failed. 0x88, 3.x: 3.
-    #[error("authentication is not available")]
-    Unavailable,
-}
-
-impl AuthError {
-    /// The deciding method and the result, for the log.
-    pub fn log_fields(self) -> (&'static str, &'static str) {
-        match self {
-            AuthError::NoMethod => ("none", "no method could verify the user name"),
-            error => error.labels(),
-        }
-    }
-
-    /// The deciding method and the result, as metric labels.
-    fn labels(self) -> (&'static str, &'static str) {
-        match self {
-            AuthError::BadCredentials | AuthError::NoMethod => ("password-file", "bad_credentials"),
-            AuthError::NotAuthorized => ("anonymous", "not_authorized"),
-            AuthError::Unavailable => ("password-file", "unavailable"),
-        }
-    }
+/// Why the files of a method cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum AuthFileError {
+    #[error(transparent)]
+    Passwords(#[from] PasswordFileError),
+    #[error(transparent)]
+    Other(#[from] SetupError),
 }
 
 impl Authenticator {
-    /// Reads the password file, if one is configured; blocks. `timeout` is how long a client waits for its permit.
-    pub fn new(
-        config: &config::auth::Config,
-        timeout: Duration,
-    ) -> Result<Self, PasswordFileError> {
+    /// Reads the files of the configured methods; blocks. `timeout` is how long a client waits for its permit.
+    pub fn new(config: &config::auth::Config, timeout: Duration) -> Result<Self, AuthFileError> {
         let asked = config
             .methods()
             .contains(&config::auth::Method::PasswordFile);
@@ -135,6 +88,15 @@ impl Authenticator {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Ok(Self {
             config: config.clone(),
+            chain: config.methods(),
+            jwt: config
+                .has(Method::Jwt)
+                .then(|| Jwt::new(config, timeout))
+                .transpose()?,
+            http: config
+                .calls_http()
+                .then(|| Http::new(config, timeout))
+                .transpose()?,
             passwords,
             permits: Permits::new((cores / 2).max(1)),
             limit: Mutex::default(),
@@ -144,7 +106,25 @@ impl Authenticator {
 
     /// Whether any authentication method is configured.
     pub fn proves_users(&self) -> bool {
-        !self.config.methods().is_empty()
+        !self.chain.is_empty()
+    }
+
+    /// The method for tokens, if it is in the chain.
+    pub fn jwt(&self) -> Option<&Jwt> {
+        self.jwt.as_ref()
+    }
+
+    /// The HTTP service, if it is asked for logins or rules.
+    pub fn http(&self) -> Option<&Http> {
+        self.http.as_ref()
+    }
+
+    /// One sentence for each service whose latest request failed.
+    pub fn outages(&self) -> Vec<String> {
+        let of_keys = self.jwt.iter().filter_map(Jwt::outage);
+        of_keys
+            .chain(self.http.iter().flat_map(Http::outages))
+            .collect()
     }
 
     /// Whether there is a password file.
@@ -179,83 +159,6 @@ impl Authenticator {
             return true;
         };
         username.is_some_and(|name| passwords.table.read().knows(name))
-    }
-
-    /// Authenticates a client. Returns immediately, unless an uncached password must be verified.
-    pub async fn authenticate(&self, attempt: Attempt<'_>) -> Result<Identity, AuthError> {
-        let verdict = self.decide(&attempt).await;
-        let (method, result) = match &verdict {
-            Ok(Identity {
-                proof: Proof::Anonymous,
-                ..
-            }) => ("anonymous", "ok"),
-            Ok(Identity {
-                proof: Proof::PasswordFile,
-                ..
-            }) => ("password-file", "ok"),
-            Ok(Identity {
-                proof: Proof::Certificate,
-                ..
-            }) => ("certificate", "ok"),
-            Err(error) => error.labels(),
-        };
-        metrics::counter!("flotte_auth_total", "method" => method, "result" => result).increment(1);
-        if let Err(error) = &verdict {
-            let Attempt {
-                listener,
-                username,
-                peer,
-                ..
-            } = attempt;
-            tracing::debug!(listener = listener.name.as_str(), %peer, username, %error, "client refused");
-        }
-        verdict
-    }
-
-    async fn decide(&self, attempt: &Attempt<'_>) -> Result<Identity, AuthError> {
-        if let Some(name) = self.certified(attempt) {
-            return Ok(Identity {
-                username: Some(name.into()),
-                proof: Proof::Certificate,
-            });
-        }
-        let anonymous = Identity {
-            username: None,
-            proof: Proof::Anonymous,
-        };
-        let takes_anonymous = self.config.takes_anonymous(attempt.listener);
-        match (&self.passwords, attempt.username) {
-            // A user name that cannot be verified is ignored.
-            (None, _) | (Some(_), None | Some("")) if takes_anonymous => Ok(anonymous),
-            (_, None) => Err(AuthError::NotAuthorized),
-            (None, Some(_)) => Err(AuthError::NoMethod),
-            (Some(passwords), Some(username)) => {
-                let password = attempt.password.unwrap_or_default();
-                let from = attempt.peer.ip();
-                let username = self.check_password(passwords, (username, password), from);
-                let username = username.await?;
-                Ok(Identity {
-                    username: Some(username),
-                    proof: Proof::PasswordFile,
-                })
-            }
-        }
-    }
-
-    /// Returns the certificate's identity if the certificate method decides. The password file takes precedence only if it comes
-    /// first in the chain and the client sent a user name.
-    fn certified<'a>(&self, attempt: &Attempt<'a>) -> Option<&'a str> {
-        let asked = self
-            .config
-            .methods()
-            .into_iter()
-            .find(|method| match method {
-                Method::PasswordFile => attempt.username.is_some_and(|name| !name.is_empty()),
-                Method::Certificate => attempt.certificate.is_some(),
-            });
-        attempt
-            .certificate
-            .filter(|_| asked == Some(Method::Certificate))
     }
 
     async fn check_password(
@@ -385,6 +288,7 @@ mod tests {
                 username,
                 password,
                 certificate: None,
+                client: "c",
                 peer: "127.0.0.1:1".parse().unwrap(),
             }
         }
@@ -401,10 +305,7 @@ mod tests {
                 .unwrap();
             assert_eq!(
                 identity,
-                Identity {
-                    username: Some("ann".into()),
-                    proof: Proof::PasswordFile
-                }
+                Identity::new(Some("ann".into()), Proof::PasswordFile)
             );
         }
         let table = Arc::clone(&authenticator.passwords.as_ref().unwrap().table.read());
@@ -436,13 +337,7 @@ mod tests {
             .authenticate(fixture.attempt(None, None))
             .await
             .unwrap();
-        assert_eq!(
-            taken,
-            Identity {
-                username: None,
-                proof: Proof::Anonymous
-            }
-        );
+        assert_eq!(taken, Identity::new(None, Proof::Anonymous));
         // Many clients send an empty user name if none is configured.
         for password in [None, Some(&b""[..])] {
             let taken = authenticator.authenticate(fixture.attempt(Some(""), password));
@@ -501,6 +396,11 @@ mod tests {
                 Ok(Some("ann")),
             ),
             (&password_first, both, Ok(Some("ann"))),
+            (
+                &password_first,
+                attempt(Some("bob"), Some("device")),
+                Err(AuthError::BadCredentials),
+            ),
             (&password_first, only_certificate, Ok(Some("device"))),
             (
                 &no_certificate,
@@ -603,7 +503,9 @@ mod tests {
         };
         assert!(matches!(
             Authenticator::new(&config, PATIENCE),
-            Err(PasswordFileError::Unreadable { .. })
+            Err(AuthFileError::Passwords(
+                PasswordFileError::Unreadable { .. }
+            ))
         ));
     }
 

@@ -273,6 +273,10 @@ impl Layers {
                 let text = "has no `file`: nobody is asked for a password";
                 self.warnings.push(format!("{origin}: `{key}` {text}"));
             }
+            if ["auth.jwt", "auth.http"].contains(&key.as_str()) {
+                self.warnings
+                    .push(format!("{origin}: `{key}` is empty and has no effect"));
+            }
             let below = format!("{key}.");
             let known = known_keys().iter().any(|known| known.starts_with(&below));
             if !known && !super::SECTIONS.contains(&key.as_str()) {

@@ -28,6 +28,7 @@ pub mod session;
 pub mod shared;
 pub mod sys;
 mod types;
+mod url;
 mod validate;
 mod value;
 
@@ -42,6 +43,7 @@ pub use print::{default_file, effective_values};
 pub use reference::reference;
 pub use section::{Effective, Reload};
 pub use types::{HostPort, ListenerName, NoHostPort, NoSize, NodeName, Size};
+pub use url::Url;
 pub use value::{Raw, quoted};
 
 use layer::{GivenListener, Layers, default_listener};

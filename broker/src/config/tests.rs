@@ -285,10 +285,13 @@ fn durability_can_be_set_per_topic() {
 #[test]
 fn unimplemented_keys_and_values_are_reported() {
     for (toml, shown) in [
-        ("[auth]\nchain = [\"jwt\"]\n", "`auth.chain = [\"jwt\"]`"),
         (
-            "[auth.jwt]\nissuer = \"me\"\n",
-            "`auth.jwt.issuer = \"me\"`",
+            "[auth]\nchain = [\"scram\"]\n",
+            "`auth.chain = [\"scram\"]`",
+        ),
+        (
+            "[auth.scram]\nissuer = \"me\"\n",
+            "`auth.scram.issuer = \"me\"`",
         ),
         ("[admin]\ndashboard = false\n", "`admin.dashboard = false`"),
     ] {

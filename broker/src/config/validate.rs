@@ -1,5 +1,7 @@
 //! Validation across keys: finds combinations that are unsafe, contradictory or cannot work.
 
+mod auth_services;
+
 use std::collections::BTreeMap;
 
 use super::address::Address;
@@ -19,6 +21,8 @@ impl Checked<'_> {
     /// Applies every rule.
     pub fn run(&mut self) {
         self.authentication();
+        self.jwt();
+        self.http();
         self.acl();
         for listener in &self.config.listeners {
             self.listener(listener);
@@ -69,7 +73,8 @@ impl Checked<'_> {
             self.warnings
                 .push("acl.format is set without acl.file: there are no rules".into());
         }
-        if acl.file.is_none() && acl.effective_default() == super::acl::Effect::Deny {
+        let has_rules = acl.file.is_some() || self.config.auth.gives_rules();
+        if !has_rules && acl.effective_default() == super::acl::Effect::Deny {
             self.warnings.push(
                 "acl.default is \"deny\" and there is no acl.file: no client may do anything"
                     .into(),

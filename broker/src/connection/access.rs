@@ -14,7 +14,7 @@ use crate::auth::Proof;
 use crate::auth::acl::{Granted, Refusal, Rights, Rules, Subject};
 use crate::config::mqtt::AclRefused;
 use crate::notices::Cause;
-use crate::session::{Session, Signal, Wake};
+use crate::session::{Session, Signal, Wake, wall_ms};
 use crate::state::Shared;
 
 impl Connection {
@@ -41,6 +41,12 @@ impl Connection {
             });
         }
         allowed
+    }
+
+    /// The time until the client's login expires, if it does.
+    pub(super) fn login_left_ms(&self) -> Option<u64> {
+        let ends_at_ms = self.rights.as_ref()?.subject().ends_at_ms?;
+        Some(ends_at_ms.saturating_sub(wall_ms()))
     }
 
     fn log_denied(

@@ -9,14 +9,15 @@ use flotte_cluster::wire::{Will, WillAuthor};
 use flotte_mqtt::packet::Connect;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::topic::TopicName;
-use flotte_mqtt::{ByteStr, ClientId, Version};
+use flotte_mqtt::{ByteStr, ClientId, QoS, Version};
 
 use super::arrival::Arrival;
 use super::{access, publish};
 use crate::admission::Refusal;
 use crate::auth::acl::Subject;
-use crate::auth::{Attempt, AuthError, Proof};
+use crate::auth::{Attempt, Identity, Proof, shown_name};
 use crate::notices::Cause;
+use crate::router::qos_from;
 
 /// A CONNECT that passed all checks, with the values that the broker chose for the connection.
 pub(super) struct Admitted {
@@ -59,8 +60,8 @@ impl Arrival {
         if !self.listener.config.versions.contains(&connect.version) {
             return Err(ReasonCode::UnsupportedProtocolVersion.into());
         }
-        let (client, assigned) = self.client_id(&connect)?;
-        let arrived = shared.cluster().arrived(client.as_bytes());
+        let (mut client, assigned) = self.client_id(&connect)?;
+        let mut arrived = shared.cluster().arrived(client.as_bytes());
         if let Some(elsewhere) = shared.departures.reason() {
             return Err(elsewhere.into());
         }
@@ -72,32 +73,15 @@ impl Arrival {
         if !shared.cluster().lease().held() || shared.cluster().is_full() {
             return Err(ReasonCode::ServerUnavailable.into());
         }
-        let certificate = self.certificate();
-        let attempt = Attempt {
-            listener: &self.listener.config,
-            username: connect.username.as_ref().map(ByteStr::as_str),
-            password: connect.password.as_deref(),
-            certificate: certificate.as_deref(),
-            peer: self.peer,
-        };
-        let identity = shared.auth.authenticate(attempt).await.map_err(|e| {
-            self.log(Cause::Login(e.log_fields()), || match &connect.username {
-                Some(name) => format!("user {}", name.as_str()),
-                None => "no user name".to_owned(),
-            });
-            match e {
-                AuthError::BadCredentials | AuthError::NoMethod => {
-                    ReasonCode::BadUserNameOrPassword
-                }
-                AuthError::NotAuthorized => ReasonCode::NotAuthorized,
-                AuthError::Unavailable => ReasonCode::ServerUnavailable,
-            }
-        })?;
-        let subject = Arc::new(Subject::new(
-            identity.username,
-            client.clone(),
-            self.address().map(|address| address.ip()),
-        ));
+        let identity = self.authenticate(&connect).await?;
+        if let Some(of_token) = identity.client.filter(|_| assigned) {
+            arrived = shared.cluster().arrived(of_token.as_bytes());
+            client = of_token;
+        }
+        let ip = self.address().map(|address| address.ip());
+        let mut subject = Subject::new(identity.username, client.clone(), ip);
+        (subject.own_rules, subject.ends_at_ms) = (identity.rules, identity.ends_at_ms);
+        let subject = Arc::new(subject);
         access::check_connect(shared, &subject)?;
         if let (Some((topic, _)), Some(asked)) = (&will, &connect.will) {
             access::check_will(shared, &subject, topic, asked)?;
@@ -112,7 +96,7 @@ impl Arrival {
             proof: identity.proof,
             keep_alive_s: self.keep_alive_s(&connect),
             expiry_s: self.expiry_s(&connect),
-            will: will.map(|(_, will)| will_of(will, &subject)),
+            will: will.map(|(topic, will)| will_of(will, &topic, &subject)),
             subject,
             connect,
         };
@@ -120,6 +104,32 @@ impl Arrival {
             return Err(ReasonCode::PacketTooLarge.into());
         }
         Ok(admitted)
+    }
+
+    async fn authenticate(&self, connect: &Connect) -> Result<Identity, ReasonCode> {
+        let certificate = self.certificate();
+        let attempt = Attempt {
+            listener: &self.listener.config,
+            username: connect.username.as_ref().map(ByteStr::as_str),
+            password: connect.password.as_deref(),
+            certificate: certificate.as_deref(),
+            client: connect.client_id.as_str(),
+            peer: self.peer,
+        };
+        let identity = self.worker.shared.auth.authenticate(attempt).await;
+        identity.map_err(|error| {
+            self.log(Cause::Login(error.log_fields()), || {
+                let who = match attempt.username {
+                    Some(name) => format!("user {}", shown_name(name)),
+                    None => "no user name".to_owned(),
+                };
+                match error.detail() {
+                    "" => who,
+                    detail => format!("{who}: {detail}"),
+                }
+            });
+            error.reason()
+        })
     }
 
     /// How long the session outlives its connection.
@@ -233,10 +243,17 @@ impl Arrival {
 }
 
 /// Adds the author to a will, because the ACL checks the will again when it is published.
-fn will_of(will: Will, subject: &Subject) -> Will {
+fn will_of(will: Will, topic: &TopicName, subject: &Subject) -> Will {
+    let qos = qos_from(will.qos).unwrap_or(QoS::AtMostOnce);
+    let own_rules = subject.own_rules.as_ref();
+    if own_rules.is_some_and(|own| own.allow_publish(subject, topic, (qos, will.retain))) {
+        // The client's own rules come first and never change, so no later check could decide otherwise.
+        return will;
+    }
     let author = WillAuthor {
         user: subject.username.as_deref().map(Into::into),
         address: subject.ip.map(address_bytes).unwrap_or_default(),
+        has_own_rules: own_rules.is_some(),
     };
     Will {
         author: Some(author),

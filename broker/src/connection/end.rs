@@ -75,6 +75,7 @@ impl End {
             End::Refused(_) if self.is_node_side() => "sent_away",
             End::Refused(_) | End::Unreadable(_) => "protocol",
             End::TakenOver => "taken_over",
+            End::SentAway(ReasonCode::MaximumConnectTime) => "login_expired",
             End::SentAway(_) => "sent_away",
             End::Moved => "moved",
             End::Reset => "reset",
@@ -98,6 +99,7 @@ impl End {
             End::SentAway(ReasonCode::NotAuthorized) => Cause::Closed(
                 "the user or certificate is no longer valid, or may not use this client identifier",
             ),
+            End::SentAway(ReasonCode::MaximumConnectTime) => Cause::Closed("the login has expired"),
             End::SentAway(reason) | End::Refused(reason) => Cause::Closed(reason.name()),
             End::Moved => Cause::Closed("this node is moving clients to other nodes"),
             End::TakenOver => Cause::Closed("another connection has the same client identifier"),

@@ -27,6 +27,7 @@ use super::wait_queue::WaitQueue;
 use super::worker_state::Accepted;
 use super::{Connection, Worker, access, proxied, read_some, resuming};
 use crate::admission::Refusal;
+use crate::auth::acl::Rights;
 use crate::config::listener::Protocol;
 use crate::drain;
 use crate::metrics::Count;
@@ -371,6 +372,7 @@ impl Arrival {
         }
         shared.router.refresh_shares(&session);
         let (now, span) = (self.worker.wheel.now_ms(), Span::current());
+        let expiring = admitted.subject.ends_at_ms.is_some();
         Connection {
             last_read_ms: now,
             worker: self.worker,
@@ -390,7 +392,7 @@ impl Arrival {
             partial_is_own: true,
             matches: Default::default(),
             mountpoint: listener.mountpoint.clone(),
-            rights: None,
+            rights: expiring.then(|| Box::new(Rights::new(admitted.subject))),
             waiting: Default::default(),
             unplaced_since: Since::NEVER,
             requests: Default::default(),

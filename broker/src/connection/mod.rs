@@ -108,7 +108,7 @@ pub struct Connection {
     matches: MatchCache,
     /// The prefix of all topics of this client.
     mountpoint: Option<Mountpoint>,
-    /// The client's publish permissions. `None` without ACL rules, or before the first publish.
+    /// The client's publish permissions. `None` without ACL rules, or before the first publish unless the login expires.
     rights: Option<Box<Rights>>,
     /// Publishes that wait behind a retained message. Bounded, because reading pauses when the queue is long.
     waiting: WaitQueue,

@@ -99,10 +99,13 @@ impl Connection {
         }
     }
 
-    /// Checks the timeouts for the lease, keep-alive, stalled writes and unplaced publishes.
+    /// Checks the timeouts for the login, the lease, keep-alive, stalled writes and unplaced publishes.
     pub(super) fn check_deadlines(&mut self) -> Result<(), End> {
         let now = self.worker.wheel.now_ms();
         self.release(now);
+        if self.login_left_ms() == Some(0) {
+            return Err(End::SentAway(ReasonCode::MaximumConnectTime));
+        }
         let shared = &self.worker.shared;
         if shared.cluster().lease().held() {
             if std::mem::replace(&mut self.unleased_since, Since::NEVER).is_set() {
@@ -154,7 +157,10 @@ impl Connection {
         let now = self.worker.wheel.now_ms();
         let soon = now + timers::TICK_MS;
         // A held lease needs no polling: the worker wakes all its connections when the lease is lost.
-        let mut next = now + IDLE_MS;
+        let mut next = now
+            + self
+                .login_left_ms()
+                .map_or(IDLE_MS, |left| left.min(IDLE_MS));
         if self.keep_alive_ms > 0 {
             if !self.may_read() {
                 // Keep-alive does not run while the broker itself has paused reading.

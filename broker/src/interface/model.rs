@@ -201,6 +201,20 @@ pub struct Why {
     pub reasons: Vec<String>,
 }
 
+/// `GET /api/v1/acl/test?client=C&user=U&action=A&topic=T`: what the access rules decide.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AclTest {
+    pub allowed: bool,
+    /// The deciding rule, such as "rule 2 of the token".
+    pub rule: String,
+    /// The node whose rules were used.
+    pub node: String,
+    /// Whether the client is connected there as this user. Only then do its own rules count.
+    pub connected: bool,
+    /// Human-readable remarks.
+    pub notes: Vec<String>,
+}
+
 /// A subscription of a session on the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {

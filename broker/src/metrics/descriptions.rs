@@ -24,6 +24,8 @@ const COUNTERS: &[(&str, &str)] = &[
     ("flotte_auth_logins_learned_total", "Verified passwords that this node learned from other nodes"),
     ("flotte_auth_total", "Authentication attempts, by method and result"),
     ("flotte_admin_requests_refused_total", "Requests that the admin port or socket refused, by reason"),
+    ("flotte_auth_requests_total", "Requests to the key set, login and rule services, by service and result"),
+    ("flotte_auth_cached_total", "Answers of the HTTP service that were taken from the cache, by service and age"),
     ("flotte_acl_denied_total", "Operations denied by the ACL, by action"),
     ("flotte_tls_handshakes_failed_total", "TLS handshakes that ended with an error"),
     ("flotte_packets_too_large_total", "Packets above mqtt.max_packet_size; each closes its connection"),
@@ -60,6 +62,7 @@ const GAUGES: &[(&str, &str)] = &[
     ("flotte_kept_wills_bytes", "Bytes of wills and client identifiers in the replicas on this node"),
     ("flotte_subscriptions", "Subscriptions of the sessions of this node"),
     ("flotte_auth_waiting", "Clients that wait for the verification of their password"),
+    ("flotte_auth_service_up", "0 while the latest request to a service has failed, by service"),
     ("flotte_routes", "Routes in the cluster, by kind"),
     ("flotte_shared_queued", "Messages queued for shared subscriptions in the groups that this node leads"),
     ("flotte_shared_oldest_seconds", "Age of the oldest message in flotte_shared_queued"),
@@ -98,6 +101,7 @@ const GAUGES: &[(&str, &str)] = &[
 #[rustfmt::skip]
 const HISTOGRAMS: &[(&str, &str)] = &[
     ("flotte_auth_wait_seconds", "How long clients waited for the verification of their password"),
+    ("flotte_auth_request_seconds", "Duration of requests to the key set, login and rule services, by service"),
     ("flotte_publish_ack_seconds", "Time from receiving a publish to its PUBACK or PUBREC, by QoS; samples 1 in 64"),
     ("flotte_publish_deliver_seconds", "Time from receiving a publish to writing it to local clients, by QoS; samples 1 in 64"),
     ("flotte_fsync_seconds", "Duration of an fdatasync of the journal"),

@@ -58,6 +58,9 @@ impl OpenAttempt {
             (open.user, open.owned, open.limits) = (None, false, None);
             open.will.iter_mut().for_each(|will| will.author = None);
         }
+        if let Some(author) = open.will.as_mut().and_then(|will| will.author.as_mut()) {
+            author.has_own_rules &= level >= FeatureLevel::OWN_RULES;
+        }
         open.queue
             .take_if(|_| level < FeatureLevel::DURABLE_SESSIONS);
         let since = arrived.at;

@@ -948,6 +948,9 @@ pub struct WillAuthor {
     /// The IP address, 4 or 16 bytes; empty = the client has no IP address.
     #[prost(bytes = "bytes", tag = "2")]
     pub address: ::prost::bytes::Bytes,
+    /// The client brought its own rules, so `acl.default` does not allow the will. From feature level 5 on.
+    #[prost(bool, tag = "3")]
+    pub has_own_rules: bool,
 }
 /// A CONNECT. The proposing node becomes owner and home.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2432,7 +2435,7 @@ pub struct Login {
 /// An operator's request about the callee's clients.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClientsRequest {
-    #[prost(oneof = "clients_request::Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "clients_request::Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8, 12")]
     pub ask: ::core::option::Option<clients_request::Ask>,
 }
 /// Nested message and enum types in `ClientsRequest`.
@@ -2463,6 +2466,9 @@ pub mod clients_request {
         /// List the queues of shared subscriptions in the callee's replicas, ordered by `$share/NAME/FILTER`.
         #[prost(message, tag = "8")]
         Shares(super::ClientsPage),
+        /// Apply the access rules of a client that is connected to the callee. Older versions answer nothing.
+        #[prost(message, tag = "12")]
+        AclTest(super::AclTest),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2517,6 +2523,34 @@ pub struct WhyAsk {
     pub topic: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AclTest {
+    #[prost(string, tag = "1")]
+    pub client: ::prost::alloc::string::String,
+    /// Empty = the client has no user.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// false = publish.
+    #[prost(bool, tag = "3")]
+    pub subscribe: bool,
+    /// A topic name, or the filter of a subscription.
+    #[prost(string, tag = "4")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "5")]
+    pub qos: u32,
+    #[prost(bool, tag = "6")]
+    pub retain: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AclDecision {
+    #[prost(bool, tag = "1")]
+    pub allowed: bool,
+    /// The deciding rule, and remarks, as text for operators.
+    #[prost(string, tag = "2")]
+    pub rule: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeptPage {
     /// Start after this client id; empty = from the beginning.
     #[prost(bytes = "bytes", tag = "1")]
@@ -2560,6 +2594,9 @@ pub struct ClientsResponse {
     pub groups: ::prost::alloc::vec::Vec<LedGroup>,
     #[prost(message, repeated, tag = "7")]
     pub shares: ::prost::alloc::vec::Vec<KeptShare>,
+    /// The result of `acl_test`; unset = the client is not connected to the callee as this user.
+    #[prost(message, optional, tag = "12")]
+    pub acl_decision: ::core::option::Option<AclDecision>,
 }
 /// Nested message and enum types in `ClientsResponse`.
 pub mod clients_response {

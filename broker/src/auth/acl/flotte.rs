@@ -9,8 +9,8 @@ use toml::de::{DeTable, DeValue};
 
 use super::identifiers::Identifier;
 use super::pattern::Pattern;
-use super::rules::{Action, QosSet, Refusal, Rule};
-use super::subject::{Glob, User, Who};
+use super::rule::{Action, QosSet, Refusal, Rule};
+use super::who::{Glob, User, Who};
 use crate::auth::problem::{Problem, Problems};
 use crate::config::acl::Effect;
 use crate::network::Network;

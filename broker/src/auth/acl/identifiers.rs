@@ -1,6 +1,6 @@
 //! Client identifier patterns of connect rules. `*` and `?` are wildcards, and `%u` stands for the user name.
 
-use super::subject::{Glob, Subject};
+use super::who::{Glob, Names};
 
 /// A client identifier pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,7 +19,7 @@ impl Identifier {
     }
 
     /// Whether the client's identifier matches. The user name is inserted literally, so a `*` in it is not a wildcard.
-    pub fn matches(&self, who: &Subject) -> bool {
+    pub fn matches(&self, who: &Names) -> bool {
         let client = who.client.as_str();
         match self {
             Self::Fixed(glob) => glob.matches(client),
@@ -39,7 +39,7 @@ mod tests {
     #[test]
     fn the_user_name_is_matched_literally() {
         let matches = |identifier: &str, user: Option<&str>, client: &str| {
-            let who = Subject::new(user.map(Into::into), client.try_into().unwrap(), None);
+            let who = Names::new(user.map(Into::into), client.try_into().unwrap(), None);
             Identifier::new(identifier).matches(&who)
         };
         assert!(matches("%u", Some("ann"), "ann") && !matches("%u", Some("ann"), "anna"));

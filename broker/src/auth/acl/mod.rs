@@ -8,10 +8,13 @@ mod file;
 mod flotte;
 mod identifiers;
 mod mosquitto;
+mod own_rules;
 mod pattern;
 mod rights;
+mod rule;
 mod rules;
 mod subject;
+mod who;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,8 +27,10 @@ use crate::config::acl::{Effect, Format};
 
 pub use crate::auth::problem::Problem;
 pub use file::AclFileError;
+pub use own_rules::OwnRules;
 pub use rights::Rights;
-pub use rules::{Granted, Refusal, Rules};
+pub use rule::Refusal;
+pub use rules::{Granted, Rules};
 pub use subject::Subject;
 
 /// The rules of this node.
@@ -49,10 +54,15 @@ struct InForce {
 impl Acl {
     /// Reads the file, if one is configured; blocks.
     pub fn new(config: &config::acl::Config) -> Result<Self, AclFileError> {
-        let default = config.effective_default();
-        if config.file.is_none() && default == Effect::Allow {
-            return Ok(Self::default());
+        match (&config.file, config.effective_default()) {
+            (None, Effect::Allow) => Ok(Self::default()),
+            _ => Self::always_on(config),
         }
+    }
+
+    /// Like [`Acl::new`], but checks clients even without a file. For nodes whose clients may bring [`OwnRules`].
+    pub fn always_on(config: &config::acl::Config) -> Result<Self, AclFileError> {
+        let default = config.effective_default();
         let file = config.file.clone().map(|path| (path, config.format));
         let rules = read(file.as_ref(), default)?.numbered(1);
         let in_force = InForce {

@@ -8,8 +8,8 @@
 use std::collections::HashMap;
 
 use super::pattern::Pattern;
-use super::rules::{Action, QosSet, Refusal, Rule};
-use super::subject::{Glob, User, Who};
+use super::rule::{Action, QosSet, Refusal, Rule};
+use super::who::{Glob, User, Who};
 use crate::auth::problem::{Problem, Problems};
 use crate::config::acl::Effect;
 

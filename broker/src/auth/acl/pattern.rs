@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use flotte_mqtt::topic::{TopicError, TopicFilter, TopicName};
 
-use super::subject::{Subject, Traits};
+use super::who::{Names, Traits};
 use crate::config::acl::Effect;
 
 /// A filter as written in the ACL file.
@@ -23,7 +23,7 @@ pub struct Pattern {
 #[derive(Debug)]
 pub struct Filled<'a> {
     levels: Cow<'a, [Level]>,
-    subject: &'a Subject,
+    subject: &'a Names,
 }
 
 /// How a rule's filter relates to a subscription's filter.
@@ -99,7 +99,7 @@ impl Pattern {
     }
 
     /// Binds the placeholders to a client. Returns `None` if the filter has no effect for this client.
-    pub fn filled<'a>(&'a self, subject: &'a Subject, effect: Effect) -> Option<Filled<'a>> {
+    pub fn filled<'a>(&'a self, subject: &'a Names, effect: Effect) -> Option<Filled<'a>> {
         let mut levels = Cow::Borrowed(&*self.levels);
         if self.is_template {
             let mut spans_levels = false;
@@ -116,7 +116,7 @@ impl Pattern {
     }
 
     /// Substitutes the placeholders and splits the result into levels. Needed when a value contains slashes.
-    fn spelled_out(&self, subject: &Subject) -> Vec<Level> {
+    fn spelled_out(&self, subject: &Names) -> Vec<Level> {
         let mut levels = Vec::with_capacity(self.levels.len());
         for level in &self.levels {
             let Level::Template(pieces) = level else {
@@ -133,7 +133,7 @@ impl Pattern {
 
 /// Returns whether the substituted values span several levels, or `None` if they disable the filter. Uses the cached traits
 /// instead of scanning the values, because a client can make them long.
-fn check(pieces: &[Piece], subject: &Subject, effect: Effect, is_first: bool) -> Option<bool> {
+fn check(pieces: &[Piece], subject: &Names, effect: Effect, is_first: bool) -> Option<bool> {
     let mut slash = false;
     for piece in pieces {
         // An anonymous client has no value for `%u`.
@@ -157,7 +157,7 @@ fn check(pieces: &[Piece], subject: &Subject, effect: Effect, is_first: bool) ->
 }
 
 impl Piece {
-    fn value<'a>(&'a self, subject: &'a Subject) -> Option<(&'a str, Traits)> {
+    fn value<'a>(&'a self, subject: &'a Names) -> Option<(&'a str, Traits)> {
         match self {
             Self::Text(text) => Some((text, Traits::default())),
             Self::User => subject.user_value(),

@@ -1,5 +1,5 @@
-//! Evaluates ACL rules. The first matching rule decides; if none matches, the default applies. This module is pure: it reads no
-//! files and knows no sessions.
+//! Evaluates ACL rules: a client's own rules, then those of the file. The first matching rule decides; if none matches, the
+//! default applies. This module is pure: it reads no files and knows no sessions.
 
 mod refusal;
 
@@ -9,45 +9,12 @@ use foldhash::quality::RandomState;
 use hashbrown::HashMap;
 use smallvec::SmallVec;
 
-pub use refusal::Refusal;
-
-use super::identifiers::Identifier;
-use super::pattern::{Pattern, Relation};
-use super::subject::{Subject, User, Who};
+use super::pattern::Relation;
+use super::rule::{Action, Refusal, Rule};
+use super::subject::Subject;
+use super::who::User;
 use crate::auth::problem::Problem;
 use crate::config::acl::Effect;
-
-/// One rule.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rule {
-    /// Identifies the rule in the log when it denies a request.
-    pub refusal: Refusal,
-    pub effect: Effect,
-    pub who: Who,
-    pub action: Action,
-    /// The client identifiers that an [`Action::Connect`] rule matches. `None` matches all.
-    pub clients: Option<Box<[Identifier]>>,
-    /// `None` matches every topic, including `$` topics.
-    pub topics: Option<Box<[Pattern]>>,
-    pub qos: QosSet,
-    /// If set, the rule matches only publishes with this RETAIN flag, and no subscriptions.
-    pub retain: Option<bool>,
-}
-
-/// The operation that a rule applies to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Action {
-    Publish,
-    Subscribe,
-    /// Publish and subscribe.
-    All,
-    /// Connect with a given client identifier.
-    Connect,
-}
-
-/// A set of levels of QoS.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct QosSet(u8);
 
 /// How to treat a subscription that is wider than the allowed topics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -160,7 +127,7 @@ impl Rules {
     /// Whether a client may publish this message. Also used for wills.
     pub fn may_publish(&self, who: &Subject, topic: &TopicName, qos: QoS, retain: bool) -> bool {
         self.of_publishes(who, topic, (qos, retain))
-            .map_or(self.default, |rule| rule.effect)
+            .map_or(self.default_for(who), |rule| rule.effect)
             == Effect::Allow
     }
 
@@ -168,7 +135,7 @@ impl Rules {
     pub fn may_receive(&self, who: &Subject, topic: &TopicName, qos: QoS) -> bool {
         let mut rules = self.of_subscriptions(who, qos);
         let decides = rules.find(|rule| rule.matches(topic, who));
-        decides.map_or(self.default, |rule| rule.effect) == Effect::Allow
+        decides.map_or(self.default_for(who), |rule| rule.effect) == Effect::Allow
     }
 
     /// The highest QoS at which a message may be delivered, up to the subscription's QoS `max`.
@@ -184,7 +151,7 @@ impl Rules {
     pub fn granted(&self, who: &Subject, filter: &TopicFilter, qos: QoS) -> Option<Granted> {
         // Whether a rule before the deciding rule denies part of the subscription.
         let mut denied = false;
-        let mut decision = self.default;
+        let mut decision = self.default_for(who);
         for rule in self.of_subscriptions(who, qos) {
             match (rule.relation(filter, who), rule.effect) {
                 (Relation::Covers, effect) => {
@@ -199,6 +166,14 @@ impl Rules {
             Effect::Allow if denied => Some(Granted::Partly),
             Effect::Allow => Some(Granted::Whole),
             Effect::Deny => (self.wide == Wide::Narrowed).then_some(Granted::Partly),
+        }
+    }
+
+    /// Own rules list what a client may do, so the configured default must not add to them.
+    fn default_for(&self, who: &Subject) -> Effect {
+        match who.own_rules {
+            Some(_) => Effect::Deny,
+            None => self.default,
         }
     }
 
@@ -217,14 +192,10 @@ impl Rules {
         &'a self,
         who: &'a Subject,
         topic: &TopicName,
-        (qos, retain): (QoS, bool),
+        flags: (QoS, bool),
     ) -> Option<&'a Rule> {
-        self.of(who).find(|rule| {
-            matches!(rule.action, Action::Publish | Action::All)
-                && rule.qos.holds(qos)
-                && rule.retain.is_none_or(|wanted| wanted == retain)
-                && rule.matches(topic, who)
-        })
+        self.of(who)
+            .find(|rule| rule.decides_publish(who, topic, flags))
     }
 
     fn of_subscriptions<'a>(
@@ -242,9 +213,11 @@ impl Rules {
     /// The rules for a client, in their order.
     fn of<'a>(&'a self, who: &'a Subject) -> impl Iterator<Item = &'a Rule> {
         let places = who.cached_rules(self.generation, || self.places_of(who));
-        places
+        let of_file = places
             .into_iter()
-            .filter_map(|at| self.rules.get(at as usize))
+            .filter_map(|at| self.rules.get(at as usize));
+        let own = who.own_rules.as_ref().map_or(&[][..], |own| own.as_slice());
+        own.iter().chain(of_file)
     }
 
     fn places_of(&self, who: &Subject) -> SmallVec<[u32; 16]> {
@@ -260,49 +233,6 @@ impl Rules {
         let mut places: SmallVec<[u32; 16]> = places.filter(applies).collect();
         places.sort_unstable();
         places
-    }
-}
-
-impl Rule {
-    fn matches(&self, topic: &TopicName, who: &Subject) -> bool {
-        self.topics.as_ref().is_none_or(|patterns| {
-            let mut filled = patterns.iter().filter_map(|p| p.filled(who, self.effect));
-            filled.any(|filled| filled.matches(topic))
-        })
-    }
-
-    fn relation(&self, filter: &TopicFilter, who: &Subject) -> Relation {
-        let Some(patterns) = &self.topics else {
-            return Relation::Covers;
-        };
-        let filled = patterns.iter().filter_map(|p| p.filled(who, self.effect));
-        let mut nearest = Relation::Apart;
-        for relation in filled.map(|filled| filled.relation(filter)) {
-            match relation {
-                Relation::Covers => return relation,
-                Relation::Overlaps => nearest = relation,
-                Relation::Apart => {}
-            }
-        }
-        nearest
-    }
-}
-
-impl QosSet {
-    pub const ALL: Self = Self(0b111);
-
-    pub fn holds(self, qos: QoS) -> bool {
-        self.0 & 1 << (qos as u8) != 0
-    }
-}
-
-impl FromIterator<QoS> for QosSet {
-    fn from_iter<T: IntoIterator<Item = QoS>>(levels: T) -> Self {
-        Self(
-            levels
-                .into_iter()
-                .fold(0, |set, qos| set | 1 << (qos as u8)),
-        )
     }
 }
 

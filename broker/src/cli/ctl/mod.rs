@@ -1,5 +1,6 @@
 //! `flotte ctl`: queries a running node through its socket or admin port, and prints the response as text or JSON.
 
+mod acl;
 mod credentials;
 mod health;
 mod http;
@@ -20,6 +21,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use acl::AclCommand;
 use credentials::Credentials;
 use health::ready;
 pub use http::CtlError;
@@ -87,6 +89,11 @@ enum Command {
         client: String,
         /// A topic name, without wildcards.
         topic: String,
+    },
+    /// The access rules.
+    Acl {
+        #[command(subcommand)]
+        command: AclCommand,
     },
     /// The subscriptions of the sessions on the contacted node.
     Subscriptions {
@@ -222,6 +229,7 @@ impl Arguments {
                 let answer: Value = api.get("/why", &[("client", client), ("topic", topic)])?;
                 self.shown(answer, show::why)?
             }
+            Command::Acl { ref command } => self.shown(command.ask(&api)?, acl::show)?,
             Command::Subscriptions { client } => {
                 let asked = client.map(|client| ("client", client));
                 return list(

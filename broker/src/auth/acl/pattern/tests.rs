@@ -6,11 +6,11 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn named(username: Option<&str>, client: &str) -> Subject {
-    Subject::new(username.map(Into::into), client.try_into().unwrap(), None)
+fn named(username: Option<&str>, client: &str) -> Names {
+    Names::new(username.map(Into::into), client.try_into().unwrap(), None)
 }
 
-fn matches(pattern: &str, subject: &Subject, effect: Effect, name: &str) -> bool {
+fn matches(pattern: &str, subject: &Names, effect: Effect, name: &str) -> bool {
     let pattern = Pattern::parse(pattern).unwrap();
     let filled = pattern.filled(subject, effect);
     filled.is_some_and(|filled| filled.matches(&name.try_into().unwrap()))

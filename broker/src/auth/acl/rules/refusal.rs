@@ -1,35 +1,9 @@
-//! Finds the rule that denied a request, for the log.
-
-use std::fmt;
+//! Finds the rule that decided a request, for the log and for `flotte ctl acl test`.
 
 use flotte_mqtt::QoS;
 use flotte_mqtt::topic::{TopicFilter, TopicName};
 
-use super::{Relation, Rules, Subject};
-
-/// The cause of a denial.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
-    /// A rule in Flotte's format, by its position in the file, starting at 1.
-    Rule(usize),
-    /// A rule in Mosquitto's format, by its line number, starting at 1.
-    Line(usize),
-    /// The user name or client identifier contains `+` or `#`, so Mosquitto patterns grant nothing.
-    Wildcard,
-    /// No rule matches.
-    Default,
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Refusal::Rule(place) => write!(f, "rule {place}"),
-            Refusal::Line(line) => write!(f, "line {line}"),
-            Refusal::Wildcard => f.write_str("patterns grant nothing to a name with `+` or `#`"),
-            Refusal::Default => f.write_str("no rule allows it"),
-        }
-    }
-}
+use super::{Effect, Refusal, Relation, Rules, Subject};
 
 impl Rules {
     /// Why a CONNECT was denied.
@@ -38,7 +12,7 @@ impl Rules {
         decides.map_or(Refusal::Default, |rule| rule.refusal)
     }
 
-    /// Why a publish was denied.
+    /// The rule that decides about a publish.
     pub fn refusal_to_publish(
         &self,
         who: &Subject,
@@ -56,7 +30,19 @@ impl Rules {
         decides.map_or(Refusal::Default, |rule| rule.refusal)
     }
 
-    /// Why a subscription was denied.
+    /// The rules that deny a part of a subscription, before the rule that decides about it.
+    pub fn exceptions(&self, who: &Subject, filter: &TopicFilter, qos: QoS) -> Vec<Refusal> {
+        self.of_subscriptions(who, qos)
+            .map(|rule| (rule, rule.relation(filter, who)))
+            .take_while(|(_, relation)| *relation != Relation::Covers)
+            .filter(|(rule, relation)| {
+                (rule.effect, *relation) == (Effect::Deny, Relation::Overlaps)
+            })
+            .map(|(rule, _)| rule.refusal)
+            .collect()
+    }
+
+    /// The rule that decides about a subscription.
     pub fn refusal_to_subscribe(&self, who: &Subject, filter: &TopicFilter, qos: QoS) -> Refusal {
         let mut rules = self.of_subscriptions(who, qos);
         let decides = rules.find(|rule| rule.relation(filter, who) == Relation::Covers);

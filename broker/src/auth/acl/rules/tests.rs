@@ -5,7 +5,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::auth::acl::subject::Glob;
+use crate::auth::acl::pattern::Pattern;
+use crate::auth::acl::rule::QosSet;
+use crate::auth::acl::who::{Glob, Who};
 
 fn subject(username: Option<&str>, client: &str) -> Subject {
     Subject::new(

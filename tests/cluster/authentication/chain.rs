@@ -1,0 +1,143 @@
+//! The order of methods, and that refusals do not tell which users exist.
+
+use std::time::{Duration, Instant};
+
+use flotte_tests::block_on;
+use serde_json::json;
+
+use super::issuer::{SECRET, token};
+use super::service::{Reply, Service, ok};
+use super::*;
+use crate::access::{HASH, PASSWORD, ask};
+
+const TIMEOUT: Duration = Duration::from_millis(700);
+
+/// A node whose file has ann. Its service accepts bob, denies eve and ignores all others.
+fn with_all(chain: &str, more: &str) -> (Broker, Service) {
+    let service = Service::start(None);
+    service.answer(|request| match request.json["username"].as_str() {
+        Some("bob") => ok(json!({"result": "allow"})),
+        Some("eve") => ok(json!({"result": "deny"})),
+        _ => ok(json!({"result": "ignore"})),
+    });
+    let (users, secret) = (file(&format!("ann:{HASH}")), file(SECRET));
+    let node = start(&format!(
+        "[auth]\n{chain}\nallow_anonymous = true\npassword-file.file = {users:?}\njwt.secret_file = {secret:?}\n\
+         [auth.http]\nurl = {:?}\ntimeout_ms = {}\n{more}",
+        service.url("/login"),
+        TIMEOUT.as_millis()
+    ));
+    (node, service)
+}
+
+#[test]
+fn the_first_yes_or_no_decides() {
+    let (node, service) = with_all("", "");
+    let (valid, expired) = (token(json!({})), token(json!({"exp": 1})));
+    for (packet, expected, method, asked) in [
+        (login("ann", PASSWORD), OK, "password-file", 0),
+        (login("ann", "wrong"), BAD, "password-file", 0),
+        (login("bob", &valid), OK, "jwt", 0),
+        (login("bob", &expired), BAD, "jwt", 0),
+        (connect("c"), OK, "anonymous", 0),
+        (login("bob", "no.token.here"), OK, "http", 1),
+        (login("eve", "any"), BAD, "http", 2),
+        (login("nobody", "any"), BAD, "none", 3),
+    ] {
+        assert_eq!(block_on(code(&node, packet)), expected, "{method}");
+        let result = if expected == OK {
+            "ok"
+        } else {
+            "bad_credentials"
+        };
+        assert_eq!(decided(&node, method, result), 1.0, "{method}");
+        assert_eq!(service.requests().len(), asked, "{method}");
+    }
+}
+
+#[test]
+fn a_wrong_password_and_an_unknown_user_get_the_same_code_after_the_same_wait() {
+    let (node, service) = with_all("chain = ['password-file', 'jwt', 'http']", "");
+    let refused = |expected| {
+        for user in ["eve", "ann"] {
+            let began = Instant::now();
+            assert_eq!(
+                block_on(code(&node, login(user, "wrong"))),
+                expected,
+                "{user}"
+            );
+            assert!(began.elapsed() >= TIMEOUT, "{user}");
+        }
+    };
+    refused(BAD);
+    service.always(Reply::Close);
+    refused(AWAY);
+    assert_eq!(block_on(code(&node, login("ann", PASSWORD))), OK);
+    assert_eq!(
+        metric(&node, "flotte_auth_wait_seconds_count"),
+        5.0,
+        "one hash each"
+    );
+    assert_eq!(block_on(code(&node, login("bob", &token(json!({}))))), OK);
+    assert_eq!(
+        metric(&node, "flotte_auth_wait_seconds_count"),
+        5.0,
+        "none for a token"
+    );
+}
+
+#[test]
+fn a_service_that_is_away_can_be_passed_over_but_not_one_that_answers() {
+    let (node, service) = with_all("chain = ['http', 'password-file']", "when_away = 'next'");
+    let tries = |user, password| block_on(code(&node, login(user, password)));
+    service.always(Reply::Close);
+    assert_eq!(
+        [
+            tries("ann", PASSWORD),
+            tries("ann", "wrong"),
+            tries("bob", "b")
+        ],
+        [OK, AWAY, AWAY]
+    );
+    service.always(ok(json!({"result": "allow", "rules": 1})));
+    assert_eq!(tries("ann", PASSWORD), AWAY);
+    service.always(ok(json!({"result": "deny"})));
+    assert_eq!(tries("ann", PASSWORD), BAD);
+}
+
+#[test]
+fn a_second_address_gives_rules_to_the_clients_of_listed_methods() {
+    let rules = Service::start(None);
+    rules.always(ok(
+        json!({"result": "allow", "rules": [{"effect": "allow", "topics": ["%u"]}]}),
+    ));
+    let more = format!(
+        "rules_url = {:?}\nrules_for = ['http', 'password-file']",
+        rules.url("/")
+    );
+    let (node, _service) = with_all("", &more);
+    block_on(async {
+        for (user, password) in [("ann", PASSWORD), ("bob", "b")] {
+            let mut client = Client::connect(node.mqtt(), Version::V5, login(user, password)).await;
+            assert_eq!(
+                [ask(&mut client, user).await, ask(&mut client, "+").await],
+                [1, NOT_AUTHORIZED]
+            );
+        }
+        let asked = &rules.requests()[0].json;
+        assert!(
+            asked["method"] == "password-file" && asked.get("password").is_none(),
+            "{asked}"
+        );
+        for (reply, expected) in [
+            (Reply::With(403, String::new()), NOT_AUTHORIZED),
+            (ok(json!({"result": "allow"})), AWAY),
+            (Reply::Close, AWAY),
+        ] {
+            rules.always(reply);
+            assert_eq!(code(&node, login("ann", PASSWORD)).await, expected);
+        }
+        assert_eq!(code(&node, login("any", &token(json!({})))).await, OK);
+    });
+    assert!(!is_up(&node, "rules") && is_up(&node, "login"));
+}

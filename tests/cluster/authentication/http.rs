@@ -1,0 +1,249 @@
+//! Logins by an HTTP service: the request, the cache, and a service that is away, slow or wrong.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+
+use flotte_tests::{Authority, block_on};
+use futures::future::join_all;
+use serde_json::json;
+
+use super::issuer::{now_s, token};
+use super::service::{Reply, Service, ok};
+use super::*;
+use crate::access::{ask, reload};
+use crate::common::ctl;
+
+fn allow() -> Reply {
+    ok(json!({"result": "allow"}))
+}
+
+fn with(service: &Service, more: &str) -> Broker {
+    start(&format!(
+        "[auth.http]\nurl = {:?}\n{more}",
+        service.url("/login")
+    ))
+}
+
+fn tries(node: &Broker, user: &str, password: &str) -> u8 {
+    block_on(code(node, connect(user).username(user).password(password)))
+}
+
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+#[test]
+fn the_service_of_the_manual_works() {
+    let page = include_str!("../../../deploy/docs/authentication.md");
+    let (_, rest) = page
+        .split_once("```python\n")
+        .expect("the page has a service");
+    let (program, _) = rest.split_once("```").expect("the block ends");
+    assert!(program.lines().count() <= 20);
+    let mut python = Command::new("python3");
+    python.args([&file(program), "0"]).stdout(Stdio::piped());
+    let mut service = Process(
+        python
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("python3 is installed"),
+    );
+    let mut lines = BufReader::new(service.0.stdout.take().expect("a pipe")).lines();
+    let line = lines.next().expect("a line").expect("text");
+    let port = line.rsplit(' ').next().expect("a port");
+    let node = start(&format!(
+        "[auth.http]\nurl = 'http://127.0.0.1:{port}/login'"
+    ));
+    block_on(async {
+        let mut ann = Client::connect(node.mqtt(), Version::V5, login("ann", "change me")).await;
+        assert_eq!(ask(&mut ann, "users/ann/#").await, 1);
+        assert_eq!(ask(&mut ann, "users/#").await, NOT_AUTHORIZED);
+        for packet in [
+            login("ann", "wrong"),
+            login("bob", "change me"),
+            connect("c").username("ann"),
+        ] {
+            assert_eq!(code(&node, packet).await, BAD);
+        }
+    });
+}
+
+#[test]
+fn the_service_gets_the_credentials_over_tls_and_names_the_user() {
+    let authority = Authority::new();
+    let service = Service::start(Some(&authority));
+    let (ca, headers) = (
+        file(&Authority::new().pem()),
+        file("# ours\r\nAuthorization: Bearer first-key\r\n"),
+    );
+    let node = with(
+        &service,
+        &format!("ca = {ca:?}\nheaders_file = {headers:?}"),
+    );
+    service.always(allow());
+    assert_eq!(tries(&node, "ann", "ann's password"), AWAY);
+    assert!(service.requests().is_empty() && problems(&node).contains("certificate"));
+    std::fs::write(&ca, authority.pem()).unwrap();
+    std::fs::write(&headers, "Authorization: Bearer second-key").unwrap();
+    wait_logged(&node, "reloaded");
+    assert_eq!(tries(&node, "ann", "ann's password"), OK);
+    let request = service.requests().remove(0);
+    assert!(
+        request.head.starts_with("POST /login ")
+            && request.head.contains("authorization: Bearer second-key")
+    );
+    let expected = json!({
+        "username": "ann", "password": "ann's password", "client_id": "ann",
+        "certificate": null, "address": "127.0.0.1", "listener": "mqtt",
+    });
+    assert_eq!(request.json, expected);
+    let token = token(json!({}));
+    block_on(async {
+        let user_of = |id| {
+            admin::json(node.admin(), &format!("/api/v1/clients/{id}")).unwrap()["username"].clone()
+        };
+        let packet = connect("nameless").username(&token).password([0xff]);
+        let _nameless = Client::connect(node.mqtt(), Version::V5, packet).await;
+        assert_eq!(service.requests()[1].json["password_base64"], "/w==");
+        assert_eq!(user_of("nameless"), json!(null));
+        service.always(ok(
+            json!({"result": "allow", "user": "bob", "expires_at": now_s() + 2.5}),
+        ));
+        let mut named =
+            Client::connect(node.mqtt(), Version::V5, connect("named").username(&token)).await;
+        assert_eq!(user_of("named"), "bob");
+        named.expect_refused(&[0xA0]).await;
+        assert_eq!(code(&node, connect("named").username(&token)).await, BAD);
+    });
+    assert_kept_secret(node, &["ann's password", "first-key", "second-key", &token]);
+}
+
+#[test]
+fn invalid_answers_let_nobody_in() {
+    let service = Service::start(None);
+    let node = with(&service, "timeout_ms = 500\nbreaker_failures = 100");
+    let text = |status, body: &str| Reply::With(status, body.into());
+    let allowed = r#"{"result": "allow"}"#;
+    for (reply, why) in [
+        (text(500, allowed), "status 500"),
+        (text(307, allowed), "status 307"),
+        (text(200, ""), "invalid JSON"),
+        (text(200, "echo: the password"), "invalid JSON"),
+        (ok(json!({"result": "the password"})), "`result`"),
+        (
+            ok(json!({"result": "allow", "rule": []})),
+            "unknown field `rule`",
+        ),
+        (
+            ok(json!({"result": "allow", "rules": [{"effect": "allow", "topics": "a"}]})),
+            "rule 1: `topics`",
+        ),
+        (
+            text(200, &(allowed.to_owned() + &" ".repeat(200_000))),
+            "larger than 128 KiB",
+        ),
+        (Reply::Stall(""), "no answer within"),
+        (Reply::Close, "connection"),
+        (
+            Reply::Stall("HTTP/1.1 200 X\r\ncontent-length: 99\r\n\r\n{\"result\": \"allow\"}"),
+            "no answer within",
+        ),
+        (Reply::Stall("allow\r\n\r\n"), "invalid HTTP"),
+    ] {
+        service.always(reply);
+        assert_eq!(tries(&node, "ann", "the password"), AWAY, "{why}");
+        assert!(problems(&node).contains(why), "{why}: {}", problems(&node));
+        assert!(!is_up(&node, "login"));
+    }
+    for reply in [
+        text(401, ""),
+        text(403, allowed),
+        ok(json!({"result": "deny"})),
+    ] {
+        service.always(reply);
+        assert_eq!(tries(&node, "ann", "the password"), BAD);
+    }
+    assert!(is_up(&node, "login") && problems(&node) == "[]");
+    assert_eq!(decided(&node, "http", "bad_credentials"), 3.0);
+    assert_kept_secret(node, &["the password"]);
+}
+
+#[test]
+fn cache_and_breaker_spare_the_service_and_when_away_decides_meanwhile() {
+    for (when_away, known) in [("refuse", AWAY), ("cached", OK)] {
+        let service = Service::start(None);
+        let node = with(
+            &service,
+            &format!("when_away = '{when_away}'\nbreaker_failures = 2\nbreaker_pause_s = 2"),
+        );
+        service.always(allow());
+        assert_eq!(
+            ["ann", "ann", "gone"].map(|user| tries(&node, user, "a")),
+            [OK; 3]
+        );
+        assert_eq!(service.requests().len(), 2);
+        service.always(ok(json!({"result": "deny"})));
+        assert_eq!(tries(&node, "ann", "b"), BAD);
+        reload(&node);
+        assert_eq!(tries(&node, "gone", "a"), BAD);
+        service.always(Reply::With(503, String::new()));
+        let (before, began) = (service.requests().len(), std::time::Instant::now());
+        for _ in 0..3 {
+            let codes = [("ann", "a"), ("ann", "b"), ("gone", "a")]
+                .map(|(user, password)| tries(&node, user, password));
+            assert_eq!(codes, [known, AWAY, AWAY]);
+        }
+        let sent = (service.requests().len() - before) as u64;
+        assert!(
+            (2..=2 + began.elapsed().as_secs() / 2).contains(&sent),
+            "{sent}"
+        );
+        assert_eq!(
+            metric(
+                &node,
+                "flotte_auth_requests_total{service=\"login\",result=\"paused\"}"
+            ),
+            (9 - sent) as f64
+        );
+        let (status, _) = ctl(node.admin(), &["status"]);
+        assert!(
+            status.contains("login service") && status.contains("503"),
+            "{status}"
+        );
+        wait_logged(&node, "a request failed");
+        service.always(allow());
+        wait_for("the end of the pause", || tries(&node, "bob", "b") == OK);
+        wait_logged(&node, "the service answers again");
+    }
+}
+
+#[test]
+fn many_clients_share_few_connections_and_a_slow_answer_holds_up_nobody() {
+    let service = Service::start(None);
+    service.answer(|request| match request.json["username"] == "slow" {
+        true => Reply::Stall(""),
+        false => allow(),
+    });
+    let node = with(
+        &service,
+        "max_requests = 4\ntimeout_ms = 60000\n[mqtt]\nconnect_timeout_s = 60",
+    );
+    block_on(async {
+        let mut slow = Vec::new();
+        for _ in 0..3 {
+            let mut client = Client::dial(node.mqtt(), Version::V5).await;
+            client.send(login("slow", "a")).await;
+            slow.push(client);
+        }
+        wait_for("the slow requests", || service.requests().len() == 3);
+        let codes = join_all((0..200).map(|_| code(&node, login("ann", "a")))).await;
+        assert_eq!(codes, [OK; 200]);
+    });
+    assert_eq!(service.requests().len(), 203);
+    // The pool may open a connection while another one is on its way back.
+    assert!(service.connections() <= 20, "{}", service.connections());
+}

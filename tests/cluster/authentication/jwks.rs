@@ -1,0 +1,74 @@
+//! Keys from an address: rotation, the limit on fetches, and an address that fails.
+
+use flotte_tests::{Authority, block_on};
+use serde_json::json;
+
+use super::issuer::{Key, SECRET};
+use super::service::{Reply, Service, ok};
+use super::*;
+use crate::access::reload;
+
+fn tries(node: &Broker, key: &Key, kid: &str) -> u8 {
+    block_on(code(node, login("any", &key.token("EdDSA", kid))))
+}
+
+#[test]
+fn an_unknown_kid_fetches_the_keys_but_not_each_time() {
+    let (authority, old, new) = (Authority::new(), Key::ed(), Key::ed());
+    let (service, secret) = (Service::start(Some(&authority)), Key::Secret(SECRET.into()));
+    service.always(ok(json!({"keys": [old.jwk("old")]})));
+    let (url, ca) = (service.url("/keys"), authority.path("ca.pem"));
+    let node = start(&format!("[auth.jwt]\njwks_url = {url:?}\njwks_ca = {ca:?}"));
+    assert_eq!(tries(&node, &old, "old"), OK);
+    service.always(ok(
+        json!({"keys": [new.jwk("new"), secret.jwk("published")]}),
+    ));
+    let began = std::time::Instant::now();
+    assert_eq!(tries(&node, &new, "new"), OK);
+    assert_eq!(tries(&node, &old, "old"), BAD);
+    let of_secret = login("any", &secret.token("HS256", "published"));
+    assert_eq!(block_on(code(&node, of_secret)), BAD);
+    (0..20).for_each(|_| assert_eq!(tries(&node, &new, &fresh("kid")), BAD));
+    let fetches = service.requests().len() as u64;
+    assert!(fetches <= 2 + began.elapsed().as_secs() / 5, "{fetches}");
+}
+
+#[test]
+fn a_failing_address_is_reported_and_leaves_the_keys_in_memory() {
+    let (service, old, new) = (Service::start(None), Key::ed(), Key::ed());
+    let url = service.url("/keys?key=hidden");
+    let node = start(&format!(
+        "[auth.jwt]\njwks_url = {url:?}\njwks_refresh_s = 1\njwks_timeout_ms = 500"
+    ));
+    assert_eq!(tries(&node, &old, "old"), AWAY);
+    wait_logged(&node, "the keys in memory stay in use");
+    service.always(ok(json!({"keys": [old.jwk("old")]})));
+    wait_logged(&node, "the service answers again");
+    let huge = json!({"keys": [new.jwk("new")], "more": "x".repeat(1 << 20)});
+    for (reply, why) in [
+        (Reply::With(503, String::new()), "status 503"),
+        (Reply::With(302, String::new()), "status 302"),
+        (Reply::With(200, "<html>".into()), "invalid JSON"),
+        (ok(json!({"keys": []})), "is empty"),
+        (ok(huge), "larger than 1 MiB"),
+        (
+            Reply::Stall("HTTP/1.1 200 X\r\ncontent-length: 9\r\n\r\n{"),
+            "no answer within 500 ms",
+        ),
+    ] {
+        service.always(reply);
+        reload(&node);
+        wait_for(why, || problems(&node).contains(why));
+        assert!(!is_up(&node, "jwks") && !problems(&node).contains("hidden"));
+        assert_eq!(tries(&node, &old, "old"), OK, "{why}");
+    }
+    assert!(admin::is_ready(node.admin()));
+    service.always(ok(json!({"keys": [new.jwk("new")]})));
+    wait_for("the periodic fetch", || problems(&node) == "[]");
+    assert!(is_up(&node, "jwks"));
+    assert_eq!(
+        [tries(&node, &old, "old"), tries(&node, &new, "new")],
+        [BAD, OK]
+    );
+    assert_kept_secret(node, &["hidden"]);
+}
