@@ -25,6 +25,10 @@ const ROUND_MAX: usize = 1_000;
 
 /// An action for the runtime, which reports completion with a [`Done`].
 #[derive(Debug, Clone, PartialEq)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "an order is run at once and never stored"
+)]
 pub enum Order {
     /// Propose these commands to the group, then report [`Done::Proposed`].
     Propose(Vec<Command>),
