@@ -1,5 +1,6 @@
 //! The broker's interface to the cluster. The cluster's interface to the broker is in `port`.
 
+mod backup;
 mod clients;
 mod logins;
 mod membership;
@@ -35,8 +36,8 @@ pub use crate::link::{Kept, Placement};
 pub use crate::port::{Kick, Load, Local, Progress, Refused, Shed, Unanswered, Wanted, WillPlaced};
 pub use crate::raft::{FatalError, Role};
 pub use crate::runtime::{
-    GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, Membership, NodeStatus, StartError,
-    State, Status,
+    GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, Membership, NodeStatus, Restorer,
+    StartError, State, Status,
 };
 pub use crate::store::StoreError;
 pub use clients::Opened;

@@ -13,6 +13,11 @@ pub struct GroupId(pub u32);
 impl GroupId {
     /// The group of members, routes and retained messages.
     pub const META: GroupId = GroupId(0);
+
+    /// The session group of a client id or a shared subscription, if there are `groups` of them. It is the same in all versions.
+    pub fn of(name: &[u8], groups: u32) -> GroupId {
+        GroupId(1 + crc32fast::hash(name) % groups.max(1))
+    }
 }
 
 /// One incarnation (start) of a node. Requests that name an outdated incarnation are rejected.

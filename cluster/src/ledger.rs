@@ -36,7 +36,9 @@ impl Line {
     /// The line on which a session command is proposed.
     pub fn of_command(command: &Command) -> Line {
         match command {
-            Command::Enqueue(_) | Command::Post(_) | Command::Part(_) => Line::Messages,
+            Command::Enqueue(_) | Command::Post(_) | Command::Part(_) | Command::Restore(_) => {
+                Line::Messages
+            }
             _ => Line::Usual,
         }
     }

@@ -28,6 +28,9 @@ impl FeatureLevel {
     /// A will says whether its client brought its own access rules.
     pub const OWN_RULES: FeatureLevel = FeatureLevel(5);
 
+    /// A backup can be written and restored.
+    pub const BACKUPS: FeatureLevel = FeatureLevel(5);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

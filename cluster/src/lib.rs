@@ -3,6 +3,7 @@
 //! small tools that the broker names.
 
 mod assemblies;
+pub mod backup;
 mod barrier;
 mod beat;
 pub mod clients;

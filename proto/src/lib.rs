@@ -19,6 +19,14 @@ impl meta_command::Command {
     }
 }
 
+impl backup_record::Record {
+    /// Encodes the record for a backup file.
+    pub fn into_bytes(self) -> Bytes {
+        let record = Some(self);
+        BackupRecord { record }.encode_to_vec().into()
+    }
+}
+
 impl session_command::Command {
     /// Encodes the command for a [`Batch`].
     pub fn into_bytes(self) -> Bytes {

@@ -2,7 +2,7 @@
 
 mod durable;
 mod retained;
-mod wire;
+pub mod wire;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,11 +16,11 @@ use flotte_tests::{Broker, Cluster, Launch, fresh};
 
 use wire::{Proxy, Raw, Times, noise};
 
-const MIB: usize = 1 << 20;
+pub const MIB: usize = 1 << 20;
 /// The limit for the p99 latency of other clients' small messages, on an otherwise idle machine.
 const OTHERS_P99_MAX: Duration = Duration::from_millis(100);
 
-fn is_long() -> bool {
+pub fn is_long() -> bool {
     std::env::var("FLOTTE_LONG").is_ok_and(|long| long == "1")
 }
 
@@ -30,12 +30,12 @@ fn pace() -> Duration {
 }
 
 /// Lets the node accept packets of any size.
-fn with_large_packets(launch: Launch) -> Launch {
+pub fn with_large_packets(launch: Launch) -> Launch {
     steady(launch).env("FLOTTE_MQTT__MAX_PACKET_SIZE", 268_435_460)
 }
 
 /// A field of `/proc/PID/status`, in bytes.
-fn memory(node: &Broker, field: &str) -> usize {
+pub fn memory(node: &Broker, field: &str) -> usize {
     let path = format!("/proc/{}/status", node.pid());
     let status = std::fs::read_to_string(path).expect("the node runs");
     let line = status.lines().find(|line| line.starts_with(field));
@@ -44,7 +44,7 @@ fn memory(node: &Broker, field: &str) -> usize {
 }
 
 /// Resets VmHWM, the peak resident memory.
-fn forget_peak(node: &Broker) {
+pub fn forget_peak(node: &Broker) {
     let path = format!("/proc/{}/clear_refs", node.pid());
     std::fs::write(path, "5").expect("a process of ours");
 }

@@ -6,6 +6,7 @@ mod access;
 mod admin_port;
 mod authentication;
 mod backpressure;
+mod backup;
 mod barrier;
 mod bootstrap;
 mod clocks;

@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use axum::Json;
 use axum::extract::State;
 use axum::routing::get;
+use flotte_cluster::backup;
 use flotte_cluster::handle::{NodeStatus, Role, State as NodeState, Status};
 use flotte_cluster::id::NodeId;
 
@@ -25,6 +26,9 @@ async fn status(State(context): State<Context>) -> Json<model::Status> {
     let mut status = context.shared.cluster().status();
     status.problems.extend(context.reloader.problems());
     status.problems.extend(context.shared.auth.outages());
+    if context.shared.cluster().is_restoring() {
+        status.problems.push(backup::Error::Unfinished.to_string());
+    }
     let clients = context
         .shared
         .registry

@@ -5,6 +5,7 @@
 mod acl_test;
 mod api;
 mod audit;
+mod backup;
 mod clients;
 mod escape;
 mod gate;
@@ -16,6 +17,7 @@ mod membership;
 mod operations;
 mod origin_guard;
 mod problem;
+mod restore;
 mod server;
 mod sessions;
 mod topics;
@@ -178,11 +180,16 @@ fn routes() -> Router<Context> {
         .merge(why::routes())
         .merge(acl_test::routes())
         .merge(topics::routes());
+    // Escaping needs the whole answer, and these are streams.
+    let streamed = backup::routes().merge(restore::routes());
     Router::new()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
-        .nest("/api/v1", all.layer(map_response(escape::shown)))
+        .nest(
+            "/api/v1",
+            all.layer(map_response(escape::shown)).merge(streamed),
+        )
         .fallback(problem::not_found)
 }
 

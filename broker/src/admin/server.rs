@@ -1,5 +1,6 @@
 //! Serves HTTP on the admin port and socket, with a small connection limit. New connections evict idle connections, so that
-//! monitoring always gets through. A request is handled only after it has been received completely.
+//! monitoring always gets through. A request is handled only after it has been received completely, except for
+//! the upload of a backup.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -15,6 +16,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::serve::Listener;
 use flotte_cluster::eviction::{Line, Place, Places};
+use futures::StreamExt as _;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -38,6 +40,8 @@ const FIRST_REQUEST_MAX: Duration = Duration::from_secs(10);
 const NEXT_REQUEST_MAX: Duration = Duration::from_secs(90);
 /// Size limit of a request body. The body is read before any check, so that a rejected caller receives the reason.
 const BODY_KIB_MAX: usize = 64;
+/// The paths whose requests or responses are streams of any size.
+const STREAMED: [&str; 2] = ["/api/v1/backup", "/api/v1/restore"];
 
 /// Serves until shutdown, then finishes the pending requests. A connection is never evicted while its request is processed. It
 /// can be evicted while the response is sent. Otherwise a client that never reads would keep its slot.
@@ -116,7 +120,10 @@ async fn serve_connection<S>(
     .await;
 }
 
-async fn answer(request: Request, mut routes: Router, state: &IdleState) -> Response {
+async fn answer(request: Request, mut routes: Router, state: &Arc<IdleState>) -> Response {
+    if STREAMED.contains(&request.uri().path()) {
+        return answer_streamed(request, routes, Arc::clone(state)).await;
+    }
     let (head, body) = request.into_parts();
     let body = match to_bytes(body, BODY_KIB_MAX << 10).await {
         Ok(body) => body,
@@ -135,6 +142,15 @@ async fn answer(request: Request, mut routes: Router, state: &IdleState) -> Resp
         Ok(answer) => answer,
         Err(never) => match never {},
     }
+}
+
+/// The handler reads the request itself. Each piece of the response restarts the timeout.
+async fn answer_streamed(request: Request, mut routes: Router, state: Arc<IdleState>) -> Response {
+    state.set_busy();
+    let Ok(answer) = routes.call(request).await;
+    state.set_idle(NEXT_REQUEST_MAX);
+    let restart = move |_: &_| state.set_idle(NEXT_REQUEST_MAX);
+    answer.map(|body| Body::from_stream(body.into_data_stream().inspect(restart)))
 }
 
 /// The idle state of a connection. Unless a request is being processed, the connection can time out or be evicted.

@@ -77,6 +77,9 @@ impl OpenAttempt {
         is_wanted: impl FnOnce() -> bool,
         now: Instant,
     ) -> Order {
+        if reply.restoring {
+            return Order::Refuse(Refused::NotServing);
+        }
         if reply.taken {
             return Order::Refuse(Refused::Taken);
         }

@@ -6,6 +6,7 @@ use flotte_proto::session_command::Command;
 use prost::Message;
 
 use super::sessions::parse;
+use crate::backup::check;
 use crate::entries::{InvalidCommand, unknown_command};
 use crate::level::FeatureLevel;
 
@@ -33,6 +34,7 @@ fn check(command: &Command) -> Result<(), String> {
             Some(_) => Ok(()),
             None => Err("a shared subscription without a name".into()),
         },
+        Command::Restore(restore) => check::command(restore),
         _ => Ok(()),
     }
 }
@@ -60,5 +62,6 @@ fn required_level(command: &Command) -> FeatureLevel {
         | Command::JoinShare(_)
         | Command::LeaveShare(_)
         | Command::Moved(_) => FeatureLevel::DURABLE_SESSIONS,
+        Command::Restore(_) => FeatureLevel::BACKUPS,
     }
 }

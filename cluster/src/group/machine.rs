@@ -14,7 +14,7 @@ use super::pending_kicks::Ended;
 use super::queue_watchers::QueueWatchers;
 use super::records::{Restoring, assembly_records};
 use super::remote_polls::RemotePolls;
-use super::sessions::{FrozenSession, PayloadDir, Unwanted, Written};
+use super::sessions::{FrozenSession, PayloadDir, Unwanted, Watch, Written};
 use super::state::{Effects, GroupState};
 use super::users::Users;
 use crate::assemblies::Held;
@@ -118,6 +118,11 @@ impl GroupMachine {
     /// Locks the state for reading. Hold the lock briefly, because it blocks apply.
     pub fn read(&self) -> RwLockReadGuard<'_, GroupState> {
         self.state.read()
+    }
+
+    /// Starts to watch this replica for a backup.
+    pub fn watch(&self) -> Watch {
+        self.state.write().watch()
     }
 
     /// The running state time of the group.

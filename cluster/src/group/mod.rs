@@ -26,7 +26,8 @@ pub use pending_kicks::{Ended, PendingKicks};
 pub use queue_watchers::{QueueWatcher, QueueWatchers};
 pub use sessions::parse as parse_filter;
 pub use sessions::{
-    Absent, Counts, PayloadDir, QueuedCopy, Sessions, ShareQueue, Shares, Stored, Sums, Unwanted,
+    Absent, Captured, Counts, MOVES, PayloadDir, QueuedCopy, Sessions, ShareQueue, Shares, Stored,
+    Sums, Unwanted, Watch, records_of,
 };
 pub use state::{GroupState, NEVER_S};
 pub use users::{Usage, Users};

@@ -101,6 +101,7 @@ impl GroupState {
             time_ms: self.time_ms,
             last_epoch: self.last_epoch,
             last_will_key: self.outbox.last_key,
+            restore: self.gate.record(),
         };
         let mut records = vec![R::Head(head)];
         records.extend(self.ledger.records().map(R::Proposer));
@@ -159,6 +160,7 @@ impl GroupState {
             R::Head(head) => {
                 (self.index, self.time_ms) = (head.index, head.time_ms);
                 (self.last_epoch, self.outbox.last_key) = (head.last_epoch, head.last_will_key);
+                self.gate = head.restore.into();
             }
             R::Proposer(record) => self.ledger.restore(record),
             R::Client(c) => self.restore_client(c),

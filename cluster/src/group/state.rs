@@ -10,6 +10,8 @@
 //! See `wills` for the handling of wills. A command with an old epoch can still affect wills, but not the current connection.
 
 mod assembling;
+mod capturing;
+mod loading;
 mod opening;
 mod orphans;
 mod sessions;
@@ -34,6 +36,7 @@ use super::pending_kicks::{Ended, PendingKicks};
 use super::sessions::{PayloadDir, SessionNo, Sessions, Unwanted};
 use super::users::Users;
 use crate::assemblies::Assemblies;
+use crate::backup::gate::Gate;
 use crate::entries;
 use crate::fences::{FENCED_MS, Fences};
 use crate::id::{GroupId, NodeId, NodeRef};
@@ -87,6 +90,8 @@ pub struct GroupState {
     pub(super) keys: WillKeys,
     /// Publishers whose previous connections may still have messages in flight.
     pub(super) fences: Fences,
+    /// How far the restore of a backup is.
+    pub(super) gate: Gate,
     pub(super) last_epoch: u64,
     pub(super) ledger: Ledger,
     pub(super) time_ms: u64,
@@ -119,6 +124,9 @@ impl GroupState {
         let mut reply = EntryReply::default();
         for batch in entry.batches {
             reply.batches.push(self.apply_batch(batch, level, effects));
+        }
+        if effects.moves {
+            self.sessions.note_moves();
         }
         Ok(reply.encode_to_vec().into())
     }
@@ -195,6 +203,9 @@ impl GroupState {
             }
             Command::LeaveShare(leave) => self.leave_share(&leave, effects),
             Command::Moved(moved) => self.moved(&moved, effects),
+            Command::Restore(restore) => {
+                return self.load(from.node, restore).encode_to_vec().into();
+            }
         }
         Bytes::new()
     }

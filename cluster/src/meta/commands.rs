@@ -8,6 +8,7 @@ use flotte_proto::{Found, MetaCommand};
 use prost::Message;
 
 use super::routes::{parse_filter, parse_share_name};
+use crate::backup::check;
 use crate::entries::{InvalidCommand, unknown_command};
 use crate::level::FeatureLevel;
 
@@ -44,6 +45,7 @@ fn required_level(command: &Command) -> FeatureLevel {
         | Command::Draining(_)
         | Command::RetainPart(_) => FeatureLevel::FIRST,
         Command::SetGroupRoute(_) => FeatureLevel::DURABLE_SESSIONS,
+        Command::Restore(_) => FeatureLevel::BACKUPS,
     }
 }
 
@@ -70,6 +72,7 @@ pub fn check(command: &Command) -> Result<(), String> {
             Some(begin) => parse_topic(begin.topic.clone()).map(drop),
             None => Ok(()),
         },
+        Command::Restore(restore) => check::command(restore),
         _ => Ok(()),
     }
 }

@@ -2,6 +2,7 @@
 
 mod admission;
 mod commands;
+mod loading;
 mod machine;
 mod membership;
 mod node_wants;

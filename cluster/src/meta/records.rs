@@ -48,6 +48,7 @@ impl MetaState {
             settings: Some(self.settings),
             refused_ids: self.refused.iter().map(|id| id.0).collect(),
             feature_level: self.level.number(),
+            restore: self.gate.record(),
         };
         let mut records = vec![R::Head(head)];
         records.extend(self.members.values().cloned().map(R::Member));
@@ -77,6 +78,7 @@ impl MetaState {
                     (head.cluster_id, head.index, head.time_ms);
                 self.settings = head.settings.ok_or("snapshot head without settings")?;
                 self.level = FeatureLevel::from_wire(head.feature_level);
+                self.gate = head.restore.into();
                 self.refused = head.refused_ids.into_iter().map(NodeId).collect();
             }
             R::Member(member) => {

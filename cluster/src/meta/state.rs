@@ -19,6 +19,7 @@ use super::retained::RetainedSet;
 use super::routes::{Routes, parse_filter, parse_share_name};
 use super::shares::ShareMembers;
 use crate::assemblies::Assemblies;
+use crate::backup::gate::Gate;
 use crate::entries;
 use crate::fences::Fences;
 use crate::id::{GroupId, NodeId, NodeRef};
@@ -74,6 +75,8 @@ pub struct MetaState {
     pub(super) will_keys: WillKeys,
     /// Publishers whose previous connections may still have messages in flight.
     pub(super) fences: Fences,
+    /// How far the restore of a backup is.
+    pub(super) gate: Gate,
     pub(super) ledger: Ledger,
     pub(super) time_ms: u64,
     pub(super) index: u64,
@@ -184,6 +187,7 @@ impl MetaState {
             Command::SetGroupRoute(route) => self.set_group_route(route, effects),
             Command::Retain(retain) => self.retain(from, retain),
             Command::RetainPart(part) => self.retain_part(from, part),
+            Command::Restore(restore) => Ok(self.load(from.node, restore).encode_to_vec().into()),
             Command::Join(join) => {
                 effects.membership = true;
                 Ok(self.join(join))

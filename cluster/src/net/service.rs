@@ -433,11 +433,13 @@ fn is_request(body: &Body) -> bool {
         | Body::LoadRequest(_)
         | Body::LoginsRequest(_)
         | Body::ClientsRequest(_)
+        | Body::BackupRequest(_)
         | Body::SessionsRequest(_) => true,
         Body::Hello(_)
         | Body::Refused(_)
         | Body::Error(_)
         | Body::RaftResponse(_)
+        | Body::BackupResponse(_)
         | Body::ProposeResponse(_)
         | Body::RenewResponse(_)
         | Body::AppliedResponse(_)

@@ -11,6 +11,7 @@ use flotte_proto::{
 use futures::future::BoxFuture;
 use tracing::warn;
 
+use super::backup::replica::serve_backup;
 use super::callers::{Access, CallerKind, STRANGER, accept, becomes_member, caller_kind, judge};
 use super::clients::remote_read_server::read_sessions;
 use super::incoming_links::receive;
@@ -131,6 +132,10 @@ fn answer(runtime: Arc<Runtime>, from: &PeerIdentity, request: Body) -> BoxFutur
             }
         }),
         Body::SessionsRequest(request) => Box::pin(read_sessions(node, from.node_id, request)),
+        Body::BackupRequest(request) => Box::pin(async move {
+            let answer = serve_backup(&node, request).await;
+            answer.map_or_else(Body::Error, Body::BackupResponse)
+        }),
         other => {
             warn!(peer = from.name, ?other, "received an unsupported request");
             Box::pin(async { error("unknown kind of request") })

@@ -1,9 +1,11 @@
 //! The tasks, timers and calls that drive the pure cores. This module does the IO and ordering; the cores decide.
 //!
-//! Each layer uses only the layers before it: `incarnation`, `node`, then `members` and `clients`, then `status`, `lifecycle`,
+//! Each layer uses only the layers before it: `incarnation`, `node`, then `members`, `clients` and `backup`, then `status`, `lifecycle`,
 //! `inbound` and `start`.
 
+mod backup;
 mod callers;
+mod captures;
 mod clients;
 mod disk;
 mod inbound;
@@ -19,6 +21,7 @@ mod start;
 mod status;
 mod time_sync;
 
+pub use backup::{restorer::Restorer, writer::write_backup};
 pub use clients::queries::ask_clients;
 pub use clients::quotas::{Opening, limits_of};
 pub use clients::remote_reader::{InitialState, RemoteReader};

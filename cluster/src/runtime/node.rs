@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use super::captures::Captures;
 use super::incarnation::Incarnation;
 use super::remote_replicas::RemoteReads;
 use crate::config::Config;
@@ -94,6 +95,8 @@ pub struct Node {
     pub groups: RwLock<BTreeMap<GroupId, Replica>>,
     /// Lets local clients read their durable sessions.
     pub remote: RemoteReads,
+    /// What running backups have copied from the local replicas.
+    pub captures: Captures,
     /// What the node is doing or waiting for, as text for operators.
     pub progress: Mutex<String>,
     pub lines: Mutex<LogLimit<LogKey>>,

@@ -96,6 +96,7 @@ pub async fn start(
         life: RwLock::default(),
         groups: RwLock::default(),
         remote: RemoteReads::new(id, network.clone(), Arc::clone(&meta)),
+        captures: Default::default(),
         progress: Mutex::new("starting".into()),
         lines: Mutex::default(),
         lives: watch::channel(0).0,

@@ -231,6 +231,188 @@ pub struct TransferResponse {
     #[prost(string, tag = "1")]
     pub rejected: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupRecord {
+    #[prost(oneof = "backup_record::Record", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    pub record: ::core::option::Option<backup_record::Record>,
+}
+/// Nested message and enum types in `BackupRecord`.
+pub mod backup_record {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Record {
+        /// The first record.
+        #[prost(message, tag = "1")]
+        Head(super::BackupHead),
+        #[prost(message, tag = "2")]
+        Retained(super::BackupMessage),
+        #[prost(message, tag = "3")]
+        Session(super::BackupSession),
+        #[prost(message, tag = "4")]
+        Share(super::BackupShare),
+        /// Follows the records of the sessions and shared subscriptions that it names.
+        #[prost(message, tag = "5")]
+        Queued(super::BackupQueued),
+        /// The next part of the preceding message.
+        #[prost(bytes, tag = "6")]
+        Part(::prost::bytes::Bytes),
+        /// The last record of a complete backup.
+        #[prost(bool, tag = "7")]
+        End(bool),
+        /// The last record of a backup that the node could not finish: the reason.
+        #[prost(string, tag = "8")]
+        Failed(::prost::alloc::string::String),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupHead {
+    /// Random. Tells backups apart.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(fixed64, tag = "2")]
+    pub cluster_id: u64,
+    /// When the backup began.
+    #[prost(uint64, tag = "3")]
+    pub time_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupMessage {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "2")]
+    pub qos: u32,
+    #[prost(bool, tag = "3")]
+    pub retain: bool,
+    /// MQTT 5 property bytes, without their length and the expiry.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub properties: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub payload: ::prost::bytes::Bytes,
+    /// The client id of the publisher. Only for retained messages.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub publisher: ::prost::bytes::Bytes,
+    /// 0 = never.
+    #[prost(uint64, tag = "7")]
+    pub expires_at_ms: u64,
+    /// When the message was stored.
+    #[prost(uint64, tag = "8")]
+    pub since_ms: u64,
+    /// A queued message was also stored as a retained message.
+    #[prost(bool, tag = "9")]
+    pub was_retained: bool,
+    /// Properties and payload are empty here, and follow as parts of this total size; 0 = no parts.
+    #[prost(uint64, tag = "10")]
+    pub parts_bytes: u64,
+    /// How many bytes at the start of the parts are properties.
+    #[prost(uint64, tag = "11")]
+    pub properties_bytes: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupSession {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub client: ::prost::bytes::Bytes,
+    /// The record only adds subscriptions to the session of the preceding record.
+    #[prost(bool, tag = "2")]
+    pub continued: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub subscriptions: ::prost::alloc::vec::Vec<BackupSubscription>,
+    #[prost(string, optional, tag = "4")]
+    pub user: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(uint32, tag = "5")]
+    pub expiry_s: u32,
+    /// Unset = the client was connected.
+    #[prost(uint64, optional, tag = "6")]
+    pub offline_since_ms: ::core::option::Option<u64>,
+    /// The sequence number of the first copy in the queue. Packet ids follow from it.
+    #[prost(uint64, tag = "7")]
+    pub first: u64,
+    /// The packet ids of the client's QoS 2 publishes between PUBLISH and PUBREL.
+    #[prost(uint32, repeated, tag = "8")]
+    pub begun: ::prost::alloc::vec::Vec<u32>,
+    #[prost(message, optional, tag = "9")]
+    pub size: ::core::option::Option<BackupQueueSize>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupSubscription {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub filter: ::prost::bytes::Bytes,
+    /// As in a SUBSCRIBE packet of MQTT 5.
+    #[prost(uint32, tag = "2")]
+    pub options: u32,
+    /// The subscription identifier; 0 = none.
+    #[prost(uint32, tag = "3")]
+    pub id: u32,
+    /// Set while the replay of retained messages is unfinished: the client has all up to this topic.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub replay_after: ::core::option::Option<::prost::bytes::Bytes>,
+}
+/// What a queue counts against its limits.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupQueueSize {
+    #[prost(uint64, tag = "1")]
+    pub messages: u64,
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+}
+/// A shared subscription with a queue. Further records with the same name add members.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupShare {
+    /// `$share/NAME/FILTER`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub share: ::prost::bytes::Bytes,
+    /// The record only adds members.
+    #[prost(bool, tag = "2")]
+    pub continued: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub members: ::prost::alloc::vec::Vec<BackupMember>,
+    /// A ShareStrategy.
+    #[prost(int32, tag = "4")]
+    pub strategy: i32,
+    #[prost(message, optional, tag = "5")]
+    pub size: ::core::option::Option<BackupQueueSize>,
+}
+/// A member with a durable session.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupMember {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub client: ::prost::bytes::Bytes,
+    /// As in BackupSubscription.
+    #[prost(uint32, tag = "2")]
+    pub options: u32,
+    #[prost(uint32, tag = "3")]
+    pub id: u32,
+    /// Only in a restore: the epoch that the member's session group assigns when it is sealed.
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
+}
+/// Appends one copy to each of several queues.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupQueued {
+    /// Unset = the clients have received the message.
+    #[prost(message, optional, tag = "1")]
+    pub message: ::core::option::Option<BackupMessage>,
+    #[prost(message, repeated, tag = "2")]
+    pub copies: ::prost::alloc::vec::Vec<BackupCopy>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupCopy {
+    /// A client id, or with `shared` the name of a shared subscription.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "2")]
+    pub shared: bool,
+    #[prost(uint32, tag = "3")]
+    pub qos: u32,
+    #[prost(bool, tag = "4")]
+    pub retain: bool,
+    #[prost(uint32, repeated, tag = "5")]
+    pub subscription_ids: ::prost::alloc::vec::Vec<u32>,
+    /// The copy may have been sent.
+    #[prost(bool, tag = "6")]
+    pub sent: bool,
+    /// Without a message: the copy is settled and only keeps its sequence number. Otherwise PUBREL is due.
+    #[prost(bool, tag = "7")]
+    pub done: bool,
+}
 /// One Raft entry of a group: the batches of several proposers, with one timestamp.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupEntry {
@@ -360,7 +542,7 @@ pub struct Endpoint {
 pub struct MetaCommand {
     #[prost(
         oneof = "meta_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 30"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 30, 50"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -396,6 +578,8 @@ pub mod meta_command {
         SetGroupRoute(super::SetGroupRoute),
         #[prost(message, tag = "30")]
         RetainPart(super::RetainPart),
+        #[prost(message, tag = "50")]
+        Restore(super::Restore),
     }
 }
 /// The first command of a cluster.
@@ -711,6 +895,115 @@ pub mod retain_reply {
         }
     }
 }
+/// The reply is RestoreReply.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Restore {
+    /// Each run of a restore has a higher number. Commands of other runs change nothing.
+    #[prost(uint64, tag = "1")]
+    pub attempt: u64,
+    /// For SEAL: the id of the backup.
+    #[prost(fixed64, tag = "7")]
+    pub backup: u64,
+    /// For a session or a shared subscription: the limits of its queue.
+    #[prost(message, optional, tag = "8")]
+    pub limits: ::core::option::Option<QueueLimits>,
+    /// The message was sent in parts with this number.
+    #[prost(uint64, tag = "9")]
+    pub assembly: u64,
+    #[prost(oneof = "restore::Command", tags = "2, 3, 4, 5, 6")]
+    pub command: ::core::option::Option<restore::Command>,
+}
+/// Nested message and enum types in `Restore`.
+pub mod restore {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Command {
+        #[prost(enumeration = "super::RestoreStep", tag = "2")]
+        Step(i32),
+        #[prost(message, tag = "3")]
+        Retained(super::BackupMessage),
+        #[prost(message, tag = "4")]
+        Session(super::BackupSession),
+        #[prost(message, tag = "5")]
+        Share(super::BackupShare),
+        #[prost(message, tag = "6")]
+        Queued(super::BackupQueued),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreState {
+    #[prost(uint64, tag = "1")]
+    pub attempt: u64,
+    #[prost(enumeration = "restore_state::Stage", tag = "2")]
+    pub stage: i32,
+    /// The id of the backup, once it is sealed; 0 = the last attempt did not get that far.
+    #[prost(fixed64, tag = "3")]
+    pub backup: u64,
+}
+/// Nested message and enum types in `RestoreState`.
+pub mod restore_state {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Stage {
+        /// No restore is unfinished.
+        Idle = 0,
+        /// The group takes the records of a backup.
+        Loading = 1,
+        /// All groups have all records, which can no longer be removed. Routes are being set.
+        Sealed = 2,
+    }
+    impl Stage {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Idle => "IDLE",
+                Self::Loading => "LOADING",
+                Self::Sealed => "SEALED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "IDLE" => Some(Self::Idle),
+                "LOADING" => Some(Self::Loading),
+                "SEALED" => Some(Self::Sealed),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreReply {
+    #[prost(bool, tag = "1")]
+    pub refused: bool,
+    /// For a step: the state after it.
+    #[prost(message, optional, tag = "2")]
+    pub state: ::core::option::Option<RestoreState>,
+    /// For a step: the group's retained messages, or its sessions and shared subscriptions. For CLEAR: 0 when nothing is left to remove.
+    #[prost(uint64, tag = "3")]
+    pub held: u64,
+    /// For a step in a session group: its last epoch.
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
+    /// For a record: how many of its sessions, messages or copies were left out because they have expired.
+    #[prost(uint32, tag = "5")]
+    pub expired: u32,
+    /// For a record: how many were left out because a client has used the client id or the topic since, or their session is left out.
+    #[prost(uint32, tag = "6")]
+    pub displaced: u32,
+}
 /// ---- snapshots: a sequence of length-delimited records ----
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MetaRecord {
@@ -790,6 +1083,8 @@ pub struct MetaHead {
     pub refused_ids: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint32, tag = "6")]
     pub feature_level: u32,
+    #[prost(message, optional, tag = "50")]
+    pub restore: ::core::option::Option<RestoreState>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposerRecord {
@@ -872,7 +1167,7 @@ pub struct RetainedRecord {
 pub struct SessionCommand {
     #[prost(
         oneof = "session_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 21, 22, 23, 24, 29, 30, 40, 41, 42"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 21, 22, 23, 24, 29, 30, 40, 41, 42, 50"
     )]
     pub command: ::core::option::Option<session_command::Command>,
 }
@@ -920,6 +1215,8 @@ pub mod session_command {
         LeaveShare(super::LeaveShare),
         #[prost(message, tag = "42")]
         Moved(super::Moved),
+        #[prost(message, tag = "50")]
+        Restore(super::Restore),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1058,6 +1355,9 @@ pub struct OpenReply {
     /// With `queue`: messages published on the client's previous connections may still be in flight.
     #[prost(bool, tag = "11")]
     pub overtakes: bool,
+    /// Nothing changed, because a restore is unfinished. From feature level 5 on.
+    #[prost(bool, tag = "50")]
+    pub restoring: bool,
 }
 /// The pending wills from previous connections of a client that reconnected. The client's new node publishes them.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1647,6 +1947,8 @@ pub struct GroupHead {
     pub last_epoch: u64,
     #[prost(uint64, tag = "4")]
     pub last_will_key: u64,
+    #[prost(message, optional, tag = "50")]
+    pub restore: ::core::option::Option<RestoreState>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClientRecord {
@@ -2001,6 +2303,44 @@ impl Wants {
         }
     }
 }
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RestoreStep {
+    /// Only returns the state.
+    Look = 0,
+    /// Starts an attempt in a group that is empty or still loading.
+    Begin = 1,
+    /// Removes some of what earlier attempts have loaded.
+    Clear = 2,
+    Seal = 3,
+    Finish = 4,
+}
+impl RestoreStep {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Look => "LOOK",
+            Self::Begin => "BEGIN",
+            Self::Clear => "CLEAR",
+            Self::Seal => "SEAL",
+            Self::Finish => "FINISH",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LOOK" => Some(Self::Look),
+            "BEGIN" => Some(Self::Begin),
+            "CLEAR" => Some(Self::Clear),
+            "SEAL" => Some(Self::Seal),
+            "FINISH" => Some(Self::Finish),
+            _ => None,
+        }
+    }
+}
 /// What a full queue does with the next message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2204,7 +2544,7 @@ pub struct Envelope {
     pub may_wait: bool,
     #[prost(
         oneof = "envelope::Body",
-        tags = "2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43, 60, 61"
+        tags = "2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43, 60, 61, 50, 51"
     )]
     pub body: ::core::option::Option<envelope::Body>,
 }
@@ -2264,6 +2604,10 @@ pub mod envelope {
         LoginsRequest(super::LoginsRequest),
         #[prost(message, tag = "61")]
         LoginsResponse(super::LoginsResponse),
+        #[prost(message, tag = "50")]
+        BackupRequest(super::BackupRequest),
+        #[prost(message, tag = "51")]
+        BackupResponse(super::BackupResponse),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2871,6 +3215,85 @@ pub struct ReadCopy {
     /// The total payload size, if `message` holds only a part of the payload.
     #[prost(uint64, tag = "7")]
     pub payload_bytes: u64,
+}
+/// One step of a backup, for the callee's replica of a session group. From feature level 5 on.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupRequest {
+    /// The id of the backup.
+    #[prost(fixed64, tag = "1")]
+    pub backup: u64,
+    #[prost(uint32, tag = "2")]
+    pub group: u32,
+    #[prost(enumeration = "backup_request::Step", tag = "3")]
+    pub step: i32,
+    /// For SHARES: the moves from this group that are in the copied sessions. `group` is the group of those sessions.
+    #[prost(message, repeated, tag = "4")]
+    pub arrived: ::prost::alloc::vec::Vec<WillKeysRecord>,
+}
+/// Nested message and enum types in `BackupRequest`.
+pub mod backup_request {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Step {
+        /// Tells the callee that the backup goes on.
+        Keep = 0,
+        /// Catch up, start to watch the replica, and wait until the wills and QoS 2 publishes in its outbox are placed.
+        Watch = 1,
+        /// Catch up, and copy the sessions.
+        Sessions = 2,
+        /// Catch up, and copy the shared subscriptions.
+        Shares = 3,
+        /// Return the next records.
+        Page = 4,
+        End = 5,
+    }
+    impl Step {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Keep => "KEEP",
+                Self::Watch => "WATCH",
+                Self::Sessions => "SESSIONS",
+                Self::Shares => "SHARES",
+                Self::Page => "PAGE",
+                Self::End => "END",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "KEEP" => Some(Self::Keep),
+                "WATCH" => Some(Self::Watch),
+                "SESSIONS" => Some(Self::Sessions),
+                "SHARES" => Some(Self::Shares),
+                "PAGE" => Some(Self::Page),
+                "END" => Some(Self::End),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupResponse {
+    /// For SESSIONS: the keys of the messages that the group had accepted.
+    #[prost(message, repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<WillKeysRecord>,
+    /// For PAGE: encoded BackupRecords; empty = no more.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub records: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadIndexRequest {

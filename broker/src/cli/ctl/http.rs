@@ -40,6 +40,13 @@ pub enum CtlError {
     BadUrl { url: String, reason: String },
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
+    /// A file that the user has named cannot be used.
+    #[error("{name}: {reason}")]
+    File {
+        name: String,
+        reason: String,
+        exit: Exit,
+    },
     #[error("the result cannot be written: {0}")]
     Output(#[source] std::io::Error),
 }
@@ -51,6 +58,7 @@ impl Failure for CtlError {
             Self::Refused(_) | Self::Unknown(_) => Exit::Refused,
             Self::BadUrl { .. } | Self::Credentials(_) => Exit::Usage,
             Self::Output(_) => Exit::DiskFailed,
+            Self::File { exit, .. } => *exit,
         }
     }
 }
@@ -206,6 +214,29 @@ impl Api {
             request = request.header("Authorization", authorization);
         }
         self.answer(request.call()).map(|_| ())
+    }
+
+    /// A request to `/api/v1{path}` whose body and answer are streams. Only connecting has a timeout.
+    pub fn stream(
+        &self,
+        method: &str,
+        path: &str,
+        body: impl ureq::AsSendBody,
+    ) -> Result<ureq::BodyReader<'static>, CtlError> {
+        let mut request = ureq::http::Request::get(self.url_of(path)).method(method);
+        if let Some(authorization) = &self.authorization {
+            request = request.header("Authorization", authorization);
+        }
+        let request = request.body(body);
+        let answer = request.map_err(ureq::Error::from).and_then(|request| {
+            let config = self.agent.configure_request(request).timeout_global(None);
+            let request = config.timeout_connect(Some(ANSWER_TIMEOUT)).build();
+            self.agent.run(request)
+        });
+        match answer {
+            Ok(answer) if answer.status().is_success() => Ok(answer.into_body().into_reader()),
+            failed => Err(self.unexpected(&self.answer(failed)?)),
+        }
     }
 
     fn url_of(&self, path: &str) -> String {

@@ -1,16 +1,19 @@
 //! `flotte ctl`: queries a running node through its socket or admin port, and prints the response as text or JSON.
 
 mod acl;
+mod backup;
 mod credentials;
 mod health;
 mod http;
 mod join;
 mod leave;
 mod rebalance;
+mod restore;
 mod sessions;
 mod show;
 mod socket;
 mod table;
+mod transfer;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -144,6 +147,10 @@ enum Command {
     /// Move clients from busy nodes to less busy nodes. Waits until no two nodes differ by 10%, or until the balance stops
     /// improving.
     Rebalance,
+    /// Write the retained messages and durable sessions of the whole cluster to a file. Clients go on meanwhile.
+    Backup(backup::Arguments),
+    /// Load a backup into an empty cluster of any size. Clients cannot connect meanwhile. An interrupted restore can be repeated.
+    Restore(restore::Arguments),
     /// Read certificates, users, rules and the log level again.
     Reload,
     /// Change the log level until the next reload.
@@ -231,14 +238,8 @@ impl Arguments {
             }
             Command::Acl { ref command } => self.shown(command.ask(&api)?, acl::show)?,
             Command::Subscriptions { client } => {
-                let asked = client.map(|client| ("client", client));
-                return list(
-                    &api,
-                    self.json,
-                    "/subscriptions",
-                    asked,
-                    show::subscriptions,
-                );
+                let (asked, show) = (client.map(|id| ("client", id)), show::subscriptions);
+                return list(&api, self.json, "/subscriptions", asked, show);
             }
             Command::Groups => return list(&api, self.json, "/groups", None, show::groups),
             Command::Shares => return list(&api, self.json, "/shares", None, show::shares),
@@ -254,6 +255,8 @@ impl Arguments {
             }
             Command::Drain { stop, undo } => self.drain(&api, stop, undo)?,
             Command::Rebalance => return rebalance::rebalance(&api, self.json),
+            Command::Backup(arguments) => return arguments.run(&api, self.json),
+            Command::Restore(arguments) => return arguments.run(&api, self.json),
             Command::Reload => self.shown(api.post("/reload", &json!({}))?, show::reload)?,
             Command::Log { ref level } => {
                 let answer: Value = api.post("/log", &json!({ "level": level }))?;

@@ -1,6 +1,7 @@
 //! A message queued in the sessions of a group. All sessions and senders share one allocation.
 
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::{Bytes, BytesMut};
@@ -8,7 +9,7 @@ use flotte_mqtt::property::{Context, Properties};
 use flotte_mqtt::session::Message;
 use flotte_mqtt::topic::TopicName;
 use flotte_mqtt::{ByteStr, ClientId, QoS};
-use flotte_proto::Publication;
+use flotte_proto::{BackupMessage, Publication};
 use parking_lot::Mutex;
 
 use super::payload_files::{Counted, FiledPayload, PayloadFiles};
@@ -112,6 +113,35 @@ impl Stored {
         })
     }
 
+    /// Returns the message for a backup without its payload, and the size of the payload.
+    pub(super) fn backup_head(&self) -> (BackupMessage, usize) {
+        let (topic_end, payload_at) = (self.topic_bytes as usize, self.payload_at());
+        let head = BackupMessage {
+            topic: self.data.slice(..topic_end),
+            qos: self.qos.into(),
+            retain: self.retain,
+            properties: self.data.slice(topic_end..payload_at),
+            expires_at_ms: self.expires_at_ms,
+            since_ms: self.since_ms,
+            was_retained: self.retain_index != 0,
+            ..BackupMessage::default()
+        };
+        (head, self.held_bytes() as usize - COPY_BYTES - payload_at)
+    }
+
+    /// Returns a range within the payload. Fails on a disk error.
+    pub(super) fn payload_part(&self, range: Range<usize>) -> io::Result<Bytes> {
+        match self.apart.as_deref() {
+            Some(Apart::Held(payload)) => Ok(payload.slice(range)),
+            Some(Apart::Filed(payload, _)) => payload.lock().read_part(range),
+            None => Ok(self.data.slice(self.payload_at()..).slice(range)),
+        }
+    }
+
+    fn payload_at(&self) -> usize {
+        self.topic_bytes as usize + self.properties_bytes as usize
+    }
+
     /// Moves the payload out of a nearly empty file; the caller has already read it. Otherwise a few messages for an offline
     /// client would pin the disk space of all messages delivered to other clients in the meantime.
     pub(super) fn leave_sparse_file(&self, payload: &[u8], files: &mut PayloadFiles) {
@@ -124,8 +154,7 @@ impl Stored {
     }
 
     fn parts(&self) -> io::Result<(Bytes, Bytes, Bytes)> {
-        let topic_end = self.topic_bytes as usize;
-        let payload_at = topic_end + self.properties_bytes as usize;
+        let (topic_end, payload_at) = (self.topic_bytes as usize, self.payload_at());
         let payload = match self.apart.as_deref() {
             Some(Apart::Held(payload)) => payload.clone(),
             Some(Apart::Filed(payload, _)) => payload.lock().read()?,

@@ -1,10 +1,12 @@
 //! The durable sessions of a group, with their subscriptions and queues. This is pure state, identical on all replicas. It only
 //! knows whether a client is connected. It does not check permissions; that happens earlier.
 
+mod capture;
 mod counts;
 mod enqueuing;
 mod expiring;
 mod filters;
+mod loading;
 mod message;
 mod payload_files;
 mod queue;
@@ -14,6 +16,7 @@ mod shares;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
+mod watch;
 
 use std::sync::Arc;
 
@@ -22,6 +25,7 @@ use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 use flotte_proto::{KeptQueue, QueueLimits, SettledRun, Subscription};
 use smallvec::SmallVec;
 
+pub use capture::{Captured, records_of};
 use counts::Dropped;
 pub use counts::{Counts, Sums};
 pub use enqueuing::{Enqueued, To};
@@ -33,9 +37,11 @@ use queue::Queue;
 pub use queue::QueuedCopy;
 pub(super) use records::{FrozenSession, Reading, Written, take_large};
 use replays::Replays;
-pub use shares::{Absent, News, ShareQueue, Shares};
+pub use shares::{Absent, MOVES, News, ShareQueue, Shares};
 pub use subscriptions::parse;
 use subscriptions::{Entry, Subscriptions};
+pub use watch::Watch;
+use watch::Watches;
 
 /// The slot of a session in its group. A slot is reused after its session ends. Slot numbers may differ between replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +59,8 @@ pub struct Sessions {
     subscriptions: usize,
     /// Files for the payloads of long queues. Their contents may differ between replicas.
     files: PayloadFiles,
+    /// The backups that watch this replica. They are not part of the replicated state.
+    watches: Watches,
 }
 
 #[derive(Debug, Clone)]
@@ -248,12 +256,13 @@ impl Sessions {
 
     /// Frees packet ids after PUBREL.
     pub fn release(&mut self, number: SessionNo, packet_ids: &[u32]) {
-        let Some(session) = self.get_mut(number) else {
+        let Some(session) = self.all.get_mut(number.0 as usize).and_then(Option::as_mut) else {
             return;
         };
         for id in packet_ids.iter().filter_map(|id| u16::try_from(*id).ok()) {
             if let Ok(at) = session.begun.binary_search(&id) {
                 session.begun.remove(at);
+                self.watches.note_release(&session.client, id);
             }
         }
     }

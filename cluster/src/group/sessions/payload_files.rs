@@ -3,6 +3,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -210,8 +211,14 @@ impl FiledPayload {
 
     /// Reads the payload. A disk error is fatal and stops the node.
     pub fn read(&self) -> io::Result<Bytes> {
-        let mut payload = vec![0; self.len()];
-        let read = self.file.file.read_exact_at(&mut payload, self.at);
+        self.read_part(0..self.len())
+    }
+
+    /// Like `read`, for a range within the payload.
+    pub fn read_part(&self, range: Range<usize>) -> io::Result<Bytes> {
+        let mut payload = vec![0; range.len()];
+        let at = self.at + range.start as u64;
+        let read = self.file.file.read_exact_at(&mut payload, at);
         read.inspect_err(|error| {
             let what = format!("cannot read a queued message from its file: {error}");
             self.file.fatal.raise(FatalError::Disk(what));

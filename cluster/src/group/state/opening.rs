@@ -17,19 +17,10 @@ impl GroupState {
         effects: &mut Effects,
         room: &mut usize,
     ) -> OpenReply {
-        if let Some(conflict) = self.conflict(from, &open) {
-            return OpenReply {
-                conflict,
-                ..OpenReply::default()
-            };
+        if let Some(refusal) = self.refusal(from, &open) {
+            return refusal;
         }
         let is_foreign = self.is_foreign(&open);
-        if is_foreign && self.is_connected(&open.client) {
-            return OpenReply {
-                taken: true,
-                ..OpenReply::default()
-            };
-        }
         let mut client = Client {
             epoch: self.last_epoch + 1,
             home: Some(from),
@@ -73,6 +64,21 @@ impl GroupState {
         reply.kept = client.session.is_some();
         self.clients.insert(&open.client, client);
         reply
+    }
+
+    /// Returns the reply if the client cannot be opened now, whatever the limits are.
+    fn refusal(&self, from: NodeRef, open: &Open) -> Option<OpenReply> {
+        let mut reply = OpenReply::default();
+        if !self.gate.is_idle() {
+            reply.restoring = true;
+        } else if let Some(conflict) = self.conflict(from, open) {
+            reply.conflict = conflict;
+        } else if self.is_foreign(open) && self.is_connected(&open.client) {
+            reply.taken = true;
+        } else {
+            return None;
+        }
+        Some(reply)
     }
 
     /// Moves the session and the will from a client's old record to its new one, and reports the displaced nodes in the reply.

@@ -48,6 +48,13 @@ impl GroupState {
             };
         };
         (message.properties, message.payload) = whole;
+        // A message that follows an old route must not get between the copies of a queue that is being restored.
+        if self.is_loading() {
+            return EnqueueReply {
+                unmatched: true,
+                ..EnqueueReply::default()
+            };
+        }
         let now = self.time_ms;
         let is_late = |Origin { epoch, overtakes }| {
             let fences = &mut self.fences;

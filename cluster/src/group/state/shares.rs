@@ -53,6 +53,13 @@ impl GroupState {
         join: &JoinShare,
         effects: &mut Effects,
     ) -> JoinShareReply {
+        // A queue that is being restored gives nothing away. The member joins again when the route of the queue appears.
+        if self.is_loading() {
+            return JoinShareReply {
+                absent: true,
+                ..JoinShareReply::default()
+            };
+        }
         // The member's node may have gone Down before this command was committed.
         effects.openers.insert(from);
         let mut news = News::default();

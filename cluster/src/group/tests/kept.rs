@@ -1,5 +1,6 @@
 //! Tests of durable sessions, from CONNECT to their end.
 
+mod backup;
 mod late;
 
 use flotte_proto::{

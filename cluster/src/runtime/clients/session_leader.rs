@@ -74,9 +74,10 @@ impl GroupLeader {
         }
     }
 
-    /// Only the leader acts, and only while its node is Up and holds the lease.
+    /// Only the leader acts, and only while its node is Up and holds the lease. It leaves a half restored group alone.
     pub fn serves(&self) -> bool {
-        self.replica.group.status().leader == Some(self.node.id) && self.node.lease.held()
+        let leads = self.replica.group.status().leader == Some(self.node.id);
+        leads && self.node.lease.held() && !self.replica.machine.read().is_loading()
     }
 
     fn is_gone(&self, node: NodeRef) -> bool {

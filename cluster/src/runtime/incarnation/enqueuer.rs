@@ -76,7 +76,7 @@ type Way = (GroupId, Bytes);
 pub struct Enqueuer {
     proposers: Arc<Proposers>,
     tasks: Tasks,
-    parting: Transfers,
+    pub parting: Transfers,
     lines: Mutex<Lines>,
     /// Signals that the queues may have room again.
     room: Notify,

@@ -55,6 +55,11 @@ pub struct Incarnation {
 impl Incarnation {
     /// The session group of a client; the same on all nodes and in all versions.
     pub fn group_of(&self, client: &[u8]) -> GroupId {
-        GroupId(1 + crc32fast::hash(client) % self.session_groups.max(1))
+        GroupId::of(client, self.session_groups)
+    }
+
+    /// All session groups of the cluster, in order.
+    pub fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
+        (1..=self.session_groups).map(GroupId)
     }
 }

@@ -173,7 +173,8 @@ impl Oracle {
                 | Session::Part(_)
                 | Session::JoinShare(_)
                 | Session::LeaveShare(_)
-                | Session::Moved(_) => continue,
+                | Session::Moved(_)
+                | Session::Restore(_) => continue,
             };
             let current = self.groups[&group].client(id).map(|client| client.epoch);
             let is_stale = epoch.is_some() && epoch != current;

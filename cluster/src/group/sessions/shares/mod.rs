@@ -2,6 +2,7 @@
 //! assigned late, and only to a connected member with room. This happens in the log entry that adds the message or frees the
 //! room. Messages wait while no member has room.
 
+mod backup;
 mod member;
 mod moves;
 mod records;
@@ -28,7 +29,7 @@ pub use share::ShareQueue;
 use share::{SentEnd, Share, ShareContext};
 
 /// This bit in a key's group id distinguishes the keys of moves from the keys of wills.
-const MOVES: u32 = 1 << 31;
+pub const MOVES: u32 = 1 << 31;
 
 /// All shared subscriptions of a group.
 #[derive(Debug, Default)]

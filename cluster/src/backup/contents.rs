@@ -1,0 +1,125 @@
+//! Verifies a backup file and counts what it holds.
+
+use std::collections::HashMap;
+
+use flotte_proto::BackupQueueSize;
+use flotte_proto::backup_record::Record;
+
+use super::file::{Decoder, FileError};
+
+/// What a backup holds.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Contents {
+    /// The random id of the backup.
+    pub id: u64,
+    /// The cluster that it was taken from.
+    pub cluster_id: u64,
+    /// When it began, in ms since the Unix epoch.
+    pub time_ms: u64,
+    /// The size of the file.
+    pub bytes: u64,
+    /// Its messages and sessions.
+    pub items: Items,
+    /// The subscriptions of all sessions.
+    pub subscriptions: u64,
+    /// The shared subscriptions that have a queue.
+    pub shares: u64,
+    /// The topics, properties and payloads of all retained messages.
+    pub retained_bytes: u64,
+    /// The largest retained payload.
+    pub retained_payload_max: u64,
+    /// The most sessions of one user.
+    pub user_sessions_max: u64,
+    /// The most messages in one queue.
+    pub queue_messages_max: u64,
+    /// The size of the largest queue with several messages. A single message may exceed the limit of a queue.
+    pub queue_bytes_max: u64,
+}
+
+/// Numbers of the things in a backup.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Items {
+    /// Retained messages.
+    pub retained: u64,
+    /// Durable sessions.
+    pub sessions: u64,
+    /// Queued messages. A message counts once for each queue that holds it.
+    pub queued: u64,
+}
+
+/// Verifies a file that arrives in pieces.
+#[derive(Debug, Default)]
+pub struct Verifier {
+    decoder: Decoder,
+    contents: Contents,
+    /// Sessions by user. Bounded by the users in the file.
+    users: HashMap<Option<String>, u64>,
+}
+
+impl Verifier {
+    /// Takes the next bytes of the file. After an error the verifier must not be used.
+    pub fn push(&mut self, bytes: &[u8]) -> Result<(), FileError> {
+        self.decoder.push(bytes);
+        while let Some(record) = self.decoder.poll()? {
+            self.count(record);
+        }
+        Ok(())
+    }
+
+    /// The id of the backup, once its first record has arrived.
+    pub fn id(&self) -> Option<u64> {
+        Some(self.contents.id).filter(|id| *id != 0)
+    }
+
+    /// Checks that the file is complete, and returns what it holds.
+    pub fn finish(&self) -> Result<Contents, FileError> {
+        let bytes = self.decoder.finish()?;
+        Ok(Contents {
+            bytes,
+            ..self.contents
+        })
+    }
+
+    fn count(&mut self, record: Record) {
+        let all = &mut self.contents;
+        match record {
+            Record::Head(head) => {
+                (all.id, all.cluster_id, all.time_ms) = (head.id, head.cluster_id, head.time_ms);
+            }
+            Record::Retained(one) => {
+                let inside = one.topic.len() + one.properties.len() + one.payload.len();
+                let payload = one.payload.len() as u64 + one.parts_bytes - one.properties_bytes;
+                all.items.retained += 1;
+                all.retained_bytes += inside as u64 + one.parts_bytes;
+                all.retained_payload_max = all.retained_payload_max.max(payload);
+            }
+            Record::Session(one) => {
+                all.subscriptions += one.subscriptions.len() as u64;
+                if !one.continued {
+                    let of_user = self.users.entry(one.user).or_default();
+                    *of_user += 1;
+                    all.user_sessions_max = all.user_sessions_max.max(*of_user);
+                    all.items.sessions += 1;
+                    all.count_queue(one.size.unwrap_or_default());
+                }
+            }
+            Record::Share(one) => {
+                all.shares += u64::from(!one.continued);
+                all.count_queue(one.size.unwrap_or_default());
+            }
+            Record::Queued(one) => {
+                all.items.queued += one.copies.iter().filter(|copy| !copy.done).count() as u64;
+            }
+            Record::Part(_) | Record::End(_) | Record::Failed(_) => {}
+        }
+    }
+}
+
+impl Contents {
+    fn count_queue(&mut self, size: BackupQueueSize) {
+        self.queue_messages_max = self.queue_messages_max.max(size.messages);
+        if size.messages > 1 {
+            self.queue_bytes_max = self.queue_bytes_max.max(size.bytes);
+        }
+    }
+}

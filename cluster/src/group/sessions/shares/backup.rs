@@ -1,0 +1,130 @@
+//! Copies shared subscriptions for a backup, and builds them from one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotte_proto::{BackupMember, BackupShare, JoinShare, QueueLimits};
+
+use super::Shares;
+use super::member::{Member, Terms};
+use super::share::Share;
+use crate::group::sessions::queue::Queue;
+use crate::group::sessions::watch::{Notes, SeenMove, Watch};
+use crate::group::sessions::{Captured, Counts, PayloadFiles};
+
+impl Shares {
+    /// Adds the moves that began since the last call to the notes of a watch.
+    pub(in crate::group::sessions) fn note_moves(&self, notes: &mut Notes) {
+        let new = self.moves.iter();
+        for (key, one) in new.skip_while(|(key, _)| *key <= notes.last_move_key) {
+            let share = self.all.get(&one.share);
+            if let Some(copy) = share.and_then(|share| share.queue.copy(one.sequence)) {
+                let (client, copy) = (Arc::clone(&one.client), copy.clone());
+                let place = (Arc::clone(&one.share), one.version, one.sequence);
+                notes.moves.insert(place, SeenMove { key, client, copy });
+            }
+        }
+        notes.last_move_key = self.moves.last_key;
+    }
+
+    /// Copies the shares that have a durable member, with all messages that no member has settled. The sessions were copied
+    /// earlier, and `has_arrived` tells by client and key which moves they hold. So a message that moves is in one place.
+    pub fn capture(
+        &self,
+        watch: &Watch,
+        has_arrived: impl Fn(&[u8], u64) -> bool,
+    ) -> Vec<Captured> {
+        let notes = watch.notes();
+        let captured = self.all.values().filter_map(|share| {
+            let head = share.backup_head()?;
+            let numbered = (share.queue.first()..).zip(share.queue.copies());
+            let waiting = numbered.filter(|(_, copy)| copy.message.is_some());
+            let mut copies: BTreeMap<_, _> = waiting.collect();
+            let place = |sequence| (Arc::clone(&share.text), share.version, sequence);
+            for ((_, _, sequence), seen) in notes.moves.range(place(0)..=place(u64::MAX)) {
+                if !has_arrived(&seen.client, seen.key) {
+                    copies.insert(*sequence, &seen.copy);
+                } else if self.moves.get(seen.key).is_some() {
+                    // Only a pending move removes a message. If a finished move left its message here, the session refused it.
+                    copies.remove(sequence);
+                }
+            }
+            let copies = copies.into_values().cloned().collect();
+            Some(Captured::of_share(head, copies))
+        });
+        captured.collect()
+    }
+
+    /// Creates a share if needed, and adds offline members.
+    pub(in crate::group) fn load(&mut self, record: &BackupShare, limits: QueueLimits, index: u64) {
+        let text = str::from_utf8(&record.share).unwrap_or_default();
+        let entry = self.all.entry(text.into());
+        let share = entry.or_insert_with(|| Share::new(text, limits, index));
+        share.strategy = record.strategy.try_into().unwrap_or_default();
+        for one in &record.members {
+            let terms = Terms::of(&JoinShare {
+                options: one.options,
+                id: one.id,
+                durable: true,
+                ..JoinShare::default()
+            });
+            if share.place_of(&one.client).is_none() {
+                let mut member = Member::new(text, &one.client, terms);
+                member.epoch = one.epoch;
+                share.members.push(member);
+            }
+        }
+    }
+
+    /// Changes the queue of a share that has no connected member. Returns `false` if there is no such share.
+    pub(in crate::group::sessions) fn change_queue(
+        &mut self,
+        text: &[u8],
+        change: impl FnOnce(&mut Queue),
+    ) -> bool {
+        let Some(queue) = self.queue_mut(str::from_utf8(text).unwrap_or_default()) else {
+            return false;
+        };
+        let before = queue.bytes();
+        change(queue);
+        let after = queue.bytes();
+        self.bytes = self.bytes - before + after;
+        true
+    }
+
+    /// Ends all shares. None may have a connected member.
+    pub(in crate::group) fn clear(&mut self, counts: &mut Counts) {
+        let all = std::mem::take(&mut self.all);
+        all.into_values().for_each(|share| share.end(counts));
+        self.bytes = 0;
+    }
+
+    pub(in crate::group::sessions) fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    pub(in crate::group::sessions) fn files_mut(&mut self) -> &mut PayloadFiles {
+        &mut self.files
+    }
+}
+
+impl Share {
+    /// Returns `None` if no member has a durable session.
+    fn backup_head(&self) -> Option<BackupShare> {
+        let durable = self.members.iter().filter(|one| one.terms.is_durable);
+        let members = durable.map(|one| BackupMember {
+            client: Bytes::copy_from_slice(&one.client),
+            options: one.terms.options.to_byte().into(),
+            id: one.terms.id,
+            epoch: 0,
+        });
+        let head = BackupShare {
+            share: Bytes::copy_from_slice(self.text.as_bytes()),
+            members: members.collect(),
+            strategy: self.strategy.into(),
+            ..BackupShare::default()
+        };
+        (!head.members.is_empty()).then_some(head)
+    }
+}

@@ -1,0 +1,7 @@
+//! Runs backups and restores. The node that an operator asks coordinates them. It needs no replica of any session group.
+
+mod large;
+pub mod replica;
+pub mod restorer;
+mod steps;
+pub mod writer;

@@ -1,0 +1,162 @@
+//! Serves the steps of a backup from a local replica of a session group.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use flotte_proto::backup_request::Step;
+use flotte_proto::{BackupRequest, BackupResponse, WillKey, WillKeysRecord};
+use tokio::time::{sleep, timeout};
+
+use crate::backup::message::{PIECE_BYTES, Records};
+use crate::group::{GroupMachine, Watch, records_of};
+use crate::id::GroupId;
+use crate::runtime::captures::{Capture, Held};
+use crate::runtime::incarnation::read_index::read_index;
+use crate::runtime::node::Node;
+use crate::will_keys::WillKeys;
+
+/// How long a replica may take to apply what its group has committed.
+const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(10);
+/// How long the outbox may take. A group's leader waits up to ten seconds for a failed node to publish its entries.
+const PLACED_WITHIN: Duration = Duration::from_secs(30);
+/// How long connected clients get to finish their QoS 2 publishes. A packet id in the backup that its client has freed would
+/// make a new message look like a duplicate after the restore.
+const RELEASED_WITHIN: Duration = Duration::from_secs(1);
+/// The polling interval for these conditions.
+const AGAIN: Duration = Duration::from_millis(20);
+
+/// Runs one step. The error is a sentence for the operator.
+pub async fn serve_backup(node: &Node, request: BackupRequest) -> Result<BackupResponse, String> {
+    let group = GroupId(request.group);
+    let key = (group, request.backup);
+    let capture = || node.captures.touch(key).ok_or("its copy is gone");
+    match request.step() {
+        Step::Watch => {
+            let machine = node.machine_of(group).ok_or("it has no replica")?;
+            let capture = node.captures.begin(key, machine);
+            let capture = capture.ok_or("too many backups are running")?;
+            let watched = watch(node, capture).await;
+            watched.inspect_err(|_| node.captures.end(key))?;
+        }
+        Step::Sessions => {
+            let capture = capture()?;
+            catch_up(node, &capture.machine).await?;
+            return blocking(capture, copy_sessions).await;
+        }
+        Step::Shares => {
+            let capture = capture()?;
+            catch_up(node, &capture.machine).await?;
+            let groups = node.meta.read().settings().session_groups;
+            let arrived = (request.arrived, groups);
+            blocking(capture, |machine, held| copy_shares(machine, held, arrived)).await?;
+        }
+        Step::Page => return blocking(capture()?, |_, held| next_page(held)).await,
+        Step::Keep => drop(capture()),
+        Step::End => node.captures.end(key),
+    }
+    Ok(BackupResponse::default())
+}
+
+/// Encodes the next records, about [`PIECE_BYTES`] of them. Blocks on payload files.
+pub fn page(records: &mut Records) -> io::Result<Vec<Bytes>> {
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    while bytes < PIECE_BYTES
+        && let Some(record) = records.next()
+    {
+        let record = record?.into_bytes();
+        bytes += record.len();
+        page.push(record);
+    }
+    Ok(page)
+}
+
+async fn watch(node: &Node, capture: Arc<Capture>) -> Result<(), String> {
+    let machine = Arc::clone(&capture.machine);
+    catch_up(node, &machine).await?;
+    let begin =
+        |machine: &GroupMachine, held: &mut Held| Ok(held.watch.insert(machine.watch()).clone());
+    let (watch, began) = (blocking(capture, begin).await?, Instant::now());
+    while !machine.read().has_placed(&watch) {
+        if began.elapsed() > PLACED_WITHIN {
+            return Err("wills or QoS 2 messages have not reached their subscribers".into());
+        }
+        sleep(AGAIN).await;
+    }
+    while watch.awaits_release() && began.elapsed() < RELEASED_WITHIN {
+        sleep(AGAIN).await;
+    }
+    Ok(())
+}
+
+/// Waits until the replica has applied everything that its group had committed when this was called.
+async fn catch_up(node: &Node, machine: &GroupMachine) -> Result<(), String> {
+    let group = node.group(machine.group());
+    let group = group.filter(|_| !machine.is_retired());
+    let group = group.ok_or("its replica has moved away")?;
+    let caught_up = async {
+        loop {
+            match read_index(node.id, &node.network, &group).await {
+                Some(index) => return group.wait_applied(index).await,
+                None => sleep(AGAIN).await,
+            }
+        }
+    };
+    match timeout(CAUGHT_UP_WITHIN, caught_up).await {
+        Ok(Ok(())) => Ok(()),
+        _ => Err("the group has no leader, or this replica is far behind".into()),
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    capture: Arc<Capture>,
+    work: impl FnOnce(&GroupMachine, &mut Held) -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    let work = move || work(&capture.machine, &mut capture.held.lock());
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| error.to_string())?
+}
+
+fn copy_sessions(machine: &GroupMachine, held: &mut Held) -> Result<BackupResponse, String> {
+    let state = machine.read();
+    let (captured, keys) = state.capture_sessions(&unbroken(held.watch.clone())?);
+    held.captured = captured;
+    Ok(BackupResponse {
+        keys,
+        ..BackupResponse::default()
+    })
+}
+
+fn copy_shares(
+    machine: &GroupMachine,
+    held: &mut Held,
+    (records, groups): (Vec<WillKeysRecord>, u32),
+) -> Result<(), String> {
+    let mut arrived = WillKeys::default();
+    records.into_iter().for_each(|one| arrived.restore(one));
+    let has_arrived = |client: &[u8], key| {
+        let (group, floor) = (GroupId::of(client, groups).0, 0);
+        arrived.contains(&WillKey { group, key, floor })
+    };
+    let state = machine.read();
+    let watch = unbroken(held.watch.take())?;
+    let shares = state.sessions().shares().capture(&watch, has_arrived);
+    held.captured.extend(shares);
+    Ok(())
+}
+
+/// Call it under the lock of the state.
+fn unbroken(watch: Option<Watch>) -> Result<Watch, &'static str> {
+    let watch = watch.filter(|watch| !watch.is_broken());
+    watch.ok_or("its replica could not follow the group's changes")
+}
+
+fn next_page(held: &mut Held) -> Result<BackupResponse, String> {
+    let captured = std::mem::take(&mut held.captured);
+    let records = held.records.get_or_insert_with(|| records_of(captured));
+    Ok(BackupResponse {
+        records: page(records).map_err(|error| error.to_string())?,
+        ..BackupResponse::default()
+    })
+}

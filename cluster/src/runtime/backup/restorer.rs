@@ -1,0 +1,357 @@
+//! Restores a verified backup file: closes the groups to clients, loads the records, seals the groups, sets the routes, and opens
+//! the groups again. A repeat starts over until the meta group is sealed. After that, it only does the remaining steps.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use flotte_proto::backup_record::Record;
+use flotte_proto::restore::Command;
+use flotte_proto::restore_state::Stage;
+use flotte_proto::{
+    BackupMessage, BackupQueued, GroupWants, QueueLimits, Restore, RestoreStep, Wants,
+};
+use futures::future::{BoxFuture, try_join_all};
+use prost::Message as _;
+
+use super::large::Large;
+use super::steps::{Attempt, Proposed, Survey, committed};
+use crate::backup::message::PIECE_BYTES;
+use crate::backup::{Decoder, Error, Items, LeftOut};
+use crate::clients::commands::{group_route, set_group_route};
+use crate::group::parse_filter;
+use crate::id::GroupId;
+use crate::runtime::incarnation::Incarnation;
+use crate::runtime::node::Node;
+
+/// The commands in flight, and their bytes. A longer backlog would delay the leases of the nodes that apply it.
+const WINDOW: (usize, usize) = (1_024, 2 << 20);
+
+/// Restores a backup, or undoes an unfinished restore. Dropping a future interrupts its work.
+pub struct Restorer {
+    node: Arc<Node>,
+    attempt: Attempt,
+    survey: Survey,
+}
+
+impl Restorer {
+    pub(crate) async fn new(node: Arc<Node>, life: Arc<Incarnation>) -> Result<Self, Error> {
+        let mut attempt = Attempt {
+            life,
+            number: 0,
+            backup: 0,
+        };
+        let survey = attempt.survey().await?;
+        attempt.number = match survey.meta.stage() {
+            Stage::Sealed => survey.meta.attempt,
+            Stage::Idle | Stage::Loading => survey.last_attempt + 1,
+        };
+        Ok(Self {
+            node,
+            attempt,
+            survey,
+        })
+    }
+
+    /// Tells whether an earlier restore has begun and has not ended.
+    pub fn is_unfinished(&self) -> bool {
+        self.survey.is_unfinished
+    }
+
+    /// Checks that the cluster can take the backup with this id.
+    pub fn check(&self, backup: u64) -> Result<(), Error> {
+        let (meta, retained, sessions) =
+            (self.survey.meta, self.survey.retained, self.survey.sessions);
+        match meta.stage() {
+            Stage::Sealed if meta.backup != backup => Err(Error::Sealed(meta.backup)),
+            _ if self.is_unfinished() || retained + sessions == 0 => Ok(()),
+            _ if meta.backup == backup => Err(Error::Repeated),
+            _ => Err(Error::NotEmpty { retained, sessions }),
+        }
+    }
+
+    /// Removes what an unfinished restore has loaded, and lets clients in again.
+    pub async fn undo(mut self) -> Result<(), Error> {
+        match self.survey.meta.stage() {
+            Stage::Sealed => return Err(Error::Sealed(self.survey.meta.backup)),
+            Stage::Idle if !self.is_unfinished() => return Ok(()),
+            // A session group has lost the end of the last attempt with its majority.
+            Stage::Idle => self.attempt.number = self.survey.last_attempt,
+            // A session group that refuses was never closed, or a later attempt has it. In that case `finish` fails.
+            Stage::Loading => drop(self.attempt.begin().await?),
+        }
+        self.attempt.finish().await
+    }
+
+    /// Restores a file that was verified and has this id. Queues get `limits`. `read` counts the bytes read: the file is read
+    /// twice. Returns `None` if an earlier attempt had loaded everything.
+    pub async fn restore(
+        mut self,
+        (file, backup): (File, u64),
+        limits: QueueLimits,
+        read: &AtomicU64,
+    ) -> Result<Option<LeftOut>, Error> {
+        self.check(backup)?;
+        self.attempt.backup = backup;
+        let (file, mut left_out) = (Arc::new(file), None);
+        if self.survey.meta.stage() != Stage::Sealed {
+            let epochs = self.begin().await?;
+            let loader = Loader {
+                node: &self.node,
+                attempt: &self.attempt,
+                limits,
+                epochs,
+                pending: VecDeque::new(),
+                pending_bytes: 0,
+                left_out: LeftOut::default(),
+            };
+            left_out = Some(loader.run(Reader::new(&file, read)).await?);
+            self.attempt.step(GroupId::META, RestoreStep::Seal).await?;
+        }
+        self.route(Reader::new(&file, read), limits).await?;
+        self.attempt.finish().await?;
+        Ok(left_out)
+    }
+
+    /// Closes all groups, or none. Returns the last epoch of each session group.
+    async fn begin(&self) -> Result<Vec<u64>, Error> {
+        match self.attempt.begin().await {
+            Ok(Some(epochs)) => return Ok(epochs),
+            Ok(None) => self.attempt.finish().await?,
+            Err(Error::Superseded) => {}
+            Err(error) => return Err(error),
+        }
+        // Clients have stored something since the survey, or another attempt came first.
+        let survey = self.attempt.survey().await?;
+        Err(match (survey.retained, survey.sessions) {
+            (retained, sessions) if retained + sessions > 0 && !survey.is_unfinished => {
+                Error::NotEmpty { retained, sessions }
+            }
+            _ => Error::Superseded,
+        })
+    }
+
+    /// Seals the session groups, sets the routes to them, and waits until all nodes have these routes.
+    async fn route(&self, mut reader: Reader<'_>, limits: QueueLimits) -> Result<(), Error> {
+        let life = &self.attempt.life;
+        let sealed = self.attempt.step_all(RestoreStep::Seal).await?;
+        let mut pending: Vec<BoxFuture<'_, Result<(u64, ()), Error>>> = Vec::new();
+        while let Some(record) = reader.next().await? {
+            let (group, filters) = routed(life, record, limits);
+            let (version, reply) = sealed[group.0 as usize - 1];
+            // A group that an earlier attempt has opened has its routes, and its clients may have changed them.
+            if reply.state.unwrap_or_default().stage() == Stage::Idle {
+                continue;
+            }
+            let wants = GroupWants {
+                wants: if limits.qos0 {
+                    Wants::All
+                } else {
+                    Wants::Reliable
+                }
+                .into(),
+                version,
+            };
+            for filter in filters.into_iter().flat_map(parse_filter) {
+                if group_route(self.node.meta.read().routes(), &filter, group, wants).is_none() {
+                    let reply = life.proposers.meta(set_group_route(&filter, group, wants));
+                    pending.push(Box::pin(committed(GroupId::META, reply)));
+                }
+                if pending.len() >= WINDOW.0 / 2 {
+                    try_join_all(pending.drain(..)).await?;
+                }
+            }
+        }
+        try_join_all(pending).await?;
+        let (index, _) = self.attempt.step(GroupId::META, RestoreStep::Look).await?;
+        self.node.meta_applied(index).await;
+        let passed = life.barrier.wait(index).await;
+        passed.map_err(|_| Error::NotServing)
+    }
+}
+
+/// The session group of a record, and the filters that need a route to it.
+fn routed(life: &Incarnation, record: Record, limits: QueueLimits) -> (GroupId, Vec<Bytes>) {
+    match record {
+        Record::Share(share) => (life.group_of(&share.share), vec![share.share]),
+        Record::Session(session) => {
+            let all = session.subscriptions.into_iter();
+            let queued = all.filter(|one| limits.qos0 || one.options & 3 > 0);
+            let own = queued.filter(|one| !one.filter.starts_with(b"$share/"));
+            let filters = own.map(|one| one.filter).collect();
+            (life.group_of(&session.client), filters)
+        }
+        _ => (GroupId(1), Vec::new()),
+    }
+}
+
+/// Selects the counter for the kind of a record.
+type Kind = fn(&mut Items) -> &mut u64;
+
+/// Proposes the records of a file to the groups that keep them in this cluster.
+struct Loader<'a> {
+    node: &'a Node,
+    attempt: &'a Attempt,
+    limits: QueueLimits,
+    /// The last epoch of each session group.
+    epochs: Vec<u64>,
+    /// The commands in flight, each with its size. Bounded by [`WINDOW`].
+    pending: VecDeque<(Proposed, usize, Kind)>,
+    pending_bytes: usize,
+    left_out: LeftOut,
+}
+
+impl Loader<'_> {
+    async fn run(mut self, mut reader: Reader<'_>) -> Result<LeftOut, Error> {
+        while let Some(record) = reader.next().await? {
+            if self.node.disk.is_full() {
+                return Err(Error::DiskFull);
+            }
+            let (commands, message, kind) = self.commands(record);
+            let mut assembly = 0;
+            if let Some(message) = message.filter(|one| one.parts_bytes > 0 && !commands.is_empty())
+            {
+                let groups = commands.iter().map(|(group, _)| *group).collect();
+                assembly = self.send_parts(&message, groups, &mut reader).await?;
+            }
+            for (group, command) in commands {
+                let has_queue = matches!(command, Command::Session(_) | Command::Share(_));
+                let restore = Restore {
+                    command: Some(command),
+                    limits: has_queue.then_some(self.limits),
+                    assembly,
+                    ..Restore::default()
+                };
+                let bytes = restore.encoded_len();
+                self.pending_bytes += bytes;
+                let reply = self.attempt.propose(group, restore);
+                self.pending.push_back((reply, bytes, kind));
+            }
+            self.wait_for(WINDOW).await?;
+        }
+        self.wait_for((0, 0)).await?;
+        Ok(self.left_out)
+    }
+
+    /// The commands for a record with their groups, its message, and its kind.
+    fn commands(&self, record: Record) -> (Vec<(GroupId, Command)>, Option<BackupMessage>, Kind) {
+        let life = &self.attempt.life;
+        match record {
+            Record::Retained(one) => {
+                let command = (GroupId::META, Command::Retained(one.clone()));
+                (vec![command], Some(one), |items| &mut items.retained)
+            }
+            Record::Session(one) => {
+                let command = (life.group_of(&one.client), Command::Session(one));
+                (vec![command], None, |items| &mut items.sessions)
+            }
+            Record::Share(mut one) => {
+                for member in &mut one.members {
+                    member.epoch = self.epochs[life.group_of(&member.client).0 as usize - 1] + 1;
+                }
+                let command = (life.group_of(&one.share), Command::Share(one));
+                (vec![command], None, |items| &mut items.sessions)
+            }
+            Record::Queued(BackupQueued { message, copies }) => {
+                let mut by_group: BTreeMap<GroupId, Vec<_>> = BTreeMap::new();
+                for copy in copies {
+                    let group = life.group_of(&copy.queue);
+                    by_group.entry(group).or_default().push(copy);
+                }
+                let commands = by_group.into_iter().map(|(group, copies)| {
+                    let message = message.clone();
+                    (group, Command::Queued(BackupQueued { message, copies }))
+                });
+                (commands.collect(), message, |items| &mut items.queued)
+            }
+            Record::Head(_) | Record::Part(_) | Record::End(_) | Record::Failed(_) => {
+                (Vec::new(), None, |items| &mut items.queued)
+            }
+        }
+    }
+
+    /// Sends the parts that follow a message in the file. Returns their number.
+    async fn send_parts(
+        &mut self,
+        message: &BackupMessage,
+        groups: Vec<GroupId>,
+        reader: &mut Reader<'_>,
+    ) -> Result<u64, Error> {
+        let life = &self.attempt.life;
+        let transfers = match groups.contains(&GroupId::META) {
+            true => &life.retaining,
+            false => &life.enqueuing.parting,
+        };
+        let (number, _turn) = transfers.turn(|| {}).await;
+        let mut large = Large::new(&life.proposers, groups, number, message);
+        // The decoder guarantees that the parts follow.
+        while !large.is_complete()
+            && let Some(Record::Part(part)) = reader.next().await?
+        {
+            large.send(part).await?;
+        }
+        Ok(number)
+    }
+
+    /// Waits until at most this many commands and bytes are in flight.
+    async fn wait_for(&mut self, (commands, bytes): (usize, usize)) -> Result<(), Error> {
+        while (self.pending.len() > commands || self.pending_bytes > bytes)
+            && let Some((reply, size, kind)) = self.pending.pop_front()
+        {
+            let (_, reply) = reply.await?;
+            self.pending_bytes -= size;
+            *kind(&mut self.left_out.expired) += u64::from(reply.expired);
+            *kind(&mut self.left_out.displaced) += u64::from(reply.displaced);
+        }
+        Ok(())
+    }
+}
+
+/// Reads the records of a file. Reading and decoding run on a blocking thread.
+struct Reader<'a> {
+    file: Arc<File>,
+    offset: u64,
+    decoder: Decoder,
+    records: VecDeque<Record>,
+    read: &'a AtomicU64,
+}
+
+impl<'a> Reader<'a> {
+    fn new(file: &Arc<File>, read: &'a AtomicU64) -> Self {
+        Self {
+            file: Arc::clone(file),
+            offset: 0,
+            decoder: Decoder::default(),
+            records: VecDeque::new(),
+            read,
+        }
+    }
+
+    async fn next(&mut self) -> Result<Option<Record>, Error> {
+        // Consensus shares this thread.
+        tokio::task::coop::consume_budget().await;
+        while self.records.is_empty() && self.decoder.finish().is_err() {
+            let (file, offset) = (Arc::clone(&self.file), self.offset);
+            let mut decoder = std::mem::take(&mut self.decoder);
+            let read = tokio::task::spawn_blocking(move || {
+                let mut piece = vec![0; PIECE_BYTES];
+                let bytes = file.read_at(&mut piece, offset)?;
+                if bytes == 0 {
+                    decoder.finish()?;
+                }
+                decoder.push(&piece[..bytes]);
+                let records = std::iter::from_fn(|| decoder.poll().transpose());
+                let records = records.collect::<Result<_, _>>()?;
+                Ok::<_, Error>((decoder, records, bytes as u64))
+            });
+            let bytes;
+            (self.decoder, self.records, bytes) = read.await.map_err(|_| Error::NotServing)??;
+            self.offset += bytes;
+            self.read.fetch_add(bytes, Ordering::Relaxed);
+        }
+        Ok(self.records.pop_front())
+    }
+}

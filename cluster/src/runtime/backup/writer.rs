@@ -1,0 +1,283 @@
+//! Writes a backup. It copies the groups in three rounds, and then streams the copies as fast as the reader takes them.
+//!
+//! 1. One replica of each session group starts a watch, and waits until its outbox has placed what it holds.
+//! 2. Each copies its sessions, and reports which moves from shared subscriptions they hold.
+//! 3. Each copies its shared subscriptions, with the messages that those moves do not cover. Then the retained messages are copied.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotte_proto::backup_record::Record;
+use flotte_proto::backup_request::Step;
+use flotte_proto::envelope::Body;
+use flotte_proto::{BackupHead, BackupMessage, BackupRequest, BackupResponse, WillKeysRecord};
+use futures::future::{join_all, try_join_all};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tracing::{info, warn};
+
+use super::replica::{page, serve_backup};
+use crate::backup::message::{Records, split};
+use crate::backup::{Encoder, Error};
+use crate::group::MOVES;
+use crate::id::{GroupId, NodeId};
+use crate::meta::Retained;
+use crate::runtime::captures::IDLE_MAX;
+use crate::runtime::incarnation::Incarnation;
+use crate::runtime::node::Node;
+
+/// The timeout of one step. It is longer than a replica waits.
+const STEP_WITHIN: Duration = Duration::from_secs(50);
+/// The timeout of a step whose result does not matter.
+const NOTICE_WITHIN: Duration = Duration::from_secs(2);
+/// Pieces of the file that wait for the reader.
+const PIECES: usize = 2;
+
+/// Copies the cluster's data. Returns the pieces of the file; an error is the last item. Dropping the receiver ends the backup.
+pub async fn write_backup(
+    node: &Arc<Node>,
+    life: &Arc<Incarnation>,
+) -> Result<mpsc::Receiver<Result<Bytes, Error>>, Error> {
+    let head = BackupHead {
+        id: rand::random::<u64>().max(1),
+        cluster_id: node.identity.cluster_id(),
+        time_ms: node.meta.time().now_ms(),
+    };
+    let writer = Writer {
+        node: Arc::clone(node),
+        life: Arc::clone(life),
+        head,
+        sources: Mutex::default(),
+    };
+    let retained = writer.keeping(writer.capture()).await?;
+    let (out, pieces) = mpsc::channel(PIECES);
+    tokio::spawn(async move {
+        let (mut encoder, id) = (Encoder::new(), format!("{:016x}", head.id));
+        let written = writer.keeping(writer.write(retained, &mut encoder, &out));
+        let written = tokio::select! {
+            biased;
+            () = out.closed() => return warn!(id, "the reader of a backup went away"),
+            written = written => written,
+        };
+        drop(writer);
+        let last = match &written {
+            Ok(()) => Record::End(true),
+            Err(error) => Record::Failed(error.to_string()),
+        };
+        encoder.push(&last.into_bytes());
+        let _ = out.send(Ok(encoder.take())).await;
+        match written {
+            Ok(()) => info!(id, "wrote a backup"),
+            Err(error) => {
+                warn!(id, %error, "a backup failed");
+                let _ = out.send(Err(error)).await;
+            }
+        }
+    });
+    Ok(pieces)
+}
+
+struct Writer {
+    node: Arc<Node>,
+    life: Arc<Incarnation>,
+    head: BackupHead,
+    /// The node whose replica is read, for each group that is not written yet.
+    sources: Mutex<BTreeMap<GroupId, NodeId>>,
+}
+
+impl Writer {
+    /// Runs `work`, and meanwhile tells the sources to keep their copies.
+    async fn keeping<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let keep = async {
+            loop {
+                tokio::time::sleep(IDLE_MAX / 4).await;
+                self.notify_all(Step::Keep).await;
+            }
+        };
+        tokio::select! {
+            result = work => result,
+            never = keep => never,
+            () = self.life.tasks.end.cancelled() => Err(Error::NotServing),
+        }
+    }
+
+    /// Runs the three rounds. Returns the retained messages.
+    async fn capture(&self) -> Result<Vec<Retained>, Error> {
+        let groups = || self.life.groups();
+        self.check_no_restore().await?;
+        try_join_all(groups().map(|group| self.watch(group))).await?;
+        let sessions = groups().map(|group| self.ask(group, Step::Sessions, Vec::new()));
+        let keys = try_join_all(sessions).await?;
+        let shares = groups().map(|from| {
+            let arrived = groups().zip(&keys).filter_map(|(to, answer)| {
+                let keys = answer.keys.iter().find(|one| one.group == from.0 | MOVES)?;
+                let group = to.0;
+                Some(WillKeysRecord {
+                    group,
+                    ..keys.clone()
+                })
+            });
+            self.ask(from, Step::Shares, arrived.collect())
+        });
+        try_join_all(shares).await?;
+        self.check_no_restore().await?;
+        let meta = Arc::clone(&self.node.meta);
+        let copy = move || meta.read().retained().tree().iter().cloned().collect();
+        spawn_blocking(copy).await.map_err(|_| Error::NotServing)
+    }
+
+    /// Also brings the local replica of the meta group up to date.
+    async fn check_no_restore(&self) -> Result<(), Error> {
+        let index = self.life.reads.read_index();
+        let index = tokio::time::timeout(self.node.config.barrier_max(), index).await;
+        let index = index.ok().and_then(Result::ok).ok_or(Error::NotServing)?;
+        self.node.meta_applied(index).await;
+        match self.node.meta.read().is_restoring() {
+            true => Err(Error::Unfinished),
+            false => Ok(()),
+        }
+    }
+
+    /// Finds a replica that can serve the group. The local one is tried first.
+    async fn watch(&self, group: GroupId) -> Result<(), Error> {
+        let mut nodes = {
+            let meta = self.node.meta.read();
+            let placed = meta.placement().get(&group);
+            let members = placed.iter().flat_map(|placed| &placed.members);
+            let is_up = |id: &&NodeId| meta.members().get(id).is_some_and(|one| one.up);
+            members.filter(is_up).copied().collect::<Vec<_>>()
+        };
+        nodes.sort_by_key(|id| *id != self.node.id);
+        let why = "no node with a replica is up".to_owned();
+        let mut result = Err(Error::Group { group, why });
+        for id in nodes {
+            self.sources.lock().insert(group, id);
+            result = self.ask(group, Step::Watch, Vec::new()).await.map(drop);
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    /// Sends all records except the last.
+    async fn write(
+        &self,
+        retained: Vec<Retained>,
+        encoder: &mut Encoder,
+        out: &mpsc::Sender<Result<Bytes, Error>>,
+    ) -> Result<(), Error> {
+        let mut send = |records: &[Bytes]| {
+            records.iter().for_each(|record| encoder.push(record));
+            let sent = out.send(Ok(encoder.take()));
+            async { sent.await.map_err(|_| Error::NotServing) }
+        };
+        send(&[Record::Head(self.head).into_bytes()]).await?;
+        let mut retained: Records = Box::new(retained.into_iter().flat_map(retained_records));
+        loop {
+            let next = spawn_blocking(move || (page(&mut retained), retained)).await;
+            let (records, rest) = next.map_err(|_| Error::NotServing)?;
+            retained = rest;
+            match records? {
+                records if records.is_empty() => break,
+                records => send(&records).await?,
+            }
+        }
+        for group in self.life.groups() {
+            loop {
+                match self.ask(group, Step::Page, Vec::new()).await?.records {
+                    records if records.is_empty() => break,
+                    records => send(&records).await?,
+                }
+            }
+            // The copy expires if this is lost.
+            let _ = self.ask(group, Step::End, Vec::new()).await;
+            self.sources.lock().remove(&group);
+        }
+        Ok(())
+    }
+
+    async fn ask(
+        &self,
+        group: GroupId,
+        step: Step,
+        arrived: Vec<WillKeysRecord>,
+    ) -> Result<BackupResponse, Error> {
+        let source = self.sources.lock().get(&group).copied().unwrap_or_default();
+        let request = BackupRequest {
+            arrived,
+            ..self.request(group, step)
+        };
+        let answer = call(&self.node, source, request, STEP_WITHIN).await;
+        answer.map_err(|why| Error::Group {
+            group,
+            why: format!("node {}: {why}", self.node.name_of(source)),
+        })
+    }
+
+    fn notify_all(&self, step: Step) -> impl Future<Output = ()> + use<> {
+        let sources = self.sources.lock().clone().into_iter();
+        let requests = sources.map(|(group, source)| (source, self.request(group, step)));
+        let (node, requests) = (Arc::clone(&self.node), requests.collect::<Vec<_>>());
+        async move {
+            let calls = requests.into_iter();
+            join_all(calls.map(|(to, request)| call(&node, to, request, NOTICE_WITHIN))).await;
+        }
+    }
+
+    fn request(&self, group: GroupId, step: Step) -> BackupRequest {
+        BackupRequest {
+            backup: self.head.id,
+            group: group.0,
+            step: step.into(),
+            arrived: Vec::new(),
+        }
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.life.tasks.spawn(self.notify_all(Step::End));
+    }
+}
+
+async fn call(
+    node: &Node,
+    to: NodeId,
+    request: BackupRequest,
+    limit: Duration,
+) -> Result<BackupResponse, String> {
+    if to == node.id {
+        return serve_backup(node, request).await;
+    }
+    let request = Body::BackupRequest(request);
+    match node.network.call(to, request, limit).await {
+        Ok(Body::BackupResponse(response)) => Ok(response),
+        Ok(_) => Err("its answer is of another kind".into()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+fn retained_records(retained: Retained) -> Records {
+    let message = retained.message();
+    let head = BackupMessage {
+        topic: message.topic,
+        qos: message.qos,
+        retain: true,
+        properties: message.properties,
+        publisher: message.publisher,
+        expires_at_ms: message.expires_at_ms,
+        since_ms: retained.time_ms(),
+        ..BackupMessage::default()
+    };
+    let payload = message.payload;
+    let head = (head, payload.len());
+    split(
+        head,
+        move |range| Ok(payload.slice(range)),
+        Record::Retained,
+    )
+}
