@@ -60,6 +60,7 @@ package_of() {
         mosquitto_*) echo mosquitto-clients ;;
         nft) echo nftables ;;
         node) echo nodejs ;;
+        readelf) echo binutils ;;
         systemd-analyze) echo systemd ;;
         xfs_io) echo xfsprogs ;;
         xz) echo xz-utils ;;

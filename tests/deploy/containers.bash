@@ -1,4 +1,4 @@
-# Shared by `image` and `compose`: the static binary, its image, and a temporary environment for containers.
+# Shared by `image`, `compose` and `package`: the static binary, its image, and a temporary environment for containers.
 # Sourced after lib.bash, never run.
 # shellcheck shell=bash
 
