@@ -22,9 +22,9 @@ x-node: &node
   # Longer than cluster.drain_timeout_s.
   stop_grace_period: 30s
   # The image has no shell. `ctl` queries the node through the socket in /data, so the check works with any users and listeners.
-  # A node without a quorum is not ready.
+  # Unlike the image's own check, this one waits for a quorum.
   healthcheck:
-    test: ["CMD", "/flotte", "ctl", "ready"]
+    test: ["CMD", "/flotte", "ctl", "health", "--ready"]
     interval: 5s
     timeout: 3s
     retries: 3

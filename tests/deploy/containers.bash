@@ -36,7 +36,7 @@ enter() {
     trap "umount -l '$room'/storage/* 2>/dev/null || true; rm -rf '$room'" EXIT
     container_settings
     step "image from the static binary" env STORAGE_DRIVER=vfs "$root/deploy/image/build" \
-        --binary "$static" --tag "$image" || { finish "$name"; exit 1; }
+        --binary "$static" --tag "$image" --source https://git.example/flotte || { finish "$name"; exit 1; }
 
     local status=0
     FLOTTE_ROOM="$room" FLOTTE_COUNTS="$passed $failed $skipped" timeout --kill-after=10 "${FLOTTE_CONTAINER_SECONDS:-170}" \
