@@ -19,7 +19,7 @@ use flotte_cluster::handle::LedSessions;
 use flotte_mqtt::QoS;
 use flotte_mqtt::packet::PacketType;
 use flotte_mqtt::session::{DropReason, Tally};
-use metrics::{Histogram, counter, histogram};
+use metrics::{Histogram, counter, gauge, histogram};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::time::MissedTickBehavior;
 
@@ -56,6 +56,7 @@ const CONNECT_RESULTS: &[&str] = &[
     "flapping",
     "memory",
     "foreign",
+    "proxy",
     "kept",
     "will",
 ];
@@ -68,8 +69,21 @@ const DISCONNECT_REASONS: &[&str] = &[
     "protocol",
     "taken_over",
     "sent_away",
+    "login_expired",
     "moved",
     "reset",
+];
+
+/// Counters with one label, and the values of that label.
+#[rustfmt::skip]
+const LABELLED: &[(&str, &str, &[&str])] = &[
+    ("flotte_connects_total", "result", CONNECT_RESULTS),
+    ("flotte_disconnects_total", "reason", DISCONNECT_REASONS),
+    ("flotte_acl_denied_total", "action", &["connect", "publish", "subscribe", "will", "deliver"]),
+    ("flotte_retained_refused_total", "reason", &["quota"]),
+    ("flotte_subscriptions_refused_total", "reason", &["quota", "memory"]),
+    ("flotte_cluster_port_refused_total", "reason", &["tls", "handshake", "oversized", "probes"]),
+    ("flotte_admin_requests_refused_total", "reason", &["no_token", "bad_token", "expired", "role", "origin", "not_served"]),
 ];
 
 /// Cached handles of the histograms on hot paths.
@@ -95,26 +109,29 @@ pub fn install() -> Result<PrometheusHandle, BuildError> {
         deliver_seconds: per_qos("flotte_publish_deliver_seconds"),
         loop_lag_seconds: histogram!("flotte_event_loop_lag_seconds"),
     });
-    for result in CONNECT_RESULTS {
-        counter!("flotte_connects_total", "result" => *result).absolute(0);
+    export_zeros();
+    Ok(handle)
+}
+
+/// Prometheus misses the first increase of a counter that appears only with it.
+fn export_zeros() {
+    for &(name, label, values) in LABELLED {
+        for &value in values {
+            counter!(name, label => value).absolute(0);
+        }
     }
-    for reason in DISCONNECT_REASONS {
-        counter!("flotte_disconnects_total", "reason" => *reason).absolute(0);
-    }
-    for action in ["connect", "publish", "subscribe", "will", "deliver"] {
-        counter!("flotte_acl_denied_total", "action" => action).absolute(0);
-    }
-    counter!("flotte_retained_refused_total", "reason" => "quota").absolute(0);
     for name in [
         "flotte_publishes_abandoned_total",
         "flotte_tls_handshakes_failed_total",
         "flotte_packets_too_large_total",
         "flotte_leases_lost_total",
+        "flotte_proposals_refused_total",
+        "flotte_share_unkept_total",
     ] {
         counter!(name).absolute(0);
     }
+    gauge!("flotte_auth_waiting").set(0.0);
     let _ = histogram!("flotte_barrier_seconds");
-    Ok(handle)
 }
 
 /// Bounds the memory of histograms while nothing scrapes them.

@@ -502,3 +502,81 @@ tests:
               summary: "Flotte node a drops messages for other nodes"
               description: "A full link drops 2 QoS 0 messages a second. Another node or the network is too slow."
               runbook_url: deploy/docs/monitoring.md#flottelinkdrops
+
+  - name: a login service is named while its requests fail, and not when nobody asks it any more
+    interval: 1m
+    input_series:
+      - series: flotte_auth_service_up{job="mqtt", instance="a", service="login"}
+        values: 0x20
+      - series: flotte_auth_service_up{job="mqtt", instance="b", service="login"}
+        values: 1x20
+      - series: flotte_auth_requests_total{job="mqtt", instance="a", service="login", result="timeout"}
+        values: 0+6x9 60x10
+      - series: flotte_auth_service_up{job="mqtt", instance="a", service="jwks"}
+        values: 0x20
+      - series: flotte_auth_requests_total{job="mqtt", instance="a", service="jwks", result="failed"}
+        values: 0+6x20
+    alert_rule_test:
+      - {eval_time: 15m, alertname: FlotteLoginServiceFails, exp_alerts: []}
+      - eval_time: 8m
+        alertname: FlotteLoginServiceFails
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mqtt, service: login}
+            exp_annotations:
+              summary: "The login service of the Flotte cluster mqtt fails"
+              description: "New clients that need it are refused, unless auth.http.when_away lets them in. `flotte ctl status` gives the reason."
+              runbook_url: deploy/docs/monitoring.md#flotteloginservicefails
+
+  - name: an address of keys is named once it has failed for a while
+    interval: 1m
+    input_series:
+      - series: flotte_auth_service_up{job="mqtt", instance="a", service="jwks"}
+        values: 1 0x20
+      - series: flotte_auth_service_up{job="mqtt", instance="a", service="login"}
+        values: 0x20
+    alert_rule_test:
+      - {eval_time: 10m, alertname: FlotteKeySetUnreachable, exp_alerts: []}
+      - eval_time: 17m
+        alertname: FlotteKeySetUnreachable
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, instance: a, service: jwks}
+            exp_annotations:
+              summary: "Flotte node a cannot fetch the keys for tokens"
+              description: "It keeps the keys that it has. Tokens of new keys are refused, and so are all tokens after a restart. `flotte ctl status` gives the reason."
+              runbook_url: deploy/docs/monitoring.md#flottekeysetunreachable
+
+  - name: connections without a trusted PROXY header are named if they go on
+    interval: 1m
+    input_series:
+      - series: flotte_connects_total{job="mqtt", instance="a", result="proxy"}
+        values: 0 1x9 2+6x15
+      - series: flotte_connects_total{job="mqtt", instance="a", result="accepted"}
+        values: 0+6x25
+    alert_rule_test:
+      - {eval_time: 12m, alertname: FlotteProxyRefused, exp_alerts: []}
+      - eval_time: 23m
+        alertname: FlotteProxyRefused
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt}
+            exp_annotations:
+              summary: "The Flotte cluster mqtt refuses connections at a listener with the PROXY protocol"
+              description: "They come from outside the listener's proxies, or have no valid header. The log names the addresses."
+              runbook_url: deploy/docs/monitoring.md#flotteproxyrefused
+
+  - name: refused admin requests are summed over nodes, and a few are no alert
+    interval: 1m
+    input_series:
+      - series: flotte_admin_requests_refused_total{job="mqtt", instance="a", reason="bad_token"}
+        values: 0x15 2x4 7x4
+      - series: flotte_admin_requests_refused_total{job="mqtt", instance="b", reason="bad_token"}
+        values: 0x20 7x4
+    alert_rule_test:
+      - {eval_time: 19m, alertname: FlotteAdminRequestsRefused, exp_alerts: []}
+      - eval_time: 23m
+        alertname: FlotteAdminRequestsRefused
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, reason: bad_token}
+            exp_annotations:
+              summary: "The Flotte cluster mqtt refuses admin requests: bad_token"
+              description: "At least ten were refused in 15 minutes. A program has lost its access, or somebody is guessing. The audit log names the caller."
+              runbook_url: deploy/docs/monitoring.md#flotteadminrequestsrefused

@@ -251,3 +251,47 @@ groups:
           summary: "A revocation list of listener {{ $labels.listener }} of Flotte node {{ $labels.instance }} has expired"
           description: "Certificates revoked since then are accepted. With tls.crl_expired = refuse, all clients of that authority are refused. Replace the listener's tls.crl file."
           runbook_url: deploy/docs/monitoring.md#flotterevocationlistexpired
+
+      # Only failures of the last minutes count: without new clients, nothing tells a node that the service is back.
+      - alert: FlotteLoginServiceFails
+        expr: |
+          sum by (namespace, job, service) (rate(flotte_auth_requests_total{service!="jwks", result!="ok"}[2m])) > 0
+            and max by (namespace, job, service) (flotte_auth_service_up == bool 0) > 0
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The {{ $labels.service }} service of the Flotte cluster {{ $labels.job }} fails"
+          description: "New clients that need it are refused, unless auth.http.when_away lets them in. `flotte ctl status` gives the reason."
+          runbook_url: deploy/docs/monitoring.md#flotteloginservicefails
+
+      - alert: FlotteKeySetUnreachable
+        expr: flotte_auth_service_up{service="jwks"} == 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Flotte node {{ $labels.instance }} cannot fetch the keys for tokens"
+          description: "It keeps the keys that it has. Tokens of new keys are refused, and so are all tokens after a restart. `flotte ctl status` gives the reason."
+          runbook_url: deploy/docs/monitoring.md#flottekeysetunreachable
+
+      # A health check that closes before its header is not counted.
+      - alert: FlotteProxyRefused
+        expr: sum by (namespace, job) (rate(flotte_connects_total{result="proxy"}[5m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The Flotte cluster {{ $labels.job }} refuses connections at a listener with the PROXY protocol"
+          description: "They come from outside the listener's proxies, or have no valid header. The log names the addresses."
+          runbook_url: deploy/docs/monitoring.md#flotteproxyrefused
+
+      # One mistyped token is no alert.
+      - alert: FlotteAdminRequestsRefused
+        expr: sum by (namespace, job, reason) (increase(flotte_admin_requests_refused_total[15m])) >= 10
+        labels:
+          severity: warning
+        annotations:
+          summary: "The Flotte cluster {{ $labels.job }} refuses admin requests: {{ $labels.reason }}"
+          description: "At least ten were refused in 15 minutes. A program has lost its access, or somebody is guessing. The audit log names the caller."
+          runbook_url: deploy/docs/monitoring.md#flotteadminrequestsrefused

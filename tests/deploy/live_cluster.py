@@ -1,9 +1,11 @@
 """Starts nodes, clients and a Prometheus on free loopback ports, for live_monitoring.py."""
 
+import http.server
 import json
 import os
 import re
 import subprocess
+import threading
 import time
 import urllib.error
 import urllib.parse
@@ -68,6 +70,25 @@ class Processes:
         return re.search(pattern, self.log(name), flags=re.MULTILINE)[1]
 
 
+class LoginServices(http.server.BaseHTTPRequestHandler):
+    """A key set, and a login service that leaves every client to the password file."""
+
+    def do_GET(self):
+        self.answer({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "test", "x": "A" * 43}]})
+
+    def do_POST(self):
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self.answer({"result": "ignore"})
+
+    def answer(self, document):
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(json.dumps(document).encode())
+
+    def log_message(self, *_):
+        pass
+
+
 def configure(processes, flotte):
     """Writes flotte.toml. It turns on every feature that has metrics of its own."""
     directory = processes.directory
@@ -77,10 +98,17 @@ def configure(processes, flotte):
     (directory / "number").write_text("01\n")
     processes.run("openssl", *"ca -config ca.cnf -cert ca.pem -keyfile ca.key -gencrl -crldays 30 -out crl.pem".split())
     processes.run(flotte, "passwd", "passwords", USER, text=PASSWORD)
+    services = http.server.ThreadingHTTPServer(("127.0.0.1", 0), LoginServices)
+    threading.Thread(target=services.serve_forever, daemon=True).start()
     (directory / "flotte.toml").write_text(f"""{tls}tls.crl = "crl.pem"
 
-[auth.password-file]
-file = "passwords"
+[auth]
+chain = ["http", "jwt", "password-file"]
+http.url = "http://127.0.0.1:{services.server_port}/login"
+jwt.jwks_url = "http://127.0.0.1:{services.server_port}/keys"
+jwt.issuer = "test"
+jwt.audience = "flotte"
+password-file.file = "passwords"
 """)
 
 

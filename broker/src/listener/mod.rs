@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotte_cluster::descriptors::are_awaited;
+use metrics::gauge;
 use rustix::io::Errno;
 use socket2::Socket;
 use tokio::net::{TcpListener, UnixListener};
@@ -87,6 +88,7 @@ impl Listener {
                 (Bound::Tcp(port), Bind::Tcp(address), None)
             }
         };
+        gauge!("flotte_connections", "listener" => config.name.to_string()).set(0.0);
         let info = Arc::new(ListenerInfo {
             config: config.clone(),
             connections: Default::default(),
