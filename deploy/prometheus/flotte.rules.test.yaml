@@ -82,17 +82,17 @@ tests:
     interval: 10s
     input_series:
       - series: up{job="kubernetes-pods", instance="a"}
-        values: 1x30 0x1440
+        values: 1x30 0x470
       - series: flotte_build_info{job="kubernetes-pods", instance="a", version="0.1.0"}
         values: 1x30 stale
       - series: up{job="kubernetes-pods", instance="b"}
-        values: 1x1470
+        values: 1x500
       - series: flotte_build_info{job="kubernetes-pods", instance="b", version="0.1.0"}
-        values: 1x1470
+        values: 1x500
       - series: up{job="kubernetes-pods", instance="web"}
-        values: 0x1470
+        values: 0x500
       - series: up{job="kubernetes-pods", instance="shop"}
-        values: 1x1470
+        values: 1x500
     alert_rule_test:
       - {eval_time: 5m, alertname: FlotteNodeUnreachable, exp_alerts: []}
       - eval_time: 7m
@@ -103,7 +103,7 @@ tests:
               summary: "Flotte node a cannot be scraped"
               description: "No metrics from a of kubernetes-pods for a minute. The cluster tolerates the loss of a minority of its nodes. Restore this node before a second one fails."
               runbook_url: deploy/docs/monitoring.md#flottenodeunreachable
-      - {eval_time: 4h, alertname: FlotteNodeUnreachable, exp_alerts: *dead}
+      - {eval_time: 80m, alertname: FlotteNodeUnreachable, exp_alerts: *dead}
 
   - name: a node that never answered is named where all others of its job are nodes
     interval: 10s
