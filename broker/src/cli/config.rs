@@ -46,6 +46,9 @@ pub enum Command {
         /// A further name or IP address for the server certificate, beside localhost. May be repeated.
         #[arg(long = "host", value_name = "NAME")]
         hosts: Vec<String>,
+        /// How many days the CA and the certificates are valid.
+        #[arg(long, default_value_t = dev_certs::VALID_DAYS, value_parser = clap::value_parser!(u16).range(1..))]
+        days: u16,
     },
 }
 
@@ -57,7 +60,7 @@ impl Command {
             Self::Show { file } => show(file),
             Self::Default { file: None } => written(print(&default_file())),
             Self::Default { file: Some(path) } => make_default_file(&path),
-            Self::DevCerts { dir, hosts } => make_dev_certs(dir, &hosts),
+            Self::DevCerts { dir, hosts, days } => make_dev_certs(dir, &hosts, days),
             Self::Reference => written(print(&reference())),
         }
     }
@@ -107,14 +110,14 @@ fn show(file: Option<PathBuf>) -> Exit {
     }
 }
 
-fn make_dev_certs(dir: PathBuf, hosts: &[String]) -> Exit {
+fn make_dev_certs(dir: PathBuf, hosts: &[String], days: u16) -> Exit {
     let dir = std::path::absolute(&dir).unwrap_or(dir);
-    if let Err(error) = dev_certs::create(&dir, hosts) {
+    if let Err(error) = dev_certs::create(&dir, hosts, days) {
         note(format_args!("flotte: {error}"));
         return error.exit();
     }
     note(format_args!(
-        "created ca, node, server and client (.pem and .key) in {}, valid for a year; a configuration that uses them:",
+        "created ca, node, server and client (.pem and .key) in {}, valid for {days} days; a configuration that uses them:",
         dir.display()
     ));
     written(print(&dev_certs::configuration(&dir, "127.0.0.1:8883")))

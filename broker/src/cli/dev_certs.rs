@@ -1,4 +1,4 @@
-//! Creates a CA and certificates for trying out TLS: `flotte config dev-certs` and `flotte dev --tls`.
+//! Creates a CA and certificates: for `flotte config dev-certs`, `flotte dev --tls` and `flotte kubernetes node-certs`.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -17,7 +17,7 @@ use crate::interface::{Exit, Failure};
 /// The alternative name that only the node certificate has.
 const NODE_NAME: &str = "flotte-node";
 const DAY: Duration = Duration::from_secs(86_400);
-const VALID_DAYS: u32 = 365;
+pub const VALID_DAYS: u16 = 365;
 
 /// Why no certificates were created. No file is left behind.
 #[derive(Debug, thiserror::Error)]
@@ -43,8 +43,8 @@ impl Failure for CertsError {
 
 /// Writes `ca`, `node`, `server` and `client` into `dir`, each as `.pem` and `.key`. The server certificate is valid for this
 /// machine's loopback names and for `hosts`.
-pub fn create(dir: &Path, hosts: &[String]) -> Result<(), CertsError> {
-    let files = generate(hosts)?;
+pub fn create(dir: &Path, hosts: &[String], days: u16) -> Result<(), CertsError> {
+    let files = generate("Flotte trial CA", hosts, days)?;
     fs::create_dir_all(dir).map_err(|error| CertsError::Write(dir.into(), error))?;
     let mut created = Vec::new();
     let written = files.iter().try_for_each(|(name, text)| {
@@ -100,10 +100,16 @@ tls.client_cert = "optional"
     )
 }
 
-fn generate(hosts: &[String]) -> Result<Vec<(String, String)>, rcgen::Error> {
+/// The name and content of each file that [`create`] writes.
+pub fn generate(
+    ca_name: &str,
+    hosts: &[String],
+    days: u16,
+) -> Result<Vec<(String, String)>, rcgen::Error> {
     let mut params = params_of(
-        &format!("Flotte trial CA {:08x}", rand::random::<u32>()),
+        &format!("{ca_name} {:08x}", rand::random::<u32>()),
         Vec::new(),
+        days,
     )?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -118,7 +124,7 @@ fn generate(hosts: &[String]) -> Result<Vec<(String, String)>, rcgen::Error> {
         ("server", [&local, hosts].concat(), vec![ServerAuth]),
         ("client", Vec::new(), vec![ClientAuth]),
     ] {
-        let (mut params, key) = (params_of(name, names)?, KeyPair::generate()?);
+        let (mut params, key) = (params_of(name, names, days)?, KeyPair::generate()?);
         (params.is_ca, params.extended_key_usages) = (IsCa::ExplicitNoCa, usages);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         // Python refuses a certificate without this extension.
@@ -129,13 +135,17 @@ fn generate(hosts: &[String]) -> Result<Vec<(String, String)>, rcgen::Error> {
     Ok(files)
 }
 
-fn params_of(subject: &str, names: Vec<String>) -> Result<CertificateParams, rcgen::Error> {
+fn params_of(
+    subject: &str,
+    names: Vec<String>,
+    days: u16,
+) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name.push(DnType::CommonName, subject);
     let now =
         rcgen::date_time_ymd(1970, 1, 1) + SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     // The clock of another machine may be behind.
-    (params.not_before, params.not_after) = (now - DAY, now + DAY * VALID_DAYS);
+    (params.not_before, params.not_after) = (now - DAY, now + DAY * u32::from(days));
     Ok(params)
 }
 
@@ -153,7 +163,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let taken = dir.path().join("client.pem");
         fs::write(&taken, "mine").unwrap();
-        assert!(matches!(create(dir.path(), &[]), Err(CertsError::Exists(path)) if path == taken));
+        assert!(
+            matches!(create(dir.path(), &[], VALID_DAYS), Err(CertsError::Exists(path)) if path == taken)
+        );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         assert_eq!(fs::read_to_string(taken).unwrap(), "mine");
     }
@@ -162,8 +174,8 @@ mod tests {
     fn the_configuration_works_and_each_mistake_in_it_is_named() {
         let dir = tempfile::tempdir().unwrap();
         let certs = dir.path().join("a \"b\"");
-        create(&certs, &[]).unwrap();
-        create(&certs.join("other"), &[]).unwrap();
+        create(&certs, &[], VALID_DAYS).unwrap();
+        create(&certs.join("other"), &[], VALID_DAYS).unwrap();
         assert_eq!(certs.join("node.key").metadata().unwrap().mode() & 0o77, 0);
         let load = |old: &str, new: &str| {
             let file = dir.path().join("flotte.toml");

@@ -7,6 +7,7 @@ mod ctl;
 mod dev;
 mod dev_certs;
 mod edited_file;
+mod kubernetes;
 mod passwd;
 mod serve;
 mod token;
@@ -48,6 +49,9 @@ enum Command {
     Config(config::Command),
     /// Inspect or control a running node.
     Ctl(ctl::Arguments),
+    /// Run a hook of the Helm chart, inside a pod.
+    #[command(subcommand)]
+    Kubernetes(kubernetes::Command),
 }
 
 impl Cli {
@@ -63,6 +67,7 @@ impl Cli {
             Command::Token(command) => reported(command.run()),
             Command::Config(command) => command.run(),
             Command::Ctl(arguments) => reported(arguments.run()),
+            Command::Kubernetes(command) => reported(command.run()),
         }
     }
 }
@@ -129,7 +134,16 @@ mod tests {
         assert_eq!(
             names,
             [
-                "serve", "dev", "pub", "sub", "verify", "passwd", "token", "config", "ctl"
+                "serve",
+                "dev",
+                "pub",
+                "sub",
+                "verify",
+                "passwd",
+                "token",
+                "config",
+                "ctl",
+                "kubernetes"
             ]
         );
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::address::Address;
 use super::discover::DiscoverDns;
 use super::section::section;
-use super::types::HostPort;
+use super::types::{HostPort, NodeName};
 
 /// The longest election timeout of the meta group.
 const ELECTION_TIMEOUT_MS_MAX: u64 = 600;
@@ -36,6 +36,13 @@ section! {
         /// How many nodes found the cluster; never changed afterwards. Unset: 1, but with `join` or `discover_dns` the node only
         /// joins an existing cluster.
         bootstrap_expect: Option<u16> = None, in 1..=64;
+        /// The names of the nodes for which `bootstrap_expect` counts. Other nodes only join, so all can share one file. Empty: it
+        /// counts for every node.
+        founders: Vec<NodeName> = Vec::new();
+        /// Whether a node that has left the cluster, or was removed, joins as a new member at its next start. It deletes the data that
+        /// it has handed over, and moves other data to `left-SECONDS`. After leaving, its process waits until it is stopped, so that
+        /// a supervisor does not bring it back at once.
+        rejoin: bool = false;
         /// The maximum number of nodes that vote on membership, routes and retained messages: 3 or 5. The founding node fixes the
         /// value when it creates the cluster.
         voters: u8 = 3, in 3..=5;
@@ -96,6 +103,11 @@ impl Config {
             None if self.join.is_empty() && self.discover_dns.is_none() => Some(1),
             None => None,
         }
+    }
+
+    /// Whether `founders` lets the node of this name found a cluster.
+    pub fn may_found(&self, name: &NodeName) -> bool {
+        self.founders.is_empty() || self.founders.contains(name)
     }
 
     /// The number of session groups in a new cluster.

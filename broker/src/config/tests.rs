@@ -63,6 +63,19 @@ fn origin_of<'a>(loaded: &'a Loaded, key: &str) -> &'a Origin {
 }
 
 #[test]
+fn a_node_that_must_join_needs_a_way_to_find_its_cluster() {
+    let cluster = |keys: &str| format!("[node]\nname = \"b\"\n[cluster]\n{keys}\n");
+    for keys in ["rejoin = true", "founders = [\"a\"]"] {
+        assert!(
+            error(&cluster(keys)).contains("needs `cluster.join`"),
+            "{keys}"
+        );
+        config(&cluster(&format!("{keys}\njoin = [\"a:7883\"]")));
+    }
+    config(&cluster("founders = [\"a\", \"b\"]"));
+}
+
+#[test]
 fn empty_sources_give_the_defaults() {
     let loaded = Config::load(&Sources::default()).unwrap();
     assert_eq!(loaded.config, Config::default());

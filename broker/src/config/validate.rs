@@ -293,6 +293,17 @@ impl Checked<'_> {
             self.refuse("cluster.voters", "expected 3 or 5");
         }
         let finds_none = cluster.join.is_empty() && cluster.discover_dns.is_none();
+        let only_joins = !cluster.may_found(&self.config.node.effective_name());
+        for (key, joins) in [
+            ("cluster.founders", only_joins),
+            ("cluster.rejoin", cluster.rejoin),
+        ] {
+            if joins && finds_none {
+                let why =
+                    "this node needs `cluster.join` or `cluster.discover_dns` to find its cluster";
+                self.refuse(key, why);
+            }
+        }
         if cluster.bootstrap_expect.is_some_and(|nodes| nodes > 1) && finds_none {
             self.warnings.push(
                 "cluster.bootstrap_expect is more than 1, cluster.join is empty and cluster.discover_dns unset: this node can only wait for other nodes to contact it".into(),

@@ -142,6 +142,10 @@ impl Running {
     pub(super) async fn shut_down_cluster(&self, departure: Departure) {
         if self.cluster.shutdown().await {
             tokio::time::sleep(LEFT_LINGER).await;
+            if self.shared.config.cluster.rejoin {
+                info!("waiting to be stopped: the next start joins the cluster again");
+                self.controls.stop.cancelled().await;
+            }
         } else if departure == Departure::ForGood && !self.cluster.membership().is_leaving() {
             info!("the leave was cancelled: this node stays in the cluster");
             self.controls.again.cancel();

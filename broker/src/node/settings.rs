@@ -98,7 +98,11 @@ pub(super) fn cluster_config(
         join: cluster.join.iter().map(ToString::to_string).collect(),
         discover: cluster.discover_dns.as_ref().map(discover),
         dns_server: cluster.discover_dns_server,
-        bootstrap_expect: cluster.first_cluster_nodes().map(u32::from),
+        bootstrap_expect: cluster
+            .first_cluster_nodes()
+            .filter(|_| cluster.may_found(&config.node.effective_name()))
+            .map(u32::from),
+        rejoin: cluster.rejoin,
         voters: u32::from(cluster.voters),
         session_groups: u32::from(cluster.session_groups_of_a_new_cluster()),
         replication_factor: u32::from(cluster.replication_factor),

@@ -56,7 +56,10 @@ pub async fn start(
     local: Arc<dyn Local>,
     shutdown: CancellationToken,
 ) -> Result<Arc<Runtime>, StartError> {
-    let store = Store::open(&config.data_dir)?;
+    let store = match config.rejoin {
+        true => Store::open_or_renew(&config.data_dir)?,
+        false => Store::open(&config.data_dir)?,
+    };
     let id = store.node_id()?;
     config.joins(store.joined()?);
     let names = match config.dns_server {

@@ -1,5 +1,5 @@
-//! Moves a node's data aside when the node joins another cluster. Nothing is deleted. After a crash at any point, either the old
-//! node is unchanged or the next start completes the move.
+//! Moves a node's data aside when the node joins another cluster, or joins its own again. After a crash at any point, either the
+//! old node is unchanged or the next start completes the move.
 //!
 //! ```text
 //!   mark: `joining` (a name for the old data, where to join) -- from here on there is no way back
@@ -11,7 +11,9 @@ use std::fs::{File, rename};
 use std::io::{self, Write};
 use std::path::Path;
 
+use super::{Store, StoreError};
 use crate::dirs::{create, sync};
+use crate::leader::wall_ms;
 
 /// Marker file of a pending move. It holds the directory name for the old data, then the join addresses, one per line.
 const JOINING: &str = "joining";
@@ -19,6 +21,34 @@ const JOINING: &str = "joining";
 const JOINED: &str = "join";
 /// The subdirectories that belong to the old identity.
 const ROOMS: [&str; 3] = ["state", "journal", "snapshots"];
+
+impl Store {
+    /// Like [`Store::open`], but a node that is no member any more starts as an empty node. Its data is deleted only if it has
+    /// left in order, because the cluster then has all of it.
+    pub fn open_or_renew(dir: &Path) -> Result<Store, StoreError> {
+        let has_left = match Store::open(dir) {
+            Err(StoreError::Left(_)) => true,
+            Err(StoreError::Refused(..)) => false,
+            other => return other,
+        };
+        let failed = |e| StoreError::Io(dir.to_owned(), e);
+        let mut now_s = wall_ms() / 1_000;
+        let aside = |now_s| dir.join(format!("left-{now_s}"));
+        while aside(now_s).exists() {
+            now_s += 1;
+        }
+        mark(dir, &[], now_s).map_err(failed)?;
+        let store = Store::open(dir)?;
+        if has_left {
+            tracing::info!("this node has left its cluster before: it joins as a new member");
+            std::fs::remove_dir_all(aside(now_s)).map_err(failed)?;
+        } else {
+            let old_data = aside(now_s);
+            tracing::warn!(old_data = %old_data.display(), "the cluster refuses this node: it joins as a new member");
+        }
+        Ok(store)
+    }
+}
 
 /// Writes the marker file with the addresses that the next start must join.
 pub(super) fn mark(dir: &Path, addresses: &[String], now_s: u64) -> io::Result<()> {
@@ -75,7 +105,6 @@ pub(super) fn joined(dir: &Path) -> io::Result<Vec<String>> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::store::Store;
 
     fn addresses() -> Vec<String> {
         vec!["a:1".into(), "b:2".into()]
@@ -111,6 +140,32 @@ mod tests {
         assert_eq!(left.len(), 1, "{left:?}");
         let kept = dir.path().join(&left[0]);
         assert!(kept.join("state").exists() && kept.join("journal").exists());
+    }
+
+    #[test]
+    fn only_a_former_member_is_renewed_and_only_data_that_was_handed_over_is_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = Store::open(dir.path()).unwrap();
+        for (fate, is_new, kept) in [
+            ("stays", false, 0),
+            ("leaves", true, 0),
+            ("is removed", true, 1),
+            ("leaves", true, 1),
+        ] {
+            let id = store.node_id().unwrap();
+            match fate {
+                "leaves" => store.set_left().unwrap(),
+                "is removed" => store.set_refused("removed").unwrap(),
+                _ => {}
+            }
+            drop(store);
+            // A thread of sled may still hold its lock.
+            let db = std::fs::File::open(dir.path().join("state/db"));
+            db.unwrap().lock().unwrap();
+            store = Store::open_or_renew(dir.path()).unwrap();
+            let found = (store.node_id().unwrap() != id, left(dir.path()).len());
+            assert_eq!(found, (is_new, kept), "{fate}");
+        }
     }
 
     /// Simulates a crash after each step of the move.

@@ -128,7 +128,7 @@ impl Plan {
         for node in &self.nodes {
             let Some(mqtts) = node.mqtts else { continue };
             if !self.certs.join("ca.pem").exists() {
-                dev_certs::create(&self.certs, &[])?;
+                dev_certs::create(&self.certs, &[], dev_certs::VALID_DAYS)?;
             }
             let (path, text) = (
                 self.config_of(node),

@@ -87,6 +87,7 @@ async fn node(dir: &std::path::Path, shutdown: &CancellationToken) -> Cluster {
         replication_factor: 3,
         node_down_after: Duration::from_secs(2),
         forget_after: None,
+        rejoin: false,
         retained: RetainedLimits {
             messages_max: 0,
             bytes_max: 0,
