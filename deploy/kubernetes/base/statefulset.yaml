@@ -63,6 +63,7 @@ spec:
         - name: flotte
           image: flotte
           imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
           args:
             - serve
             - --config

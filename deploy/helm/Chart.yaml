@@ -1,0 +1,11 @@
+apiVersion: v2
+name: flotte
+description: A clustered MQTT broker for fleets of devices
+type: application
+version: 0.1.0
+appVersion: "0.1.0"
+keywords:
+  - mqtt
+  - broker
+annotations:
+  licenses: Apache-2.0 OR MIT

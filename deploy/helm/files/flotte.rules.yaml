@@ -1,0 +1,1 @@
+../../prometheus/flotte.rules.yaml

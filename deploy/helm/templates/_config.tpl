@@ -1,0 +1,101 @@
+{{/* flotte.toml. Takes (list $ REPLICAS). Values in $tables are TOML text; JSON strings, numbers and lists are valid TOML. */}}
+{{- define "flotte.config" -}}
+{{- $root := first . }}
+{{- $replicas := last . | int }}
+{{- $values := $root.Values }}
+{{- $plan := include "flotte.plan" $root | fromJson }}
+{{- $name := include "flotte.name" $root }}
+{{- $headless := include "flotte.headless" $root }}
+
+{{- /* All pods together found the cluster. So pods that are added later can never found a second one. */}}
+{{- $join := list }}
+{{- range until $replicas }}
+  {{- $join = append $join (printf "%s-%d.%s:7883" $name . $headless) }}
+{{- end }}
+{{- $cluster := dict "bind" (printf "%s:7883" $values.bindAddress) "join" $join "bootstrap_expect" $replicas "drain_timeout_s" 10 }}
+{{- if eq $replicas 1 }}
+  {{- /* A new pod may still read this file. It must not take itself for the one node. */}}
+  {{- $_ := set $cluster "founders" (list (printf "%s-0" $name)) }}
+{{- end }}
+{{- if $values.scaleIn.enabled }}
+  {{- $_ := set $cluster "rejoin" true }}
+{{- end }}
+{{- if or $values.nodeTls.allowPlain (not $values.nodeTls.enabled) }}
+  {{- $_ := set $cluster "insecure" true }}
+{{- end }}
+{{- $admin := dict "bind" (printf "%s:8080" $values.bindAddress) }}
+{{- $own := dict "node" (dict "data_dir" "/data") "cluster" $cluster "admin" $admin "log" (dict "format" "json") }}
+{{- $_ := set $own "auth" (dict "allow_anonymous" $values.auth.allowAnonymous) }}
+{{- with $values.nodeTls }}
+  {{- if .enabled }}
+    {{- $names := .names | default (list (ternary (include "flotte.nodeDnsName" $root) "flotte-node" .certManager.enabled)) }}
+    {{- $ca := printf "/etc/flotte/%s/ca.crt" (ternary "node-tls" "node-ca" (empty .caConfigMap)) }}
+    {{- $_ = set $own "cluster.tls" (dict "cert" "/etc/flotte/node-tls/tls.crt" "key" "/etc/flotte/node-tls/tls.key" "ca" $ca "names" $names) }}
+  {{- end }}
+{{- end }}
+{{- if $plan.secrets.passwords }}
+  {{- $key := ternary "passwords" $values.auth.key (empty $values.auth.existingSecret) }}
+  {{- $_ = set $own "auth.password-file" (dict "file" (printf "/etc/flotte/auth/%s" $key)) }}
+{{- end }}
+{{- if and $values.auth.certificate (not (has "auth.certificate" $plan.extra.paths)) }}
+  {{- $_ = set $own "auth.certificate" dict }}
+{{- end }}
+{{- if $plan.secrets.rules }}
+  {{- $_ = set $own "acl" (dict "file" (printf "/etc/flotte/rules/%s" $values.acl.key) "format" $values.acl.format) }}
+{{- end }}
+{{- if $plan.secrets.tokens }}
+  {{- $_ = set $admin "tokens_file" (printf "/etc/flotte/tokens/%s" $values.admin.tokens.key) }}
+{{- end }}
+{{- if hasKey $plan.secrets "admin-tls" }}
+  {{- $_ = set $own "admin.tls" (dict "cert" "/etc/flotte/admin-tls/tls.crt" "key" "/etc/flotte/admin-tls/tls.key") }}
+{{- end }}
+
+{{- $tables := $plan.extra.tables }}
+{{- range $table, $keys := $own }}
+  {{- $merged := get $tables $table | default dict }}
+  {{- range $key, $value := $keys }}
+    {{- $_ = set $merged $key (get $merged $key | default (toJson $value)) }}
+  {{- end }}
+  {{- $_ = set $tables $table $merged }}
+{{- end -}}
+
+# The name and the address of each node come from the environment.
+{{- range $table, $keys := $tables }}
+
+[{{ $table }}]
+{{- range $key, $value := $keys }}
+{{ $key }} = {{ $value }}
+{{- end }}
+{{- end }}
+{{- range $plan.listeners }}
+
+[[listener]]
+name = "{{ .name }}"
+protocol = "{{ .protocol }}"
+bind = "{{ $values.bindAddress }}:{{ int .port }}"
+{{- if .isTls }}
+tls.cert = "/etc/flotte/tls/tls.crt"
+tls.key = "/etc/flotte/tls/tls.key"
+{{- end }}
+{{- if ne .clientCert "none" }}
+tls.client_cert = "{{ .clientCert }}"
+tls.client_ca = "/etc/flotte/client-ca/{{ $values.tls.clientCa.key }}"
+{{- with $values.tls.clientCa.crlKey }}
+tls.crl = "/etc/flotte/client-ca/{{ . }}"
+{{- end }}
+{{- end }}
+{{- if .isProxied }}
+proxy_protocol = true
+proxies = {{ toJson $values.loadBalancer.proxyProtocol.proxies }}
+{{- end }}
+{{- if and .isBalanced $values.loadBalancer.host (not (regexMatch "(?m)^\\s*server_reference\\s*=" .extraConfig)) }}
+server_reference = "{{ $values.loadBalancer.host }}:{{ int .servicePort }}"
+{{- end }}
+{{- with .extraConfig }}
+{{ replace "\r" "" . | trim }}
+{{- end }}
+{{- end }}
+{{- range $plan.extra.arrays }}
+{{ . }}
+{{- end }}
+{{- end }}

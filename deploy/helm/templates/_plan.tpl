@@ -1,0 +1,83 @@
+{{/*
+What follows from the values, as JSON. Every template reads it, so each one also runs the checks.
+  extra      extraConfig, see "flotte.parseToml"
+  listeners  the enabled listeners. With the PROXY protocol, each balanced one has a twin for the load balancer alone:
+             clients inside Kubernetes send no PROXY header
+  secrets    the Secrets that the nodes mount, by the name of their volume
+  hooks      the Secrets that hooks create
+*/}}
+{{- define "flotte.plan" -}}
+{{- $name := include "flotte.name" . }}
+{{- $values := .Values }}
+{{- $balancer := $values.loadBalancer }}
+{{- $extra := include "flotte.parseToml" $values.extraConfig | fromJson }}
+
+{{- $listeners := list }}
+{{- $secrets := dict }}
+{{- range $key, $given := $values.listeners }}
+  {{- if $given.enabled }}
+    {{- $isTls := has $given.protocol (list "mqtts" "wss") }}
+    {{- $isBalanced := and $balancer.enabled (or (empty $balancer.listeners) (has $key $balancer.listeners)) }}
+    {{- $listener := dict "key" $key "name" $key "protocol" $given.protocol "port" $given.port "isTls" $isTls }}
+    {{- $_ := set $listener "servicePort" ($given.servicePort | default $given.port) }}
+    {{- $_ = set $listener "clientCert" ($given.clientCert | default "none") }}
+    {{- $_ = set $listener "extraConfig" ($given.extraConfig | default "") }}
+    {{- $listeners = append $listeners $listener }}
+    {{- if and $isBalanced $balancer.proxyProtocol.enabled }}
+      {{- $twin := dict "name" (printf "lb-%s" $key) "port" (add $given.port 10000) "isProxied" true "isBalanced" true }}
+      {{- $listeners = append $listeners (merge $twin $listener) }}
+    {{- else }}
+      {{- $_ = set $listener "isBalanced" $isBalanced }}
+    {{- end }}
+    {{- if $isTls }}
+      {{- $_ = set $secrets "tls" ($values.tls.existingSecret | default (printf "%s-tls" $name)) }}
+    {{- end }}
+    {{- if ne $listener.clientCert "none" }}
+      {{- $_ = set $secrets "client-ca" $values.tls.clientCa.existingSecret }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- $hooks := dict }}
+{{- $auth := $values.auth }}
+{{- $hasMethod := or $auth.certificate $auth.allowAnonymous }}
+{{- range $extra.paths }}
+  {{- $hasMethod = or $hasMethod (regexMatch "^auth\\.(jwt|http|certificate|password-file)(\\.|$)" .) }}
+{{- end }}
+{{- range $values.extraEnv }}
+  {{- $hasMethod = or $hasMethod (regexMatch "^FLOTTE_AUTH__(JWT|HTTP|PASSWORD_FILE)__" .name) }}
+{{- end }}
+{{- if or $auth.existingSecret $auth.users }}
+  {{- $_ := set $secrets "passwords" ($auth.existingSecret | default (printf "%s-users" $name)) }}
+{{- else if not $hasMethod }}
+  {{- $_ := set $secrets "passwords" (printf "%s-first-user" $name) }}
+  {{- $_ = set $hooks "firstUser" $secrets.passwords }}
+{{- end }}
+
+{{- if or $values.acl.existingSecret $values.acl.rules }}
+  {{- $_ := set $secrets "rules" ($values.acl.existingSecret | default (printf "%s-rules" $name)) }}
+{{- end }}
+
+{{- with $values.nodeTls }}
+  {{- if not .enabled }}
+  {{- else if or .existingSecret .certManager.enabled }}
+    {{- $_ := set $secrets "node-tls" (.existingSecret | default (printf "%s-node-cert" $name)) }}
+  {{- else }}
+    {{- $_ := set $secrets "node-tls" (printf "%s-node-tls" $name) }}
+    {{- $_ = set $hooks "nodeCerts" (get $secrets "node-tls") }}
+  {{- end }}
+{{- end }}
+
+{{- with $values.admin }}
+  {{- if .tokens.existingSecret }}
+    {{- $_ := set $secrets "tokens" .tokens.existingSecret }}
+  {{- end }}
+  {{- if or .tls.existingSecret .tls.certManager.enabled }}
+    {{- $_ := set $secrets "admin-tls" (.tls.existingSecret | default (printf "%s-admin-tls" $name)) }}
+  {{- end }}
+{{- end }}
+
+{{- $plan := dict "extra" $extra "listeners" $listeners "secrets" $secrets "hooks" $hooks }}
+{{- $_ := include "flotte.check" (list . $plan) }}
+{{- toJson $plan }}
+{{- end }}

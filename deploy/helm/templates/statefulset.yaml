@@ -1,0 +1,168 @@
+{{- $plan := include "flotte.plan" . | fromJson }}
+{{- $selector := dict "matchLabels" (include "flotte.selector" . | fromYaml) }}
+{{- $scheme := ternary "HTTPS" "HTTP" (hasKey $plan.secrets "admin-tls") -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "flotte.metadata" (list . "") | nindent 2 }}
+spec:
+  serviceName: {{ include "flotte.headless" . }}
+  replicas: {{ int .Values.replicas }}
+  # The first node needs a quorum to become ready. With an ordered start, the second node would never start.
+  podManagementPolicy: Parallel
+  updateStrategy:
+    type: RollingUpdate
+  persistentVolumeClaimRetentionPolicy:
+    whenDeleted: {{ .Values.persistence.whenDeleted }}
+    whenScaled: {{ .Values.persistence.whenScaled }}
+  selector:
+    {{- toYaml $selector | nindent 4 }}
+  template:
+    metadata:
+      labels:
+        {{- merge (include "flotte.stableLabels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      annotations:
+        {{- /* A member does not need the keys that depend on the number of replicas, so scaling restarts no pod. */}}
+        {{- $annotations := dict "checksum/config" (include "flotte.config" (list . 0) | sha256sum) }}
+        {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "8080" "prometheus.io/path" "/metrics" }}
+        {{- if eq $scheme "HTTPS" }}
+        {{- $_ := set $scrape "prometheus.io/scheme" "https" }}
+        {{- end }}
+        {{- merge $annotations .Values.podAnnotations $scrape | toYaml | nindent 8 }}
+    spec:
+      # On SIGTERM a node drains and tells new clients where to go, so it needs no preStop hook. It stays a member.
+      terminationGracePeriodSeconds: {{ int .Values.terminationGracePeriodSeconds }}
+      automountServiceAccountToken: false
+      {{- with .Values.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
+      {{- include "flotte.pod" . | nindent 6 }}
+      {{- $affinity := deepCopy .Values.affinity }}
+      {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector }}
+      {{- if hasKey $affinity "podAntiAffinity" }}
+      {{- else if eq .Values.antiAffinity "required" }}
+      {{- $_ := set $affinity "podAntiAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" (list $apart)) }}
+      {{- else if eq .Values.antiAffinity "preferred" }}
+      {{- $terms := list (dict "weight" 100 "podAffinityTerm" $apart) }}
+      {{- $_ := set $affinity "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" $terms) }}
+      {{- end }}
+      {{- with $affinity }}
+      affinity:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints:
+        {{- range . }}
+        {{- list (set (deepCopy .) "labelSelector" (.labelSelector | default $selector)) | toYaml | nindent 8 }}
+        {{- end }}
+      {{- end }}
+      containers:
+        - name: flotte
+          {{- include "flotte.container" . | nindent 10 }}
+          args:
+            - serve
+            - --config
+            - /etc/flotte/config/flotte.toml
+          env:
+            {{- range list "POD_NAME" "FLOTTE_NODE__NAME" }}
+            - name: {{ . }}
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            {{- end }}
+            - name: FLOTTE_CLUSTER__ADVERTISE
+              value: $(POD_NAME).{{ include "flotte.headless" . }}:7883
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            {{- range concat $plan.listeners (list (dict "name" "admin" "port" 8080) (dict "name" "cluster" "port" 7883)) }}
+            - name: {{ quote .name }}
+              containerPort: {{ int .port }}
+              protocol: TCP
+            {{- end }}
+          # Allows five minutes to replay a long journal.
+          startupProbe:
+            httpGet: {path: /healthz, port: admin, scheme: {{ $scheme }}}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 150
+          # Deliberately slow, because a restart takes a node away. A node without a quorum counts as alive.
+          livenessProbe:
+            httpGet: {path: /healthz, port: admin, scheme: {{ $scheme }}}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: admin, scheme: {{ $scheme }}}
+            periodSeconds: 3
+            timeoutSeconds: 2
+            failureThreshold: 2
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
+          {{- $hasNodeCa := and .Values.nodeTls.enabled .Values.nodeTls.caConfigMap }}
+          # No subPath: the node watches these files, and Kubernetes would not update them.
+          volumeMounts:
+            - name: data
+              mountPath: /data
+            - name: config
+              mountPath: /etc/flotte/config
+              readOnly: true
+            {{- range $volume, $_ := $plan.secrets }}
+            - name: {{ $volume }}
+              mountPath: /etc/flotte/{{ ternary "auth" $volume (eq $volume "passwords") }}
+              readOnly: true
+            {{- end }}
+            {{- if $hasNodeCa }}
+            - name: node-ca
+              mountPath: /etc/flotte/node-ca
+              readOnly: true
+            {{- end }}
+            {{- range $index, $secret := .Values.extraSecrets }}
+            - name: extra-secret-{{ $index }}
+              mountPath: /etc/flotte/secrets/{{ $secret }}
+              readOnly: true
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+      volumes:
+        - name: config
+          configMap:
+            name: {{ include "flotte.name" . }}-config
+        {{- $secrets := deepCopy $plan.secrets }}
+        {{- range $index, $secret := .Values.extraSecrets }}
+        {{- $_ := set $secrets (printf "extra-secret-%d" $index) $secret }}
+        {{- end }}
+        {{- range $volume, $secret := $secrets }}
+        - name: {{ $volume }}
+          secret:
+            secretName: {{ quote $secret }}
+            defaultMode: 288 # 0440
+        {{- end }}
+        {{- if $hasNodeCa }}
+        - name: node-ca
+          configMap:
+            name: {{ quote .Values.nodeTls.caConfigMap }}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+        labels:
+          {{- include "flotte.stableLabels" . | nindent 10 }}
+        {{- with .Values.persistence.annotations }}
+        annotations:
+          {{- toYaml . | nindent 10 }}
+        {{- end }}
+      spec:
+        accessModes:
+          - ReadWriteOnce
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.persistence.size }}

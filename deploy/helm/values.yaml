@@ -1,0 +1,264 @@
+# README.md explains these values by task. An `existingSecret` is the name of a Secret in the namespace of the release.
+
+# The number of nodes. Three tolerate the loss of one; one and two tolerate none.
+replicas: 3
+
+image:
+  repository: flotte
+  # Empty: the chart's appVersion.
+  tag: ""
+  # sha256:...; it replaces the tag.
+  digest: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+# No CPU limit: throttling delays heartbeats, and the node would be declared Down.
+resources:
+  requests:
+    cpu: 500m
+    memory: 512Mi
+  limits:
+    memory: 2Gi
+
+# One volume for each node. Kubernetes does not let an upgrade change size, storageClass or annotations.
+persistence:
+  # At least 1Gi.
+  size: 10Gi
+  # Empty: the default class.
+  storageClass: ""
+  annotations: {}
+  # Retain or Delete: what happens to the volumes at an uninstall, and to those of nodes that have left.
+  whenDeleted: Retain
+  whenScaled: Retain
+
+# Where clients connect. Add further listeners under names of your own, each with `enabled`, `protocol` and `port`.
+# Each listener also takes:
+#   servicePort   its port in the Services, such as 443; default: `port`
+#   clientCert    none, optional or required; needs tls.clientCa
+#   extraConfig   further keys of its [[listener]] table, as TOML
+listeners:
+  mqtt:
+    enabled: true
+    protocol: mqtt
+    port: 1883
+  mqtts:
+    enabled: false
+    protocol: mqtts
+    port: 8883
+  ws:
+    enabled: false
+    protocol: ws
+    port: 8083
+  wss:
+    enabled: false
+    protocol: wss
+    port: 8084
+
+# The certificate of the listeners with mqtts and wss.
+tls:
+  # With the keys tls.crt and tls.key.
+  existingSecret: ""
+  certManager:
+    enabled: false
+    # Such as {kind: ClusterIssuer, name: letsencrypt}. Empty: a CA that the chart sets up.
+    issuerRef: {}
+    # Empty: the names of the Service, localhost, and loadBalancer.host.
+    dnsNames: []
+  # The CAs that sign the certificates of clients.
+  clientCa:
+    existingSecret: ""
+    key: ca.crt
+    # The key of the revocation lists, if the Secret has any.
+    crlKey: ""
+
+# The Service with all listeners.
+service:
+  # ClusterIP, NodePort or LoadBalancer.
+  type: ClusterIP
+  annotations: {}
+
+# A second Service, for clients outside Kubernetes.
+loadBalancer:
+  enabled: false
+  # Names of listeners. Empty: all that are enabled.
+  listeners: []
+  # The name under which clients know the load balancer. A draining node refers its clients to it.
+  host: ""
+  annotations: {}
+  className: ""
+  sourceRanges: []
+  # Cluster or Local.
+  externalTrafficPolicy: Cluster
+  proxyProtocol:
+    enabled: false
+    # The networks from which the load balancer connects, such as 10.0.0.0/16.
+    proxies: []
+
+# Who may connect. If no method is configured here or in extraConfig, a hook creates `firstUser` with a random password.
+auth:
+  # With a password file, as `flotte passwd` writes it.
+  existingSecret: ""
+  key: passwords
+  # Or inline, as `name: hash`.
+  users: {}
+  # Whether the certificate of a client gives its user name.
+  certificate: false
+  allowAnonymous: false
+  firstUser: admin
+
+# Who may publish and subscribe to what. Without rules, every client may do everything.
+acl:
+  existingSecret: ""
+  key: rules.toml
+  # Or inline: the text of the file.
+  rules: ""
+  # flotte or mosquitto.
+  format: flotte
+
+# Mutual TLS between nodes. Without existingSecret and certManager, a hook creates the certificates once.
+nodeTls:
+  enabled: true
+  # Also accept plain connections. This is the step between no TLS and TLS.
+  allowPlain: false
+  # With the keys tls.crt, tls.key and ca.crt.
+  existingSecret: ""
+  certManager:
+    enabled: false
+    # Empty: a CA that the chart sets up.
+    issuerRef: {}
+  # A ConfigMap whose key ca.crt has the trusted CAs. Empty: ca.crt of the Secret.
+  caConfigMap: ""
+  # The alternative names that make a certificate a node's. Empty: the one that the chart asks cert-manager for, else flotte-node.
+  names: []
+  # How long the certificates of the hook are valid.
+  days: 3650
+
+# The admin port, 8080. Without tokens it serves only health and metrics.
+admin:
+  tokens:
+    # With a file of `flotte token new`.
+    existingSecret: ""
+    key: tokens
+  tls:
+    # With the keys tls.crt and tls.key; the ServiceMonitor also reads ca.crt.
+    existingSecret: ""
+    certManager:
+      enabled: false
+      issuerRef: {}
+      # Empty: the names of the headless Service and of the pods, and localhost.
+      dnsNames: []
+
+# More of flotte.toml. Its tables are merged with the chart's. It is stored in a ConfigMap: put secrets into extraSecrets.
+extraConfig: ""
+# Names of Secrets. Each is mounted at /etc/flotte/secrets/NAME.
+extraSecrets: []
+extraVolumes: []
+extraVolumeMounts: []
+extraEnv: []
+
+# Before an upgrade or a rollback removes pods, a hook makes their nodes leave the cluster.
+scaleIn:
+  enabled: true
+  # Keep it below Helm's --timeout.
+  timeoutSeconds: 240
+
+metrics:
+  serviceMonitor:
+    enabled: false
+    labels: {}
+    interval: 15s
+    # Replaces the chart's tlsConfig for an admin port with TLS.
+    tlsConfig: {}
+  prometheusRule:
+    enabled: false
+    labels: {}
+  # A ConfigMap for Grafana's sidecar.
+  dashboard:
+    enabled: false
+    labels:
+      grafana_dashboard: "1"
+    annotations: {}
+    # Empty: the namespace of the release.
+    namespace: ""
+
+podDisruptionBudget:
+  enabled: true
+  maxUnavailable: 1
+
+# One node for each machine: required, preferred or none. `affinity.podAntiAffinity` replaces it.
+antiAffinity: required
+affinity: {}
+# A constraint without labelSelector gets the one of the nodes.
+topologySpreadConstraints:
+  - topologyKey: topology.kubernetes.io/zone
+    maxSkew: 1
+    whenUnsatisfiable: ScheduleAnyway
+# These three apply to hooks and tests, too.
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+
+# Only the nodes reach the cluster port.
+networkPolicy:
+  enabled: true
+  # Who reaches the listeners, as `from` of a NetworkPolicy. Empty: everyone.
+  clientsFrom: []
+  # Who reaches the admin port. Empty: every pod.
+  adminFrom: []
+  extraIngress: []
+  # Lets the nodes reach only DNS, each other and what `rules` allow, such as a JWKS address.
+  egress:
+    enabled: false
+    rules: []
+
+# How `helm test` logs in. Empty: as auth.firstUser if the hook has created it, else without a user name.
+test:
+  username: ""
+  password: ""
+  # Or a Secret with the key `password`.
+  existingSecret: ""
+  # A Secret with tls.crt and tls.key, for listeners that ask for a client certificate.
+  clientCertSecret: ""
+  # The user needs the right to publish and subscribe below this topic, with client ids that begin with verify-.
+  topic: flotte-verify
+
+# The pods of hooks and tests.
+jobs:
+  podLabels: {}
+  podAnnotations: {}
+  resources:
+    requests:
+      cpu: 50m
+      memory: 64Mi
+    limits:
+      memory: 128Mi
+
+# At least 11 more than cluster.drain_timeout_s (10).
+terminationGracePeriodSeconds: 45
+# 0.0.0.0, or "[::]" for IPv6 and IPv4.
+bindAddress: 0.0.0.0
+podLabels: {}
+podAnnotations: {}
+# Empty: the namespace's default. The nodes never get a token.
+serviceAccountName: ""
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+securityContext:
+  allowPrivilegeEscalation: false
+  privileged: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop:
+      - ALL
+
+# The name of the StatefulSet, and the prefix of all other names. Empty: the release's name, with -flotte if it lacks that word.
+fullnameOverride: ""
+# Whether selectors include the release's name. false gives the selectors of deploy/kubernetes. An upgrade cannot change it.
+instanceLabel: true

@@ -1,0 +1,270 @@
+"""Checks what the chart and the kustomize base render. No node runs here: see running.py."""
+
+import concurrent.futures
+import functools
+import json
+import os
+import pathlib
+import re
+import tempfile
+import unittest
+
+import kubernetes_validate
+import tomli
+import yaml
+from helm import CHART, FLOTTE, HELMS, ROOT, Failed, config, config_text, events, main, of_kind, parse, read_values, render
+from helm import run, template
+
+FIRST_RELEASE = "820ec6a"
+KUBERNETES = [f"1.{minor}" for minor in range(29, 38)]
+EVERYTHING = read_values("tests/deploy/kubernetes/everything.yaml")
+JWT_ONLY = {"extraSecrets": ["jwt"], "extraConfig": '[auth.jwt]\nkey_file = "/etc/flotte/secrets/jwt/key.pem"'}
+HTTP_ONLY = {"extraConfig": '[auth.http]\nurl = "https://login.example/mqtt"'}
+VARIANTS = {
+    "default": {},
+    "everything": EVERYTHING,
+    "alone": {"replicas": 1, "bindAddress": "[::]", "antiAffinity": "none", "auth": {"allowAnonymous": True}},
+    "secrets": {
+        "listeners": {"mqtt": {"enabled": False}, "mqtts": {"enabled": True}},
+        "loadBalancer": {"enabled": True},
+        **{value: {"existingSecret": value.lower()} for value in ("tls", "auth", "acl", "nodeTls")},
+    },
+    "jwt": JWT_ONLY,
+    "http": HTTP_ONLY,
+}
+RENDERED = {name: render(values) for name, values in VARIANTS.items()}
+
+
+def pods(objects):
+    """Every pod template, also those of hooks and tests."""
+    owners = of_kind(objects, "StatefulSet") + of_kind(objects, "Job")
+    return [owner["spec"]["template"] for owner in owners] + of_kind(objects, "Pod")
+
+
+def workload(objects):
+    (one,) = of_kind(objects, "StatefulSet")
+    return one["spec"]
+
+
+def kustomize(*components):
+    with tempfile.TemporaryDirectory() as room:
+        base = pathlib.Path(os.path.relpath(ROOT / "deploy/kubernetes", room))
+        overlay = {"resources": [str(base)], "components": [str(base / "components" / name) for name in components]}
+        pathlib.Path(room, "kustomization.yaml").write_text(json.dumps(overlay), encoding="utf-8")
+        return parse(run("kubectl", "kustomize", room))
+
+
+def flotte_config(objects, *words):
+    """Runs `flotte config` with the file and the variables of a node."""
+    (container,) = workload(objects)["template"]["spec"]["containers"]
+    variables = {one["name"]: one.get("value", "node-0").replace("$(POD_NAME)", "node-0") for one in container["env"]}
+    with tempfile.NamedTemporaryFile("w") as file:
+        print(config_text(objects), file=file, flush=True)
+        return run(FLOTTE, "config", *words, file.name, env=variables)
+
+
+class Chart(unittest.TestCase):
+    maxDiff = None
+
+    def test_all_helm_versions_lint_and_render_the_same_for_install_upgrade_and_package(self):
+        for helm in HELMS:
+            with self.subTest(helm), tempfile.TemporaryDirectory() as room:
+                run(helm, "lint", "--strict", CHART, "--values", ROOT / "tests/deploy/kubernetes/everything.yaml")
+                run(helm, "package", CHART, "--destination", room)
+                (package,) = pathlib.Path(room).iterdir()
+                self.assertEqual(render(EVERYTHING, helm=helm, chart=package), RENDERED["everything"])
+                self.assertEqual(parse(template({}, "--is-upgrade", helm=helm)), RENDERED["default"])
+
+    def test_the_chart_has_the_version_of_the_binary(self):
+        self.assertEqual(read_values("deploy/helm/Chart.yaml")["appVersion"], run(FLOTTE, "--version").split()[1])
+
+    def test_objects_fit_the_schemas_of_kubernetes(self):
+        objects = [one for each in [*RENDERED.values(), kustomize("node-tls")] for one in each.values()]
+        own = {json.dumps(one) for one in objects if not re.search("cert-manager|coreos", one["apiVersion"])}
+        # The library would read its large files again for each object.
+        for name in ("schema_contents", "all_versions"):
+            setattr(kubernetes_validate.utils, name, functools.cache(getattr(kubernetes_validate.utils, name)))
+        for version in KUBERNETES:
+            for text in own:
+                kubernetes_validate.validate(json.loads(text), version, strict=True)
+
+    def test_every_pod_is_restricted_and_has_a_read_only_root(self):
+        self.assertEqual(len(pods(RENDERED["default"])), 5)
+        for pod in (pod["spec"] for objects in RENDERED.values() for pod in pods(objects)):
+            self.assertFalse({"hostNetwork", "hostPID", "hostIPC", "initContainers"} & set(pod))
+            context = pod["securityContext"]
+            self.assertTrue(context["runAsNonRoot"] and context["runAsUser"] and "sysctls" not in context)
+            self.assertEqual(context["seccompProfile"], {"type": "RuntimeDefault"})
+            for volume in pod.get("volumes", []):
+                self.assertLess(set(volume), {"name", "configMap", "secret", "emptyDir"})
+            for container in pod["containers"]:
+                wanted = {"allowPrivilegeEscalation": False, "privileged": False, "readOnlyRootFilesystem": True}
+                self.assertEqual(container["securityContext"], {**wanted, "capabilities": {"drop": ["ALL"]}})
+                self.assertNotRegex(json.dumps(container), "hostPort|subPath")
+
+    def test_the_node_accepts_each_configuration_and_its_files_are_mounted(self):
+        for name, objects in RENDERED.items():
+            with self.subTest(name):
+                flotte_config(objects, "check", "--no-files")
+                (container,) = workload(objects)["template"]["spec"]["containers"]
+                named = set(re.findall(r'"(/etc/flotte/[^"]*)/[^"/]*"', config_text(objects)))
+                self.assertLessEqual(named, {mount["mountPath"] for mount in container["volumeMounts"]})
+
+    def test_another_login_method_needs_no_password_file(self):
+        for name in ("jwt", "http", "alone"):
+            self.assertNotIn("password-file", config(RENDERED[name])["auth"])
+            self.assertNotIn("passwords", json.dumps(list(RENDERED[name].values())))
+            self.assertNotIn(("Job", "flotte-first-user"), RENDERED[name])
+
+    def test_selectors_match_the_nodes_of_this_release_and_no_other_pod(self):
+        objects = RENDERED["everything"]
+        nodes, *others = pods(objects) + pods(render({}, release="other"))
+        selectors = [one["spec"]["selector"] for one in of_kind(objects, "Service")]
+        selectors.append(objects["PodDisruptionBudget", "flotte"]["spec"]["selector"]["matchLabels"])
+        selectors.append(objects["NetworkPolicy", "flotte"]["spec"]["podSelector"]["matchLabels"])
+        for selector in selectors:
+            self.assertEqual([pod for pod in [nodes, *others] if selector.items() <= pod["metadata"]["labels"].items()], [nodes])
+
+    def test_only_the_load_balancer_reaches_listeners_with_the_proxy_protocol(self):
+        objects = RENDERED["everything"]
+        (container,) = workload(objects)["template"]["spec"]["containers"]
+        numbers = {port["name"]: port["containerPort"] for port in container["ports"]}
+        listeners = {int(one["bind"].split(":")[1]): one for one in config(objects)["listener"]}
+        for service, ports, is_proxied in (("flotte", [8884, 1883, 8883, 8083, 443], False), ("flotte-lb", [8883, 443], True)):
+            given = objects["Service", service]["spec"]["ports"]
+            self.assertEqual([port["port"] for port in given], ports)
+            for port in given:
+                listener = listeners[numbers[port["targetPort"]]]
+                self.assertEqual(listener.get("proxy_protocol", False), is_proxied)
+                self.assertEqual(listener.get("server_reference"), f"mqtt.example:{port['port']}" if is_proxied else None)
+        rules = objects["NetworkPolicy", "flotte"]["spec"]["ingress"]
+        self.assertLessEqual(set(numbers), {port["port"] for rule in rules for port in rule["ports"]})
+
+    def test_cert_manager_fills_the_secrets_that_the_nodes_mount(self):
+        objects = RENDERED["everything"]
+        volumes = {one["name"]: one.get("secret") for one in workload(objects)["template"]["spec"]["volumes"]}
+        issuers = {}
+        for volume in ("node-tls", "tls", "admin-tls"):
+            certificate = objects["Certificate", f"flotte-{volume}"]["spec"]
+            self.assertEqual(certificate["secretName"], volumes[volume]["secretName"])
+            issuers[volume] = certificate["issuerRef"]["name"]
+        self.assertEqual(issuers, {"node-tls": "flotte-ca", "tls": "public", "admin-tls": "flotte-ca"})
+        ca = objects["Certificate", "flotte-ca"]["spec"]
+        self.assertEqual(objects["Issuer", "flotte-ca"]["spec"]["ca"]["secretName"], ca["secretName"])
+        self.assertIn(("Issuer", ca["issuerRef"]["name"]), objects)
+        node = objects["Certificate", "flotte-node-tls"]["spec"]
+        self.assertEqual(node["dnsNames"], config(objects)["cluster"]["tls"]["names"])
+        self.assertLess({"server auth", "client auth"}, set(node["usages"]))
+        self.assertNotIn(("Job", "flotte-node-certs"), objects)
+
+    def test_monitoring_has_the_files_of_the_repository_and_follows_admin_tls(self):
+        objects = RENDERED["everything"]
+        self.assertEqual(objects["PrometheusRule", "flotte"]["spec"], read_values("deploy/prometheus/flotte.rules.yaml"))
+        dashboard = json.loads((ROOT / "deploy/grafana/flotte.json").read_text(encoding="utf-8"))
+        self.assertEqual(json.loads(objects["ConfigMap", "flotte-dashboard"]["data"]["flotte.json"]), dashboard)
+        (endpoint,) = objects["ServiceMonitor", "flotte"]["spec"]["endpoints"]
+        scraped = [one for one in of_kind(objects, "Service") if endpoint["port"] in [p["name"] for p in one["spec"]["ports"]]]
+        self.assertEqual(scraped, [objects["Service", "flotte-headless"]])
+        self.assertEqual(endpoint["scheme"], "https")
+        self.assertIn(endpoint["tlsConfig"]["serverName"], objects["Certificate", "flotte-admin-tls"]["spec"]["dnsNames"])
+
+    def test_only_changes_that_need_a_restart_change_the_pods(self):
+        before = workload(RENDERED["everything"])["template"]
+        for change, restarts in (
+            ({"replicas": 1}, False),
+            ({"auth": {"certificate": True, "users": {"bob": "$7$1$a$b"}}, "acl": {"rules": "# none"}}, False),
+            ({"extraConfig": "[log]\nlevel = 'debug'"}, True),
+        ):
+            self.assertEqual(workload(render(EVERYTHING | change))["template"] != before, restarts, change)
+
+    def test_extra_toml_is_merged_with_the_tables_of_the_chart(self):
+        extra = "\n".join([
+            "\ufeff# a comment [ with a bracket",
+            "mqtt.max_qos = 1",
+            "[[durability.topic]]", 'filter = "a/#"', 'ack = "local"',
+            "[ cluster ] # merged", "voters=5", "drain_timeout_s = 20",
+            "[admin]", "hosts = [ # ]", '  "a=]",', "", "  'b', \"\", \"\\\"[\",", "]",
+            "[log]", '"format" = "text"',
+            "[auth.certificate]",
+            "[auth . http.headers]", '"x.y" = """', "[no.table]", "# no comment", 'a = "b"', '"""',
+            "[limits]", "flapping = { max_connects = 1_000_000 }",
+            "[[listener]]", 'name = "more"', "[listener.tls]", 'cert = "c"',
+        ])  # fmt: skip
+        wanted = tomli.loads(extra[1:])
+        for table, keys in config(RENDERED["alone"]).items():
+            wanted[table] = keys + wanted[table] if table == "listener" else keys | wanted.get(table, {})
+        for helm in HELMS:
+            self.assertEqual(config(render(VARIANTS["alone"] | {"extraConfig": extra.replace("\n", "\r\n")}, helm=helm)), wanted)
+
+    def test_each_refusal_names_the_value(self):
+        def refusal(helm, values, release="flotte"):
+            try:
+                return f"accepted {len(template(values, helm=helm, release=release))} bytes"
+            except Failed as error:
+                return str(error)
+
+        cases = read_values("tests/deploy/kubernetes/refusals.yaml")
+        # In a short run the versions of Helm take turns.
+        turns = len(HELMS) if os.environ.get("FLOTTE_LONG") != "1" else 1
+        cases = [(helm, *case) for at, helm in enumerate(HELMS) for case in cases[at % turns :: turns]]
+        with concurrent.futures.ThreadPoolExecutor(2) as pool:
+            for (helm, name, values), error in zip(cases, pool.map(lambda case: refusal(case[0], case[2]), cases)):
+                with self.subTest(helm=helm, values=values):
+                    # Newer versions of Helm separate the parts of a name with slashes.
+                    self.assertIn(name, error.partition("Error:")[2].replace("/", "."))
+                    self.assertNotIn("never-shown", error)
+        self.assertIn("fullnameOverride", refusal(HELMS[-1], {}, release="1.st"))
+
+    def test_the_longest_release_name_gives_valid_names(self):
+        for kind, name in render({"loadBalancer": {"enabled": True}}, release="a" * 53):
+            self.assertLessEqual(len(name), 52 if kind == "StatefulSet" else 63, name)
+
+
+def essence(objects):
+    """Removes what only Helm or kustomize adds, and values that are defaults. The effective configuration replaces its sources."""
+    effective = re.sub(r"\s+#.*", "", flotte_config(objects, "show"))
+    text = yaml.safe_dump({kind + name: one for (kind, name), one in objects.items() if kind != "ConfigMap" and not events(one)})
+    text = re.sub(r"flotte-config-\w+", "flotte-config", text)
+    noise = r"namespace|helm.sh/chart|app.kubernetes.io/managed-by|checksum/config|scheme(?=: HTTP\n)|type(?=: ClusterIP)"
+    plain = yaml.safe_load(re.sub(rf"(?m)^ *({noise}):.*\n", "", text))
+    pod = plain["StatefulSetflotte"]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    container["env"] = [one for one in container["env"] if not re.search("__(TLS__|INSECURE)", one["name"])]
+    for unordered in (pod["volumes"], container["volumeMounts"]):
+        unordered.sort(key=lambda one: one["name"])
+    return plain, effective
+
+
+class Kustomize(unittest.TestCase):
+    maxDiff = None
+
+    def test_the_base_and_its_components_are_what_the_chart_renders(self):
+        values = read_values("deploy/kubernetes/chart-values.yaml")
+        tls = {"existingSecret": "flotte-node-tls"}
+        for components, node_tls in (
+            ([], values["nodeTls"]),
+            (["node-tls", "allow-plain"], tls | {"allowPlain": True}),
+            (["node-tls"], tls),
+        ):
+            with self.subTest(components):
+                for ours, charts in zip(essence(kustomize(*components)), essence(render(values | {"nodeTls": node_tls}))):
+                    self.assertEqual(ours, charts)
+
+    def test_it_applies_over_a_set_of_the_first_release(self):
+        def of_first_release(name):
+            return run("git", "-C", ROOT, "show", f"{FIRST_RELEASE}:deploy/kubernetes/base/{name}")
+
+        first = yaml.safe_load(of_first_release("statefulset.yaml"))
+        base = kustomize()
+        for objects in (base, kustomize("node-tls")):
+            for immutable in ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates"):
+                self.assertEqual(objects["StatefulSet", "flotte"]["spec"][immutable], first["spec"][immutable])
+        # The base needs no new Secret, and a node of the first release can read its configuration.
+        self.assertEqual([one["name"] for one in workload(base)["template"]["spec"]["volumes"]], ["config", "passwords"])
+        for table, keys in config(base).items():
+            known = tomli.loads(of_first_release("flotte.toml"))[table]
+            self.assertEqual(keys, known if table == "listener" else {key: known[key] for key in keys})
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,245 @@
+"""Runs the processes of the rendered chart, with its flags, files and order. `Short` is for every run, `Long` for FLOTTE_LONG=1."""
+
+import base64
+import contextlib
+import hmac
+import json
+import re
+import shutil
+import signal
+import socket
+import unittest
+
+import kubelet
+from api_server import ApiServer
+from helm import FLOTTE, Failed, main, render, run
+from kubelet import HOST, ROOM, files_of, until
+from release import SET, Release
+
+RESTART = {"extraConfig": "[cluster]\ndrain_timeout_s = 3"}
+NODE_TLS = ("Secret", "flotte-node-tls")
+
+
+def names(count):
+    return [f"flotte-{ordinal}" for ordinal in range(count)]
+
+
+def certificates(*hosts):
+    """The files of `flotte config dev-certs`."""
+    room = ROOM / f"certs-{next(kubelet.numbers)}"
+    run(FLOTTE, "config", "dev-certs", room, *(f"--host={host}" for host in hosts))
+    return {file.name: file.read_text() for file in room.iterdir()}
+
+
+class Case(unittest.TestCase):
+    def setUp(self):
+        self.release = Release()
+        self.addCleanup(shutil.rmtree, self.release.kubelet.claims, ignore_errors=True)
+        self.addCleanup(self.release.close)
+
+    def run(self, result=None):
+        before = len(result.failures + result.errors)
+        super().run(result)
+        if len(result.failures + result.errors) > before:
+            for pod in self.release.kubelet.all_pods[-6:]:
+                print(f"-- {pod.name}, exit codes {pod.exits}", *pod.log.read_text().splitlines()[-5:], sep="\n")
+
+    @contextlib.contextmanager
+    def nothing_is_lost(self):
+        load = self.release.start_load()
+        yield
+        load.process.send_signal(signal.SIGINT)
+        result = json.loads(self.release.finish(load).splitlines()[-1])
+        self.assertTrue(result["kept"] and result["acknowledged"] > 0 and result["reconnects"] > 0, result)
+        print(f"{result['acknowledged']} acknowledged, {result['reconnects']} reconnects, none lost")
+
+    def secret(self, name, files):
+        self.release.objects["Secret", name] = {"kind": "Secret", "stringData": files}
+        self.release.kubelet.sync_volumes()
+
+    def helm_test(self, listeners=1):
+        self.assertEqual(len(self.release.run_hooks(self.release.rendered, "test")), listeners)
+
+    def assert_members(self, count):
+        self.assertEqual(sorted(self.release.members()), names(count))
+        self.assertEqual(len({self.release.ctl("status", pod=name)["cluster_id"] for name in names(count)}), 1)
+
+    def transports(self):
+        metrics = "".join(pod.get("admin", "/metrics") for pod in self.release.nodes())
+        return set(re.findall(r'^flotte_cluster_connections\{.*transport="(\w+)".*\} [1-9]', metrics, re.M))
+
+
+class Short(Case):
+    def test_install_roll_and_scale_under_load(self):
+        release = self.release
+        release.upgrade({})
+        self.assertEqual(self.transports(), {"tls"})
+        members, certs, before = release.members(), release.objects[NODE_TLS], release.nodes()
+        with self.nothing_is_lost():
+            release.upgrade(RESTART)
+            self.assertEqual([pod.exits for pod in before], [[0]] * 3, "each node was stopped once")
+            self.assertEqual(release.members(), members, "no node has left")
+            first = release.pods["flotte-0"]
+            release.upgrade(RESTART | {"replicas": 1})
+            self.assert_members(1)
+            release.upgrade(RESTART)
+            self.assert_members(3)
+            self.assertEqual(first.exits, [], "scaling restarts no node")
+        self.assertEqual(release.objects[NODE_TLS], certs)
+        self.helm_test()
+
+
+class Long(Case):
+    def test_a_single_node_grows_and_no_second_cluster_is_founded(self):
+        release = self.release
+        release.upgrade({"replicas": 1})
+        self.helm_test()
+        # The worst case: a new pod reads the file for one replica, and cannot reach the first.
+        release.kubelet.delete("flotte-0")
+        early = release.start("flotte-1")
+        until("the new node waits", lambda: "looking for a cluster to join" in early.log.read_text())
+        release.upgrade({"replicas": 3})
+        self.assert_members(3)
+        self.helm_test()
+
+    def test_five_shrink_to_three_during_a_roll_and_grow_on_their_old_volumes(self):
+        release = self.release
+        release.upgrade({"replicas": 5})
+        with self.nothing_is_lost():
+            release.upgrade(RESTART)
+            self.assert_members(3)
+            release.upgrade(RESTART | {"replicas": 5})
+            self.assert_members(5)
+        self.assertEqual(list(release.kubelet.claims.glob("*/left-*")), [])
+
+    def test_an_interrupted_scale_in_can_be_undone_and_repeated(self):
+        release = self.release
+        release.upgrade({})
+        with self.nothing_is_lost():
+            for replicas in (3, 2):
+                release.run_hooks(render({"replicas": 2}), "pre-upgrade")
+                self.assertEqual(release.ctl("status", pod="flotte-2")["state"], "left")
+                self.assertTrue(release.pods["flotte-2"].passes("liveness") and not release.pods["flotte-2"].is_ready())
+                release.upgrade({"replicas": replicas})
+                self.assert_members(replicas)
+
+    def test_scale_in_waits_for_nodes_that_stay_and_removes_a_dead_one_that_goes(self):
+        release = self.release
+
+        def kill(name):
+            release.pods[name].stop(how=signal.SIGKILL)
+            until(f"{name} is down", lambda: "down" in [node["state"] for node in release.ctl("status")["nodes"]])
+            release.kubelet.delete(name)
+
+        release.upgrade({})
+        with self.nothing_is_lost():
+            kill("flotte-1")
+            with self.assertRaisesRegex(Failed, "flotte cannot shrink to 2: flotte-1 is down"):
+                release.upgrade({"replicas": 2, "scaleIn": {"timeoutSeconds": 10}})
+            self.assertEqual((release.objects[SET]["spec"]["replicas"], sorted(release.members())), (3, names(3)))
+            release.upgrade({})
+            kill("flotte-2")
+            release.upgrade({"replicas": 1})
+            self.assert_members(1)
+            release.upgrade({})
+            self.assert_members(3)
+
+    def test_evictions_and_a_reinstall_keep_members_and_secrets(self):
+        release = self.release
+        release.upgrade({})
+        members, certs = release.members(), release.objects[NODE_TLS]
+        with self.nothing_is_lost():
+            release.kubelet.delete("flotte-2")
+            release.reconcile()
+            release.uninstall()
+            release.upgrade({})
+            # The hook must not block an upgrade that could repair a cluster without any running node.
+            for name in names(3):
+                release.kubelet.delete(name)
+            release.upgrade({})
+        self.assertEqual((release.members(), release.objects[NODE_TLS]), (members, certs))
+
+    def test_node_tls_is_turned_on_and_its_ca_is_replaced_under_load(self):
+        release = self.release
+        release.upgrade(RESTART | {"nodeTls": {"enabled": False}})
+        self.assertEqual(self.transports(), {"plain"})
+        with self.nothing_is_lost():
+            release.upgrade(RESTART | {"nodeTls": {"allowPlain": True}})
+            until("no connection is plain", lambda: self.transports() == {"tls"})
+            release.upgrade(RESTART)
+            files, new = dict(release.objects[NODE_TLS]["stringData"]), certificates()
+            steps = [{"ca.crt": files["ca.crt"] + new["ca.pem"]}, {"tls.crt": new["node.pem"], "tls.key": new["node.key"]}]
+            for count, change in enumerate([*steps, {"ca.crt": new["ca.pem"]}], 1):
+                files = files | change
+                self.secret(NODE_TLS[1], files)
+                reloads = lambda pod: len(re.findall("reloaded.*node certificates", pod.log.read_text()))
+                until("all nodes reload", lambda: [reloads(pod) for pod in release.nodes()] == [count] * 3)
+            release.wait_until_ready()
+        self.assertEqual([pod.exits for pod in release.nodes()], [[]] * 3)
+        self.helm_test()
+
+    def test_tokens_alone_let_clients_in(self):
+        def encoded(data):
+            return base64.urlsafe_b64encode(data).decode().rstrip("=")
+
+        key = "k" * 32
+        token = encoded(b'{"alg":"HS256"}') + "." + encoded(b'{"sub":"alice","exp":9999999999}')
+        token += "." + encoded(hmac.digest(key.encode(), token.encode(), "sha256"))
+        self.secret("jwt", {"key": key})
+        self.release.upgrade({
+            "replicas": 1,
+            "extraSecrets": ["jwt"],
+            "extraConfig": '[auth.jwt]\nsecret_file = "/etc/flotte/secrets/jwt/key"',
+            "acl": {"rules": '[[rule]]\neffect = "allow"\nuser = "alice"'},
+            "test": {"username": "alice", "password": token},
+        })  # fmt: skip
+        self.helm_test()
+
+    def test_a_hook_without_its_rights_fails_and_says_why(self):
+        rendered = render({})
+        del rendered["RoleBinding", "flotte-first-user"]
+        with self.assertRaisesRegex(Failed, "403 Forbidden: flotte-first-user cannot"):
+            self.release.run_hooks(rendered, "pre-install")
+
+    def test_all_listeners_users_rules_and_the_admin_port_work(self):
+        release, certs = self.release, certificates("flotte-0.flotte-headless")
+        for name, own in (("tls", "server"), ("device", "client")):
+            self.secret(name, {"tls.crt": certs[f"{own}.pem"], "tls.key": certs[f"{own}.key"], "ca.crt": certs["ca.pem"]})
+        token = run(FLOTTE, "token", "new", ROOM / "tokens", "ops", "--role", "viewer")
+        self.secret("tokens", {"tokens": (ROOM / "tokens").read_text(), "ops": token})
+        run(FLOTTE, "passwd", ROOM / "passwords", "alice", input="secret\n")
+        values = {
+            "listeners": {
+                "mqtts": {"enabled": True, "clientCert": "required"},
+                "ws": {"enabled": True},
+                "wss": {"enabled": True},
+            },
+            "tls": {"existingSecret": "tls", "clientCa": {"existingSecret": "tls"}},
+            "loadBalancer": {"enabled": True, "proxyProtocol": {"enabled": True, "proxies": [f"{HOST}/32"]}},
+            "auth": {"users": dict([(ROOM / "passwords").read_text().strip().split(":")]), "certificate": True},
+            "acl": {"rules": '[[rule]]\neffect = "allow"\ntopics = ["flotte-verify/#"]'},
+            "admin": {"tokens": {"existingSecret": "tokens"}, "tls": {"existingSecret": "tls"}},
+            "test": {"username": "alice", "password": "secret", "clientCertSecret": "device"},
+        }
+        release.upgrade(values)
+        self.helm_test(listeners=4)
+        first = release.pods["flotte-0"]
+        with socket.create_connection((first.address, 11883), timeout=kubelet.PATIENCE_S) as balancer:
+            connect = b"\x10\x1c\0\4MQTT\4\xc2\0\0" + b"\0\1c" + b"\0\5alice" + b"\0\6secret"
+            balancer.sendall(b"PROXY TCP4 192.0.2.7 192.0.2.1 4000 1883\r\n" + connect)
+            self.assertEqual(balancer.recv(4), b"\x20\2\0\0")
+            remote = ["--url=https://flotte-0.flotte-headless:8080", "--cafile=/etc/flotte/tls/ca.crt"]
+            client = release.ctl(*remote, "--token-file=/etc/flotte/tokens/ops", "clients", "show", "c", pod="flotte-1")
+            self.assertIn("192.0.2.7", json.dumps(client))
+        # New rules apply without a restart, and `helm test` can fail.
+        release.upgrade(values | {"acl": {"rules": '[[rule]]\neffect = "deny"'}})
+        until("all nodes reload", lambda: all("reloaded" in pod.log.read_text() for pod in release.nodes()))
+        self.assertEqual(first.exits, [])
+        with self.assertRaisesRegex(Failed, "flotte-test-mqtt"):
+            self.helm_test()
+
+
+if __name__ == "__main__":
+    kubelet.boot()
+    ApiServer.create_certificates()
+    main()
