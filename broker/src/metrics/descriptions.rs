@@ -42,6 +42,7 @@ const COUNTERS: &[(&str, &str)] = &[
     ("flotte_copies_dropped_total", "Copies dropped, by reason"),
     ("flotte_messages_unmatched_total", "Messages that matched no subscription"),
     ("flotte_link_dropped_total", "QoS 0 messages that a full link dropped"),
+    ("flotte_share_unkept_total", "Shared messages that were not kept for another member, because there was no room"),
     ("flotte_publishes_acked_early_total", "Publishes acknowledged before a majority of replicas had them (durability.ack)"),
     ("flotte_control_frames_sent_total", "Request and response frames sent to other nodes, for all groups"),
     ("flotte_control_messages_sent_total", "Requests and responses in the control frames sent"),
