@@ -52,6 +52,7 @@ const CONNECT_RESULTS: &[&str] = &[
     "too_many",
     "files",
     "displaced",
+    "proxy",
     "rate",
     "flapping",
     "memory",

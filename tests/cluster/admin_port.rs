@@ -282,20 +282,6 @@ fn ctl_works_over_tls_and_explains_each_mistake() {
     let node = with_tls(tokens.launch(), &certs.join("server.pem")).start();
     let elsewhere = Launch::new("elsewhere").bind("admin", ([127, 0, 0, 2], 0).into());
     let elsewhere = with_tls(elsewhere, &certs.join("server.pem")).start();
-    // More unfinished handshakes than the port has slots.
-    let stall = |_| {
-        let mut stream = TcpStream::connect(node.admin()).unwrap();
-        stream.write_all(&[0x16, 3, 1]).unwrap();
-        stream
-    };
-    let began = Instant::now();
-    let mut stalled: Vec<TcpStream> = (0..100).map(stall).collect();
-    stalled[0].set_read_timeout(Some(START_LIMIT)).unwrap();
-    assert!(!matches!(stalled[0].read(&mut [0]), Ok(1..)));
-    assert!(
-        began.elapsed() < Duration::from_secs(10),
-        "it was evicted before its timeout"
-    );
     let (number, ca) = (
         node.admin().port(),
         certs.join("ca.pem").display().to_string(),
@@ -317,48 +303,54 @@ fn ctl_works_over_tls_and_explains_each_mistake() {
     std::fs::write(tokens.0.with_file_name("wrong"), token.to_uppercase()).unwrap();
     let other = Authority::new().path("ca.pem").display().to_string();
     let ops = holder("ops");
-    for (line, code, words) in [
-        (format!("{ctl} health --ready"), 0, "ready"),
-        (format!("{ops} reload"), 0, "admin certificate: reloaded"),
-        (format!("{ops} clients kick nobody"), 1, "nobody"),
-        (format!("{ctl} status"), 1, "--token-file"),
-        (format!("{} status", holder("wrong")), 1, "wrong or revoked"),
-        (
-            format!("{} drain", holder("eve")),
-            1,
-            "needs the role operator",
-        ),
-        (
-            format!("{} status", holder("tokens")),
-            2,
-            "not the node's file of hashes",
-        ),
-        (
-            format!("{} status", ops.replace(&ca, &other)),
-            69,
-            "no trusted CA",
-        ),
-        (
-            format!(
-                "{} status",
-                ops.replace(&url, &format!("https://{}", elsewhere.admin()))
-            ),
-            69,
-            "not valid for name",
-        ),
-        (
-            format!("{} status", ops.replace("https", "http")),
-            1,
-            "expects TLS",
-        ),
-        (
-            format!("{} ready", ctl.replace("https", "http")),
-            1,
-            "expects TLS",
-        ),
+    let (wrong, eve, hashes) = (holder("wrong"), holder("eve"), holder("tokens"));
+    let (distrusting, plain) = (ops.replace(&ca, &other), ops.replace("https", "http"));
+    let misnamed = ops.replace(&url, &format!("https://{}", elsewhere.admin()));
+    for (ctl, command, code, words) in [
+        (&ctl, "health --ready", 0, "ready"),
+        (&ops, "reload", 0, "admin certificate: reloaded"),
+        (&ops, "clients kick nobody", 1, "nobody"),
+        (&ctl, "status", 1, "--token-file"),
+        (&wrong, "status", 1, "wrong or revoked"),
+        (&eve, "drain", 1, "needs the role operator"),
+        (&hashes, "status", 2, "not the node's file of hashes"),
+        (&distrusting, "status", 69, "no trusted CA"),
+        (&misnamed, "status", 69, "not valid for name"),
+        (&plain, "status", 1, "expects TLS"),
+        (&plain, "ready", 1, "expects TLS"),
     ] {
-        assert_ends(&line, code, words);
+        assert_ends(&format!("{ctl} {command}"), code, words);
     }
+}
+
+#[test]
+fn unfinished_handshakes_do_not_hold_the_port() {
+    let authority = Authority::new();
+    let node = with_tls(Launch::new("admin"), &authority.path("server.pem")).start();
+    // More unfinished handshakes than the port has slots.
+    let stall = |_| {
+        let mut stream = TcpStream::connect(node.admin()).unwrap();
+        stream.write_all(&[0x16, 3, 1]).unwrap();
+        stream
+    };
+    let began = Instant::now();
+    let mut stalled: Vec<TcpStream> = (0..100).map(stall).collect();
+    stalled[0].set_read_timeout(Some(START_LIMIT)).unwrap();
+    assert!(!matches!(stalled[0].read(&mut [0]), Ok(1..)));
+    assert!(
+        began.elapsed() < Duration::from_secs(10),
+        "it was evicted before its timeout"
+    );
+    let ca = authority.path("ca.pem");
+    assert_ends(
+        &format!(
+            "ctl --url https://{} --cafile {} ready",
+            node.admin(),
+            ca.display()
+        ),
+        0,
+        "ready",
+    );
 }
 
 #[test]

@@ -1,16 +1,18 @@
 //! The audit log: one line for each request that needs an operator, and rate-limited lines for refused requests. A line says who
 //! asked, from where, for what, and with which result. It never contains a token or the payload of a message.
 
+use std::future::ready;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use axum::body::{Body, to_bytes};
+use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::uri::PathAndQuery;
 use axum::middleware::Next;
 use axum::response::Response;
 use flotte_cluster::log_limit::LogLimit;
+use futures::{StreamExt as _, stream};
 use metrics::counter;
 use parking_lot::Mutex;
 use tracing::{info, warn};
@@ -84,15 +86,29 @@ pub(super) async fn recorded(caller: Caller, mut request: Request, next: Next) -
             line.body = Some(cut(&String::from_utf8_lossy(&body), SHOWN_CHARS_MAX));
             *request.body_mut() = Body::from(body);
         }
-        let response = next.run(request).await;
-        line.status = Some(response.status());
-        drop(line);
-        response
+        line.follow(next.run(request).await)
     });
     handled.await.unwrap_or_else(|error| {
         let detail = error.to_string();
         problem(StatusCode::INTERNAL_SERVER_ERROR, "Failed", &detail)
     })
+}
+
+impl Pending {
+    /// Writes the line now, or for a streamed response, such as a backup, when the stream ends or is dropped.
+    fn follow(self, response: Response) -> Response {
+        let status = response.status();
+        if response.body().size_hint().exact().is_some() {
+            self.finish(status);
+            return response;
+        }
+        let end = stream::once(async move { self.finish(status) }).filter_map(|()| ready(None));
+        response.map(|body| Body::from_stream(body.into_data_stream().chain(end)))
+    }
+
+    fn finish(mut self, status: StatusCode) {
+        self.status = Some(status);
+    }
 }
 
 impl Drop for Pending {
@@ -154,5 +170,46 @@ impl Refused {
             times,
             "admin request refused"
         );
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stream_gets_its_status_only_if_it_is_read_to_its_end() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let log = tracing_subscriber::fmt()
+            .with_ansi(false)
+            .with_writer(file.reopen().unwrap());
+        let _default = tracing::subscriber::set_default(log.finish());
+        let streamed = |piece: io::Result<&'static str>| {
+            let (who, what) = ("socket".into(), "GET /api/v1/backup".into());
+            let line = Pending {
+                caller: Caller { who, from: None },
+                what,
+                body: None,
+                status: None,
+            };
+            line.follow(Response::new(Body::from_stream(stream::iter([piece]))))
+                .into_body()
+        };
+        assert_eq!(to_bytes(streamed(Ok("all")), 9).await.unwrap(), "all");
+        assert!(
+            to_bytes(streamed(Err(io::Error::other("broken"))), 9)
+                .await
+                .is_err()
+        );
+        drop(streamed(Ok("unread")));
+        let text = std::fs::read_to_string(&file).unwrap();
+        let results: Vec<&str> = text
+            .lines()
+            .filter_map(|line| line.rsplit('=').next())
+            .collect();
+        assert_eq!(results, ["200", "interrupted", "interrupted"]);
     }
 }

@@ -98,6 +98,16 @@ pub(super) fn describe() {
     ] {
         counter!(name).absolute(0);
     }
+    for reason in [
+        "no_token",
+        "bad_token",
+        "expired",
+        "role",
+        "origin",
+        "not_served",
+    ] {
+        counter!("flotte_admin_requests_refused_total", "reason" => reason).absolute(0);
+    }
     for reason in ["silent", "room"] {
         counter!("flotte_admin_connections_ended_total", "reason" => reason).absolute(0);
     }

@@ -2,29 +2,12 @@
 
 use serde_json::json;
 
-use super::http::{Api, CtlError, Target};
-use super::{Arguments, pretty, write};
+use super::http::{Api, CtlError};
+use super::{pretty, write};
 use crate::interface::Exit;
 
-/// Exits with 0 or 1, because container engines allow no other code.
-pub(super) fn check(
-    target: Target,
-    arguments: &Arguments,
-    needs_ready: bool,
-) -> Result<Exit, CtlError> {
-    let target = match target {
-        // Another node may be listening at the default URL.
-        Target::Near(dir) => Target::DataDir(dir),
-        named => named,
-    };
-    let checked = Api::new(&target, &arguments.credentials).and_then(|api| match needs_ready {
-        true => ready(&api, arguments.json),
-        false => alive(&api, arguments.json),
-    });
-    checked.map_err(|error| CtlError::Refused(error.to_string()))
-}
-
-fn alive(api: &Api, json: bool) -> Result<Exit, CtlError> {
+/// Exits with 0 only if the node answers.
+pub(super) fn alive(api: &Api, json: bool) -> Result<Exit, CtlError> {
     api.alive()?;
     match json {
         true => write(&pretty(&json!({ "alive": true })))?,

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 
 use acl::AclCommand;
 use credentials::Credentials;
-use health::ready;
+use health::{alive, ready};
 pub use http::CtlError;
 use http::{Api, Target, path_segment};
 use sessions::SessionsCommand;
@@ -208,26 +208,30 @@ impl Arguments {
     /// Sends the request and prints the response.
     pub fn run(self) -> Result<Exit, CtlError> {
         let target = self.target(|variable| std::env::var_os(variable));
-        if let Command::Health { ready } = self.command {
-            return health::check(target, &self, ready);
+        if !matches!(self.command, Command::Health { .. }) {
+            return self.ask(&target);
         }
-        let api = Api::new(&target, &self.credentials)?;
+        let target = match target {
+            // Another node may be listening at the default URL.
+            Target::Near(dir) => Target::DataDir(dir),
+            named => named,
+        };
+        // Container engines allow only the exit codes 0 and 1.
+        self.ask(&target)
+            .map_err(|error| CtlError::Refused(error.to_string()))
+    }
+
+    fn ask(self, target: &Target) -> Result<Exit, CtlError> {
+        let api = Api::new(target, &self.credentials)?;
         let text = match self.command {
             Command::Status => self.shown(api.get("/status", &[])?, show::status)?,
-            Command::Ready | Command::Health { .. } => return ready(&api, self.json),
+            Command::Ready | Command::Health { ready: true } => return ready(&api, self.json),
+            Command::Health { ready: false } => return alive(&api, self.json),
             Command::Nodes => {
                 let answer = api.get("/nodes", &[])?;
                 self.shown(answer, |page: &Page<Node>| show::nodes(&page.items))?
             }
-            Command::Clients {
-                command: None | Some(ClientsCommand::List),
-            } => return list(&api, self.json, "/clients", None, show::clients),
-            Command::Clients {
-                command: Some(ClientsCommand::Show { ref id }),
-            } => {
-                let path = format!("/clients/{}", path_segment(id));
-                self.shown(api.get(&path, &[])?, show::client)?
-            }
+            Command::Clients { ref command } => return self.clients(&api, command.as_ref()),
             Command::Sessions { command } => return sessions::run(&api, self.json, command),
             Command::Why {
                 ref client,
@@ -263,15 +267,25 @@ impl Arguments {
                 let show = |log: &LogLevel| format!("log level {}\n", log.level);
                 self.shown(answer, show)?
             }
-            Command::Clients {
-                command: Some(ClientsCommand::Kick { id }),
-            } => {
-                api.delete(&format!("/clients/{}", path_segment(&id)))?;
-                note(format_args!("{id} was kicked"));
-                return Ok(Exit::Done);
-            }
         };
         write(&text)?;
+        Ok(Exit::Done)
+    }
+
+    fn clients(&self, api: &Api, command: Option<&ClientsCommand>) -> Result<Exit, CtlError> {
+        let path = |id| format!("/clients/{}", path_segment(id));
+        match command {
+            None | Some(ClientsCommand::List) => {
+                return list(api, self.json, "/clients", None, show::clients);
+            }
+            Some(ClientsCommand::Show { id }) => {
+                write(&self.shown(api.get(&path(id), &[])?, show::client)?)?
+            }
+            Some(ClientsCommand::Kick { id }) => {
+                api.delete(&path(id))?;
+                note(format_args!("{id} was kicked"));
+            }
+        }
         Ok(Exit::Done)
     }
 
