@@ -67,7 +67,9 @@ pub(super) async fn serve<L, S, F>(
             let state = IdleState::new(Arc::clone(places.line()));
             let (opening, shutdown) = (open(stream), shutdown.clone());
             tasks.spawn(async move {
+                // A request that has already arrived takes precedence over an eviction.
                 let opened = tokio::select! {
+                    biased;
                     opened = opening => opened,
                     () = poll_fn(|cx| state.poll_over(cx)) => None,
                     () = shutdown.cancelled() => None,
