@@ -321,6 +321,11 @@ fn ctl_works_over_tls_and_explains_each_mistake() {
     ] {
         assert_ends(&format!("{ctl} {command}"), code, words);
     }
+    let backup = format!("backup {}", certs.join("backup").display());
+    assert_ends(&format!("{eve} {backup}"), 1, "needs the role operator");
+    assert_ends(&format!("{ops} {backup}"), 0, "");
+    let line = ["token:ops", "GET /api/v1/backup", "result=200"];
+    wait("the line of the backup", || audited(&node, &line) == 1);
 }
 
 #[test]
