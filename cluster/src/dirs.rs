@@ -1,8 +1,8 @@
 //! Creates the directories of a node. A new directory survives a power cut only after its parent has been synced. The directories
 //! hold client messages, so only their owner may access them.
 
-use std::fs::{DirBuilder, File, Permissions, create_dir, set_permissions};
-use std::io;
+use std::fs::{DirBuilder, File, Permissions, create_dir, rename, set_permissions};
+use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 
@@ -39,6 +39,16 @@ fn create_by(dir: &Path, make: &dyn Fn(&Path) -> io::Result<()>) -> io::Result<(
         made => made?,
     }
     sync(parent)
+}
+
+/// Replaces a small file in `dir` durably. After a crash, the file has either its old or its new content.
+pub(crate) fn write(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    let new = dir.join(format!("{name}.new"));
+    let mut file = File::create(&new)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    rename(new, dir.join(name))?;
+    sync(dir)
 }
 
 /// Makes new names in a directory durable.

@@ -33,13 +33,16 @@ pub use crate::config::Config;
 pub use crate::group::{Counts, FiredWill, NEVER_S, QueueWatcher, QueuedCopy, ShareQueue};
 pub use crate::journal::JournalError;
 pub use crate::link::{Kept, Placement};
+pub use crate::membership::Survivor;
 pub use crate::port::{Kick, Load, Local, Progress, Refused, Shed, Unanswered, Wanted, WillPlaced};
 pub use crate::raft::{FatalError, Role};
 pub use crate::runtime::{
-    GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, Membership, NodeStatus, Restorer,
-    StartError, State, Status,
+    GroupPlan, GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, Membership, NodeStatus,
+    Obstacle, Others, RECOVERY_FAILED, RecoveryError, RecoveryPlan, Restorer, StartError, State,
+    Status,
 };
 pub use crate::store::StoreError;
+pub use crate::store::recovery::OldData;
 pub use clients::Opened;
 pub use sessions::{DurableSession, Subscribed};
 pub use shares::{ShareMembership, ShareTerms};

@@ -1,6 +1,7 @@
 //! The data directory and its small state: node id, incarnation, bootstrap grant and the last known peer addresses. The state is
 //! stored in sled. Every write is synced before the node relies on it.
 
+pub mod recovery;
 mod rejoin;
 mod reserve;
 
@@ -46,6 +47,11 @@ pub enum StoreError {
         "the cluster refuses the node of data directory {0}: {1}: to join again, use another directory or remove this one"
     )]
     Refused(PathBuf, String),
+    /// A recovery has replaced the node's cluster.
+    #[error(
+        "data directory {0} is of a cluster that was given up: {1}: to join that cluster, use an empty data directory"
+    )]
+    Superseded(PathBuf, String),
     /// The stored data is damaged.
     #[error("data directory {0} is corrupt: {1}")]
     Corrupt(PathBuf, String),
@@ -102,6 +108,10 @@ impl Store {
         make_room(dir).map_err(failed)?;
         check_format(dir)?;
         rejoin::finish(dir).map_err(failed)?;
+        recovery::finish(dir).map_err(failed)?;
+        if let Some(why) = recovery::superseded(dir).map_err(failed)? {
+            return Err(StoreError::Superseded(dir.to_owned(), why));
+        }
         let config = sled::Config::new()
             .path(dir.join("state"))
             .cache_capacity(SLED_CACHE_BYTES)

@@ -47,6 +47,7 @@ mod presence;
 mod proxies;
 mod queued_acl;
 mod rebalance;
+mod recovery;
 mod reload;
 mod remote_sessions;
 mod replay;

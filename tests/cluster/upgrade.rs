@@ -15,6 +15,7 @@ use flotte_tests::{
 use serde_json::Value;
 
 use crate::common::{durable, reconnect};
+use crate::recovery::recover;
 use crate::rolling::{restart_all, restart_one, under_load};
 
 /// The data directories of three nodes of the first release, n1 to n3, which were killed at the same moment. They had accepted
@@ -71,6 +72,25 @@ fn data_directories_of_the_first_release_open_whole() {
         for node in 0..3 {
             holds_all(&cluster, node).await;
         }
+    });
+}
+
+#[test]
+fn a_survivor_of_the_first_release_is_recovered() {
+    let Some(room) = unpacked(DIRECTORIES) else {
+        skip!("there is no xz");
+    };
+    let survivor = launches(3).remove(0).data_dir(&room.join("n1")).spawn();
+    assert_eq!(recover(&survivor, &[])["cluster_id"], CLUSTER_ID);
+    let level = status(&survivor)["feature_level"].as_u64();
+    assert!(level >= Some(4), "no old member holds the level down");
+    let nodes = vec![survivor];
+    let cluster = Cluster { nodes };
+    block_on(async {
+        let mut mourner = cluster.client(0, Version::V5).await;
+        mourner.subscribe("old/will", 1).await;
+        mourner.take("gone").await;
+        holds_all(&cluster, 0).await;
     });
 }
 

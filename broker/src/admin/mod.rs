@@ -17,6 +17,7 @@ mod membership;
 mod operations;
 mod origin_guard;
 mod problem;
+mod recover;
 mod restore;
 mod server;
 mod sessions;
@@ -175,6 +176,7 @@ fn routes() -> Router<Context> {
         .merge(clients::routes())
         .merge(operations::routes())
         .merge(membership::routes())
+        .merge(recover::routes())
         .merge(sessions::routes())
         .merge(groups::routes())
         .merge(why::routes())

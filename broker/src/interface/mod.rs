@@ -5,6 +5,7 @@ pub mod backup;
 mod exit;
 pub mod model;
 pub mod output;
+pub mod recovery;
 
 pub use exit::{Exit, Failure};
 

@@ -29,7 +29,7 @@ use crate::state_time::StateTime;
 pub struct GroupMachine {
     group: GroupId,
     /// Apply takes the write lock for one entry at a time. A snapshot holds the read lock for longer, which blocks apply.
-    state: RwLock<GroupState>,
+    pub(super) state: RwLock<GroupState>,
     time: Arc<StateTime>,
     /// A copy of the state's last epoch, for readers that must not wait for the state lock.
     last_epoch: AtomicU64,

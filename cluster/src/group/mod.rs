@@ -7,6 +7,7 @@ mod outbox;
 mod pending_kicks;
 mod queue_watchers;
 mod records;
+mod recovery;
 mod remote_polls;
 mod sessions;
 mod state;

@@ -2,6 +2,7 @@
 
 mod kept;
 mod large;
+mod recovery;
 mod returning;
 mod users;
 

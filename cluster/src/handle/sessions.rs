@@ -95,6 +95,7 @@ impl DurableSession {
                     subscriptions: sessions.subscriptions(number),
                     begun: sessions.begun(number),
                     end: sessions.queue_end(number),
+                    is_recovered: state.is_recovered(number),
                 })
             }
             None => kept.remote().begin().await?,
@@ -110,6 +111,11 @@ impl DurableSession {
     /// Packet ids of the client's QoS 2 publishes that were not yet released when the session was opened.
     pub fn begun(&self) -> &[u16] {
         &self.beginning.begun
+    }
+
+    /// Tells whether the session is older than the last recovery from a lost majority. It may then have missed a PUBREL.
+    pub fn is_recovered(&self) -> bool {
+        self.beginning.is_recovered
     }
 
     /// Registers `follower` to be notified of new messages for the client.
@@ -282,9 +288,10 @@ impl DurableSession {
 
     /// Commits a QoS 2 publish of the client, so that it survives a failure of this node. Resolves to the message's key and the
     /// floor below which all keys are done, or to `None` for a duplicate.
+    /// `freed` is a pending release of the packet id, which has to be committed first.
     pub fn post(
         &self,
-        packet_id: u16,
+        (packet_id, freed): (u16, Option<BoxFuture<'static, Result<(), Refused>>>),
         message: flotte_proto::Will,
         progress: Arc<dyn Progress>,
     ) -> BoxFuture<'static, Result<Option<flotte_proto::WillKey>, Refused>> {
@@ -296,7 +303,16 @@ impl DurableSession {
             assembled: None,
         };
         let group = self.group;
-        let reply = self.life.enqueuing.post(group, post, progress);
+        let reply = match freed {
+            None => self.life.enqueuing.post(group, post, progress),
+            Some(freed) => {
+                let enqueuing = Arc::clone(&self.life.enqueuing);
+                Box::pin(async move {
+                    freed.await?;
+                    enqueuing.post(group, post, progress).await
+                })
+            }
+        };
         Box::pin(async move {
             let (_, reply) = reply.await?;
             let reply = PostReply::decode(reply).map_err(|_| Refused::NotServing)?;

@@ -369,7 +369,6 @@ impl Index {
 
     // Getters.
 
-    #[cfg(test)]
     pub(super) fn groups(&self) -> Vec<GroupId> {
         let holds = |group: &Group| {
             !group.slots.is_empty() || group.purged.is_some() || group.vote.is_some()

@@ -346,7 +346,6 @@ impl Journal {
     }
 
     /// The groups that have entries, a purge mark or a vote, in order.
-    #[cfg(test)]
     pub fn groups(&self) -> Vec<GroupId> {
         self.inner.shared.with_index(index::Index::groups)
     }

@@ -5,9 +5,11 @@ mod leaders;
 mod placement;
 mod plan;
 mod steps;
+mod survivors;
 
 pub use bootstrap::{Bootstrap, Grant, GrantOrder, Probed, Step};
 pub use leaders::{Handovers, preferred_leader};
 pub use placement::place;
 pub use plan::{Voting, holds_nothing, needed_by, next_move, voter_count};
 pub use steps::{Goal, Next, next_step};
+pub use survivors::{LogEnds, Survivor, rank};

@@ -79,7 +79,7 @@ impl BranchEpochs {
 #[derive(Debug)]
 pub struct MetaMachine {
     /// Apply holds the lock for one entry at a time. Readers hold it for one match or page.
-    state: RwLock<MetaState>,
+    pub(super) state: RwLock<MetaState>,
     epochs: BranchEpochs,
     time: Arc<StateTime>,
     /// Rises with every change of members, their state or placement.

@@ -7,6 +7,7 @@ mod machine;
 mod membership;
 mod node_wants;
 mod records;
+mod recovery;
 mod retain;
 mod retained;
 mod routes;

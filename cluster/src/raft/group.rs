@@ -31,6 +31,7 @@ use super::log::LogStore;
 use super::machine::Machine;
 use super::peers::Peers;
 use super::purges::Purges;
+use super::recovery::INDEX_STEP;
 use super::rounds::Rounds;
 use super::snapshot::GroupSnapshots;
 use super::status::{
@@ -293,8 +294,10 @@ impl Group {
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log_index.unwrap_or(0);
         let matched = metrics.replication.iter().flatten();
+        // After a recovery, the log does not begin at 0.
+        let begin = last - last % INDEX_STEP;
         let lags = matched.map(|(id, matched)| {
-            let index = matched.map_or(0, |matched| matched.index);
+            let index = matched.map_or(begin, |matched| matched.index);
             (*id, last.saturating_sub(index))
         });
         lags.filter(|(_, lag)| *lag > lag_max).collect()

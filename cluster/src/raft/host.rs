@@ -4,6 +4,7 @@ use std::io;
 
 use super::apply::blocking;
 use super::log::LogStore;
+use super::recovery::Replicas;
 use super::snapshot::SnapshotStore;
 use super::status::FatalSignal;
 use crate::id::NodeId;
@@ -21,6 +22,14 @@ pub struct Host {
 }
 
 impl Host {
+    /// The logs and snapshots, as they are on disk.
+    pub fn replicas(&self) -> Replicas {
+        Replicas {
+            journal: self.journal.clone(),
+            snapshots: self.snapshots.clone(),
+        }
+    }
+
     /// Removes the log of a group that this node no longer runs or belongs to. Keeps the snapshot, the vote and the id of the
     /// last entry. If the group returns, this node continues like a member that was offline. It votes for no candidate whose log
     /// ends before that entry, and does not stand for election until its own log is past that entry.

@@ -18,7 +18,7 @@ use super::types::{Entry, LogId, Types, Vote};
 use crate::journal::{GroupId, Journal, JournalError, Mark, Record};
 
 /// Bytes in one journal read, and so roughly in one append request. A read returns at least one entry, whatever its size.
-const READ_BYTES: usize = 256 << 10;
+pub(super) const READ_BYTES: usize = 256 << 10;
 
 /// A group's log. Clones share it; the library reads through several.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ impl LogStore {
         Ok(seen.is_some() && self.last_id() <= seen)
     }
 
-    fn last_id(&self) -> Option<LogId> {
+    pub(super) fn last_id(&self) -> Option<LogId> {
         let last = self.journal.last(self.group);
         let purged = self.journal.purged(self.group);
         let last = last.or(purged.map(|mark| (mark.index, mark.term)));
@@ -74,7 +74,7 @@ impl LogStore {
     ///
     /// May read the disk on the calling thread. Replication and apply normally read recent entries from the journal's cache. A
     /// replica that is far behind causes page cache reads of at most [`READ_BYTES`] at a time.
-    fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
+    pub(super) fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let records = self
             .journal
             .read(self.group, range, max_bytes)

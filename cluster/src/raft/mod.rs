@@ -22,6 +22,7 @@ mod log;
 mod machine;
 mod peers;
 mod purges;
+mod recovery;
 mod rounds;
 mod snapshot;
 mod snapshot_writers;
@@ -36,6 +37,7 @@ pub use config::GroupConfig;
 pub use group::Group;
 pub use host::Host;
 pub use machine::{Fatal, FrozenState, Machine, RestoreError};
+pub use recovery::{INDEX_STEP, Replicas};
 pub use snapshot::{SnapshotError, SnapshotStore};
 pub use status::{
     FatalError, FatalSignal, GroupStatus, InitializeError, Joint, MembershipError, ProposeError,

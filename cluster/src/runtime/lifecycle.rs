@@ -92,6 +92,8 @@ impl Runtime {
             Arc::clone(node),
             Arc::clone(&self.membership),
         ));
+        let membership = Arc::clone(&self.membership);
+        spawn_until(end, async move { membership.look_for_successor().await });
         spawn_until(end, spread_leaders(Arc::clone(node)));
         spawn_until(end, run_upkeep(Arc::clone(node)));
         spawn_until(end, async move {

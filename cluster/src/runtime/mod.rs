@@ -1,7 +1,7 @@
 //! The tasks, timers and calls that drive the pure cores. This module does the IO and ordering; the cores decide.
 //!
-//! Each layer uses only the layers before it: `incarnation`, `node`, then `members`, `clients` and `backup`, then `status`, `lifecycle`,
-//! `inbound` and `start`.
+//! Each layer uses only the layers before it: `incarnation`, `node`, then `members`, `clients` and `backup`, then `status`,
+//! `recovery`, `lifecycle`, `inbound` and `start`.
 
 mod backup;
 mod callers;
@@ -16,6 +16,7 @@ mod lifecycle;
 mod members;
 mod node;
 mod proposals;
+mod recovery;
 mod remote_replicas;
 mod start;
 mod status;
@@ -40,5 +41,7 @@ pub use members::leaving::LeaveError;
 pub use members::probes::Membership;
 pub use members::switch_cluster::{JoinError, JoinPlan};
 pub use node::Node;
+pub use recovery::plan::{GroupPlan, Obstacle, Others, RecoveryError, RecoveryPlan};
+pub use recovery::rebuild::RECOVERY_FAILED;
 pub use start::{StartError, start};
 pub use status::model::{GroupStatus, NodeStatus, State, Status};

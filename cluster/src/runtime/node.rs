@@ -16,7 +16,7 @@ use super::incarnation::Incarnation;
 use super::remote_replicas::RemoteReads;
 use crate::config::Config;
 use crate::disk_space::Usage;
-use crate::group::GroupMachine;
+use crate::group::{GroupMachine, PayloadDir};
 use crate::id::{GroupId, NodeId};
 use crate::leader::Leader;
 use crate::lease::Lease;
@@ -54,6 +54,31 @@ pub enum LogKey {
     Forgotten(NodeId),
     /// A link from this peer was rejected.
     LinkRefused(NodeId),
+    /// A recovered cluster and the cluster that it has replaced both run.
+    Rival,
+}
+
+/// What a node keeps for the recovery from a lost majority.
+pub struct Recovery {
+    /// Why the recovery at the start of this process failed.
+    pub failure: Option<String>,
+    /// For the copies of replicas that a plan builds.
+    pub payloads: PayloadDir,
+    /// Held while a plan builds such copies, because they take much memory.
+    pub planning: Arc<tokio::sync::Mutex<()>>,
+    /// The last meeting of a recovered cluster and the cluster that it has replaced, as text for operators.
+    pub rival: Mutex<Option<(Instant, String)>>,
+}
+
+impl Recovery {
+    pub fn new(failure: Option<String>, payloads: PayloadDir) -> Self {
+        Self {
+            failure,
+            payloads,
+            planning: Arc::default(),
+            rival: Mutex::default(),
+        }
+    }
 }
 
 /// The state of this node's disk at the last check.
@@ -105,6 +130,7 @@ pub struct Node {
     /// An operator has asked this process to drain. The flag outlives incarnations.
     pub draining: AtomicBool,
     pub disk: Disk,
+    pub recovery: Recovery,
     /// Cancelled before this node proposes its final command, so that no new incarnation comes Up afterwards.
     pub leaving: CancellationToken,
     pub shutdown: CancellationToken,

@@ -9,7 +9,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::inbound::Inbound;
 use super::lifecycle::Runtime;
-use super::node::Node;
+use super::node::{Node, Recovery};
+use super::recovery::rebuild::open_store;
 use super::remote_replicas::RemoteReads;
 use crate::config::Config;
 use crate::group::PayloadDir;
@@ -56,10 +57,7 @@ pub async fn start(
     local: Arc<dyn Local>,
     shutdown: CancellationToken,
 ) -> Result<Arc<Runtime>, StartError> {
-    let store = match config.rejoin {
-        true => Store::open_or_renew(&config.data_dir)?,
-        false => Store::open(&config.data_dir)?,
-    };
+    let (store, recovery_failure) = open_store(&config).await?;
     let id = store.node_id()?;
     config.joins(store.joined()?);
     let names = match config.dns_server {
@@ -105,6 +103,7 @@ pub async fn start(
         lives: watch::channel(0).0,
         draining: Default::default(),
         disk: Default::default(),
+        recovery: Recovery::new(recovery_failure, payloads.clone()),
         leaving: Default::default(),
         host,
         config,

@@ -7,12 +7,12 @@
 //!   afterwards: the node reads `join` to become a member, and to find its cluster again
 //! ```
 
-use std::fs::{File, rename};
-use std::io::{self, Write};
+use std::fs::rename;
+use std::io;
 use std::path::Path;
 
 use super::{Store, StoreError};
-use crate::dirs::{create, sync};
+use crate::dirs::{create, sync, write};
 use crate::leader::wall_ms;
 
 /// Marker file of a pending move. It holds the directory name for the old data, then the join addresses, one per line.
@@ -20,7 +20,7 @@ const JOINING: &str = "joining";
 /// Name of the marker file after the move.
 const JOINED: &str = "join";
 /// The subdirectories that belong to the old identity.
-const ROOMS: [&str; 3] = ["state", "journal", "snapshots"];
+pub(super) const ROOMS: [&str; 3] = ["state", "journal", "snapshots"];
 
 impl Store {
     /// Like [`Store::open`], but a node that is no member any more starts as an empty node. Its data is deleted only if it has
@@ -57,12 +57,7 @@ pub(super) fn mark(dir: &Path, addresses: &[String], now_s: u64) -> io::Result<(
         text.push_str(address);
         text.push('\n');
     }
-    let new = dir.join("joining.new");
-    let mut file = File::create(&new)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    rename(new, dir.join(JOINING))?;
-    sync(dir)
+    write(dir, JOINING, &text)
 }
 
 /// Completes the pending move, if there is one. The data must not be in use.

@@ -3194,6 +3194,9 @@ pub struct SessionsResponse {
     /// Positions in `SubscribersAsked.all` of the subscriptions that no longer exist.
     #[prost(uint32, repeated, tag = "10")]
     pub former: ::prost::alloc::vec::Vec<u32>,
+    /// With subscriptions: the session is older than the last recovery from a lost majority.
+    #[prost(bool, tag = "20")]
+    pub recovered: bool,
 }
 /// A message queued for a client.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3542,6 +3545,23 @@ pub struct ProbeResponse {
     /// The host:port of other nodes known to the callee, if the callee is not in a cluster yet.
     #[prost(string, repeated, tag = "9")]
     pub heard: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A recovery has replaced the caller's cluster with the callee's cluster.
+    #[prost(bool, tag = "10")]
+    pub superseded: bool,
+    /// The callee holds a serve lease.
+    #[prost(bool, tag = "11")]
+    pub serves: bool,
+    /// The callee's replicas. Sent only to nodes of its cluster.
+    #[prost(message, repeated, tag = "12")]
+    pub logs: ::prost::alloc::vec::Vec<LogEnd>,
+}
+/// The last log index of a replica.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogEnd {
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
 }
 /// Generated client implementations.
 pub mod node_client {

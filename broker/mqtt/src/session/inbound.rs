@@ -159,6 +159,12 @@ impl Inbound {
         self.begun.get().map_or(0, HashMap::len)
     }
 
+    /// Whether a previous connection began this QoS 2 id, and this connection has not used it yet.
+    pub fn is_inherited(&self, id: PacketId) -> bool {
+        let begun = self.begun.get().and_then(|begun| begun.get(&id));
+        begun.is_some_and(|begun| begun.sequence < self.connection_first)
+    }
+
     /// Starts a new connection and ends the previous connection.
     pub fn connect(&mut self, version: Version) {
         self.disconnect();

@@ -8,6 +8,7 @@ mod http;
 mod join;
 mod leave;
 mod rebalance;
+mod recover;
 mod restore;
 mod sessions;
 mod show;
@@ -151,6 +152,9 @@ enum Command {
     Backup(backup::Arguments),
     /// Load a backup into an empty cluster of any size. Clients cannot connect meanwhile. An interrupted restore can be repeated.
     Restore(restore::Arguments),
+    /// After a majority is lost for good, make this survivor a cluster of one that empty nodes can join. First shows what is kept
+    /// and what may be lost, and asks for confirmation.
+    Recover(recover::Arguments),
     /// Read certificates, users, rules and the log level again.
     Reload,
     /// Change the log level until the next reload.
@@ -261,6 +265,7 @@ impl Arguments {
             Command::Rebalance => return rebalance::rebalance(&api, self.json),
             Command::Backup(arguments) => return arguments.run(&api, self.json),
             Command::Restore(arguments) => return arguments.run(&api, self.json),
+            Command::Recover(recover) => return recover.run(&api, self.json),
             Command::Reload => self.shown(api.post("/reload", &json!({}))?, show::reload)?,
             Command::Log { ref level } => {
                 let answer: Value = api.post("/log", &json!({ "level": level }))?;

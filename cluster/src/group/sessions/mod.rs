@@ -267,6 +267,11 @@ impl Sessions {
         }
     }
 
+    /// The epoch of the session's first connection.
+    pub fn since(&self, number: SessionNo) -> Option<u64> {
+        self.get(number).map(|session| session.since)
+    }
+
     /// Packet ids of QoS 2 publishes that are not released.
     pub fn begun(&self, number: SessionNo) -> Vec<u16> {
         self.get(number)

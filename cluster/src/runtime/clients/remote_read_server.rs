@@ -88,6 +88,7 @@ fn subscriptions(replica: &Replica, asked: &SubscriptionsAsked) -> SessionsRespo
         false => Vec::new(),
     };
     let end = state.sessions().queue_end(session);
+    let recovered = state.is_recovered(session);
     drop(state);
     subscriptions.retain(|one| is_first || one.filter > asked.after);
     let mut bytes = 0;
@@ -104,6 +105,7 @@ fn subscriptions(replica: &Replica, asked: &SubscriptionsAsked) -> SessionsRespo
         more,
         begun: begun.into_iter().map(u32::from).collect(),
         end,
+        recovered,
         ..SessionsResponse::default()
     }
 }

@@ -31,6 +31,8 @@ pub struct InitialState {
     pub begun: Vec<u16>,
     /// One past the sequence of the last queued message.
     pub end: u64,
+    /// The session is older than the last recovery from a lost majority.
+    pub is_recovered: bool,
 }
 
 /// Reads one connection's messages from a remote replica.
@@ -110,6 +112,7 @@ impl RemoteReader {
                     .begun
                     .extend(begun.filter_map(|id| u16::try_from(id).ok()));
                 found.end = found.end.max(page.end);
+                found.is_recovered = page.recovered;
                 if !page.more {
                     return Ok(());
                 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use flotte_proto::probe_request::Ask;
 use flotte_proto::{
-    Batch, ClusterSettings, Found, Hello, Member, Placement, ProbeRequest, ProbeResponse,
+    Batch, ClusterSettings, Found, Hello, LogEnd, Member, Placement, ProbeRequest, ProbeResponse,
     meta_command,
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::probes::{Membership, PROBE_EVERY, PROBE_TIMEOUT, other};
+use super::replicas::log_ends;
 use crate::id::{GroupId, NodeId};
 use crate::membership::{Bootstrap, Grant, GrantOrder, Probed, Step, place, voter_count};
 use crate::net::check;
@@ -140,10 +141,14 @@ impl Membership {
         if hello.node_id != self.node.id.0
             && let Err(why) = check(&self.node.identity.hello(), hello)
         {
-            self.discovery.complain(why.clone());
+            let superseded = self.meets_predecessor(hello);
+            if !superseded {
+                self.discovery.complain(why.clone());
+            }
             return ProbeResponse {
                 hello: Some(self.node.identity.hello()),
                 refused: why,
+                superseded,
                 ..ProbeResponse::default()
             };
         }
@@ -183,7 +188,21 @@ impl Membership {
             } else {
                 Vec::new()
             },
+            superseded: false,
+            serves: self.node.lease.held(),
+            logs: self.logs_for(hello),
         }
+    }
+
+    /// The ends of this node's logs, with which a member finds the best survivor of a lost majority.
+    fn logs_for(&self, caller: &Hello) -> Vec<LogEnd> {
+        let node = &self.node;
+        if caller.cluster_id != node.identity.cluster_id() {
+            return Vec::new();
+        }
+        let ends = log_ends(&node.host.replicas(), &node.meta.read(), node.id).into_iter();
+        ends.map(|(GroupId(group), index)| LogEnd { group, index })
+            .collect()
     }
 
     fn describe(&self, nodes: &BTreeSet<NodeId>, probed: &[(String, ProbeResponse)]) -> Vec<Hello> {

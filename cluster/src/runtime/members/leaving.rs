@@ -30,7 +30,9 @@ pub enum LeaveError {
     #[error("`{0}` is down and cannot hand over its replicas: start it, or remove it with --force")]
     Down(String),
     /// A group would lose its majority.
-    #[error("`{name}` cannot be removed now: {why}")]
+    #[error(
+        "`{name}` cannot be removed now: {why}; if that majority is lost for good, see `flotte ctl recover --dry-run`"
+    )]
     Needed {
         /// The member.
         name: String,

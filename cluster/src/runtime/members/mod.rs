@@ -11,5 +11,6 @@ pub mod leaving;
 pub mod meta_leader;
 pub mod probes;
 pub mod replicas;
+pub mod superseded;
 pub mod switch_cluster;
 pub mod voter_change;

@@ -71,6 +71,10 @@ impl Membership {
             let (request, network) = (request.clone(), self.node.network.clone());
             async move {
                 let answer = network.probe(&address, request, PROBE_TIMEOUT).await;
+                // Do not wait for the other answers: an old majority could begin to serve meanwhile.
+                if let Ok(answer) = &answer {
+                    self.meet_successor(&address, answer);
+                }
                 (address, answer)
             }
         });

@@ -13,10 +13,10 @@ use super::voter_change::change_members;
 use crate::group::{GroupMachine, PayloadDir};
 use crate::id::{GroupId, NodeId};
 use crate::leader::Leader;
-use crate::membership::Goal;
-use crate::meta::Placed;
+use crate::membership::{Goal, LogEnds};
+use crate::meta::{MetaState, Placed};
 use crate::net::Priority;
-use crate::raft::{FatalError, Group, GroupConfig, InitializeError, NodeInfo};
+use crate::raft::{FatalError, Group, GroupConfig, InitializeError, NodeInfo, Replicas};
 use crate::runtime::node::{LogKey, Node, Replica};
 use crate::runtime::time_sync::sync_time;
 
@@ -218,6 +218,18 @@ fn infos(node: &Node, ids: &[NodeId]) -> BTreeMap<NodeId, NodeInfo> {
         (*id, info.unwrap_or_default())
     };
     ids.iter().map(info).collect()
+}
+
+/// The last log index of each replica of node `me`. The snapshot of a group that has moved away is stale, and does not count.
+pub fn log_ends(replicas: &Replicas, meta: &MetaState, me: NodeId) -> LogEnds {
+    let is_here = |id: &GroupId| {
+        let placed = meta.placement().get(id);
+        placed.is_none_or(|placed| placed.members.contains(&me))
+            || replicas.journal.first_index(*id).is_some()
+    };
+    let here = replicas.journal.groups().into_iter().filter(is_here);
+    here.filter_map(|id| Some((id, replicas.log_end(id)?.index)))
+        .collect()
 }
 
 /// Deletes the logs of replicas that have moved away. Nothing else would ever purge them.

@@ -6,6 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::model::{GroupStatus, NodeStatus, State};
 use crate::id::{GroupId, NodeId};
 
+/// The advice for a lost quorum.
+const WAY_OUT: &str = "bring the missing voters back; only if their data is lost for good, see `flotte ctl recover --dry-run`";
+
 /// A node's current view of the cluster.
 #[derive(Debug)]
 pub struct View<'a> {
@@ -125,10 +128,13 @@ impl View<'_> {
         let leaderless =
             groups.filter(|group| !group.voters.is_empty() && !self.lacks_quorum(group));
         let leaderless: Vec<GroupId> = leaderless.map(|group| group.id).collect();
-        if self.state == State::Up && problems.iter().any(|one| one.starts_with("no quorum of")) {
-            problems.push(
-                "clients whose sessions are in a group without a quorum cannot connect".into(),
-            );
+        if self.groups.iter().any(|group| self.lacks_quorum(group)) {
+            if self.state == State::Up {
+                problems.push(
+                    "clients whose sessions are in a group without a quorum cannot connect".into(),
+                );
+            }
+            problems.push(WAY_OUT.into());
         }
         if !leaderless.is_empty() {
             problems.push(format!(
@@ -446,8 +452,9 @@ mod tests {
             "no quorum of the meta group and groups 1, 2 from here: of 3 voters 2 are missing: \
              n1 (down since 1 h 2 min), n2 (not reached at n2.example:7883)"
         );
+        assert_eq!(problems[3], WAY_OUT);
         assert!(
-            problems[4].contains("n2.example:7883) counts as up, but"),
+            problems[5].contains("n2.example:7883) counts as up, but"),
             "{problems:?}"
         );
     }

@@ -131,7 +131,9 @@ impl Reporter {
             }),
         };
         let fatal = self.node.host.fatal.reason().map(|death| death.to_string());
-        fatal.into_iter().chain(view.problems()).collect()
+        let failure = self.node.recovery.failure.clone();
+        let urgent = [fatal, failure, self.membership.rival()].into_iter();
+        urgent.flatten().chain(view.problems()).collect()
     }
 
     /// Describes why this node has no lease.

@@ -235,6 +235,11 @@ impl Shares {
         }
     }
 
+    /// Gives later moves keys above `key`.
+    pub fn raise_keys(&mut self, key: u64) {
+        self.moves.last_key = self.moves.last_key.max(key);
+    }
+
     /// The shares whose queues may hold expired messages.
     pub fn with_expired(&self, now_ms: u64) -> impl Iterator<Item = Bytes> {
         let all = self.all.values();
