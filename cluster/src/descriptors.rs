@@ -120,10 +120,21 @@ fn tell(error: &impl Display) {
     }
 }
 
-/// Runs `work` while the process cannot open files. Panics if `work` waits for a descriptor.
+/// Runs `work` while the process cannot open files. Panics if `work` waits for a descriptor. The limit would hit all tests
+/// of this process, so the calling test is repeated in a process of its own.
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-pub(crate) fn without_any<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) fn without_any<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) {
+    const ALONE: &str = "FLOTTE_TEST_ALONE";
+    // Tests that run in parallel have a thread with their name.
+    let thread = std::thread::current();
+    let test = thread.name().filter(|name| *name != "main");
+    if let Some(test) = test.filter(|_| std::env::var_os(ALONE).is_none()) {
+        let mut again = std::process::Command::new(std::env::current_exe().unwrap());
+        let output = again.args([test, "--exact"]).env(ALONE, "1").output();
+        let said = String::from_utf8(output.unwrap().stdout).unwrap();
+        return assert!(said.contains("ok. 1 passed"), "{said}");
+    }
     let before = getrlimit(Resource::Nofile);
     let none = rustix::process::Rlimit {
         current: Some(0),
@@ -134,7 +145,7 @@ pub(crate) fn without_any<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
     std::thread::spawn(move || sender.send(work()));
     let done = done.recv_timeout(Duration::from_secs(5));
     rustix::process::setrlimit(Resource::Nofile, before).unwrap();
-    done.expect("the work needs no new descriptor")
+    done.expect("the work needs no new descriptor");
 }
 
 #[cfg(test)]
