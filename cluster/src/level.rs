@@ -31,6 +31,9 @@ impl FeatureLevel {
     /// A backup can be written and restored.
     pub const BACKUPS: FeatureLevel = FeatureLevel(5);
 
+    /// The queue of a shared subscription gives a message that one member may not read to another member.
+    pub const SHARE_REFUSALS: FeatureLevel = FeatureLevel(5);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

@@ -19,7 +19,7 @@ fn of(version: Version, name: &str, id: &str) -> Connect {
 }
 
 /// Copies dropped by the ACL. The node counts them for live sessions, the groups for durable sessions.
-fn dropped(node: &flotte_tests::Broker) -> f64 {
+pub(crate) fn dropped(node: &flotte_tests::Broker) -> f64 {
     let groups = (1..=8).map(|group| format!("group=\"{group}\","));
     let labels = groups.chain([String::new()]);
     let series = labels.map(|of| format!("flotte_copies_dropped_total{{{of}reason=\"denied\"}}"));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use flotte_mqtt::QoS;
 use flotte_mqtt::session::Delivery;
-use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
+use flotte_mqtt::topic::TopicName;
 use metrics::counter;
 
 use super::Router;
@@ -28,9 +28,9 @@ impl Router {
             for session in sessions {
                 session.reauthorize(&rules);
                 session.kept().into_iter().for_each(Durable::recheck_queue);
-                let left = self.withdraw_denied(session, &rules);
-                // A member that returned messages receives no more until it joins again.
-                self.join_shares(session, &left);
+                self.withdraw_denied(session, &rules);
+                // A member joins again, so that the queue gives it messages after a return, and forgets what it has refused.
+                self.join_shares(session, &session.shares());
             }
         }
     }
@@ -58,12 +58,8 @@ impl Router {
     }
 
     /// Drops the queued messages that the client may not receive. Each message is checked, because it may come from a
-    /// subscription that no longer exists. Returns the shared subscriptions to which messages were returned.
-    fn withdraw_denied(
-        self: &Arc<Self>,
-        session: &Session,
-        rules: &Rules,
-    ) -> Vec<SubscriptionFilter> {
+    /// subscription that no longer exists.
+    fn withdraw_denied(self: &Arc<Self>, session: &Session, rules: &Rules) {
         let subject = session.subject();
         let is_denied = |copy: &Delivery| {
             // Rules limit the QoS of a subscription, and a copy may have a lower QoS. So accept a rule for any QoS.
@@ -73,15 +69,11 @@ impl Router {
         };
         let mut output = session.output().lock();
         if output.counts() == (0, 0) {
-            return Vec::new();
+            return;
         }
         let shared = output.withdraw(is_denied);
         drop(output);
-        let shares = shared.iter().filter_map(|copy| copy.share.as_ref());
-        let mut left: Vec<_> = shares.map(|share| share.filter().clone()).collect();
-        left.dedup();
         self.redeliver(shared, None);
-        left
     }
 
     /// Removes the targets that may not receive this topic.

@@ -131,11 +131,7 @@ impl Router {
     /// queues, and is preferred over disconnected members. The undelivered messages of a disconnected client go to a connected
     /// member, if there is one.
     pub fn refresh_shares(self: &Arc<Self>, session: &Arc<Session>) {
-        let known = session.subscriptions().lock();
-        let filters = known.iter().map(|(filter, _)| filter);
-        let shares = filters.filter(|filter| filter.share.is_some());
-        let filters: Vec<SubscriptionFilter> = shares.cloned().collect();
-        drop(known);
+        let filters = session.shares();
         if filters.is_empty() {
             return;
         }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::Router;
 use super::access::allowed_qos;
-use crate::auth::acl::Rules;
+use crate::auth::acl::{Granted, Rules};
 use crate::config::shared::Strategy;
 use crate::session::{Output, Session, ShareMember, now_ms};
 
@@ -102,12 +102,18 @@ impl ShareConsumer {
             return fetched.set_fate(Fate::Invalid);
         };
         let mut qos = QoS::try_from(copy.qos).unwrap_or(QoS::AtMostOnce);
+        // The queue only offers QoS 2 to a durable member. The client gets the message from its session.
+        let is_offer = qos == QoS::ExactlyOnce && session.kept().is_some();
         if let Some(rules) = rules {
             let access = (rules, &*self.router.notices);
             match allowed_qos(access, &message.topic, session, qos) {
                 Some(allowed) => qos = allowed,
+                None if self.member.part.may_refuse() => return fetched.set_fate(Fate::Refused),
                 None => return fetched.set_fate(Fate::Denied),
             }
+        }
+        if is_offer {
+            return fetched.set_fate(Fate::Accepted);
         }
         let delivery = Delivery {
             message,
@@ -184,11 +190,17 @@ impl Router {
         // No window means that the client is not connected yet. It joins once it is connected.
         let window = session.output().lock().window()?;
         let consumer = self.consumer(session, filter)?;
+        let is_restricted = self.acl().rules().is_some_and(|rules| {
+            let subject = session.subject();
+            subject.and_then(|who| rules.granted(&who, &filter.filter, options.qos))
+                != Some(Granted::Whole)
+        });
         Some(consumer.member.part.join(ShareTerms {
             options,
             id,
             window: u32::from(window).min(self.queue.reach).min(WINDOW_MAX),
             is_durable,
+            is_restricted,
             limits: self.queue,
             strategy: strategy_of(self.strategy),
         }))

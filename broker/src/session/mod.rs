@@ -227,6 +227,16 @@ impl Session {
         self.kept.as_deref()
     }
 
+    /// The filters of its shared subscriptions.
+    pub fn shares(&self) -> Vec<SubscriptionFilter> {
+        let known = self.subscriptions.lock();
+        let filters = known.iter().map(|(filter, _)| filter);
+        filters
+            .filter(|filter| filter.share.is_some())
+            .cloned()
+            .collect()
+    }
+
     /// The epoch of its latest Open.
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)

@@ -16,6 +16,7 @@ use super::sessions::route;
 use crate::clients::acks::QueueKey;
 use crate::group::{GroupMachine, QueueWatcher, QueuedCopy, ShareQueue, Shares};
 use crate::id::GroupId;
+use crate::level::FeatureLevel;
 use crate::port::Refused;
 use crate::runtime::{Due, Incarnation, Node, RemoteReader};
 
@@ -56,6 +57,8 @@ pub struct ShareTerms {
     pub window: u32,
     /// The client has a durable session in a session group.
     pub is_durable: bool,
+    /// Rules may deny the client some topics of the subscription.
+    pub is_restricted: bool,
     /// The limits of the shared queue.
     pub limits: QueueLimits,
     /// How the shared queue chooses a member.
@@ -87,6 +90,11 @@ impl ShareMembership {
     pub fn follow(&self, follower: Weak<dyn QueueWatcher>) {
         let followers = self.node.remote.followers(self.group);
         followers.insert(&self.follower(), self.epoch, follower);
+    }
+
+    /// Tells whether all replicas know [`Fate::Refused`] and [`Fate::Accepted`].
+    pub fn may_refuse(&self) -> bool {
+        self.node.meta.read().feature_level() >= FeatureLevel::SHARE_REFUSALS
     }
 
     fn machine(&self) -> Option<Arc<GroupMachine>> {
@@ -126,6 +134,7 @@ impl ShareMembership {
             durable: terms.is_durable,
             limits: Some(terms.limits),
             strategy: terms.strategy.into(),
+            restricted: terms.is_restricted && self.may_refuse(),
         };
         // Messages that the member has returned must reach the group before the join.
         self.life.acks.flush(self.group);
@@ -178,7 +187,8 @@ impl ShareMembership {
         if !self.is_member() {
             return;
         }
-        let is_urgent = self.is_narrow.load(Ordering::Relaxed) || fate == Fate::Returned;
+        let is_urgent = self.is_narrow.load(Ordering::Relaxed)
+            || matches!(fate, Fate::Returned | Fate::Refused | Fate::Accepted);
         self.life.acks.add(self.group, |acks| {
             acks.handle_shared(self.key(), number, fate);
             if is_urgent { Due::Now } else { Due::Soon }

@@ -1826,6 +1826,9 @@ pub struct JoinShare {
     /// The strategy of the queue. The value from the last member to join applies.
     #[prost(enumeration = "ShareStrategy", tag = "9")]
     pub strategy: i32,
+    /// Since level 5: rules may deny the member some topics, so a QoS 2 message is offered to its node before it moves.
+    #[prost(bool, tag = "10")]
+    pub restricted: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinShareReply {
@@ -2073,6 +2076,9 @@ pub struct MemberRecord {
     pub first: u64,
     #[prost(message, repeated, tag = "4")]
     pub given: ::prost::alloc::vec::Vec<GivenRecord>,
+    /// The sequences of the messages that the member has refused.
+    #[prost(uint64, repeated, tag = "5")]
+    pub refused: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GivenRecord {
@@ -2103,6 +2109,7 @@ pub mod given_record {
         Given = 1,
         Moving = 2,
         Moved = 3,
+        Offered = 4,
     }
     impl State {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -2115,6 +2122,7 @@ pub mod given_record {
                 Self::Given => "GIVEN",
                 Self::Moving => "MOVING",
                 Self::Moved => "MOVED",
+                Self::Offered => "OFFERED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2124,6 +2132,7 @@ pub mod given_record {
                 "GIVEN" => Some(Self::Given),
                 "MOVING" => Some(Self::Moving),
                 "MOVED" => Some(Self::Moved),
+                "OFFERED" => Some(Self::Offered),
                 _ => None,
             }
         }
@@ -2425,6 +2434,10 @@ pub enum Fate {
     Returned = 21,
     /// Shared subscriptions: the message may have been sent to a member that left, so no other member gets it.
     Abandoned = 22,
+    /// Shared subscriptions, since level 5: the member may not read the message, so the other members are tried.
+    Refused = 23,
+    /// Shared subscriptions, since level 5: the member may read the offered message, so it moves into the member's session.
+    Accepted = 24,
 }
 impl Fate {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2443,6 +2456,8 @@ impl Fate {
             Self::Handed => "HANDED",
             Self::Returned => "RETURNED",
             Self::Abandoned => "ABANDONED",
+            Self::Refused => "REFUSED",
+            Self::Accepted => "ACCEPTED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2458,6 +2473,8 @@ impl Fate {
             "HANDED" => Some(Self::Handed),
             "RETURNED" => Some(Self::Returned),
             "ABANDONED" => Some(Self::Abandoned),
+            "REFUSED" => Some(Self::Refused),
+            "ACCEPTED" => Some(Self::Accepted),
             _ => None,
         }
     }

@@ -239,3 +239,67 @@ fn the_nodes_that_survive_judge_wills_by_own_rules_and_then_by_the_file() {
         watcher.fence().await;
     });
 }
+
+#[test]
+fn a_member_that_may_not_read_a_shared_message_leaves_it_to_the_others() {
+    let cluster = cluster("", steady);
+    for node in &cluster.nodes {
+        let status = || admin::json(node.admin(), "/api/v1/status");
+        wait_for("the feature level", || {
+            status().is_some_and(|status| status["feature_level"].as_u64() >= Some(5))
+        });
+    }
+    for qos in [1, 2] {
+        block_on(denied_messages_are_passed_on(&cluster, qos));
+    }
+}
+
+async fn denied_messages_are_passed_on(cluster: &Cluster, qos: u8) {
+    let (root, mut operator) = (fresh("t"), operator(&cluster.nodes[2]).await);
+    let mut send = async |name: &str| {
+        let message = publish(format!("{root}/{name}")).payload(name);
+        let message = if qos == 1 {
+            message.qos1(1)
+        } else {
+            message.qos2(1)
+        };
+        operator.publish(message).await;
+    };
+    let (all, filter) = (
+        by_token(json!([{"effect": "allow"}])),
+        format!("$share/g/{root}/#"),
+    );
+    let packet = durable(Version::V5, &fresh("d"));
+    let mut wide = join(&cluster.nodes[0], packet.clone(), &all).await;
+    wide.subscribe(&filter, qos).await;
+    wide.leave().await;
+    let other = durable(Version::V5, &fresh("d"));
+    let mut narrow = join(&cluster.nodes[1], other, &by_token(limited(&root))).await;
+    narrow.subscribe(&filter, qos).await;
+    // The denied message waits for the member that is away, and holds up no other message.
+    send("secret").await;
+    send("open").await;
+    narrow.take("open").await;
+    let mut wide = join(&cluster.nodes[0], packet.clone(), &all).await;
+    wide.take("secret").await;
+    for _ in 0..4 {
+        send("secret").await;
+        wide.take("secret").await;
+    }
+    wide.fence().await;
+    wide.leave().await;
+    // No member may read this one.
+    let dropped = || {
+        cluster
+            .nodes
+            .iter()
+            .map(crate::queued_acl::dropped)
+            .sum::<f64>()
+    };
+    let before = dropped();
+    let mut wide = join(&cluster.nodes[0], packet, &by_token(limited(&root))).await;
+    send("secret").await;
+    wait_for("the drop", || dropped() > before);
+    wide.fence().await;
+    narrow.fence().await;
+}

@@ -231,7 +231,7 @@ impl Queue {
         self.undone == 0 || is_short && !self.is_full_for(bytes, limits)
     }
 
-    fn is_full_for(&self, bytes: u64, limits: &QueueLimits) -> bool {
+    pub fn is_full_for(&self, bytes: u64, limits: &QueueLimits) -> bool {
         let counted = match bytes > limits.bytes {
             true => limits.bytes.div_ceil(2),
             false => bytes,

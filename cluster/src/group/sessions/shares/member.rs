@@ -15,6 +15,8 @@ use crate::id::NodeRef;
 pub(super) enum Given {
     /// The member's node sends the message. Holds the sequence number in the queue and the QoS.
     Here(u64, u8),
+    /// QoS 2: the member's node checks its rules before the message moves. Holds the sequence number in the queue.
+    Offered(u64),
     /// QoS 2: the message is being moved into the client's session under this key.
     Moving(u64),
     /// The message is in the session. The client may not have received it yet.
@@ -32,6 +34,8 @@ pub(super) struct Terms {
     pub window: u32,
     /// Whether the member has a durable session.
     pub is_durable: bool,
+    /// Whether rules may deny the member some topics.
+    pub is_restricted: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -58,6 +62,7 @@ impl Terms {
             id: join.id,
             window: join.window,
             is_durable: join.durable,
+            is_restricted: join.restricted,
         }
     }
 }

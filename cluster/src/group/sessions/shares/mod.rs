@@ -6,6 +6,7 @@ mod backup;
 mod member;
 mod moves;
 mod records;
+mod returned;
 mod share;
 #[cfg(test)]
 mod tests;
@@ -142,6 +143,8 @@ impl Shares {
             if needs_queue {
                 (share.limits, share.strategy) = (limits, join.strategy());
             }
+            // The member may have other rights now.
+            share.returned.forget_member(&join.client);
             let member = &mut share.members[at];
             (member.epoch, member.node, member.terms) = (join.epoch, Some(node), terms);
             Some(share.wanted())
@@ -167,7 +170,7 @@ impl Shares {
             }
             share.leave(at, SentEnd::of(leave), around.counts);
             if leave.ended || !share.members[at].terms.is_durable {
-                share.remove(at);
+                share.remove(at, around.counts);
             }
             Some(())
         })??;

@@ -70,7 +70,9 @@ impl Shares {
         share.queue = Queue::restored(record.first, record.sent_end, record.expires_from_ms);
         (share.turn, share.next_number) = (record.turn as usize, record.next_number);
         share.strategy = record.strategy();
-        share.returned = record.returned.into_iter().collect();
+        for sequence in record.returned {
+            share.returned.insert(sequence);
+        }
         for keys in record.keys {
             share.keys.restore(keys);
         }
@@ -79,12 +81,16 @@ impl Shares {
             let given = member.given.iter().map(|one| match one.state() {
                 State::Done => Given::Done,
                 State::Given => Given::Here(one.number, one.qos as u8),
+                State::Offered => Given::Offered(one.number),
                 State::Moving => Given::Moving(one.number),
                 State::Moved => Given::Moved,
             });
             let given: VecDeque<Given> = given.collect();
             let mut restored = Member::new(text, &terms.client, Terms::of(&terms));
             (restored.epoch, restored.node) = (terms.epoch, member.owner.map(node_ref));
+            for sequence in member.refused {
+                share.returned.refuse(sequence, &restored.client);
+            }
             share.members.push(restored.restored(member.first, given));
         }
         let name = Arc::clone(&share.text);
@@ -104,6 +110,10 @@ impl Shares {
 
 impl Share {
     fn record(&self) -> QueueRecord {
+        let mut refusals = self.returned.refusals();
+        let members = self.members.iter().map(|member| {
+            member_record(member, refusals.remove(&*member.client).unwrap_or_default())
+        });
         QueueRecord {
             share: bytes(self.text.as_bytes()),
             limits: Some(self.limits),
@@ -112,20 +122,21 @@ impl Share {
             expires_from_ms: self.queue.expires_from_ms(),
             version: self.version,
             turn: self.turn as u32,
-            members: self.members.iter().map(member_record).collect(),
+            members: members.collect(),
             keys: self.keys.records().collect(),
-            returned: self.returned.iter().copied().collect(),
+            returned: self.returned.waiting().iter().copied().collect(),
             next_number: self.next_number,
             strategy: self.strategy.into(),
         }
     }
 }
 
-fn member_record(member: &Member) -> MemberRecord {
+fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
     let given = member.given().iter().map(|given| {
         let (state, number, qos) = match *given {
             Given::Done => (State::Done, 0, 0),
             Given::Here(sequence, qos) => (State::Given, sequence, qos),
+            Given::Offered(sequence) => (State::Offered, sequence, 0),
             Given::Moving(key) => (State::Moving, key, 0),
             Given::Moved => (State::Moved, 0, 0),
         };
@@ -146,6 +157,7 @@ fn member_record(member: &Member) -> MemberRecord {
             durable: member.terms.is_durable,
             limits: None,
             strategy: 0,
+            restricted: member.terms.is_restricted,
         }),
         owner: member.node.map(|node| Owner {
             node_id: node.node.0,
@@ -154,6 +166,7 @@ fn member_record(member: &Member) -> MemberRecord {
         }),
         first: member.first(),
         given: given.collect(),
+        refused,
     }
 }
 

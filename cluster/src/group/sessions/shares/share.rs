@@ -7,9 +7,9 @@
 //!      |  the member leaves, its node |    | QoS 2, and the member may have been sent it:
 //!      +------ gives it back ---------+    +--------> gone, as nobody else may have it [MQTT-4.8.2-5]
 //! ```
-//! A QoS 2 message for a member with a durable session goes into that session first: see `moves`.
+//! A QoS 2 message for a member with a durable session goes into that session first: see `moves`. A message that a
+//! member may not read waits for the other members: see `returned`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotte_mqtt::QoS;
@@ -23,7 +23,11 @@ use super::super::queue::{Copy, Ids, Queue, QueuedCopy, Stage};
 use super::super::{Enqueued, PayloadFiles, Stored};
 use super::member::{Given, Member};
 use super::moves::{Move, Moves};
+use super::returned::Returned;
 use crate::will_keys::WillKeys;
+
+/// How many later messages may pass a refused message, beyond the queue's limit. Each keeps a slot until that message is gone.
+const PASSED_MAX: u64 = 250_000;
 
 #[derive(Debug)]
 pub(super) struct Share {
@@ -34,8 +38,8 @@ pub(super) struct Share {
     pub limits: QueueLimits,
     /// The members, in the order in which they joined.
     pub members: Vec<Member>,
-    /// Sequence numbers of messages that members gave back. These messages are assigned first.
-    pub returned: BTreeSet<u64>,
+    /// Messages that members gave back. These messages are assigned first.
+    pub returned: Returned,
     /// The first message number of a new member. A client that leaves and rejoins thus never sees a number reused.
     pub next_number: u64,
     /// Decides which member with room gets the next message.
@@ -105,7 +109,7 @@ impl Share {
             queue: Queue::default(),
             limits,
             members: Vec::new(),
-            returned: BTreeSet::new(),
+            returned: Returned::default(),
             next_number: 0,
             strategy: ShareStrategy::InTurn,
             turn: 0,
@@ -127,6 +131,8 @@ impl Share {
             retain: message.retain,
             stage: Stage::Waiting,
         };
+        let bytes = copy.message.as_ref().map_or(0, |one| one.held_bytes());
+        self.drop_refused(bytes, around);
         // Assigned messages stay. The others may be dropped to make room.
         let limits = (&self.limits, false);
         let is_in = self.queue.push(copy, limits, around.now_ms, around.counts);
@@ -138,100 +144,126 @@ impl Share {
         }
     }
 
-    /// Assigns waiting messages to members that have room.
-    pub fn deal(&mut self, around: &mut ShareContext<'_>) {
-        while self.has_waiting() {
-            let Some(next) = self.next_member() else {
-                return;
-            };
-            let Some(sequence) = self.take_waiting(around) else {
-                return;
-            };
-            let at = self.chosen(next, sequence);
-            self.turn = at + 1;
-            let member = &mut self.members[at];
-            let copy = self.queue.copy(sequence);
-            let qos = copy.map_or(0, |copy| copy.qos);
-            // [MQTT-4.8.2-3]
-            let qos = qos.min(member.terms.options.qos as u8);
-            if qos == QoS::ExactlyOnce as u8 && member.terms.is_durable {
-                let retain = copy.is_some_and(|copy| copy.retain);
-                let key = around.moves.insert(Move {
-                    share: Arc::clone(&self.text),
-                    version: self.version,
-                    sequence,
-                    client: Arc::clone(&member.client),
-                    epoch: member.epoch,
-                    number: member.end(),
-                    id: member.terms.id,
-                    retain: retain && member.terms.options.retain_as_published,
-                });
-                member.give(Given::Moving(key));
+    /// Applies expiry and limits to the oldest refused messages, before a message of this size is added.
+    fn drop_refused(&mut self, bytes: u64, around: &mut ShareContext<'_>) {
+        let makes_room = self.limits.overflow() == Overflow::DropOld && bytes <= self.limits.bytes;
+        while let Some(sequence) = self.returned.first_refused() {
+            let passed = self.queue.end() - sequence;
+            if self
+                .message(sequence)
+                .is_some_and(|one| one.is_expired(around.now_ms))
+            {
+                self.done(sequence, Fate::Expired, around.counts);
+            } else if makes_room && self.queue.is_full_for(bytes, &self.limits)
+                || passed > u64::from(self.limits.messages) + PASSED_MAX
+            {
+                self.done(sequence, Fate::Refused, around.counts);
+                around.counts.drop(Dropped::QueueFull, 1);
             } else {
-                member.give(Given::Here(sequence, qos));
-                around.news.push(Arc::clone(&member.follower));
+                return;
             }
         }
     }
 
+    fn message(&self, sequence: u64) -> Option<&Arc<Stored>> {
+        self.queue.copy(sequence)?.message.as_ref()
+    }
+
+    /// Assigns waiting messages to members that have room.
+    pub fn deal(&mut self, around: &mut ShareContext<'_>) {
+        while self.has_waiting() && self.with_room().next().is_some() {
+            let sequence = self.take_waiting(around);
+            let Some((sequence, at)) = sequence.and_then(|one| Some((one, self.chosen(one)?)))
+            else {
+                return;
+            };
+            self.turn = at + 1;
+            let member = &mut self.members[at];
+            let qos = self.queue.copy(sequence).map_or(0, |copy| copy.qos);
+            // [MQTT-4.8.2-3]
+            let qos = qos.min(member.terms.options.qos as u8);
+            if qos < QoS::ExactlyOnce as u8 || !member.terms.is_durable {
+                member.give(Given::Here(sequence, qos));
+            } else if member.terms.is_restricted {
+                member.give(Given::Offered(sequence));
+            } else {
+                self.begin_move(at, sequence, around);
+                continue;
+            }
+            around.news.push(Arc::clone(&member.follower));
+        }
+    }
+
+    fn begin_move(&mut self, at: usize, sequence: u64, around: &mut ShareContext<'_>) {
+        let member = &mut self.members[at];
+        let retain = self.queue.copy(sequence).is_some_and(|copy| copy.retain);
+        let key = around.moves.insert(Move {
+            share: Arc::clone(&self.text),
+            version: self.version,
+            sequence,
+            client: Arc::clone(&member.client),
+            epoch: member.epoch,
+            number: member.end(),
+            id: member.terms.id,
+            retain: retain && member.terms.options.retain_as_published,
+        });
+        member.give(Given::Moving(key));
+    }
+
     fn has_waiting(&self) -> bool {
-        !self.returned.is_empty() || self.queue.sent_end() < self.queue.end()
+        !self.returned.waiting().is_empty() || self.queue.sent_end() < self.queue.end()
     }
 
-    /// The next member with room, in round-robin order. Takes linear time if no member has room.
-    fn next_member(&self) -> Option<usize> {
-        self.with_room(self.turn).next()
-    }
-
-    /// The members with room, in round-robin order from `first`.
-    fn with_room(&self, first: usize) -> impl Iterator<Item = usize> {
+    /// The members with room, in round-robin order. Takes linear time if no member has room.
+    fn with_room(&self) -> impl Iterator<Item = usize> {
         let count = self.members.len();
-        let in_turn = (0..count).map(move |step| (first + step) % count);
+        let in_turn = (0..count).map(move |step| (self.turn + step) % count);
         in_turn.filter(|at| self.members[*at].has_room())
     }
 
-    /// Chooses the member for a message. `next` is the round-robin candidate.
-    fn chosen(&self, next: usize, sequence: u64) -> usize {
-        let mut open = self.with_room(next);
-        let chosen = match self.strategy {
-            ShareStrategy::InTurn => Some(next),
+    /// Chooses the member for a message, among those that have room and have not refused it.
+    fn chosen(&self, sequence: u64) -> Option<usize> {
+        let is_willing = |at: &usize| {
+            !self
+                .returned
+                .is_refused_by(sequence, &self.members[*at].client)
+        };
+        let mut open = self.with_room().filter(is_willing);
+        match self.strategy {
             ShareStrategy::Sticky => open.min(),
             ShareStrategy::LeastInflight => open.min_by_key(|at| self.members[*at].given().len()),
             ShareStrategy::ByTopic if self.members.len() > 1 => {
-                let message = self
-                    .queue
-                    .copy(sequence)
-                    .and_then(|copy| copy.message.as_ref());
-                let topic = message.map_or(0, |message| crc32fast::hash(message.topic()));
+                let topic = self
+                    .message(sequence)
+                    .map_or(0, |message| crc32fast::hash(message.topic()));
                 open.max_by_key(|at| score(topic, &self.members[*at].client))
             }
-            ShareStrategy::ByTopic => open.next(),
-        };
-        chosen.unwrap_or(next)
+            ShareStrategy::InTurn | ShareStrategy::ByTopic => open.next(),
+        }
     }
 
-    /// Takes the next waiting message that has not expired.
+    /// Takes the next waiting message that has not expired, and that a member with room has not refused.
     fn take_waiting(&mut self, around: &mut ShareContext<'_>) -> Option<u64> {
-        while self.has_waiting() {
-            let sequence = self.returned.pop_first().unwrap_or_else(|| {
-                let next = self.queue.sent_end();
-                self.queue.note_sent(next + 1);
-                next
-            });
-            let message = self
-                .queue
-                .copy(sequence)
-                .and_then(|copy| copy.message.as_ref());
-            match message {
+        loop {
+            let open = self.members.iter().filter(|member| member.has_room());
+            let sequence = self
+                .returned
+                .take(open.map(|member| &member.client))
+                .or_else(|| {
+                    let next = self.queue.sent_end();
+                    self.queue.note_sent(next + 1);
+                    (next < self.queue.end()).then_some(next)
+                })?;
+            match self.message(sequence) {
                 Some(message) if !message.is_expired(around.now_ms) => return Some(sequence),
                 Some(_) => self.done(sequence, Fate::Expired, around.counts),
                 None => {}
             }
         }
-        None
     }
 
     pub fn done(&mut self, sequence: u64, fate: Fate, counts: &mut Counts) {
+        self.returned.forget_message(sequence);
         self.queue.settle(sequence, 1, fate, counts);
     }
 
@@ -241,24 +273,45 @@ impl Share {
             let member = &self.members[at];
             let end = run.first.saturating_add(run.count.into()).min(member.end());
             for number in run.first.max(member.first())..end {
-                match self.members[at].set(number, Given::Done) {
-                    Given::Here(sequence, _) if run.fate() == Fate::Returned => {
+                let given = self.members[at].set(number, Given::Done);
+                // The outcome of a move is reported separately, under its key.
+                let (Given::Here(sequence, _) | Given::Offered(sequence)) = given else {
+                    continue;
+                };
+                match run.fate() {
+                    // The message gets a new number, because the member's node has read past the old one.
+                    Fate::Accepted if given == Given::Offered(sequence) => {
+                        self.begin_move(at, sequence, around);
+                    }
+                    Fate::Returned | Fate::Accepted => {
                         self.returned.insert(sequence);
                         // The member is about to leave. It gets no more messages unless it joins again.
                         self.members[at].terms.window = 0;
                     }
-                    Given::Here(sequence, _) => self.done(sequence, run.fate(), around.counts),
-                    // The outcome of a move is reported separately, under its key.
-                    Given::Moving(_) | Given::Moved | Given::Done => {}
+                    Fate::Refused => self.refuse(at, sequence, around.counts),
+                    fate => self.done(sequence, fate, around.counts),
                 }
             }
         }
         self.deal(around);
     }
 
+    /// Leaves a message to the other members, connected or not. Drops it if all have refused it.
+    fn refuse(&mut self, at: usize, sequence: u64, counts: &mut Counts) {
+        self.returned.refuse(sequence, &self.members[at].client);
+        self.returned.insert(sequence);
+        let mut clients = self.members.iter().map(|member| &member.client);
+        if clients.all(|client| self.returned.is_refused_by(sequence, client)) {
+            self.done(sequence, Fate::Denied, counts);
+        }
+    }
+
     /// Handles the end of a member's connection or subscription. Its messages are released for other members, where allowed.
     pub fn leave(&mut self, at: usize, sent_end: SentEnd, counts: &mut Counts) {
         for (number, given) in self.members[at].leave() {
+            if let Given::Offered(sequence) = given {
+                self.returned.insert(sequence);
+            }
             let Given::Here(sequence, qos) = given else {
                 continue;
             };
@@ -277,11 +330,15 @@ impl Share {
         }
     }
 
-    /// Removes a member after `leave`.
-    pub fn remove(&mut self, at: usize) {
+    /// Removes a member after `leave`. Drops the messages that all other members have refused.
+    pub fn remove(&mut self, at: usize, counts: &mut Counts) {
         let former = self.members.remove(at);
         self.next_number = self.next_number.max(former.end());
         self.turn -= usize::from(self.turn > at);
+        self.returned.forget_member(&former.client);
+        for sequence in self.returned.refused_times(self.members.len()) {
+            self.done(sequence, Fate::Denied, counts);
+        }
     }
 
     /// Finishes a move. `is_taken` tells whether the chosen member's session accepted the message.
@@ -320,6 +377,7 @@ impl Share {
         let copies = numbered.filter_map(|(number, given)| {
             let (copy, qos) = match given {
                 Given::Here(sequence, qos) => (self.queue.copy(*sequence), *qos),
+                Given::Offered(sequence) => (self.queue.copy(*sequence), QoS::ExactlyOnce as u8),
                 Given::Moved => (None, 0),
                 Given::Moving(_) | Given::Done => return None,
             };
@@ -363,7 +421,7 @@ impl Share {
             connected,
             away: self.members.len() - connected,
             messages: self.queue.len().into(),
-            waiting: unsent + self.returned.len() as u64,
+            waiting: unsent + self.returned.waiting().len() as u64,
             bytes: self.queue.bytes(),
             oldest_ms: first.map(|message| message.since_ms()),
         }
@@ -378,13 +436,13 @@ impl Share {
     #[cfg(test)]
     pub fn check_invariants(&self, moves: &Moves) {
         self.queue.check_invariants();
-        let mut known = self.returned.clone();
+        let mut known = self.returned.waiting().clone();
         let mut add = |sequence| assert!(known.insert(sequence), "duplicate {sequence}");
         for member in &self.members {
             assert!(member.node.is_some() || member.terms.is_durable && member.given().is_empty());
             for given in member.given() {
                 match given {
-                    Given::Here(sequence, _) => add(*sequence),
+                    Given::Here(sequence, _) | Given::Offered(sequence) => add(*sequence),
                     Given::Moving(key) => assert!(moves.get(*key).is_some()),
                     Given::Moved | Given::Done => {}
                 }
@@ -398,8 +456,11 @@ impl Share {
             copy.is_some_and(|copy| copy.stage != Stage::Done)
         });
         assert!(sent.eq(known), "every assigned message has a holder");
-        let is_idle = !self.has_waiting() || self.next_member().is_none();
-        assert!(is_idle, "nothing waits while a member has room");
+        let unsent = self.queue.sent_end()..self.queue.end();
+        let mut waiting = self.returned.waiting().iter().copied().chain(unsent);
+        let is_idle = waiting.all(|sequence| self.chosen(sequence).is_none());
+        assert!(is_idle, "nothing waits while a member can take it");
+        assert!(self.returned.refused_times(self.members.len()).is_empty());
     }
 }
 

@@ -307,19 +307,20 @@ enum Step {
     Join(usize, u32, u32),
     Leave(usize, Option<u64>, bool),
     Publish(u32),
-    Settle(usize, u64, u32, bool),
+    Settle(usize, u64, u32, Fate),
     Moved(bool),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let member = 0..4usize;
+    let fates = vec![Fate::Handed, Fate::Returned, Fate::Refused, Fate::Accepted];
     let step = prop_oneof![
         2 => (member.clone(), 0..3u32, 1..4u32).prop_map(|(who, qos, window)| Step::Join(who, qos, window)),
         1 => (member.clone(), proptest::option::of(0..9u64), any::<bool>())
             .prop_map(|(who, end, ended)| Step::Leave(who, end, ended)),
         4 => (0..3u32).prop_map(Step::Publish),
-        4 => (member, 0..3u64, 1..3u32, any::<bool>())
-            .prop_map(|(who, first, count, done)| Step::Settle(who, first, count, done)),
+        4 => (member, 0..3u64, 1..3u32, proptest::sample::select(fates))
+            .prop_map(|(who, first, count, fate)| Step::Settle(who, first, count, fate)),
         2 => any::<bool>().prop_map(Step::Moved),
     ];
     proptest::collection::vec(step, 1..120)
@@ -336,7 +337,7 @@ proptest! {
             match step {
                 Step::Join(who, qos, window) => {
                     epochs[who] += u64::from(window == 1);
-                    bench.join(&terms(names[who], epochs[who], qos, window));
+                    bench.join(&JoinShare { restricted: who == 1, ..terms(names[who], epochs[who], qos, window) });
                 }
                 Step::Leave(who, sent_end, ended) => {
                     let leave = LeaveShare {
@@ -352,12 +353,11 @@ proptest! {
                         drop(shares.enqueue(SHARE.as_bytes(), (&message, None), around));
                     });
                 }
-                Step::Settle(who, first, count, done) => {
+                Step::Settle(who, first, count, fate) => {
                     let share = bench.shares.all.get(SHARE);
                     let members = share.into_iter().flat_map(|share| &share.members);
                     let mut members = members.filter(|one| *one.client == *names[who].as_bytes());
                     let first = first + members.next().map_or(0, |member| member.first());
-                    let fate = if done { Fate::Handed } else { Fate::Returned };
                     bench.settle(names[who], epochs[who], (first, count), fate);
                 }
                 Step::Moved(taken) => {
@@ -404,4 +404,30 @@ fn a_member_that_returns_a_message_gets_none_until_it_rejoins() {
     assert!(bench.held("d", 1).is_empty());
     let _ = bench.join(&terms("d", 2, 1, 9));
     assert_eq!(bench.held("d", 2), ["1", "2", "3"]);
+}
+
+#[test]
+fn a_refused_message_waits_until_its_last_possible_reader_is_gone() {
+    let mut bench = Bench::with(&[terms("d", 1, 1, 9), terms("b", 2, 1, 0)]);
+    bench.publish(1, &["1"]);
+    bench.settle("d", 1, (0, 1), Fate::Refused);
+    assert_eq!((bench.held("d", 1).len(), bench.counts.queued()), (0, 1));
+    // A member that joins again is asked again.
+    let _ = bench.join(&terms("d", 1, 1, 9));
+    assert_eq!(bench.held("d", 1), ["1"]);
+    bench.settle("d", 1, (1, 1), Fate::Refused);
+    bench.leave("b", 2, None);
+    assert_eq!(bench.counts.queued(), 0);
+}
+
+#[test]
+fn refused_messages_make_room_in_a_full_queue() {
+    let mut bench = Bench::with(&[terms("d", 1, 1, 20), terms("d2", 1, 1, 20)]);
+    bench.leave("d2", 1, None);
+    bench.publish(1, &["secret"; 20]);
+    bench.settle("d", 1, (0, 20), Fate::Refused);
+    bench.publish(1, &["open"]);
+    assert_eq!(bench.held("d", 1), ["open"]);
+    let _ = bench.join(&terms("d2", 2, 1, 20));
+    assert_eq!(bench.held("d2", 2), ["secret"; 19]);
 }
