@@ -35,7 +35,7 @@ fn sized(head: &[u8], body: &[u8]) -> Vec<u8> {
 }
 
 /// A version 2 header for [`CLIENT`].
-fn v2(tlvs: &[u8]) -> Vec<u8> {
+pub(crate) fn v2(tlvs: &[u8]) -> Vec<u8> {
     let addresses = [192, 0, 2, 1, 10, 0, 0, 1, 1, 2, 7, 91];
     sized(
         b"\r\n\r\n\0\r\nQUIT\n\x21\x11",
@@ -71,7 +71,7 @@ fn proxied(mut launch: Launch, authority: &Authority) -> Launch {
     launch
 }
 
-async fn dial(from: &str, to: SocketAddr, first: &[u8]) -> TcpStream {
+pub(crate) async fn dial(from: &str, to: SocketAddr, first: &[u8]) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(format!("{from}:0").parse().unwrap()).unwrap();
     let mut stream = socket.connect(to).await.unwrap();
@@ -270,4 +270,37 @@ fn forwarded_for_counts_only_from_a_proxy_and_only_as_far_as_proxies_wrote_it() 
         assert_closed(dial(PROXY, node.mqtt(), &[V1, CONNECT].concat()).await).await;
         logged(&node, "set `proxy_protocol` and `proxies`").await;
     });
+}
+
+#[test]
+fn the_admin_port_skips_a_header_and_then_serves_only_monitoring() {
+    let node = Launch::new("checked").start();
+    // A health check of an AWS load balancer: LOCAL, with a checksum and padding.
+    let padded = [
+        &b"\r\n\r\n\0\r\nQUIT\n\x20\x11\0\x54\x03\0\x04\xbc\xe5\x95\x1f\x04\0\x4a"[..],
+        &[0; 74],
+    ]
+    .concat();
+    let status = |header: &[u8], request: &str| {
+        let request = format!("{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+        block_on(async {
+            let mut stream =
+                dial(PROXY, node.admin(), &[header, request.as_bytes()].concat()).await;
+            let mut text = String::new();
+            let _ = stream.read_to_string(&mut text).await;
+            text.get(9..12).unwrap_or("closed").to_owned()
+        })
+    };
+    for header in [
+        LOCAL,
+        &v2(&[]),
+        b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n",
+        &padded,
+    ] {
+        assert_eq!(status(header, "GET /readyz"), "200", "{header:?}");
+        assert_eq!(status(header, "GET /api/v1/status"), "404");
+        assert_eq!(status(header, "POST /api/v1/reload"), "404");
+    }
+    assert_eq!(status(b"PROXY nonsense\r\n", "GET /readyz"), "closed");
+    assert_eq!(status(b"", "GET /api/v1/status"), "200");
 }

@@ -30,6 +30,8 @@ pub(super) enum Policy {
     Loopback,
     /// The port is open to the network and has no tokens. Nobody may use the API.
     MonitoringOnly,
+    /// The connection began with a PROXY header, so anybody may be behind it. Nobody may use the API.
+    Proxied,
     /// The token decides, also if the file has no tokens left.
     Tokens(Arc<TokensFile>),
 }
@@ -43,7 +45,8 @@ pub(super) struct Gate {
 
 /// Why a request is refused.
 enum Denial {
-    NotServed,
+    /// Holds the explanation.
+    NotServed(&'static str),
     NoToken,
     Token(Invalid),
     /// A viewer asks for something that needs an operator.
@@ -77,7 +80,15 @@ impl Gate {
                 let checked = origin_guard::check_host_and_origin(&self.context, request);
                 return ("loopback".into(), checked.map_err(Denial::Origin));
             }
-            Policy::MonitoringOnly => return (audit::STRANGER.into(), Err(Denial::NotServed)),
+            Policy::MonitoringOnly => {
+                let detail = "without `admin.tokens_file`, this port serves only /healthz, /readyz and /metrics: configure \
+                              tokens, or run `flotte ctl` on the node";
+                return (audit::STRANGER.into(), Err(Denial::NotServed(detail)));
+            }
+            Policy::Proxied => {
+                let detail = "after a PROXY header, this port serves only /healthz, /readyz and /metrics: connect without one";
+                return (audit::STRANGER.into(), Err(Denial::NotServed(detail)));
+            }
             Policy::Tokens(file) => file.current(),
         };
         let Some(token) = bearer(request.headers()) else {
@@ -135,7 +146,7 @@ impl Denial {
     /// The reason in the audit log and in the metric.
     fn label(&self) -> &'static str {
         match self {
-            Denial::NotServed => "not_served",
+            Denial::NotServed(_) => "not_served",
             Denial::NoToken => "no_token",
             Denial::Token(Invalid::Short | Invalid::Unknown) => "bad_token",
             Denial::Token(Invalid::Expired(_)) => "expired",
@@ -151,11 +162,7 @@ impl IntoResponse for Denial {
         let invalid = (StatusCode::UNAUTHORIZED, r#"Bearer error="invalid_token""#);
         let ((status, challenge), detail) = match self {
             Denial::Origin(refusal) => return refusal.into_response(),
-            Denial::NotServed => {
-                let detail = "without `admin.tokens_file`, this port serves only /healthz, /readyz and /metrics: configure \
-                              tokens, or run `flotte ctl` on the node";
-                return problem(StatusCode::NOT_FOUND, "Not Found", detail);
-            }
+            Denial::NotServed(detail) => return problem(StatusCode::NOT_FOUND, "Not Found", detail),
             Denial::NoToken => (
                 (StatusCode::UNAUTHORIZED, r#"Bearer realm="flotte""#),
                 "this request needs a token: use `flotte ctl --url URL --token-file FILE`, or send `Authorization: Bearer TOKEN`"

@@ -1,4 +1,5 @@
-//! TLS on the admin port. A client that speaks plain HTTP to it gets an explanation and nothing else.
+//! TLS on the admin port. A client that speaks plain HTTP to it gets an explanation and nothing else. The health checks
+//! of some load balancers begin with a PROXY header, which is skipped.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,18 +14,23 @@ use tokio_util::either::Either;
 use tracing::debug;
 
 use super::problem::problem;
-use crate::transport::Tls;
+use crate::transport::{Tls, skip_proxy_header};
 
 /// The first byte of a TLS handshake record.
 const HANDSHAKE: u8 = 0x16;
 const WARN_EVERY: Duration = Duration::from_secs(3_600);
 
 /// Runs the handshake if the port has TLS. Returns the stream and the routes to serve on it, or `None` if the handshake fails.
+/// A connection with a PROXY header gets the routes `proxied`.
 pub(super) async fn open(
     stream: TcpStream,
     tls: Option<Arc<Tls>>,
-    routes: Router,
+    (direct, proxied): (Router, Router),
 ) -> Option<(Either<TcpStream, TlsStream<TcpStream>>, Router)> {
+    let routes = match skip_proxy_header(&stream).await? {
+        true => proxied,
+        false => direct,
+    };
     let Some(tls) = tls else {
         return Some((Either::Left(stream), routes));
     };

@@ -145,7 +145,7 @@ impl Admin {
         };
         let audit = Arc::new(Audit::default());
         let guarded = |policy| Gate::before(routes(), policy, &context, &audit);
-        let port_routes = guarded(policy);
+        let port_routes = (guarded(policy), guarded(Policy::Proxied));
         let port = server::serve(
             self.listener,
             |stream| https::open(stream, tls.clone(), port_routes.clone()),

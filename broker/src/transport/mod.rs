@@ -25,6 +25,7 @@ use crate::config::listener::Protocol;
 pub use detect::WireProtocol;
 pub use layered::LayerError;
 use layered::{Layered, Layers};
+pub use proxy::skip_proxy_header;
 pub use stream::{Accepted, Stream};
 pub use tls::{Loaded, NodeTls, Session, Tls, TlsError, private_key};
 pub use ws::{ForwardedFor, Origins, Rules, WebSocket};
