@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until};
+use flotte_mqtt::reason::ReasonCode;
+use tokio::time::{Instant, sleep_until};
 
 use super::http::is_outage;
 use super::login::Verdict;
@@ -116,10 +117,14 @@ impl Authenticator {
                 Err(error) if later.is_empty() => return Err(error),
                 Err(error) => error,
             };
-            sleep(self.refusal_time(&later, attempt)).await;
-            return Err(match error {
-                AuthError::BadCredentials if self.is_away(&later, attempt) => AuthError::Concealed,
-                error => error,
+            let due = Instant::now() + self.refusal_time(&later, attempt);
+            let is_concealed =
+                error == AuthError::BadCredentials && self.is_away(&later, attempt).await;
+            sleep_until(due).await;
+            return Err(if is_concealed {
+                AuthError::Concealed
+            } else {
+                error
             });
         }
         let due = Instant::now() + self.refusal_time(&later, attempt);
@@ -145,10 +150,14 @@ impl Authenticator {
     }
 
     /// Whether these methods would tell this attempt to try again later.
-    fn is_away(&self, methods: &[Method], attempt: &Attempt<'_>) -> bool {
+    async fn is_away(&self, methods: &[Method], attempt: &Attempt<'_>) -> bool {
         for method in methods {
             match (method, &self.jwt, &self.http) {
-                (Method::Jwt, Some(jwt), _) if jwt.claims(attempt) => return jwt.lacks_keys(),
+                (Method::Jwt, Some(jwt), _) if jwt.claims(attempt) => {
+                    let verdict = Box::pin(jwt.verify(attempt)).await;
+                    return verdict
+                        .is_err_and(|error| error.reason() == ReasonCode::ServerUnavailable);
+                }
                 (Method::Http, _, Some(http)) if http.is_away() => return true,
                 _ => {}
             }

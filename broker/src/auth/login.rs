@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use flotte_mqtt::ClientId;
 use flotte_mqtt::reason::ReasonCode;
 use serde_json::Value;
@@ -16,8 +18,8 @@ use crate::config::auth::Method;
 
 /// The longest user name that a token or the HTTP service may give.
 const USER_BYTES_MAX: usize = 1_024;
-/// No token with a header, claims and a signature is shorter.
-const TOKEN_BYTES_MIN: usize = 32;
+/// The header of every token is longer than this.
+const TOKEN_START_BYTES: usize = 16;
 
 /// The credentials and origin of a connecting client. It holds secrets, so it has no `Debug`.
 #[derive(Clone, Copy)]
@@ -221,11 +223,16 @@ pub fn shown_name(name: &str) -> &str {
     }
 }
 
-/// Whether a user name may hold a token, even one that is cut off or has a prefix. A token begins with `{` and then `"` or white
-/// space, in base64.
-pub(super) fn may_be_token(name: &str) -> bool {
-    let begins = ["eyJ", "eyA", "ewo", "ew0", "ewk"];
-    name.len() >= TOKEN_BYTES_MIN && begins.iter().any(|start| name.contains(start))
+/// Whether a user name may hold a token, even one that is cut off or has a prefix. It is a guess, and only for the log. A token
+/// begins with a JSON object in base64.
+fn may_be_token(name: &str) -> bool {
+    let begins_object = |part: &[u8]| {
+        let text = URL_SAFE_NO_PAD.decode(part).unwrap_or_default();
+        let rest = text.strip_prefix(b"{").filter(|rest| rest.is_ascii());
+        rest.is_some_and(|rest| rest.trim_ascii_start().starts_with(b"\""))
+    };
+    let mut parts = name.as_bytes().windows(TOKEN_START_BYTES);
+    parts.any(|part| part.starts_with(b"e") && begins_object(part))
 }
 
 /// Reads a user name from a claim or an answer: a text or a whole number.

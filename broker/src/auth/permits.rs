@@ -10,7 +10,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use queue::{Key, Queue, network};
+pub(super) use queue::network;
+use queue::{Key, Queue};
 
 /// The maximum number of waiting clients: about 90 seconds of work on one core. Each client holds a connection and a CONNECT
 /// packet. `mqtt.pending_connect_bytes` limits the memory of these packets.

@@ -59,6 +59,9 @@ pub enum Failure {
     /// The connection failed, or the service said that it cannot work.
     #[error("{0}")]
     Away(String),
+    /// The service failed at this request. The request itself may be the cause.
+    #[error("status {0}")]
+    Error(StatusCode),
     /// The service works, but this answer is invalid.
     #[error("{0}")]
     BadAnswer(String),
@@ -175,8 +178,10 @@ impl Service {
         };
         let response = response.map_err(|error| Failure::Away(root_cause(&error)))?;
         let status = response.status();
-        if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-            return Err(Failure::Away(format!("status {status}")));
+        match status.as_u16() {
+            502..=504 => return Err(Failure::Away(format!("status {status}"))),
+            429 | 500..=599 => return Err(Failure::Error(status)),
+            _ => {}
         }
         let body = to_bytes(Body::new(response.into_body()), self.answer_max.as_usize()).await;
         let body = body.map_err(|error| {
@@ -207,7 +212,7 @@ impl Service {
         self.count(match failure {
             None => "ok",
             Some(Failure::Timeout(_)) => "timeout",
-            Some(Failure::Away(_)) => "failed",
+            Some(Failure::Away(_) | Failure::Error(_)) => "failed",
             Some(Failure::BadAnswer(_)) => "bad_answer",
         });
         let (service, url) = (self.name, &self.url);

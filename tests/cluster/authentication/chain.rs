@@ -99,6 +99,8 @@ fn a_service_that_is_away_can_be_passed_over_but_not_one_that_answers() {
         ],
         [OK, AWAY, AWAY]
     );
+    service.always(Reply::With(500, String::new()));
+    assert_eq!(tries("ann", PASSWORD), AWAY);
     service.always(ok(json!({"result": "allow", "rules": 1})));
     assert_eq!(tries("ann", PASSWORD), AWAY);
     service.always(ok(json!({"result": "deny"})));

@@ -99,3 +99,28 @@ fn keys_that_cannot_work_are_refused_and_addresses_are_shown_without_secrets() {
         "{shown}"
     );
 }
+
+#[test]
+fn keys_of_an_issuer_warn_without_issuer_and_audience() {
+    let keys = format!("jwt.key_file = {:?}", file(&Key::ed().pem()));
+    for (auth, expected) in [
+        (
+            format!("jwt.secret_file = {:?}", file(SECRET)),
+            [false, false],
+        ),
+        (format!("{keys}\njwt.issuer = 'us'"), [false, true]),
+        (keys, [true, true]),
+        (
+            "jwt.jwks_url = 'http://localhost/'\njwt.audience = 'a'".into(),
+            [true, false],
+        ),
+    ] {
+        let (_, said) = config("check", &auth);
+        let warns = |key| said.contains(&format!("auth.jwt.{key} is not set"));
+        assert_eq!(
+            ["issuer", "audience"].map(warns),
+            expected,
+            "{auth}: {said}"
+        );
+    }
+}

@@ -12,6 +12,7 @@ use super::service::{Reply, Service, ok};
 use super::*;
 use crate::access::{ask, reload};
 use crate::common::ctl;
+use crate::proxies::{dial, v2};
 
 fn allow() -> Reply {
     ok(json!({"result": "allow"}))
@@ -107,9 +108,11 @@ fn the_service_gets_the_credentials_over_tls_and_names_the_user() {
             admin::json(node.admin(), &format!("/api/v1/clients/{id}")).unwrap()["username"].clone()
         };
         let packet = connect("nameless").username(&token).password([0xff]);
-        let _nameless = Client::connect(node.mqtt(), Version::V5, packet).await;
+        assert_eq!(code(&node, packet).await, AWAY);
+        assert!(problems(&node).contains("needs `user`"));
         assert_eq!(service.requests()[1].json["password_base64"], "/w==");
-        assert_eq!(user_of("nameless"), json!(null));
+        let prefixed = connect("nameless").username(format!("Bearer {token}"));
+        assert_eq!(code(&node, prefixed).await, AWAY);
         service.always(ok(
             json!({"result": "allow", "user": "bob", "expires_at": now_s() + 2.5}),
         ));
@@ -246,4 +249,98 @@ fn many_clients_share_few_connections_and_a_slow_answer_holds_up_nobody() {
     assert_eq!(service.requests().len(), 203);
     // The pool may open a connection while another one is on its way back.
     assert!(service.connections() <= 20, "{}", service.connections());
+}
+
+#[test]
+fn a_long_name_is_no_token() {
+    let (service, name) = (
+        Service::start(None),
+        "build-framework@engineering.example.com",
+    );
+    let node = with(&service, "");
+    service.always(ok(json!({"result": "deny"})));
+    assert_eq!(tries(&node, name, "a"), BAD);
+    service.always(allow());
+    block_on(async {
+        let _client = Client::connect(node.mqtt(), Version::V5, connect("c").username(name)).await;
+        let shown = admin::json(node.admin(), "/api/v1/clients/c").unwrap();
+        assert_eq!(shown["username"], name);
+    });
+    wait_logged(&node, &format!("user {name}"));
+}
+
+#[test]
+fn the_service_must_name_the_user_if_connect_and_certificate_differ() {
+    let service = Service::start(None);
+    let listener =
+        "[[listener]]\nproxy_protocol = true\nproxies = ['127.0.0.1']\nproxy_identity = true";
+    let node = with(
+        &service,
+        &format!("[auth]\nchain = ['http', 'certificate']\n[auth.certificate]\n{listener}"),
+    );
+    let as_user = |user: &str| {
+        // The proxy has verified a certificate of ann.
+        let header = v2(b"\x20\0\x0b\x03\0\0\0\0\x22\0\x03ann");
+        block_on(code_from(&node, "127.0.0.1", &header, login(user, "a")))
+    };
+    service.always(allow());
+    assert_eq!([as_user("ann"), as_user("admin")], [OK, AWAY]);
+    service.always(ok(json!({"result": "allow", "user": "ann"})));
+    assert_eq!(as_user("admin"), OK);
+}
+
+async fn code_from(node: &Broker, address: &str, first: &[u8], packet: Connect) -> u8 {
+    let mut client = Client::over(dial(address, node.mqtt(), first).await, Version::V5);
+    client.send(packet).await;
+    client.recv_kind(2).await.reason()
+}
+
+#[test]
+fn an_error_earns_no_fallback_and_one_address_does_not_open_the_breaker() {
+    for (status, second) in [(500, "address"), (429, "known user")] {
+        let service = Service::start(None);
+        let node = with(
+            &service,
+            "when_away = 'cached'\ncache_s = 0\nbreaker_failures = 2\nbreaker_pause_s = 600",
+        );
+        service.always(allow());
+        assert_eq!(["ann", "bob"].map(|user| tries(&node, user, "a")), [OK; 2]);
+        service.always(Reply::With(status, String::new()));
+        for user in ["ann", "x", "y", "ann", "ann"] {
+            assert_eq!(tries(&node, user, "a"), AWAY, "{user}");
+        }
+        let code = match second {
+            "address" => block_on(code_from(&node, "127.0.0.2", b"", login("z", "a"))),
+            _ => tries(&node, "bob", "a"),
+        };
+        assert_eq!((code, service.requests().len()), (AWAY, 8));
+        assert_eq!(
+            (tries(&node, "ann", "a"), service.requests().len()),
+            (OK, 8)
+        );
+    }
+}
+
+#[test]
+fn a_request_keeps_its_turn_after_its_client_has_left_and_waiting_earns_no_fallback() {
+    let service = Service::start(None);
+    service.always(allow());
+    let node = with(
+        &service,
+        "when_away = 'cached'\ncache_s = 0\nmax_requests = 1\ntimeout_ms = 60000\n[mqtt]\nconnect_timeout_s = 2",
+    );
+    assert_eq!(tries(&node, "ann", "a"), OK);
+    service.always(Reply::Stall(""));
+    block_on(async {
+        let stream = dial("127.0.0.1", node.mqtt(), b"").await;
+        stream.set_zero_linger().unwrap();
+        let mut leaving = Client::over(stream, Version::V5);
+        leaving.send(login("slow", "a")).await;
+        wait_for("the slow request", || service.requests().len() == 2);
+    });
+    service.always(allow());
+    assert_eq!(
+        (tries(&node, "ann", "a"), service.requests().len()),
+        (AWAY, 2)
+    );
 }

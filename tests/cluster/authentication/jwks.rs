@@ -6,7 +6,7 @@ use serde_json::json;
 use super::issuer::{Key, SECRET};
 use super::service::{Reply, Service, ok};
 use super::*;
-use crate::access::reload;
+use crate::access::{HASH, reload};
 
 fn tries(node: &Broker, key: &Key, kid: &str) -> u8 {
     block_on(code(node, login("any", &key.token("EdDSA", kid))))
@@ -25,10 +25,13 @@ fn an_unknown_kid_fetches_the_keys_but_not_each_time() {
     ));
     let began = std::time::Instant::now();
     assert_eq!(tries(&node, &new, "new"), OK);
+    // The node may not fetch again yet, so it cannot know. Then it can.
+    assert_eq!(tries(&node, &old, "old"), AWAY);
+    wait_for("the next fetch", || tries(&node, &old, "old") == BAD);
     assert_eq!(tries(&node, &old, "old"), BAD);
     let of_secret = login("any", &secret.token("HS256", "published"));
-    assert_eq!(block_on(code(&node, of_secret)), BAD);
-    (0..20).for_each(|_| assert_eq!(tries(&node, &new, &fresh("kid")), BAD));
+    assert_ne!(block_on(code(&node, of_secret)), OK);
+    (0..20).for_each(|_| assert_ne!(tries(&node, &new, &fresh("kid")), OK));
     let fetches = service.requests().len() as u64;
     assert!(fetches <= 2 + began.elapsed().as_secs() / 5, "{fetches}");
 }
@@ -61,14 +64,30 @@ fn a_failing_address_is_reported_and_leaves_the_keys_in_memory() {
         wait_for(why, || problems(&node).contains(why));
         assert!(!is_up(&node, "jwks") && !problems(&node).contains("hidden"));
         assert_eq!(tries(&node, &old, "old"), OK, "{why}");
+        assert_eq!(tries(&node, &new, "new"), AWAY, "{why}");
+        assert_eq!(tries(&node, &new, "old"), BAD, "{why}");
     }
     assert!(admin::is_ready(node.admin()));
     service.always(ok(json!({"keys": [new.jwk("new")]})));
     wait_for("the periodic fetch", || problems(&node) == "[]");
     assert!(is_up(&node, "jwks"));
-    assert_eq!(
-        [tries(&node, &old, "old"), tries(&node, &new, "new")],
-        [BAD, OK]
-    );
+    assert_eq!(tries(&node, &new, "new"), OK);
+    assert_ne!(tries(&node, &old, "old"), OK);
     assert_kept_secret(node, &["hidden"]);
+}
+
+#[test]
+fn an_unknown_kid_does_not_tell_which_users_exist() {
+    let (service, key) = (Service::start(None), Key::ed());
+    service.always(ok(json!({"keys": [key.jwk("old")]})));
+    let (users, url) = (file(&format!("ann:{HASH}")), service.url("/keys"));
+    let node = start(&format!(
+        "[auth]\npassword-file.file = {users:?}\njwt.jwks_url = {url:?}\njwt.jwks_timeout_ms = 300"
+    ));
+    wait_for("the keys", || tries(&node, &key, "old") == OK);
+    service.always(Reply::Close);
+    for user in ["ann", "nobody"] {
+        let packet = login(user, &key.token("EdDSA", "new"));
+        assert_eq!(block_on(code(&node, packet)), AWAY, "{user}");
+    }
 }

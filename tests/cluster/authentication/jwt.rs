@@ -79,6 +79,8 @@ fn forged_and_unfit_tokens_are_refused_and_stay_secret() {
             );
             wait_logged(&node, why);
         }
+        wait_logged(&node, "`iss` is them");
+        wait_logged(&node, "`aud` is web, flotte2");
         for name in [
             format!("Bearer {valid}"),
             valid[..valid.len() / 2].to_owned(),

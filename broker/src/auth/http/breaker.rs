@@ -1,6 +1,9 @@
 //! The circuit breaker. After some failures in a row no request is sent for a pause, so clients get their answer at once and the
 //! service can recover. Then one request for each pause tests it. Pure: `now` is an argument.
+//!
+//! One client can cause any number of error statuses. So these open the breaker only if they concern different senders.
 
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 #[derive(Debug)]
@@ -10,6 +13,20 @@ pub(super) struct Breaker {
     failures: u32,
     /// Set while the breaker is open.
     next_try: Option<Instant>,
+    /// Whether a test request was admitted since the breaker opened.
+    is_tested: bool,
+    /// The first network and the first known user among the failures.
+    first: (Option<IpAddr>, Option<String>),
+    /// Whether the failures have a second network or a second known user.
+    is_widespread: bool,
+}
+
+/// The client behind a request.
+#[derive(Debug)]
+pub(super) struct Sender {
+    pub network: IpAddr,
+    /// The user name, if the service has allowed the same request before. It tells apart clients that share an address.
+    pub known_user: Option<String>,
 }
 
 impl Breaker {
@@ -19,14 +36,17 @@ impl Breaker {
             pause,
             failures: 0,
             next_try: None,
+            is_tested: false,
+            first: (None, None),
+            is_widespread: false,
         }
     }
 
-    /// Whether a request may be sent now. A test request need not report back: its client may leave.
+    /// Whether a request may be sent now.
     pub fn admit(&mut self, now: Instant) -> bool {
         match &mut self.next_try {
             Some(next) if now < *next => return false,
-            Some(next) => *next = now + self.pause,
+            Some(next) => (*next, self.is_tested) = (now + self.pause, true),
             None => {}
         }
         true
@@ -39,8 +59,25 @@ impl Breaker {
         }
     }
 
+    /// Handles an error status, which the client may have caused.
+    pub fn handle_error(&mut self, sender: Sender, now: Instant) {
+        // Count anew. Otherwise one client could take each test request, and keep the breaker open.
+        if self.is_tested {
+            self.handle_answer();
+        }
+        let (network, user) = &mut self.first;
+        self.is_widespread |= *network.get_or_insert(sender.network) != sender.network;
+        if let Some(known) = sender.known_user {
+            self.is_widespread |= *user.get_or_insert_with(|| known.clone()) != known;
+        }
+        match self.is_widespread {
+            true => self.handle_failure(now),
+            false => self.failures = self.failures.saturating_add(1),
+        }
+    }
+
     pub fn handle_answer(&mut self) {
-        (self.failures, self.next_try) = (0, None);
+        *self = Breaker::new(self.failures_max, self.pause);
     }
 }
 
@@ -62,5 +99,23 @@ mod tests {
         assert_eq!(admitted, [false, true, false, false, true]);
         breaker.handle_answer();
         assert!(breaker.admit(at(11)) && breaker.admit(at(11)));
+    }
+
+    #[test]
+    fn one_sender_cannot_keep_it_open() {
+        let (start, pause) = (Instant::now(), Duration::from_secs(5));
+        let sender = |last| Sender {
+            network: [10, 0, 0, last].into(),
+            known_user: None,
+        };
+        let mut breaker = Breaker::new(2, pause);
+        for last in [1, 2, 1] {
+            breaker.handle_error(sender(last), start);
+        }
+        assert!(!breaker.admit(start));
+        for _ in 0..5 {
+            assert!(breaker.admit(start + pause));
+            breaker.handle_error(sender(1), start + pause);
+        }
     }
 }

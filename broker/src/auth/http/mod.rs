@@ -5,6 +5,7 @@ mod breaker;
 mod cache;
 mod headers;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
@@ -18,27 +19,27 @@ use tokio::sync::Semaphore;
 
 pub use answer::{Answer, Grant, Question};
 
-use self::breaker::Breaker;
+use self::breaker::{Breaker, Sender};
 use self::cache::Cache;
-use super::login::{
-    Attempt, AuthError, Identity, Proof, SetupError, Verdict, may_be_token, unix_ms,
-};
+use super::jwt::Token;
+use super::login::{Attempt, AuthError, Identity, Proof, SetupError, Verdict, unix_ms};
+use super::permits::network;
 use super::service::{Client, Failure, Service};
 use crate::config::Size;
 use crate::config::auth::{Config, Method, WhenAway};
 use crate::config::listener::Protocol;
 
 const ANSWER_MAX: Size = Size::kib(128);
-const INVALID: &str = "the answer of the service is invalid";
+const AWAY: &str = "the service is away";
 
 /// Asks the service. One per node.
 pub struct Http {
     config: Config,
     client: RwLock<Client>,
-    login: Option<Endpoint>,
-    rules: Option<Endpoint>,
+    login: Option<Arc<Endpoint>>,
+    rules: Option<Arc<Endpoint>>,
     /// Limits the requests under way.
-    turns: Semaphore,
+    turns: Arc<Semaphore>,
     /// How long a client waits for its turn.
     wait: Duration,
     cache: Cache,
@@ -60,11 +61,11 @@ impl Http {
                 _ => "clients that need it are refused",
             };
             let pause = Duration::from_secs(config.http_breaker_pause_s.into());
-            Endpoint {
+            Arc::new(Endpoint {
                 question,
                 service: Service::new(name, url, (config.http_timeout_ms, ANSWER_MAX), consequence),
                 breaker: Mutex::new(Breaker::new(config.http_breaker_failures, pause)),
-            }
+            })
         };
         let login = config
             .http_url
@@ -78,7 +79,7 @@ impl Http {
                 .http_rules_url
                 .as_ref()
                 .map(|url| endpoint(Question::Rules, "rules", url)),
-            turns: Semaphore::new(config.http_max_requests as usize),
+            turns: Arc::new(Semaphore::new(config.http_max_requests as usize)),
             wait,
             cache: Cache::new(config.http_cache_size.as_usize()),
         })
@@ -123,7 +124,9 @@ impl Http {
                 request["password_base64"] = json!(password.map(|bytes| STANDARD.encode(bytes)));
             }
         }
-        let grant = match self.ask(login, &request).await? {
+        let default_user = default_user(attempt);
+        let needs_user = default_user.err();
+        let grant = match self.ask(login, attempt, &request, needs_user).await? {
             Answer::Allow(grant) => grant,
             Answer::Ignore => return Ok(None),
             Answer::Deny => {
@@ -133,11 +136,7 @@ impl Http {
                 ));
             }
         };
-        // A token must not become the user name, which is logged and replicated.
-        let name = attempt.name().filter(|name| !may_be_token(name));
-        let user = grant
-            .user
-            .or_else(|| name.or(attempt.certificate).map(Into::into));
+        let user = grant.user.or_else(|| default_user.ok()?.map(Into::into));
         Ok(Some(Identity {
             rules: grant.rules,
             ends_at_ms: grant.ends_at_ms,
@@ -163,7 +162,7 @@ impl Http {
         if let Some(of_token) = &identity.client {
             request["client_id"] = json!(of_token.as_str());
         }
-        let Answer::Allow(grant) = self.ask(rules, &request).await? else {
+        let Answer::Allow(grant) = self.ask(rules, attempt, &request, None).await? else {
             return Err(refusal(
                 ReasonCode::NotAuthorized,
                 "the service for rules denies the client",
@@ -173,9 +172,16 @@ impl Http {
         Ok(())
     }
 
-    /// Takes the answer from the cache or from the service.
-    async fn ask(&self, endpoint: &Endpoint, request: &Value) -> Result<Answer, AuthError> {
+    /// Takes the answer from the cache or from the service. `needs_user` says why an `allow` must name the user, if it must.
+    async fn ask(
+        &self,
+        endpoint: &Arc<Endpoint>,
+        attempt: &Attempt<'_>,
+        request: &Value,
+        needs_user: Option<&'static str>,
+    ) -> Result<Answer, AuthError> {
         let (config, service) = (&self.config, &endpoint.service);
+        let username = request["username"].as_str();
         let request = Bytes::from(request.to_string());
         let key = self.cache.key(&request);
         let reuse = |body: Option<Bytes>, age: &'static str| {
@@ -193,48 +199,101 @@ impl Http {
             return Ok(answer);
         }
         let falls_back = config.http_when_away == WhenAway::Cached;
-        let away = |why: &'static str| {
-            let stale = self.cache.stale(&key, seconds(config.http_stale_s));
-            reuse(stale.filter(|_| falls_back), "stale")
-                .ok_or_else(|| refusal(ReasonCode::ServerUnavailable, why))
-        };
-        let Ok(_turn) = tokio::time::timeout(self.wait, self.turns.acquire()).await else {
+        let stale = || self.cache.stale(&key, seconds(config.http_stale_s));
+        let away =
+            || reuse(stale().filter(|_| falls_back), "stale").ok_or_else(|| unavailable(AWAY));
+        // Clients can fill the queue themselves, so a full queue is no outage.
+        let turn = tokio::time::timeout(self.wait, Arc::clone(&self.turns).acquire_owned());
+        let Ok(turn) = turn.await else {
             service.count("busy");
-            return away("too many clients wait for the service: see `auth.http.max_requests`");
+            return Err(unavailable(
+                "too many clients wait for the service: see `auth.http.max_requests`",
+            ));
         };
         if !endpoint.breaker.lock().admit(Instant::now()) {
             service.count("paused");
-            return away("the service is away");
+            return away();
         }
-        let client = self.client.read().clone();
-        let read = |status: axum::http::StatusCode, body: Bytes| {
-            Ok((
-                endpoint.question.read(status.as_u16(), &body, unix_ms())?,
-                body,
-            ))
+        let sender = Sender {
+            network: network(attempt.peer.ip()),
+            known_user: stale().and(username).map(str::to_owned),
         };
-        let result = service.call(&client, Some(&request), read).await;
-        if let Err(failure @ (Failure::Timeout(_) | Failure::Away(_))) = &result {
-            endpoint.breaker.lock().handle_failure(Instant::now());
-            return away("the service is away").map_err(|error| error.with_detail(failure));
-        }
-        // An invalid answer may concern one client only, so it does not open the breaker.
-        endpoint.breaker.lock().handle_answer();
-        match &result {
-            Ok((Answer::Allow(_), body)) if falls_back || config.http_cache_s > 0 => {
-                self.cache.insert(key, body);
+        let (endpoint, client) = (Arc::clone(endpoint), self.client.read().clone());
+        // The service goes on working after a client has left, so the request keeps its turn.
+        let call = tokio::spawn(async move {
+            let _turn = turn;
+            endpoint.call(&client, &request, sender, needs_user).await
+        });
+        let failed = "the service failed at this request";
+        match call.await.map_err(|_| unavailable(failed))? {
+            Ok((answer, body)) => {
+                match answer {
+                    Answer::Allow(_) if falls_back || config.http_cache_s > 0 => {
+                        self.cache.insert(key, &body)
+                    }
+                    _ => self.cache.remove(&key),
+                }
+                Ok(answer)
             }
-            _ => self.cache.remove(&key),
+            Err(failure @ (Failure::Timeout(_) | Failure::Away(_))) => {
+                away().map_err(|error| error.with_detail(failure))
+            }
+            Err(failure @ Failure::Error(_)) => Err(unavailable(failed).with_detail(failure)),
+            Err(failure @ Failure::BadAnswer(_)) => {
+                self.cache.remove(&key);
+                Err(unavailable("the answer of the service is invalid").with_detail(failure))
+            }
         }
-        let invalid =
-            |failure| refusal(ReasonCode::ServerUnavailable, INVALID).with_detail(failure);
-        result.map(|(answer, _)| answer).map_err(invalid)
+    }
+}
+
+impl Endpoint {
+    /// Sends a request, and tells the breaker how it went. Returns the answer and its bytes.
+    async fn call(
+        &self,
+        client: &Client,
+        request: &Bytes,
+        sender: Sender,
+        needs_user: Option<&str>,
+    ) -> Result<(Answer, Bytes), Failure> {
+        let read = |status: axum::http::StatusCode, body: Bytes| match (
+            self.question.read(status.as_u16(), &body, unix_ms())?,
+            needs_user,
+        ) {
+            (Answer::Allow(Grant { user: None, .. }), Some(why)) => {
+                Err(format!("this `allow` needs `user`: {why}"))
+            }
+            (answer, _) => Ok((answer, body)),
+        };
+        let result = self.service.call(client, Some(request), read).await;
+        let mut breaker = self.breaker.lock();
+        match &result {
+            Err(Failure::Timeout(_) | Failure::Away(_)) => breaker.handle_failure(Instant::now()),
+            Err(Failure::Error(_)) => breaker.handle_error(sender, Instant::now()),
+            // An invalid answer may concern one client only, so it does not open the breaker.
+            Ok(_) | Err(Failure::BadAnswer(_)) => breaker.handle_answer(),
+        }
+        result
     }
 }
 
 /// Whether the service gave no answer at all, so that `when_away` applies.
 pub(super) fn is_outage(error: &AuthError) -> bool {
-    matches!(error, AuthError::By { method: Method::Http, reason: ReasonCode::ServerUnavailable, why, .. } if *why != INVALID)
+    matches!(error, AuthError::By { why: AWAY, .. })
+}
+
+/// The user of a client whose `allow` names none. The error says why the service must name one.
+fn default_user<'a>(attempt: &Attempt<'a>) -> Result<Option<&'a str>, &'static str> {
+    match (attempt.name(), attempt.certificate) {
+        // A token must not become the user name, which is logged and replicated.
+        (Some(name), certificate) if Token::is_in(name) => certificate
+            .map(Some)
+            .ok_or("the user name in CONNECT is a token"),
+        (Some(name), Some(certificate)) if name != certificate => {
+            Err("CONNECT and the certificate have different names")
+        }
+        (name, certificate) => Ok(name.or(certificate)),
+    }
 }
 
 fn client(config: &Config) -> Result<Client, SetupError> {
@@ -261,4 +320,8 @@ fn request(attempt: &Attempt<'_>, username: Option<&str>) -> Value {
 
 fn refusal(reason: ReasonCode, why: &'static str) -> AuthError {
     AuthError::by(Method::Http, reason, why)
+}
+
+fn unavailable(why: &'static str) -> AuthError {
+    refusal(ReasonCode::ServerUnavailable, why)
 }

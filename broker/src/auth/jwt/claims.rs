@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::auth::acl::{OwnRules, Refusal};
 use crate::auth::login::{AuthError, Identity, Proof, time_from, user_from};
 use crate::config::auth::{Config, Method};
+use crate::visible::cut;
 
 /// Reads the claims, which are JSON. `client` is the identifier in CONNECT, and `now_ms` counts from the Unix epoch.
 pub fn identity_from(
@@ -28,7 +29,12 @@ pub fn identity_from(
     let of_user =
         |error: AuthError, more: &str| error.with_detail(format_args!("token of {user}{more}"));
     let ends_at_ms = check_time(config, &claims, now_ms).map_err(|why| of_user(bad(why), ""))?;
-    check_parties(config, &claims).map_err(|why| of_user(bad(why), ""))?;
+    check_parties(config, &claims).map_err(|(why, claim)| {
+        of_user(
+            bad(why),
+            &format!(": its `{claim}` is {}", shown(&claims[claim])),
+        )
+    })?;
     let mut identity = Identity::new(Some(user.clone()), Proof::Jwt);
     if let Some(name) = &config.jwt_client_id_claim {
         let id = find(name)
@@ -76,24 +82,44 @@ fn check_time(config: &Config, claims: &Value, now_ms: u64) -> Result<Option<u64
     }
 }
 
-fn check_parties(config: &Config, claims: &Value) -> Result<(), &'static str> {
+/// The error has the reason and the name of the claim.
+fn check_parties(config: &Config, claims: &Value) -> Result<(), (&'static str, &'static str)> {
     if config
         .jwt_issuer
         .as_ref()
         .is_some_and(|issuer| claims["iss"] != *issuer)
     {
-        return Err("the token is of another issuer");
+        return Err((
+            "the token is of another issuer than `auth.jwt.issuer`",
+            "iss",
+        ));
     }
     let audiences = match &claims["aud"] {
         Value::Array(many) => many.as_slice(),
         one => std::slice::from_ref(one),
     };
     match &config.jwt_audience {
-        Some(ours) if !audiences.iter().any(|one| one == ours) => {
-            Err("the token is for another audience")
-        }
+        Some(ours) if !audiences.iter().any(|one| one == ours) => Err((
+            "the token is for another audience than `auth.jwt.audience`",
+            "aud",
+        )),
         _ => Ok(()),
     }
+}
+
+/// A claim for the log, shortened and escaped.
+fn shown(claim: &Value) -> String {
+    let text = match claim {
+        Value::Null => "missing".to_owned(),
+        Value::String(text) => text.clone(),
+        Value::Array(many) => many
+            .iter()
+            .filter_map(Value::as_str)
+            .collect::<Vec<_>>()
+            .join(", "),
+        other => other.to_string(),
+    };
+    cut(&text, 128)
 }
 
 fn bad(why: &'static str) -> AuthError {

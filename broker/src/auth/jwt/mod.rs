@@ -80,7 +80,7 @@ impl Jwt {
     }
 
     /// Whether the address has given no keys since the node started.
-    pub(super) fn lacks_keys(&self) -> bool {
+    fn lacks_keys(&self) -> bool {
         self.remote
             .as_ref()
             .is_some_and(|remote| remote.keys().is_empty())
@@ -105,10 +105,18 @@ impl Jwt {
             && token.kid().is_none_or(|kid| !tried.has(kid))
         {
             // The issuer may have a new key.
-            remote.refresh().await;
+            let is_current = remote.refresh(token.kid()).await;
             let fetched = remote.keys();
             if !Arc::ptr_eq(&fetched, &tried) {
-                claims = self.signed_claims(&token, Some(fetched)).await?;
+                claims = self
+                    .signed_claims(&token, Some(Arc::clone(&fetched)))
+                    .await?;
+            }
+            let is_unknown = |kid| !fetched.has(kid) && !self.files.read().has(kid);
+            if claims.is_err() && !is_current && token.kid().is_some_and(is_unknown) {
+                return Err(unavailable(
+                    "no key has the `kid` of the token, and `auth.jwt.jwks_url` cannot be fetched now",
+                ));
             }
         }
         let claims = claims.map_err(|why| match self.lacks_keys() {

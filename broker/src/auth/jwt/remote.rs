@@ -27,8 +27,8 @@ pub(super) struct Remote {
     every: Duration,
     /// True while a fetch is wanted or under way.
     fetching: watch::Sender<bool>,
-    /// When a client last caused a fetch.
-    asked_at: Mutex<Option<Instant>>,
+    /// When a client last caused a fetch, and for which `kid`.
+    asked: Mutex<Option<(Instant, Option<String>)>>,
 }
 
 impl Remote {
@@ -45,7 +45,7 @@ impl Remote {
             keys: RwLock::default(),
             every: Duration::from_secs(config.jwt_jwks_refresh_s.into()),
             fetching: watch::Sender::new(true),
-            asked_at: Mutex::default(),
+            asked: Mutex::default(),
         })
     }
 
@@ -60,21 +60,28 @@ impl Remote {
         Ok(())
     }
 
-    /// Waits for the fetch under way, or starts one if the rate allows.
-    pub async fn refresh(&self) {
+    /// Waits for the fetch under way, or starts one if the rate allows. Returns whether the keys are current for this `kid`: a
+    /// fetch has succeeded since a token with it came.
+    pub async fn refresh(&self, kid: Option<&str>) -> bool {
         let mut fetching = self.fetching.subscribe();
-        {
-            let mut asked_at = self.asked_at.lock();
-            if !*fetching.borrow() && asked_at.is_none_or(|at| at.elapsed() >= PAUSE) {
-                *asked_at = Some(Instant::now());
-                self.fetching.send_replace(true);
+        let is_asked = {
+            let mut asked = self.asked.lock();
+            match &*asked {
+                _ if *fetching.borrow() => true,
+                Some((at, wanted)) if at.elapsed() < PAUSE => wanted.as_deref() == kid,
+                _ => {
+                    *asked = Some((Instant::now(), kid.map(str::to_owned)));
+                    self.fetching.send_replace(true);
+                    true
+                }
             }
-        }
-        let _ = timeout(
+        };
+        let ended = timeout(
             self.service.timeout(),
             fetching.wait_for(|fetching| !fetching),
-        )
-        .await;
+        );
+        let has_ended = ended.await.is_ok();
+        is_asked && has_ended && !self.service.is_failing()
     }
 
     /// Fetches the keys again and again. Never returns.

@@ -31,6 +31,14 @@ impl Token {
         })
     }
 
+    /// Whether a text is a token, or has one as a word, as in `Bearer TOKEN`.
+    pub(in crate::auth) fn is_in(text: &str) -> bool {
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c));
+        words
+            .chain([text])
+            .any(|word| Self::parse(word.as_bytes()).is_some())
+    }
+
     /// The token in the password, or else in the user name.
     pub(super) fn of(attempt: &Attempt<'_>) -> Option<Self> {
         let places = [attempt.password, attempt.username.map(str::as_bytes)];

@@ -33,9 +33,27 @@ impl Checked<'_> {
                 self.refuse(key, "expected the name of a claim");
             }
         }
-        if auth.jwt_jwks_url.is_some() && auth.jwt_audience.is_none() {
-            let warning = "auth.jwt.audience is not set: tokens that the issuer made for other applications are accepted, too";
-            self.warnings.push(warning.into());
+        // Keys of an identity provider also sign tokens for others.
+        let is_of_provider = auth.jwt_jwks_url.is_some()
+            || auth.jwt_jwks_file.is_some()
+            || auth.jwt_key_file.is_some();
+        for (key, value, which) in [
+            (
+                "issuer",
+                &auth.jwt_issuer,
+                "of other issuers with the same keys",
+            ),
+            (
+                "audience",
+                &auth.jwt_audience,
+                "that the issuer made for other applications",
+            ),
+        ] {
+            if is_of_provider && value.is_none() {
+                self.warnings.push(format!(
+                    "auth.jwt.{key} is not set: tokens {which} are accepted, too"
+                ));
+            }
         }
     }
 
