@@ -116,7 +116,10 @@ async fn restore(State(context): State<Context>, asked: Asking, body: Body) -> R
     let restoring = async move {
         let id = format!("{:016x}", contents.id);
         info!(id, "restoring a backup: clients cannot connect meanwhile");
-        match restorer.restore((file, contents.id), limits, &read).await {
+        let mut caller = Caller { waits: true };
+        let restored = restorer.restore((file, contents.id), limits, &read).await;
+        caller.has_result();
+        match restored {
             Ok(left_out) => {
                 info!(id, "restored a backup");
                 RestoreLine::Restored(Box::new(Restored {
@@ -133,6 +136,25 @@ async fn restore(State(context): State<Context>, asked: Asking, body: Body) -> R
         }
     };
     lines(restoring, percent)
+}
+
+/// Logs that a restore has stopped because its caller went away.
+struct Caller {
+    waits: bool,
+}
+
+impl Caller {
+    fn has_result(&mut self) {
+        self.waits = false;
+    }
+}
+
+impl Drop for Caller {
+    fn drop(&mut self) {
+        if self.waits {
+            warn!("the caller of a restore went away: {}", Error::Unfinished);
+        }
+    }
 }
 
 /// Runs `restoring` as part of the response, with lines of progress before its result.

@@ -186,6 +186,10 @@ fn an_interrupted_restore_keeps_clients_out_and_can_be_undone_or_repeated() {
         let mut killed = begin_restore(&target.nodes[0], &file);
         killed.kill().expect("it was running");
         killed.wait().expect("it ends");
+        until_blocking(Duration::from_secs(15), "a line in the log", || {
+            let line = "the caller of a restore went away";
+            target.nodes[0].logged(line).then_some(())
+        });
         let node = &target.nodes[1];
         assert!(is_unfinished(node));
         let mut late = Client::dial(node.mqtt(), Version::V5).await;
