@@ -10,8 +10,8 @@ scrape_configs:
   - job_name: flotte
     static_configs:
       - targets: ["172.30.71.11:8080"]
-        labels: {instance: node1}
+        labels: {instance: node1, node: node1}
       - targets: ["172.30.71.12:8080"]
-        labels: {instance: node2}
+        labels: {instance: node2, node: node2}
       - targets: ["172.30.71.13:8080"]
-        labels: {instance: node3}
+        labels: {instance: node3, node: node3}
