@@ -8,14 +8,16 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster::handle::{Cluster, FatalError, JournalError, StartError, StoreError};
+use flotte_cluster::handle::{
+    Cluster, FatalError, JournalError, StartError, StoreError, is_recovery_ordered,
+};
 use metrics_exporter_prometheus::PrometheusHandle;
 use settings::{cluster_config, limits};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::admin::{Admin, Controls};
+use crate::admin::{self, Admin, Controls};
 use crate::admission::Admission;
 use crate::auth::Authenticator;
 use crate::auth::acl::Acl;
@@ -156,7 +158,15 @@ async fn serve(
     // Note the versions of the files before they are read, so that no change is missed.
     let watched = reload::watched_files(&config);
     let files = files(&config)?;
-    let ports = ports::take(&config, files.layerings).await?;
+    let mut ports = ports::take(&config, files.layerings).await?;
+    let bind = ports.admin.address();
+    let no_admin = |e: std::io::Error| {
+        error!(%bind, error = %e, "cannot open the admin port");
+        Exit::CannotBind
+    };
+    let recovers = is_recovery_ordered(&config.node.data_dir);
+    let alive = recovers.then(|| admin::stay_alive(&mut ports.admin, &files.admin));
+    let alive = alive.transpose().map_err(no_admin)?;
     tokio::spawn(metrics::keep_up(recorder.clone()));
     let shutdown = CancellationToken::new();
     let local = Arc::new(LocalClients::default());
@@ -165,7 +175,7 @@ async fn serve(
     let cluster = Cluster::start(to_start, local.clone(), shutdown.clone())
         .await
         .map_err(|e| refused_start(&e))?;
-    drop(starting);
+    drop((starting, alive));
     let shared = share(config, cluster.clone(), access, &ports.listeners);
     local.set(Arc::clone(&shared));
     watch(&shared, &shutdown);
@@ -175,10 +185,7 @@ async fn serve(
         tokio::spawn(Arc::clone(&reloader).watch());
     }
     tokio::spawn(reload_at(hangup, Arc::clone(&reloader)));
-    let admin = Admin::bind(&shared.config, ports.admin, files.admin).map_err(|e| {
-        error!(bind = %shared.config.admin.bind, error = %e, "cannot open the admin port");
-        Exit::CannotBind
-    })?;
+    let admin = Admin::bind(&shared.config, ports.admin, files.admin).map_err(no_admin)?;
     let admin_address = admin.address();
     let (open, stop_admin) = (CancellationToken::new(), CancellationToken::new());
     tokio::spawn(admin.run(

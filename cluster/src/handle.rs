@@ -42,7 +42,7 @@ pub use crate::runtime::{
     Status,
 };
 pub use crate::store::StoreError;
-pub use crate::store::recovery::OldData;
+pub use crate::store::recovery::{OldData, is_recovery_ordered};
 pub use clients::Opened;
 pub use sessions::{DurableSession, Subscribed};
 pub use shares::{ShareMembership, ShareTerms};

@@ -49,7 +49,9 @@ pub enum StoreError {
     Refused(PathBuf, String),
     /// A recovery has replaced the node's cluster.
     #[error(
-        "data directory {0} is of a cluster that was given up: {1}: to join that cluster, use an empty data directory"
+        "data directory {0} is of a cluster that was given up: {1}. This directory may hold newer messages than that cluster, so \
+         keep a copy. To join that cluster, use an empty data directory. If the recovery was a mistake, stop that cluster, delete \
+         the file `superseded` here, and see \"Interrupt or undo\" in deploy/docs/recovery.md"
     )]
     Superseded(PathBuf, String),
     /// The stored data is damaged.

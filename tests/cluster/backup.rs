@@ -210,6 +210,22 @@ fn a_file_of_format_1_is_restored_and_survives_a_kill() {
     });
 }
 
+/// The file holds packet id 9 as unreleased. The client has finished that publish after the backup.
+#[test]
+fn a_new_qos_2_message_with_a_restored_packet_id_is_delivered() {
+    block_on(async {
+        let mut node = single();
+        restore(&node, Path::new(FIXTURE));
+        node.kill9();
+        node.restart();
+        let mut reader = guest(&node).await;
+        reader.subscribe("new", 1).await;
+        let new = publish("new").qos2(9).payload("x");
+        come_back(&node, "sender").await.publish(new).await;
+        reader.take("x").await;
+    });
+}
+
 #[test]
 fn the_file_is_private_and_replaces_an_older_one_only_when_complete() {
     let mut node = single();

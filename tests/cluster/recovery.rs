@@ -89,6 +89,7 @@ fn assert_stops(node: &mut Broker) {
         node.log()
     );
     assert!(node.log().contains("`flotte ctl recover` has replaced"));
+    assert!(node.log().contains("If the recovery was a mistake"));
 }
 
 fn wipe(node: &Broker) {
@@ -225,9 +226,16 @@ async fn a_survivor_keeps_all_and_grows_back_and_is_recovered_again() {
     for input in ["", "no\n"] {
         run(&nodes[0], &[], input, 1);
     }
+    let plan = run(&nodes[0], &["--dry-run", "--json"], "", 0);
+    let plan: Value = serde_json::from_str(&plan).expect("JSON");
+    assert_eq!(plan["unfinished_restore"], false);
     let elsewhere = json!({ "confirm": "0000000000000001" });
-    let answer = admin::post(nodes[0].admin(), "/api/v1/recover", &elsewhere);
-    assert_eq!(answer.map(|(code, _)| code), Some(409));
+    let outdated = json!({ "confirm": plan["node_id"], "keeps_old_data": false });
+    for (asked, field) in [(elsewhere, "`confirm`"), (outdated, "`keeps_old_data`")] {
+        let answer = admin::post(nodes[0].admin(), "/api/v1/recover", &asked);
+        let (code, why) = answer.expect("an answer");
+        assert!(code == 409 && why.contains(field), "{code}: {why}");
+    }
     assert_eq!(status(&nodes[0])["cluster_id"], before["cluster_id"]);
     run(&nodes[0], &[], "yes\n", 0);
     assert_raised(&before, &status(&nodes[0]));
@@ -300,8 +308,12 @@ async fn qos_2_messages_are_neither_doubled_nor_taken_for_duplicates() {
     recover(&nodes[0], &[]);
     let mut publisher = reconnect(nodes[0].mqtt(), V5, durable(V5, "p")).await;
     publisher.publish(message(1, 0).dup()).await;
-    publisher.publish(message(2, 2)).await;
-    assert_queued(&nodes[0], "away", 0..3).await;
+    publisher.send(message(2, 2)).await;
+    publisher.send(message(3, 3)).await;
+    for id in [2, 3] {
+        publisher.recv_ack(5, id).await;
+    }
+    assert_queued(&nodes[0], "away", 0..4).await;
 }
 
 /// After a restart, the survivor knows of no entry that it is committed.
@@ -354,8 +366,14 @@ fn a_node_without_data_is_refused_and_a_failed_recovery_changes_nothing() {
     assert_refused(&node, &["--yes"], "no data of a cluster");
     node.kill9();
     let order = node.data_dir().join("recovering");
-    std::fs::write(&order, "before-recovery-7\nkeep\n").expect("it is ours");
+    // The order is a pipe, so the recovery stands still until the test writes it.
+    let made = Command::new("mkfifo").arg(&order).status();
+    assert!(made.expect("it runs").success());
     node.respawn();
+    let code = |path| admin::get(node.admin(), path).map(|(code, _)| code);
+    let alive = until_blocking(START_LIMIT, "an answer meanwhile", || code("/healthz"));
+    assert_eq!((alive, code("/readyz")), (200, Some(503)));
+    std::fs::write(&order, "before-recovery-7\nkeep\n").expect("it is ours");
     wait_problem(&node, "the recovery failed, and this node is unchanged");
     assert_eq!(status(&node)["node"]["id"], id);
     assert!(!order.exists() && !node.data_dir().join("recovery.new").exists());

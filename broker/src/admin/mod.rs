@@ -44,7 +44,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::json;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
 
 use crate::admin_access::AdminAccess;
@@ -163,6 +163,25 @@ impl Admin {
         let upkeep = async { tokio::join!(audit.keep_up(), https::warn_of_expiry(tls.as_deref())) };
         tokio::join!(port, socket, shutdown.run_until_cancelled(upkeep));
     }
+}
+
+/// Serves /healthz, and 503 for all else, until the guard is dropped. A recovery may take longer than a liveness probe waits, and
+/// it starts over after a kill.
+pub fn stay_alive(port: &mut Port, access: &AdminAccess) -> io::Result<DropGuard> {
+    port.open(PORT_BACKLOG)?;
+    let listener = TcpListener::from_std(port.socket().try_clone()?.into())?;
+    let recovering = || async {
+        let detail = "this node is carrying out `flotte ctl recover`: wait, and see its log";
+        problem::problem(StatusCode::SERVICE_UNAVAILABLE, "Recovering", detail)
+    };
+    let routes: Router = Router::new()
+        .route("/healthz", get(healthz))
+        .fallback(recovering);
+    let (tls, stop) = (access.tls.clone(), CancellationToken::new());
+    let open = move |stream| https::open(stream, tls.clone(), (routes.clone(), routes.clone()));
+    let places = Places::new(share(2, CONNECTIONS_MAX));
+    tokio::spawn(server::serve(listener, open, places, stop.clone()));
+    Ok(stop.drop_guard())
 }
 
 fn bind_socket(path: &Path) -> io::Result<(UnixListener, SocketFile)> {

@@ -51,6 +51,12 @@ async fn recover(
     if let Some(why) = &answer.refused {
         return refused(why);
     }
+    let keeps = answer.keeps_old_data;
+    if asked.keeps_old_data.unwrap_or(true) != keeps {
+        return refused(&format!(
+            "`keeps_old_data` is now {keeps}, which was not confirmed: it depends on the free disk space, so look at the plan again"
+        ));
+    }
     let controls = &context.controls;
     if controls.stop.is_cancelled() {
         return refused("this node is stopping");
@@ -99,6 +105,7 @@ fn plan_model(status: &Status, plan: &RecoveryPlan) -> Plan {
         cluster_id: format!("{:016x}", status.cluster_id),
         given_up: plan.members.clone(),
         retained: plan.retained,
+        unfinished_restore: plan.is_restoring,
         groups: groups.collect(),
         survivors: survivors.collect(),
         keeps_old_data: plan.old_data == OldData::Kept,

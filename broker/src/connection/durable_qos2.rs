@@ -28,28 +28,30 @@ pub(super) struct Posted {
 /// Resolves when a publish is committed.
 pub(super) type Posting = BoxFuture<'static, Result<Posted, Refused>>;
 
-/// Resolves when the release of a packet id is committed.
-pub(super) type Freeing = BoxFuture<'static, Result<(), Refused>>;
-
 impl Connection {
-    /// Frees the packet id of a new QoS 2 message, if a recovered session still holds that id. Only the lost majority saw its
-    /// PUBREL. A repeat would have the DUP flag [MQTT-3.3.1-1], so this message must not be dropped as one.
-    pub(super) fn free_stale_id(&self, publish: &Publish) -> Option<Freeing> {
-        let is_new = publish.qos == QoS::ExactlyOnce && !publish.dup;
-        let id = publish.packet_id.filter(|_| is_new)?;
-        let kept = self.session.kept()?.session();
-        if !kept.is_recovered() || !self.session.inbound().lock().is_inherited(id) {
-            return None;
+    /// Frees the packet id of a new QoS 2 message, if a recovered or restored session still holds that id. The session has missed
+    /// its PUBREL. A repeat would have the DUP flag [MQTT-3.3.1-1], so this message must not be dropped as one.
+    pub(super) fn free_stale_id(&self, publish: &Publish) {
+        if publish.qos == QoS::ExactlyOnce
+            && !publish.dup
+            && let Some(id) = publish.packet_id
+            && let Some(kept) = self.session.kept()
+            && kept.session().is_recovered()
+        {
+            let mut inbound = self.session.inbound().lock();
+            if inbound.is_inherited(id) {
+                inbound.handle_pubrel(id);
+                drop(inbound);
+                kept.session().release_stale(id.value());
+            }
         }
-        self.session.inbound().lock().handle_pubrel(id);
-        Some(kept.release(vec![id.value().into()]))
     }
 
     /// Commits a QoS 2 publish of a durable session, and then `retain`. Returns `None` for any other publish.
     pub(super) fn post(
         &mut self,
         message: &Outgoing,
-        (id, freed): (PacketId, Option<Freeing>),
+        id: PacketId,
         retain: Option<Retain>,
     ) -> Option<Posting> {
         let kept = self
@@ -58,9 +60,7 @@ impl Connection {
             .filter(|_| message.qos == QoS::ExactlyOnce)?;
         let progress = Arc::clone(&self.session) as Arc<dyn Progress>;
         let will = posted_from(message);
-        let post = kept
-            .session()
-            .post((id.value(), freed), will, Arc::clone(&progress));
+        let post = kept.session().post(id.value(), will, Arc::clone(&progress));
         if let Some(room) = kept.session().room() {
             self.full = Some(room);
         }

@@ -11,7 +11,6 @@ use flotte_mqtt::{PacketId, QoS, Version};
 use tokio::task::JoinHandle;
 use tracing::debug;
 
-use super::durable_qos2::Freeing;
 use super::retain::{refusal_of_retain, retain_command};
 use super::wait_queue::{Settled, Waiting};
 use super::{Connection, End};
@@ -46,7 +45,7 @@ impl Connection {
         self.check_capabilities(&publish, &topic)?;
         let samples = &self.worker.samples;
         let timed = samples.arrived(&self.session, publish.qos, publish.packet_id);
-        let freed = self.free_stale_id(&publish);
+        self.free_stale_id(&publish);
         let ticket = match publish.packet_id {
             None => None,
             Some(id) => match self.begin(id, publish.qos)? {
@@ -77,7 +76,7 @@ impl Connection {
             return self.refuse_without_room(ticket);
         }
         if publish.retain || publish.qos == QoS::ExactlyOnce && self.session.kept().is_some() {
-            self.commit(message, publish.packet_id.map(|id| (id, freed)), ticket);
+            self.commit(message, publish.packet_id, ticket);
         } else if self.waiting.is_empty() {
             let matched = self.place(message, ticket);
             if let (Some(arrived), true) = (timed, matched) {
@@ -206,12 +205,7 @@ impl Connection {
     }
 
     /// Proposes a message that must be committed before it is routed, and queues it until then.
-    fn commit(
-        &mut self,
-        message: Outgoing,
-        id: Option<(PacketId, Option<Freeing>)>,
-        ticket: Option<Ticket>,
-    ) {
+    fn commit(&mut self, message: Outgoing, id: Option<PacketId>, ticket: Option<Ticket>) {
         let message = message.compact();
         let refusal = refusal_of_retain(self.version, ticket);
         let command = message.retain.then(|| retain_command(&message, refusal));

@@ -11,6 +11,8 @@ pub struct Recover {
     /// Recover even if other members answer.
     #[serde(default)]
     pub force: bool,
+    /// With `confirm`: the value in the confirmed plan. Without it, the old data must be kept.
+    pub keeps_old_data: Option<bool>,
 }
 
 /// The answer: what a recovery of the node keeps and loses.
@@ -25,6 +27,8 @@ pub struct Plan {
     pub given_up: Vec<String>,
     /// The number of retained messages that are kept.
     pub retained: u64,
+    /// Whether a restore was unfinished. The recovery ends it, so only a part of its backup may be kept.
+    pub unfinished_restore: bool,
     /// All groups. Group 0 is the meta group.
     pub groups: Vec<Group>,
     /// The node and the other members that answer, the best first.

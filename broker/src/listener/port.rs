@@ -56,6 +56,11 @@ impl Port {
         }
     }
 
+    /// The socket, while the port stays reserved.
+    pub fn socket(&self) -> &Socket {
+        &self.socket
+    }
+
     /// The socket.
     pub fn into_socket(self) -> Socket {
         self.socket

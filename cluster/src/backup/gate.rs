@@ -64,6 +64,16 @@ impl Gate {
         }
     }
 
+    /// Notes the epoch that the sessions of this attempt get.
+    pub fn set_epoch(&mut self, epoch: u64) {
+        self.0.epoch = epoch;
+    }
+
+    /// Tells whether a session that began at this epoch comes from a backup.
+    pub fn has_loaded(&self, epoch: u64) -> bool {
+        self.0.attempt > 0 && self.0.epoch == epoch
+    }
+
     pub fn is_idle(&self) -> bool {
         self.0.stage() == Stage::Idle
     }

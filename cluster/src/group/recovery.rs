@@ -18,14 +18,18 @@ impl GroupMachine {
         state.last_epoch = state.last_epoch.max(index);
         state.outbox.last_key = state.outbox.last_key.max(index);
         state.sessions.shares_mut().0.raise_keys(index);
+        // The groups may disagree on how far a restore is. A group that stayed closed would refuse its clients for ever.
+        state.gate = Default::default();
     }
 }
 
 impl GroupState {
-    /// Tells whether a session is older than the last recovery. Its client may then know more than the group.
+    /// Tells whether a session is older than the last recovery, or comes from a backup. Its client may then know more than the
+    /// group.
     pub fn is_recovered(&self, session: SessionNo) -> bool {
         let since = self.sessions.since(session);
-        since.is_some_and(|epoch| epoch / INDEX_STEP < self.last_epoch / INDEX_STEP)
+        let is_older = |epoch: u64| epoch / INDEX_STEP < self.last_epoch / INDEX_STEP;
+        since.is_some_and(|epoch| is_older(epoch) || self.gate.has_loaded(epoch))
     }
 
     /// All nodes that have proposed to the group. Every owner of a client is among them.

@@ -113,7 +113,8 @@ impl DurableSession {
         &self.beginning.begun
     }
 
-    /// Tells whether the session is older than the last recovery from a lost majority. It may then have missed a PUBREL.
+    /// Tells whether the session is older than the last recovery from a lost majority, or comes from a backup. It may then
+    /// have missed a PUBREL.
     pub fn is_recovered(&self) -> bool {
         self.beginning.is_recovered
     }
@@ -288,10 +289,9 @@ impl DurableSession {
 
     /// Commits a QoS 2 publish of the client, so that it survives a failure of this node. Resolves to the message's key and the
     /// floor below which all keys are done, or to `None` for a duplicate.
-    /// `freed` is a pending release of the packet id, which has to be committed first.
     pub fn post(
         &self,
-        (packet_id, freed): (u16, Option<BoxFuture<'static, Result<(), Refused>>>),
+        packet_id: u16,
         message: flotte_proto::Will,
         progress: Arc<dyn Progress>,
     ) -> BoxFuture<'static, Result<Option<flotte_proto::WillKey>, Refused>> {
@@ -303,16 +303,7 @@ impl DurableSession {
             assembled: None,
         };
         let group = self.group;
-        let reply = match freed {
-            None => self.life.enqueuing.post(group, post, progress),
-            Some(freed) => {
-                let enqueuing = Arc::clone(&self.life.enqueuing);
-                Box::pin(async move {
-                    freed.await?;
-                    enqueuing.post(group, post, progress).await
-                })
-            }
-        };
+        let reply = self.life.enqueuing.post(group, post, progress);
         Box::pin(async move {
             let (_, reply) = reply.await?;
             let reply = PostReply::decode(reply).map_err(|_| Refused::NotServing)?;
@@ -354,6 +345,17 @@ impl DurableSession {
         self.life
             .proposers
             .session_then(self.group, release, |_| done());
+    }
+
+    /// Frees a packet id whose PUBREL the session has missed. This takes effect before every later post.
+    pub fn release_stale(&self, packet_id: u16) {
+        let release = Command::Release(Release {
+            client: self.client.clone(),
+            epoch: self.epoch,
+            packet_ids: vec![packet_id.into()],
+        });
+        let proposers = &self.life.proposers;
+        drop(proposers.session_among_messages(self.group, release));
     }
 
     /// Commits the PUBREL for these packet ids, so that the client may reuse them. Never resolves if the connection was taken

@@ -4,12 +4,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::id::GroupId;
+use crate::journal::Mark;
 
 /// A replica that lacks more entries than this counts as stale. Replicas of running nodes differ by far fewer.
 const STALE_ENTRIES: u64 = 1_000;
 
-/// The last log index of each group that a node has a replica of.
-pub type LogEnds = BTreeMap<GroupId, u64>;
+/// The last log entry of each group that a node has a replica of.
+pub type LogEnds = BTreeMap<GroupId, Mark>;
 
 /// A member that still runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,16 +19,20 @@ pub struct Survivor {
     pub name: String,
     /// The groups that it has a replica of.
     pub groups: Vec<GroupId>,
-    /// The log entries of these groups that another survivor has and this one lacks.
+    /// The log entries of these groups that another survivor has and this one lacks. It may lack more if its log ends in an
+    /// earlier term.
     pub behind: u64,
 }
 
 /// Sorts the survivors, the best first: the most groups that are not stale, then the fewest missing entries. Equals keep their
 /// order.
 pub fn rank(all: &[(String, LogEnds)]) -> Vec<Survivor> {
-    let lag = |(group, index): (&GroupId, &u64)| {
+    let lag = |(group, own): (&GroupId, &Mark)| {
         let ends = all.iter().filter_map(|(_, ends)| ends.get(group));
-        ends.max().unwrap_or(index) - index
+        let newest = ends.max_by_key(|end| (end.term, end.index)).unwrap_or(own);
+        // The log of a deposed leader may be the longest, but it lacks the entries of later terms.
+        let least = u64::from(own.term < newest.term);
+        newest.index.saturating_sub(own.index).max(least)
     };
     let judged = all.iter().map(|(name, ends)| {
         let lags = ends.iter().map(lag);
@@ -52,7 +57,9 @@ mod tests {
     fn ranked(a: &[u64], b: &[u64]) -> Vec<(String, u64)> {
         let ends = |indexes: &[u64]| {
             let all = (0..).map(GroupId).zip(indexes.iter().copied());
-            all.filter(|(_, index)| *index > 0).collect()
+            let held = all.filter(|(_, index)| *index > 0);
+            held.map(|(group, index)| (group, Mark { index, term: 1 }))
+                .collect()
         };
         let all = rank(&[("a".into(), ends(a)), ("b".into(), ends(b))]);
         all.into_iter().map(|one| (one.name, one.behind)).collect()
@@ -62,6 +69,17 @@ mod tests {
     fn a_whole_group_outweighs_a_few_entries() {
         let best_first = [("b".into(), 3), ("a".into(), 0)];
         assert_eq!(ranked(&[9, 9, 0], &[8, 7, 5]), best_first);
+    }
+
+    #[test]
+    fn a_later_term_outweighs_a_longer_log() {
+        let ends = |term, index| LogEnds::from([(GroupId(1), Mark { index, term })]);
+        let all = rank(&[
+            ("deposed".into(), ends(1, 5_000)),
+            ("b".into(), ends(2, 20)),
+        ]);
+        let all: Vec<_> = all.iter().map(|one| (&*one.name, one.behind)).collect();
+        assert_eq!(all, [("b", 0), ("deposed", 1)]);
     }
 
     #[test]

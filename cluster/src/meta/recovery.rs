@@ -35,6 +35,8 @@ impl MetaMachine {
         state.routes = Default::default();
         state.assemblies = Default::default();
         state.ledger = Default::default();
+        // The groups may disagree on how far a restore is, so none can be finished or reported as complete.
+        state.gate = Default::default();
     }
 
     /// Adds the routes that a recovered session group needs, and bans the `nodes` that the group knows. The ban makes the group's
@@ -68,6 +70,9 @@ impl MetaMachine {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use flotte_proto::RestoreState;
+    use flotte_proto::restore_state::Stage;
+
     use super::*;
     use crate::group::parse_filter;
     use crate::id::NodeRef;
@@ -99,5 +104,22 @@ mod tests {
         assert_eq!(meta.read().members().len(), 1);
         let known = [first, 70, 80, 90].map(|cluster| meta.succeeds(cluster));
         assert_eq!(known, [true, true, false, false]);
+    }
+
+    #[test]
+    fn no_restore_is_unfinished_or_complete_afterwards() {
+        for stage in [Stage::Loading, Stage::Sealed, Stage::Idle] {
+            let meta = MetaMachine::default();
+            let restore = RestoreState {
+                attempt: 1,
+                stage: stage.into(),
+                backup: 7,
+                epoch: 0,
+            };
+            meta.state.write().gate = Some(restore).into();
+            recover(&meta, 70, 1_000);
+            assert!(!meta.read().is_restoring());
+            assert_eq!(meta.read().gate.record(), None);
+        }
     }
 }

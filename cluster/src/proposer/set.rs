@@ -40,6 +40,11 @@ impl Proposers {
         self.propose(group, Line::of_command(&command), command.into_bytes())
     }
 
+    /// Proposes to a session group on the line of its messages, so that no later message overtakes the command.
+    pub fn session_among_messages(&self, group: GroupId, command: Command) -> Proposed {
+        self.propose(group, Line::Messages, command.into_bytes())
+    }
+
     /// Proposes to a session group, like [`Proposer::propose_then`].
     pub fn session_then(
         &self,

@@ -45,6 +45,11 @@ pub fn order(dir: &Path, old: OldData, mut now_s: u64) -> io::Result<String> {
     Ok(name)
 }
 
+/// Tells whether the next start in this data directory recovers.
+pub fn is_recovery_ordered(dir: &Path) -> bool {
+    dir.join(ORDERED).exists()
+}
+
 /// If a recovery is ordered, returns an unused path for the new data.
 pub fn begin(dir: &Path) -> io::Result<Option<PathBuf>> {
     let staging = dir.join(STAGING);

@@ -938,6 +938,9 @@ pub struct RestoreState {
     /// The id of the backup, once it is sealed; 0 = the last attempt did not get that far.
     #[prost(fixed64, tag = "3")]
     pub backup: u64,
+    /// In a session group: the epoch of the sessions that were restored.
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
 }
 /// Nested message and enum types in `RestoreState`.
 pub mod restore_state {
@@ -3211,7 +3214,7 @@ pub struct SessionsResponse {
     /// Positions in `SubscribersAsked.all` of the subscriptions that no longer exist.
     #[prost(uint32, repeated, tag = "10")]
     pub former: ::prost::alloc::vec::Vec<u32>,
-    /// With subscriptions: the session is older than the last recovery from a lost majority.
+    /// With subscriptions: the session is older than the last recovery from a lost majority, or comes from a backup.
     #[prost(bool, tag = "20")]
     pub recovered: bool,
 }
@@ -3572,13 +3575,15 @@ pub struct ProbeResponse {
     #[prost(message, repeated, tag = "12")]
     pub logs: ::prost::alloc::vec::Vec<LogEnd>,
 }
-/// The last log index of a replica.
+/// The last log entry of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogEnd {
     #[prost(uint32, tag = "1")]
     pub group: u32,
     #[prost(uint64, tag = "2")]
     pub index: u64,
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
 }
 /// Generated client implementations.
 pub mod node_client {

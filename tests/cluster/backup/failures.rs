@@ -18,6 +18,7 @@ use super::{
 };
 use crate::common::{ctl, numbers, publish_numbers, take};
 use crate::large::MIB;
+use crate::recovery::recover;
 
 /// Expects exit code 1, and these words in the message.
 fn is_refused(node: &Broker, arguments: &[&str], words: &[&str]) {
@@ -235,6 +236,31 @@ fn an_interrupted_restore_keeps_clients_out_and_can_be_undone_or_repeated() {
             assert_eq!(take(&mut client, 1).await[0].payload().len(), 2 * MIB);
             client.take("10").await;
         }
+    });
+}
+
+#[test]
+fn a_recovery_ends_an_unfinished_restore_and_says_so() {
+    block_on(async {
+        let source = shaped((1, 8, 1), roomy);
+        fill_bulky(&source.nodes[0]).await;
+        let file = backup(&source.nodes[0]);
+        drop(source);
+        let mut target = shaped((2, 3, 3), roomy);
+        let mut orphan = begin_restore(&target.nodes[0], &file);
+        target.nodes[1].kill9();
+        orphan.kill().expect("it was running");
+        orphan.wait().expect("it ends");
+        let node = &target.nodes[0];
+        let (said, _) = ctl(node.admin(), &["recover", "--dry-run"]);
+        assert!(said.contains("A restore is unfinished"), "{said}");
+        assert_eq!(recover(node, &[])["unfinished_restore"], true);
+        assert!(!is_unfinished(node));
+        for number in 0..SESSIONS {
+            come(node, lasting(&format!("d{number}"))).await;
+        }
+        let again = ["restore", file.to_str().expect("text")];
+        is_refused(node, &again, &["not empty", "durable sessions"]);
     });
 }
 

@@ -52,7 +52,7 @@ impl Arguments {
         if !self.yes {
             confirm(&plan.node)?;
         }
-        let (mut answer, plan) = self.ask(api, Some(plan.node_id))?;
+        let (mut answer, plan) = self.ask(api, Some(&plan))?;
         let cluster_id = wait(api, &plan)?;
         answer["new_cluster_id"] = json!(cluster_id);
         write(&match json {
@@ -62,9 +62,12 @@ impl Arguments {
         Ok(Exit::Done)
     }
 
-    fn ask(&self, api: &Api, confirm: Option<String>) -> Result<(Value, Plan), CtlError> {
-        let force = self.force;
-        let asked = json!(Recover { confirm, force });
+    fn ask(&self, api: &Api, confirmed: Option<&Plan>) -> Result<(Value, Plan), CtlError> {
+        let asked = json!(Recover {
+            confirm: confirmed.map(|plan| plan.node_id.clone()),
+            force: self.force,
+            keeps_old_data: confirmed.map(|plan| plan.keeps_old_data),
+        });
         let answer = api.post_within::<Value>("/recover", &asked, WAIT_MAX);
         let answer = answer.map_err(|error| match error {
             CtlError::Unknown(why) => CtlError::Unknown(format!(
@@ -141,6 +144,10 @@ fn show(plan: &Plan) -> String {
         );
     }
     text += "May be lost: all that the cluster acknowledged after the last entry of a group. Delivered messages may come again.\n";
+    if plan.unfinished_restore {
+        text += "A restore is unfinished. The recovery ends it, and may keep only a part of its backup. To get all of it, restore \
+                 the backup into a new cluster instead.\n";
+    }
     if !plan.given_up.is_empty() {
         text += &format!(
             "Given up for ever: the data of {}. If they are only cut off from {node}, there will be two clusters.\n",

@@ -19,6 +19,11 @@ impl GroupState {
         self.gate.is_loading()
     }
 
+    /// Tells whether a restore has begun and has not ended.
+    pub fn is_restoring(&self) -> bool {
+        !self.gate.is_idle()
+    }
+
     pub(super) fn load(&mut self, from: NodeId, mut restore: Restore) -> RestoreReply {
         // Take the parts first: they must not stay behind a command that is refused.
         if let Some(Command::Queued(queued)) = &mut restore.command
@@ -37,7 +42,10 @@ impl GroupState {
                 match step {
                     // Restored sessions get the epoch of BEGIN. Members of shared subscriptions name the epoch of SEAL. So
                     // another group's leader does not end a member because a replica here has not loaded its session yet.
-                    RestoreStep::Begin => self.last_epoch += 1,
+                    RestoreStep::Begin => {
+                        self.last_epoch += 1;
+                        self.gate.set_epoch(self.last_epoch);
+                    }
                     RestoreStep::Seal => self.last_epoch += u64::from(was_loading),
                     RestoreStep::Clear => self.clear_loaded(),
                     RestoreStep::Look | RestoreStep::Finish => {}

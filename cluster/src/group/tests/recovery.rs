@@ -7,7 +7,7 @@ use super::*;
 const START: u64 = crate::raft::INDEX_STEP;
 
 impl Rig {
-    fn recover(&mut self) {
+    pub(super) fn recover(&mut self) {
         let machine = GroupMachine::new(GroupId(1));
         std::mem::swap(&mut *machine.state.write(), &mut self.state);
         machine.recover(START);

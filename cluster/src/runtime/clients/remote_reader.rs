@@ -31,7 +31,7 @@ pub struct InitialState {
     pub begun: Vec<u16>,
     /// One past the sequence of the last queued message.
     pub end: u64,
-    /// The session is older than the last recovery from a lost majority.
+    /// The session is older than the last recovery from a lost majority, or comes from a backup.
     pub is_recovered: bool,
 }
 

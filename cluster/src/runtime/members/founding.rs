@@ -201,8 +201,12 @@ impl Membership {
             return Vec::new();
         }
         let ends = log_ends(&node.host.replicas(), &node.meta.read(), node.id).into_iter();
-        ends.map(|(GroupId(group), index)| LogEnd { group, index })
-            .collect()
+        ends.map(|(GroupId(group), end)| LogEnd {
+            group,
+            index: end.index,
+            term: end.term,
+        })
+        .collect()
     }
 
     fn describe(&self, nodes: &BTreeSet<NodeId>, probed: &[(String, ProbeResponse)]) -> Vec<Hello> {

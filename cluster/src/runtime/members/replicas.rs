@@ -220,7 +220,7 @@ fn infos(node: &Node, ids: &[NodeId]) -> BTreeMap<NodeId, NodeInfo> {
     ids.iter().map(info).collect()
 }
 
-/// The last log index of each replica of node `me`. The snapshot of a group that has moved away is stale, and does not count.
+/// The last log entry of each replica of node `me`. The snapshot of a group that has moved away is stale, and does not count.
 pub fn log_ends(replicas: &Replicas, meta: &MetaState, me: NodeId) -> LogEnds {
     let is_here = |id: &GroupId| {
         let placed = meta.placement().get(id);
@@ -228,7 +228,7 @@ pub fn log_ends(replicas: &Replicas, meta: &MetaState, me: NodeId) -> LogEnds {
             || replicas.journal.first_index(*id).is_some()
     };
     let here = replicas.journal.groups().into_iter().filter(is_here);
-    here.filter_map(|id| Some((id, replicas.log_end(id)?.index)))
+    here.filter_map(|id| Some((id, replicas.log_end(id)?)))
         .collect()
 }
 

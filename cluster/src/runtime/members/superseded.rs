@@ -46,7 +46,8 @@ impl Membership {
         if is_old && self.node.meta.read().is_banned(NodeId(caller.node_id)) {
             // The caller chooses these texts.
             self.report(format!(
-                "node {:?} ({:?}) of the cluster before the recovery is running, and is refused: give it an empty data directory",
+                "node {:?} ({:?}) of the cluster before the recovery is running, and is refused: it may hold newer messages, so \
+                 keep a copy of its data directory, then give it an empty one",
                 caller.name.chars().take(64).collect::<String>(),
                 caller.advertise.chars().take(300).collect::<String>()
             ));

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use flotte_proto::ProbeResponse;
 use flotte_proto::probe_request::Ask;
+use flotte_proto::{LogEnd, ProbeResponse};
 
 use crate::group::GroupMachine;
 use crate::id::{GroupId, NodeId};
+use crate::journal::Mark;
 use crate::leader::wall_ms;
 use crate::membership::{LogEnds, Survivor, rank};
 use crate::meta::MetaMachine;
@@ -89,6 +90,8 @@ pub struct RecoveryPlan {
     pub members: Vec<String>,
     /// The number of retained messages that are kept.
     pub retained: u64,
+    /// Whether a restore was unfinished, so that only a part of its backup may be kept.
+    pub is_restoring: bool,
     /// All groups, the meta group first.
     pub groups: Vec<GroupPlan>,
     /// This node and the other members that answer, the best first.
@@ -131,6 +134,7 @@ pub enum Others {
 struct Local {
     members: Vec<(NodeId, String)>,
     retained: u64,
+    is_restoring: bool,
     groups: Vec<GroupPlan>,
     ends: LogEnds,
 }
@@ -181,6 +185,7 @@ impl Membership {
         Ok(RecoveryPlan {
             members,
             retained: local.retained,
+            is_restoring: local.is_restoring,
             groups: local.groups,
             survivors,
             old_data: match free >= needed + limits.enough(&node.disk.usage()) {
@@ -220,10 +225,11 @@ fn who_runs(
         let up = answer.members.iter().filter(|one| answer.serves && one.up);
         alive.extend(up.map(|member| NodeId(member.node_id)).chain([id]));
         let ends = answer.logs.iter();
-        let ends = ends.map(|end| (GroupId(end.group), end.index));
+        let ends =
+            ends.map(|&LogEnd { group, index, term }| (GroupId(group), Mark { index, term }));
         others.push((hello.name.clone(), ends.collect()));
     }
-    others.sort_unstable();
+    others.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     (alive, others)
 }
 
@@ -241,8 +247,9 @@ fn read_local(node: &Node) -> Result<Local, RecoveryError> {
     let mut local = Local {
         members: members.map(|(id, one)| (*id, one.name.clone())).collect(),
         retained: state.retained().len() as u64,
+        is_restoring: state.is_restoring(),
         groups: vec![GroupPlan {
-            last_index: ends.get(&GroupId::META).copied(),
+            last_index: ends.get(&GroupId::META).map(|end| end.index),
             time_ms: state.time_ms(),
             voters,
             bytes,
@@ -256,7 +263,7 @@ fn read_local(node: &Node) -> Result<Local, RecoveryError> {
     for (id, placed) in placement {
         let mut plan = GroupPlan {
             id,
-            last_index: local.ends.get(&id).copied(),
+            last_index: local.ends.get(&id).map(|end| end.index),
             voters: vec![placed.members.into_iter().collect()],
             ..GroupPlan::default()
         };
@@ -266,6 +273,7 @@ fn read_local(node: &Node) -> Result<Local, RecoveryError> {
             let empty = || GroupMachine::followed(id, Arc::default(), payloads);
             let (machine, voters) = newest(node, id, running, empty)?;
             let state = machine.read();
+            local.is_restoring |= state.is_restoring();
             plan.sessions = state.sessions().len() as u64;
             plan.messages = state.sessions().counts().queued();
             (plan.time_ms, plan.bytes, plan.voters) = (state.time_ms(), state.bytes(), voters);

@@ -265,3 +265,31 @@ fn a_connected_client_keeps_its_clean_start() {
     assert_eq!(displaced, 2, "the session and its message");
     assert_eq!((rig.depth("c"), rig.depth("d")), (Some(3), None));
 }
+
+#[test]
+fn only_restored_sessions_may_have_missed_a_release() {
+    let mut rig = Rig::default();
+    rig.step(1, RestoreStep::Begin);
+    rig.load(1, &busy().backup());
+    rig.step(1, RestoreStep::Seal);
+    rig.step(1, RestoreStep::Finish);
+    assert!(rig.step(2, RestoreStep::Begin).refused);
+    for (id, is_restored) in [("c", true), ("new", false)] {
+        let epoch = rig.open(B, durable(id)).epoch;
+        let session = rig.state.session_of(id.as_bytes(), epoch).unwrap();
+        assert_eq!(rig.state.is_recovered(session), is_restored, "{id}");
+    }
+}
+
+#[test]
+fn a_recovery_ends_an_unfinished_restore() {
+    for last in [RestoreStep::Look, RestoreStep::Seal] {
+        let mut rig = Rig::default();
+        rig.step(1, RestoreStep::Begin);
+        rig.load(1, &busy().backup());
+        rig.step(1, last);
+        assert!(rig.state.is_restoring());
+        rig.recover();
+        assert!(rig.open(B, durable("c")).session_present, "{last:?}");
+    }
+}
