@@ -28,9 +28,8 @@ persistence:
   # Empty: the default class.
   storageClass: ""
   annotations: {}
-  # Retain or Delete: what happens to the volumes at an uninstall, and to those of nodes that have left.
+  # Retain or Delete: what happens to the volumes at an uninstall.
   whenDeleted: Retain
-  whenScaled: Retain
 
 # Where clients connect. Add further listeners under names of your own, each with `enabled`, `protocol` and `port`.
 # Each listener also takes:
@@ -77,6 +76,8 @@ service:
   # ClusterIP, NodePort or LoadBalancer.
   type: ClusterIP
   annotations: {}
+  # Whether a draining node refers its clients to this Service. false: to a pod, which only this namespace can resolve.
+  serverReference: true
 
 # A second Service, for clients outside Kubernetes.
 loadBalancer:
@@ -184,6 +185,7 @@ metrics:
 
 podDisruptionBudget:
   enabled: true
+  # More than 1 needs at least 5 for replicas, cluster.voters and cluster.replication_factor.
   maxUnavailable: 1
 
 # One node for each machine: required, preferred or none. `affinity.podAntiAffinity` replaces it.

@@ -42,14 +42,18 @@
   {{- fail "test.username is empty, but the test has a password: set the user's name" }}
 {{- end }}
 
-{{- $drain := get (get $plan.extra.tables "cluster" | default dict) "drain_timeout_s" | default "10" }}
-{{- $drain = regexFind "[0-9_]+" $drain | replace "_" "" | atoi }}
+{{- $cluster := dict }}
+{{- range $key, $default := dict "drain_timeout_s" "10" "voters" "3" "replication_factor" "3" }}
+  {{- $text := dig "cluster" $key $default $plan.extra.tables }}
+  {{- $_ := set $cluster $key (regexFind "[0-9_]+" $text | replace "_" "" | atoi) }}
+{{- end }}
+{{- $drain := $cluster.drain_timeout_s }}
 {{- if le (int $values.terminationGracePeriodSeconds) (add $drain 10) }}
   {{- fail (printf "terminationGracePeriodSeconds must be at least %d, or a draining node is killed: cluster.drain_timeout_s is %d" (add $drain 11) $drain) }}
 {{- end }}
-{{- $tolerated := max 1 (div (sub (int $values.replicas) 1) 2) }}
+{{- $tolerated := max 1 (div (sub (min $values.replicas $cluster.voters $cluster.replication_factor) 1) 2) }}
 {{- if gt (int $values.podDisruptionBudget.maxUnavailable) $tolerated }}
-  {{- fail (printf "podDisruptionBudget.maxUnavailable must be at most %d, or evictions take the quorum away" $tolerated) }}
+  {{- fail (printf "podDisruptionBudget.maxUnavailable must be at most %d, or evictions take a quorum away: replicas is %d, cluster.voters is %d, and cluster.replication_factor is %d" $tolerated (int $values.replicas) $cluster.voters $cluster.replication_factor) }}
 {{- end }}
 {{- range $key := keys $values.podLabels | sortAlpha }}
   {{- if hasKey (include "flotte.stableLabels" (first $) | fromYaml) $key }}

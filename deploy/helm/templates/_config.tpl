@@ -50,6 +50,12 @@
   {{- $_ = set $own "admin.tls" (dict "cert" "/etc/flotte/admin-tls/tls.crt" "key" "/etc/flotte/admin-tls/tls.key") }}
 {{- end }}
 
+{{- /* The key of a listener would hide the user's mqtt.server_reference. */}}
+{{- $refersToService := and $values.service.serverReference (not (has "mqtt.server_reference" $plan.extra.paths)) }}
+{{- range $values.extraEnv }}
+  {{- $refersToService = and $refersToService (ne .name "FLOTTE_MQTT__SERVER_REFERENCE") }}
+{{- end }}
+
 {{- $tables := $plan.extra.tables }}
 {{- range $table, $keys := $own }}
   {{- $merged := get $tables $table | default dict }}
@@ -88,8 +94,11 @@ tls.crl = "/etc/flotte/client-ca/{{ . }}"
 proxy_protocol = true
 proxies = {{ toJson $values.loadBalancer.proxyProtocol.proxies }}
 {{- end }}
-{{- if and .isBalanced $values.loadBalancer.host (not (regexMatch "(?m)^\\s*server_reference\\s*=" .extraConfig)) }}
+{{- if regexMatch "(?m)^\\s*server_reference\\s*=" .extraConfig }}
+{{- else if and .isBalanced $values.loadBalancer.host }}
 server_reference = "{{ $values.loadBalancer.host }}:{{ int .servicePort }}"
+{{- else if and $refersToService (not .isProxied) }}
+server_reference = "{{ $name }}.{{ $root.Release.Namespace }}.svc:{{ int .servicePort }}"
 {{- end }}
 {{- with .extraConfig }}
 {{ replace "\r" "" . | trim }}

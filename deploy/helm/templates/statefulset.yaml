@@ -14,7 +14,8 @@ spec:
     type: RollingUpdate
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: {{ .Values.persistence.whenDeleted }}
-    whenScaled: {{ .Values.persistence.whenScaled }}
+    # With Delete, scaling to 0 would delete all data.
+    whenScaled: Retain
   selector:
     {{- toYaml $selector | nindent 4 }}
   template:

@@ -4,7 +4,7 @@ image:
   repository: registry.example:5000/iot/flotte
   digest: sha256:0000000000000000000000000000000000000000000000000000000000000000
   pullSecrets: [registry]
-persistence: {size: 20Gi, storageClass: fast, annotations: {a: b}, whenScaled: Delete}
+persistence: {size: 20Gi, storageClass: fast, annotations: {a: b}, whenDeleted: Delete}
 listeners:
   mqtts: {enabled: true, clientCert: optional, extraConfig: 'tls.identity = "san"'}
   ws: {enabled: true, extraConfig: 'ws_paths = ["/mqtt"]'}

@@ -12,7 +12,8 @@
 - [image.pullPolicy, {image: {pullPolicy: Sometimes}}]
 - [resources.limits.memory, {resources: {limits: {memory: 2GB}}}]
 - [persistence.size, {persistence: {size: 100Mi}}]
-- [persistence.whenScaled, {persistence: {whenScaled: Keep}}]
+- [persistence.whenDeleted, {persistence: {whenDeleted: Keep}}]
+- [whenScaled, {persistence: {whenScaled: Delete}}]
 - [listeners.mqtt.port, {listeners: {mqtt: {port: 443}}}]
 - [listeners.mqtt.protocol, {listeners: {mqtt: {protocol: quic}}}]
 - [listeners.mqtts.clientCert, {listeners: {mqtts: {clientCert: always}}}]
@@ -53,6 +54,9 @@
 - [test.username, {test: {password: a}}]
 - [terminationGracePeriodSeconds must be at least 71, {extraConfig: "[cluster]\ndrain_timeout_s = 60 # a minute"}]
 - [podDisruptionBudget.maxUnavailable, {podDisruptionBudget: {maxUnavailable: 2}}]
+- [maxUnavailable must be at most 1, {replicas: 5, podDisruptionBudget: {maxUnavailable: 2}, extraConfig: cluster.voters = 5}]
+- - maxUnavailable must be at most 1
+  - {replicas: 5, podDisruptionBudget: {maxUnavailable: 2}, extraConfig: cluster.replication_factor = 5}
 - [podLabels, {podLabels: {app.kubernetes.io/name: mine}}]
 - [extraConfig must not set cluster.join, {extraConfig: "[cluster]\njoin = []"}]
 - [extraConfig must not set cluster.tls, {extraConfig: "cluster.tls.names = ['a']"}]

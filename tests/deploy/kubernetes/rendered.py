@@ -136,9 +136,48 @@ class Chart(unittest.TestCase):
             for port in given:
                 listener = listeners[numbers[port["targetPort"]]]
                 self.assertEqual(listener.get("proxy_protocol", False), is_proxied)
-                self.assertEqual(listener.get("server_reference"), f"mqtt.example:{port['port']}" if is_proxied else None)
+                host = "mqtt.example" if is_proxied else "flotte.fleet.svc"
+                self.assertEqual(listener.get("server_reference"), f"{host}:{port['port']}")
         rules = objects["NetworkPolicy", "flotte"]["spec"]["ingress"]
         self.assertLessEqual(set(numbers), {port["port"] for rule in rules for port in rule["ports"]})
+
+    def test_clients_are_referred_to_the_service_unless_the_user_names_another_place(self):
+        proxied = {"enabled": True, "proxyProtocol": {"enabled": True, "proxies": ["10.0.0.0/8"]}}
+        for values, references in (
+            ({"loadBalancer": proxied}, ["flotte.fleet.svc:1883", None]),
+            ({"loadBalancer": {"enabled": True, "host": "mqtt.example"}}, ["mqtt.example:1883"]),
+            ({"listeners": {"mqtt": {"extraConfig": "server_reference = 'mine'"}}}, ["mine"]),
+            ({"extraConfig": "mqtt.server_reference = 'mine'"}, [None]),
+            ({"extraEnv": [{"name": "FLOTTE_MQTT__SERVER_REFERENCE", "value": "mine"}]}, [None]),
+        ):
+            self.assertEqual([one.get("server_reference") for one in config(render(values))["listener"]], references, values)
+        objects = render({"listeners": {"mqtts": {"enabled": True}}, "tls": {"certManager": {"enabled": True}}})
+        host, _ = config(objects)["listener"][-1]["server_reference"].split(":")
+        self.assertIn(host, objects["Certificate", "flotte-tls"]["spec"]["dnsNames"])
+
+    def test_two_nodes_may_be_evicted_if_every_group_has_five(self):
+        extra = "[cluster]\nvoters = 5\nreplication_factor = 5 # not 3"
+        objects = render({"replicas": 5, "podDisruptionBudget": {"maxUnavailable": 2}, "extraConfig": extra})
+        self.assertEqual(objects["PodDisruptionBudget", "flotte"]["spec"]["maxUnavailable"], 2)
+
+    def test_scaling_never_deletes_a_volume(self):
+        policy = workload(RENDERED["everything"])["persistentVolumeClaimRetentionPolicy"]
+        self.assertEqual(policy, {"whenDeleted": "Delete", "whenScaled": "Retain"})
+
+    def test_the_takeover_in_the_readme_keeps_the_size_and_the_hook_for_scaling(self):
+        (command,) = re.findall(r"helm install .*--take-ownership(?:.*\\\n)*.*", (CHART / "README.md").read_text(encoding="utf-8"))
+        flags = [f"--set={one}" for one in re.findall(r"--set (\S+)", command.replace("CURRENT", "5"))]
+        values = read_values(re.search(r"--values (\S+)", command)[1])
+        objects = parse(template(values, *flags, "--set=image.repository=mine"))
+        self.assertEqual(workload(objects)["replicas"], 5)
+        self.assertIn(("Job", "flotte-scale"), objects)
+        with self.assertRaisesRegex(Failed, "replicas"):
+            template(values)
+
+    def test_the_ca_of_the_chart_can_exist_before_the_nodes_use_it(self):
+        objects = render({"admin": {"tls": {"certManager": {"enabled": True}}}})
+        self.assertIn(("Job", "flotte-node-certs"), objects)
+        self.assertEqual(objects["Certificate", "flotte-ca"], RENDERED["everything"]["Certificate", "flotte-ca"])
 
     def test_cert_manager_fills_the_secrets_that_the_nodes_mount(self):
         objects = RENDERED["everything"]
@@ -239,7 +278,7 @@ class Kustomize(unittest.TestCase):
     maxDiff = None
 
     def test_the_base_and_its_components_are_what_the_chart_renders(self):
-        values = read_values("deploy/kubernetes/chart-values.yaml")
+        values = read_values("deploy/kubernetes/chart-values.yaml") | {"replicas": 3}
         tls = {"existingSecret": "flotte-node-tls"}
         for components, node_tls in (
             ([], values["nodeTls"]),

@@ -144,6 +144,19 @@ class Long(Case):
             release.upgrade({})
             self.assert_members(3)
 
+    def test_a_node_that_joins_again_before_the_set_shrinks_is_removed_by_the_next_upgrade(self):
+        release = self.release
+        release.upgrade({"replicas": 4})
+        release.run_hooks(render({}), "pre-upgrade")
+        release.kubelet.delete("flotte-3")
+        release.reconcile()
+        self.assert_members(4)
+        release.objects[SET]["spec"]["replicas"] = 3
+        release.reconcile()
+        until("flotte-3 is down", lambda: "down" in [node["state"] for node in release.ctl("status")["nodes"]])
+        release.upgrade({})
+        self.assert_members(3)
+
     def test_evictions_and_a_reinstall_keep_members_and_secrets(self):
         release = self.release
         release.upgrade({})
