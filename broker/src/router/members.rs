@@ -165,6 +165,13 @@ impl Members {
         Some(&self.connected[at].subscriber)
     }
 
+    /// Tells whether a session is a member, connected or not.
+    pub fn has(&self, session: &Arc<Session>) -> bool {
+        place_of(&self.connected, session)
+            .or_else(|| place_of(&self.away, session))
+            .is_some()
+    }
+
     /// Returns the connected members.
     pub fn connected(&self) -> impl Iterator<Item = &Subscriber> {
         self.connected.iter().map(|member| &member.subscriber)

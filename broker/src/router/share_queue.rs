@@ -219,8 +219,15 @@ impl Router {
                 let member = members.and_then(|members| members.find(session));
                 member.map(|one| (one.options, one.id))
             };
-            if let Some((options, id)) = known {
-                drop(self.join_share(session, filter, options, id));
+            let Some((options, id)) = known else { continue };
+            drop(self.join_share(session, filter, options, id));
+            // The client's own thread may have unsubscribed just before the join.
+            let subscriptions = self.subscriptions.read();
+            let members = subscriptions.members(filter);
+            let is_member = members.is_some_and(|members| members.has(session));
+            drop(subscriptions);
+            if !is_member {
+                self.stop_consuming(session, filter);
             }
         }
     }
@@ -288,11 +295,10 @@ impl Router {
                     let subscriptions = self.subscriptions.read();
                     let members = subscriptions.members(&filter);
                     let connected = members.into_iter().flat_map(|members| members.connected());
-                    let each = connected.map(|one| (Arc::clone(&one.session), one.options, one.id));
-                    each.collect()
+                    connected.map(|one| Arc::clone(&one.session)).collect()
                 };
-                for (session, options, id) in members {
-                    drop(self.join_share(&session, &filter, options, id));
+                for session in members {
+                    self.join_shares(&session, std::slice::from_ref(&filter));
                 }
             }
         }

@@ -94,6 +94,13 @@ impl Member {
         self.node.is_some() && self.given.len() < self.terms.window as usize
     }
 
+    /// Tells whether the member's node has still to accept or refuse a message.
+    pub fn has_offer(&self) -> bool {
+        self.given
+            .iter()
+            .any(|one| matches!(one, Given::Offered(_)))
+    }
+
     /// The number of the first unsettled message.
     pub fn first(&self) -> u64 {
         self.first

@@ -58,10 +58,11 @@ impl Returned {
         refusers.is_some_and(|refusers| refusers.contains(client))
     }
 
-    /// The messages that exactly `count` members have refused.
+    /// The waiting messages that exactly `count` members have refused.
     pub fn refused_times(&self, count: usize) -> Vec<u64> {
         let found = self.refusers.iter().filter(|(_, all)| all.len() == count);
-        found.map(|(sequence, _)| *sequence).collect()
+        let found = found.map(|(sequence, _)| *sequence);
+        found.filter(|one| self.waiting.contains(one)).collect()
     }
 
     /// The oldest waiting message that a member has refused.

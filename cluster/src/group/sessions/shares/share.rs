@@ -184,7 +184,8 @@ impl Share {
             let qos = qos.min(member.terms.options.qos as u8);
             if qos < QoS::ExactlyOnce as u8 || !member.terms.is_durable {
                 member.give(Given::Here(sequence, qos));
-            } else if member.terms.is_restricted {
+            } else if member.terms.is_restricted || member.has_offer() {
+                // Even a member that is no longer restricted gets an offer, so that no move overtakes an earlier offer.
                 member.give(Given::Offered(sequence));
             } else {
                 self.begin_move(at, sequence, around);
@@ -288,7 +289,10 @@ impl Share {
                         // The member is about to leave. It gets no more messages unless it joins again.
                         self.members[at].terms.window = 0;
                     }
-                    Fate::Refused => self.refuse(at, sequence, around.counts),
+                    Fate::Refused => {
+                        self.returned.refuse(sequence, &self.members[at].client);
+                        self.give_back(sequence, around.counts);
+                    }
                     fate => self.done(sequence, fate, around.counts),
                 }
             }
@@ -296,12 +300,11 @@ impl Share {
         self.deal(around);
     }
 
-    /// Leaves a message to the other members, connected or not. Drops it if all have refused it.
-    fn refuse(&mut self, at: usize, sequence: u64, counts: &mut Counts) {
-        self.returned.refuse(sequence, &self.members[at].client);
+    /// Lets a message wait for a member, connected or not. Drops it if all have refused it.
+    fn give_back(&mut self, sequence: u64, counts: &mut Counts) {
         self.returned.insert(sequence);
-        let mut clients = self.members.iter().map(|member| &member.client);
-        if clients.all(|client| self.returned.is_refused_by(sequence, client)) {
+        let has_refused = |member: &Member| self.returned.is_refused_by(sequence, &member.client);
+        if !self.members.is_empty() && self.members.iter().all(has_refused) {
             self.done(sequence, Fate::Denied, counts);
         }
     }
@@ -330,7 +333,7 @@ impl Share {
         }
     }
 
-    /// Removes a member after `leave`. Drops the messages that all other members have refused.
+    /// Removes a member after `leave`. Drops the waiting messages that all other members have refused.
     pub fn remove(&mut self, at: usize, counts: &mut Counts) {
         let former = self.members.remove(at);
         self.next_number = self.next_number.max(former.end());
@@ -345,7 +348,7 @@ impl Share {
     pub fn moved(&mut self, one: &Move, is_taken: bool, around: &mut ShareContext<'_>) {
         match is_taken {
             true => self.done(one.sequence, Fate::Handed, around.counts),
-            false => drop(self.returned.insert(one.sequence)),
+            false => self.give_back(one.sequence, around.counts),
         }
         if let Some(at) = self.place_of(&one.client)
             && self.members[at].epoch == one.epoch

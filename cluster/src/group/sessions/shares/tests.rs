@@ -431,3 +431,36 @@ fn refused_messages_make_room_in_a_full_queue() {
     let _ = bench.join(&terms("d2", 2, 1, 20));
     assert_eq!(bench.held("d2", 2), ["secret"; 19]);
 }
+
+#[test]
+fn a_moving_message_outlives_its_last_possible_reader() {
+    for is_taken in [true, false] {
+        let mut bench = Bench::with(&[terms("d1", 1, 1, 9), terms("d2", 1, 2, 9)]);
+        bench.publish(2, &["1"]);
+        bench.settle("d1", 1, (0, 1), Fate::Refused);
+        let leave = LeaveShare {
+            ended: true,
+            ..absent_of("d2", 1).ends()
+        };
+        bench.change(|shares, around| drop(shares.leave(&leave, around)));
+        let (key, _) = bench.moving().remove(0);
+        bench.moved(key, is_taken);
+        assert_eq!(bench.counts.queued(), 0);
+    }
+}
+
+#[test]
+fn no_message_overtakes_an_offer_when_the_rights_of_a_member_widen() {
+    let restricted = JoinShare {
+        restricted: true,
+        ..terms("d", 1, 2, 9)
+    };
+    let mut bench = Bench::with(&[restricted]);
+    bench.publish(2, &["1"]);
+    let _ = bench.join(&terms("d", 1, 2, 9));
+    bench.publish(2, &["2"]);
+    bench.settle("d", 1, (0, 2), Fate::Accepted);
+    let moves = bench.moving().into_iter();
+    let payloads = moves.map(|(_, command)| command.message.unwrap().payload);
+    assert!(payloads.eq(["1", "2"]));
+}
