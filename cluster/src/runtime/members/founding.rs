@@ -164,6 +164,8 @@ impl Membership {
         };
         let refused = match request.ask() {
             Ask::Nothing => None,
+            // A member has no grant to release.
+            Ask::Release if self.node.identity.cluster_id() != 0 => None,
             Ask::Join => self.admit(hello).await.err(),
             ask => {
                 let expect = request.bootstrap_expect;
