@@ -5,11 +5,12 @@
 
 root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
 target="$(cd "$root" && realpath -m "${CARGO_TARGET_DIR:-target}")"
+node_build=(--locked --package flotte --bin flotte --config "$root/tests/node.toml")
 
 # build_node: unless FLOTTE_BIN is already set, builds the debug binary and sets FLOTTE_BIN to it.
 build_node() {
     [[ -z "${FLOTTE_BIN:-}" ]] || return 0
-    cargo build --locked --package flotte --bin flotte
+    cargo build "${node_build[@]}"
     export FLOTTE_BIN="$target/debug/flotte"
 }
 

@@ -8,9 +8,9 @@ image="localhost/flotte:latest"
 
 # Only the link step differs from the debug build, so nothing else is compiled again. Cargo puts both binaries at one path.
 link_static() {
-    local node=(--locked --package flotte --bin flotte)
-    cargo rustc "${node[@]}" -- -C target-feature=+crt-static -C strip=debuginfo &&
-        cp "$target/debug/flotte" "$static" && cargo build "${node[@]}"
+    # shellcheck disable=SC2154 # tools.bash sets it
+    cargo rustc "${node_build[@]}" -- -C target-feature=+crt-static -C strip=debuginfo &&
+        cp "$target/debug/flotte" "$static" && cargo build "${node_build[@]}"
 }
 
 # enter SCRIPT NAME: does the slow setup and the downloads, then runs SCRIPT again in new namespaces. The network namespace

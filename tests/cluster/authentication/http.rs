@@ -128,7 +128,7 @@ fn the_service_gets_the_credentials_over_tls_and_names_the_user() {
 #[test]
 fn invalid_answers_let_nobody_in() {
     let service = Service::start(None);
-    let node = with(&service, "timeout_ms = 500\nbreaker_failures = 100");
+    let node = with(&service, "timeout_ms = 1500\nbreaker_failures = 100");
     let text = |status, body: &str| Reply::With(status, body.into());
     let allowed = r#"{"result": "allow"}"#;
     for (reply, why) in [

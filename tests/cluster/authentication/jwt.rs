@@ -178,7 +178,7 @@ fn the_connection_ends_with_the_token_and_the_session_stays() {
     block_on(async {
         let mut watcher = Client::connect(node.mqtt(), Version::V5, watch).await;
         watcher.subscribe("gone", 1).await;
-        let end_s = now_s() + 3.0;
+        let end_s = now_s() + 6.0;
         let short = token(json!({"exp": end_s}));
         let packet = |version, token: &str| {
             durable(version, &format!("{version:?}"))

@@ -116,6 +116,7 @@ fn lower_limits_are_named_and_drop_nothing() {
 }
 
 const SESSIONS: usize = 12;
+const LARGE: usize = 5 * MIB;
 
 /// Stores what takes long to write and to restore: each queue has 0 to 9 and then a large message.
 async fn fill_bulky(node: &Broker) {
@@ -124,7 +125,7 @@ async fn fill_bulky(node: &Broker) {
     }
     let mut publisher = guest(node).await;
     publish_numbers(&mut publisher, "t", 0..10).await;
-    let large = publish("t").qos1(1).payload(vec![b'x'; 2 * MIB]);
+    let large = publish("t").qos1(1).payload(vec![b'x'; LARGE]);
     publisher.publish(large).await;
     let kept = publish("kept").qos1(2).retain().payload("x");
     publisher.publish(kept).await;
@@ -233,7 +234,7 @@ fn an_interrupted_restore_keeps_clients_out_and_can_be_undone_or_repeated() {
         for number in 0..SESSIONS {
             let mut client = come_back(node, &format!("d{number}")).await;
             assert!(numbers(&take(&mut client, 10).await).into_iter().eq(0..10));
-            assert_eq!(take(&mut client, 1).await[0].payload().len(), 2 * MIB);
+            assert_eq!(take(&mut client, 1).await[0].payload().len(), LARGE);
             client.take("10").await;
         }
     });
@@ -267,7 +268,7 @@ fn a_recovery_ends_an_unfinished_restore_and_says_so() {
 #[test]
 fn a_restore_that_is_interrupted_among_the_routes_is_finished_by_the_next() {
     // These take several records in the file, and several commits for their routes.
-    const FILTERS: u16 = 8_000;
+    const FILTERS: u16 = 24_000;
     block_on(async {
         let (source, mut target) = (single(), single());
         let mut client = come(&source, lasting("wide")).await;
