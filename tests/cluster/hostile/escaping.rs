@@ -76,7 +76,7 @@ fn client_supplied_names_are_escaped_in_admin_output() {
 fn clients_cannot_forge_log_lines() {
     block_on(async {
         for format in ["text", "json"] {
-            let node = Launch::new("texts")
+            let mut node = Launch::new("texts")
                 .env("FLOTTE_LOG__LEVEL", "trace")
                 .env("FLOTTE_LOG__FORMAT", format)
                 .start();
@@ -91,7 +91,9 @@ fn clients_cannot_forge_log_lines() {
             let mut second = Client::connect(node.mqtt(), Version::V5, connect(&id)).await;
             let _ = second.try_send(b"\xF0\x00".to_vec()).await;
             second.expect_refused(&[0x81, 0x82]).await;
-            let log = node.log();
+            // The log is complete only when the node has ended.
+            node.sigterm();
+            let log = node.whole_log();
             assert!(log.contains("forged"), "{log}");
             assert_plain(&log);
         }
