@@ -22,6 +22,17 @@ fn in_one_group(launch: Launch) -> Launch {
         .env("FLOTTE_SESSION__QUEUE_MAX_BYTES", "512 MiB")
 }
 
+/// A directory in memory, where there is room. Three nodes that write to one virtual disk wait over 100 ms for some syncs, and
+/// a latency would then measure that disk instead of the order in the log. Long runs use the disk.
+fn room_in_memory() -> tempfile::TempDir {
+    let free = rustix::fs::statvfs("/dev/shm").map_or(0, |fs| fs.f_bavail * fs.f_frsize);
+    let room = match !is_long() && free > 2 << 30 {
+        true => tempfile::tempdir_in("/dev/shm"),
+        false => tempfile::tempdir(),
+    };
+    room.expect("a directory can be made")
+}
+
 fn open(cluster: &Cluster, node: usize, id: &str) -> (Raw, bool) {
     Raw::open(cluster.mqtt(node), &durable(Version::V311, id))
 }
@@ -44,8 +55,10 @@ fn wait_coming(cluster: &Cluster, count: f64) {
 
 #[test]
 fn large_message_is_queued_for_an_offline_client_without_blocking_others() {
-    let bytes = if is_long() { 200 * MIB } else { 20 * MIB };
-    let mut cluster = Cluster::start_with(in_one_group);
+    let bytes = if is_long() { 200 * MIB } else { 80 * MIB };
+    let room = room_in_memory();
+    let mut cluster =
+        Cluster::start_with(|launch| in_one_group(launch).data_dir(&room.path().join(fresh("n"))));
     let (id, topic, payload) = (fresh("d"), fresh("large"), noise(bytes, 1));
     let (mut subscriber, _) = open(&cluster, 1, &id);
     subscriber.subscribe(&topic);
