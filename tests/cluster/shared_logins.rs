@@ -4,6 +4,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use aws_lc_rs::digest::{SHA512, digest};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use flotte_tests::broker::{START_LIMIT, fresh_dir};
 use flotte_tests::cluster::{launches, steady};
 use flotte_tests::run::until_blocking;
@@ -13,16 +16,14 @@ use futures::StreamExt;
 use tokio::net::TcpStream;
 
 use crate::node_tls::{secret, with_tls};
-use crate::tls::make_user;
 
 const PASSWORD: &str = "right";
 
-/// A password file in which the users u0, u1, ... have the same argon2id hash.
+/// A password file in which the users u0, u1, ... have the same hash. It is a cheap one: the tests count the hashes.
 fn users(count: usize, password: &str) -> PathBuf {
     let path = fresh_dir("shared-logins").join("users");
-    make_user(&path, "u", password);
-    let line = std::fs::read_to_string(&path).expect("the file was made");
-    let hash = line.trim().strip_prefix("u:").expect("one user");
+    let hash = digest(&SHA512, format!("{password}salt").as_bytes());
+    let hash = format!("$6${}${}", STANDARD.encode("salt"), STANDARD.encode(hash));
     let lines: String = (0..count).map(|n| format!("u{n}:{hash}\n")).collect();
     std::fs::write(&path, lines).expect("the file is writable");
     path
@@ -77,7 +78,7 @@ fn fail_over(count: usize) -> (Cluster, Duration) {
     let (ca, users) = (Authority::new(), users(count, PASSWORD));
     let secret = secret(&ca, &[&ca]);
     let mut cluster = Cluster::start_with(|launch| with_users(with_tls(launch, &secret), &users));
-    let clients = log_in_all(&[cluster.mqtt(0)], count, 8);
+    let clients = log_in_all(&[cluster.mqtt(0)], count, 1);
     for survivor in &cluster.nodes[1..] {
         wait_learned(survivor, count);
     }
@@ -102,7 +103,7 @@ fn the_clients_of_a_dead_node_need_no_slow_hash_at_the_others() {
 }
 
 #[test]
-#[ignore = "the first logins take five minutes"]
+#[ignore = "needs 15,000 connections: tests/run --long runs it"]
 fn fifteen_thousand_users_are_back_within_twenty_seconds() {
     let (_, took) = fail_over(15_000);
     println!("15,000 users were back after {took:.1?}");
