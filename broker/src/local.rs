@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use crate::admin::local_clients;
+use crate::admin::{self, local_clients};
 use crate::metrics::{self, Count};
 use crate::rebalance;
 use crate::router::{Outgoing, Round, properties_from, qos_from, topic_from};
@@ -26,12 +26,18 @@ use crate::wills;
 #[derive(Default)]
 pub struct LocalClients {
     shared: OnceLock<Arc<Shared>>,
+    admin: OnceLock<admin::Context>,
 }
 
 impl LocalClients {
     /// Attaches the broker state. Call it before clients are accepted.
     pub fn set(&self, shared: Arc<Shared>) {
         let _ = self.shared.set(shared);
+    }
+
+    /// Attaches the admin API, which answers the queries of other nodes.
+    pub(crate) fn set_admin(&self, context: admin::Context) {
+        let _ = self.admin.set(context);
     }
 }
 
@@ -106,10 +112,10 @@ impl Local for LocalClients {
     }
 
     fn clients(&self, request: ClientsRequest) -> BoxFuture<'static, ClientsResponse> {
-        let Some(shared) = self.shared.get().cloned() else {
+        let Some(context) = self.admin.get().cloned() else {
             return futures::future::ready(ClientsResponse::default()).boxed();
         };
-        local_clients::answer(shared, request).boxed()
+        local_clients::answer(context, request).boxed()
     }
 
     fn logins(&self, request: &LoginsRequest) -> LoginsResponse {

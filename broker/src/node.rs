@@ -188,14 +188,15 @@ async fn serve(
     let admin = Admin::bind(&shared.config, ports.admin, files.admin).map_err(no_admin)?;
     let admin_address = admin.address();
     let (open, stop_admin) = (CancellationToken::new(), CancellationToken::new());
-    tokio::spawn(admin.run(
-        Arc::clone(&shared),
+    let context = admin::Context {
+        shared: Arc::clone(&shared),
         reloader,
         recorder,
-        open.clone(),
-        controls.clone(),
-        stop_admin.clone(),
-    ));
+        open: open.clone(),
+        controls: controls.clone(),
+    };
+    local.set_admin(context.clone());
+    tokio::spawn(admin.run(context, stop_admin.clone()));
     let node = Running {
         shared,
         cluster,

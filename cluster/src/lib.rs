@@ -46,7 +46,7 @@ pub mod wire {
     pub use flotte_proto::clients_response::Kicked;
     pub use flotte_proto::retain_reply::Result as RetainResult;
     pub use flotte_proto::{
-        AclDecision, AclTest, Addressee, ClientConnection, ClientSession, ClientsPage,
+        AclDecision, AclTest, Addressee, AdminQuery, ClientConnection, ClientSession, ClientsPage,
         ClientsRequest, ClientsResponse, Close, Endpoint, Enqueue, EnqueueReply, Fate, Forward,
         KeptClient, KeptLimit, KeptPage, KeptShare, LedGroup, Login, LoginsRequest, LoginsResponse,
         MatchingFilter, NamedClients, Open, Origin, Overflow, Publication, QueueLimits, Replay,

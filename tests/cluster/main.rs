@@ -4,6 +4,7 @@
 
 mod access;
 mod admin_port;
+mod api;
 mod authentication;
 mod backpressure;
 mod backup;

@@ -16,23 +16,14 @@ use serde::Deserialize;
 use super::Context;
 use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::problem::problem;
+use super::queries::{Answers, gather};
 use crate::interface::model;
 use crate::state::Shared;
-
-/// Size limit of a response to another node, as consensus shares the stream. The last item may exceed the limit.
-pub(super) const PAGE_BYTES_MAX: usize = 128 << 10;
 
 pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new()
         .route("/clients", get(clients))
         .route("/clients/{id}", get(client).delete(kick))
-}
-
-/// The responses of the nodes, with the node names.
-pub(super) struct Answers {
-    pub(super) given: Vec<(String, ClientsResponse)>,
-    /// The nodes that did not respond, each with the reason.
-    pub(super) missing: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -110,27 +101,13 @@ pub(super) fn connected(given: Vec<(String, ClientsResponse)>) -> Option<model::
 }
 
 /// Asks this node and all others that are up, at the same time.
-pub(super) async fn ask_all(shared: &Shared, ask: ClientsAsk) -> Answers {
-    let cluster = shared.cluster();
-    let status = cluster.status();
-    let others = status.nodes.into_iter().filter(|node| node.up);
-    let others = others.filter(|node| node.id != status.node_id);
-    let mut nodes = vec![(status.node_id, status.node_name)];
-    nodes.extend(others.map(|node| (node.id, node.name)));
-    let asked = nodes.into_iter().map(|(id, name)| {
-        let request = ClientsRequest {
-            ask: Some(ask.clone()),
-        };
-        async move { (name, cluster.ask_clients(id, request).await) }
-    });
-    let (mut given, mut missing) = (Vec::new(), Vec::new());
-    for (name, answer) in futures::future::join_all(asked).await {
-        match answer {
-            Ok(response) => given.push((name, response)),
-            Err(why) => missing.push(format!("node {name} {why}")),
-        }
-    }
-    Answers { given, missing }
+pub(super) async fn ask_all(shared: &Shared, ask: ClientsAsk) -> Answers<ClientsResponse> {
+    let asked = |node| {
+        let ask = Some(ask.clone());
+        let response = shared.cluster().ask_clients(node, ClientsRequest { ask });
+        async move { response.await.map_err(|why| why.to_string()) }
+    };
+    gather(shared, asked).await
 }
 
 /// Merges the nodes' pages into one page and the next cursor. If a client has two sessions, the connected session wins, because

@@ -11,7 +11,8 @@ use serde::Deserialize;
 
 use super::Context;
 use super::api::{LIMIT, LIMIT_MAX};
-use super::clients::{PAGE_BYTES_MAX, ask_all};
+use super::clients::ask_all;
+use super::queries::ANSWER_BYTES_MAX;
 use super::sessions::Names;
 use crate::interface::model;
 use crate::state::Shared;
@@ -123,7 +124,7 @@ pub(super) fn shares_here(shared: &Shared, page: &ClientsPage) -> ClientsRespons
     let limit = (page.limit as usize).clamp(1, LIMIT_MAX);
     let (mut response, mut bytes) = (ClientsResponse::default(), 0);
     for (_, queue, age_ms) in queues {
-        if response.shares.len() == limit || bytes >= PAGE_BYTES_MAX {
+        if response.shares.len() == limit || bytes >= ANSWER_BYTES_MAX {
             response.more = true;
             break;
         }

@@ -13,8 +13,8 @@ use flotte_mqtt::Version;
 use tokio::sync::oneshot;
 
 use super::api::LIMIT_MAX;
-use super::clients::PAGE_BYTES_MAX;
-use super::{acl_test, groups, why};
+use super::queries::ANSWER_BYTES_MAX;
+use super::{Context, acl_test, groups, queries, why};
 use crate::session::{Session, Wake};
 use crate::state::Shared;
 
@@ -22,7 +22,8 @@ use crate::state::Shared;
 const KICK_WAIT: Duration = Duration::from_secs(2);
 
 /// Answers for the clients of this node.
-pub async fn answer(shared: Arc<Shared>, request: ClientsRequest) -> ClientsResponse {
+pub(crate) async fn answer(context: Context, request: ClientsRequest) -> ClientsResponse {
+    let shared = Arc::clone(&context.shared);
     let find = |id: &Bytes| {
         let id = std::str::from_utf8(id).ok()?;
         shared.registry.find(id)
@@ -65,6 +66,10 @@ pub async fn answer(shared: Arc<Shared>, request: ClientsRequest) -> ClientsResp
         }
         Some(ClientsAsk::Groups(_)) => groups::led(&shared),
         Some(ClientsAsk::Shares(page)) => groups::shares_here(&shared, &page),
+        Some(ClientsAsk::Admin(query)) => ClientsResponse {
+            admin_answer: queries::answer(context, query).await,
+            ..ClientsResponse::default()
+        },
         None => ClientsResponse::default(),
     }
 }
@@ -79,7 +84,7 @@ fn page_of(shared: &Shared, page: &ClientsPage) -> ClientsResponse {
         let described = described(session);
         bytes += described.client.len() + 100;
         sessions.push(described);
-        if bytes >= PAGE_BYTES_MAX {
+        if bytes >= ANSWER_BYTES_MAX {
             break;
         }
     }

@@ -17,6 +17,7 @@ mod membership;
 mod operations;
 mod origin_guard;
 mod problem;
+mod queries;
 mod recover;
 mod restore;
 mod server;
@@ -76,12 +77,12 @@ pub struct Admin {
 /// The state shared by the request handlers.
 #[derive(Clone)]
 pub(crate) struct Context {
-    shared: Arc<Shared>,
-    reloader: Arc<Reloader>,
-    recorder: PrometheusHandle,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) reloader: Arc<Reloader>,
+    pub(crate) recorder: PrometheusHandle,
     /// Cancelled once all listeners accept clients.
-    open: CancellationToken,
-    controls: Controls,
+    pub(crate) open: CancellationToken,
+    pub(crate) controls: Controls,
 }
 
 /// Commands for the node, from signals and operators.
@@ -121,22 +122,7 @@ impl Admin {
     }
 
     /// Serves until the shutdown.
-    pub async fn run(
-        self,
-        shared: Arc<Shared>,
-        reloader: Arc<Reloader>,
-        recorder: PrometheusHandle,
-        open: CancellationToken,
-        controls: Controls,
-        shutdown: CancellationToken,
-    ) {
-        let context = Context {
-            shared,
-            reloader,
-            recorder,
-            open,
-            controls,
-        };
+    pub(crate) async fn run(self, context: Context, shutdown: CancellationToken) {
         let AdminAccess { tokens, tls } = self.access;
         let policy = match (tokens, context.shared.config.admin.exposure()) {
             (Some(tokens), _) => Policy::Tokens(tokens),

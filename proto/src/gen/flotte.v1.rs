@@ -2799,7 +2799,7 @@ pub struct Login {
 /// An operator's request about the callee's clients.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClientsRequest {
-    #[prost(oneof = "clients_request::Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8, 12")]
+    #[prost(oneof = "clients_request::Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8, 12, 13")]
     pub ask: ::core::option::Option<clients_request::Ask>,
 }
 /// Nested message and enum types in `ClientsRequest`.
@@ -2833,7 +2833,18 @@ pub mod clients_request {
         /// Apply the access rules of a client that is connected to the callee. Older versions answer nothing.
         #[prost(message, tag = "12")]
         AclTest(super::AclTest),
+        /// Any other query of the admin API. Older versions answer nothing.
+        #[prost(message, tag = "13")]
+        Admin(super::AdminQuery),
     }
+}
+/// The query and its answer are JSON, in the shapes that the admin API defines for this name.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdminQuery {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub json: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NamedClients {
@@ -2961,6 +2972,9 @@ pub struct ClientsResponse {
     /// The result of `acl_test`; unset = the client is not connected to the callee as this user.
     #[prost(message, optional, tag = "12")]
     pub acl_decision: ::core::option::Option<AclDecision>,
+    /// The result of `admin`; unset = the callee does not know the query.
+    #[prost(bytes = "bytes", optional, tag = "13")]
+    pub admin_answer: ::core::option::Option<::prost::bytes::Bytes>,
 }
 /// Nested message and enum types in `ClientsResponse`.
 pub mod clients_response {

@@ -1,0 +1,1 @@
+//! The admin API, as other tools and the web page use it: any node answers for the cluster.
