@@ -99,6 +99,7 @@ class Pod:
         number = next(numbers)
         self.network, self.address = f"pod{number}", f"10.88.{number // 200}.{number % 200 + 2}"
         self.root, self.log = ROOM / self.network, ROOM / f"{self.network}.log"
+        self.log.touch()
         self.context = self.spec["securityContext"]
         self.process, self.exits, self.projected = None, [], {}
         self.lock, self.stopping = threading.Lock(), threading.Event()
