@@ -1,5 +1,6 @@
 //! Flotte, a clustered MQTT broker for fleets of devices.
 
+pub mod activity;
 pub mod admin;
 pub mod admin_access;
 pub mod admission;

@@ -124,6 +124,10 @@ fn export_zeros() {
     for name in [
         "flotte_publishes_abandoned_total",
         "flotte_tls_handshakes_failed_total",
+        "flotte_events_skipped_total",
+        "flotte_sys_events_dropped_total",
+        "flotte_traces_full_total",
+        "flotte_live_views_refused_total",
         "flotte_packets_too_large_total",
         "flotte_leases_lost_total",
         "flotte_proposals_refused_total",

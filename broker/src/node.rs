@@ -17,6 +17,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use crate::activity::{Presence, Ring};
 use crate::admin::{self, Admin, Controls};
 use crate::admission::Admission;
 use crate::auth::Authenticator;
@@ -31,7 +32,7 @@ use crate::notices::Notices;
 use crate::reload::{self, Reloader};
 use crate::router::Router;
 use crate::state::{Listeners, PendingConnects, Shared};
-use crate::sys::Sys;
+use crate::sys::{Sys, publish_client_events};
 use crate::{legacy_sessions, log, metrics, ports};
 
 /// Maximum threads for consensus, links and the admin port. Each additional thread costs wake-ups.
@@ -225,6 +226,8 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     let learner = Arc::clone(shared);
     tokio::spawn(async move { learner.auth.learn_logins(learner.cluster()).await });
     tokio::spawn(legacy_sessions::end_them(Arc::clone(shared)));
+    tokio::spawn(Arc::clone(shared).keep_events_up());
+    tokio::spawn(publish_client_events(Arc::clone(shared)));
     if let Some(sys) = Sys::new(&shared.config.sys, shared) {
         let values = Arc::clone(&sys);
         shared
@@ -257,6 +260,8 @@ fn share(
         admission: Admission::new(&config.limits),
         auth,
         notices,
+        events: Ring::new(config.admin.events_max_bytes.as_usize()),
+        presence: config.sys.client_events.then(Presence::default),
         listeners: Listeners(listeners.iter().map(Listener::info).cloned().collect()),
         connections: Default::default(),
         connections_most: Default::default(),

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tracing::warn;
 
+use crate::activity::{Event, Kind, NAME_BYTES_MAX, clipped};
 use crate::auth::acl::{OwnRules, Subject};
 use crate::connection::{RetainRefusal, may_publish_will, retain_command};
 use crate::router::{Notify, Outgoing, Placing, properties_from, qos_from, topic_from};
@@ -35,10 +36,17 @@ pub(crate) async fn publish(
         let flags = (message.qos, message.retain);
         let subject = subject_of(author, message.publisher.clone());
         if !may_publish_will(&shared, &subject, &message.topic, flags) {
+            note(&shared, &message, "rule", "is not allowed by the rules");
             return Some(done());
         }
     }
     route(shared, message, wanted).await
+}
+
+fn note(shared: &Shared, will: &Outgoing, reason: &'static str, what: &str) {
+    let topic = clipped(will.topic.as_str(), NAME_BYTES_MAX);
+    let event = Event::told(Kind::Will, reason, &format!("the will to {topic} {what}"));
+    shared.record(will.publisher.as_str(), &event);
 }
 
 /// A result that needs no further waiting.
@@ -74,6 +82,7 @@ async fn route(shared: Arc<Shared>, mut message: Outgoing, wanted: Wanted) -> Op
     if !wanted() {
         return None;
     }
+    note(&shared, &message, "published", "was published");
     shared.router.publish_once(&message, Some(&placing));
     flush_dirty(shared.cluster().lease());
     placing.done();

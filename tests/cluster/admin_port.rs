@@ -47,7 +47,7 @@ const CHANGING: [&str; 13] = [
 ];
 
 /// Runs `flotte` with only these variables. Returns the exit code, stdout and stderr.
-fn flotte(line: &str, variables: &[(&str, &str)]) -> (i32, String, String) {
+pub(crate) fn flotte(line: &str, variables: &[(&str, &str)]) -> (i32, String, String) {
     let mut command = Command::new(binary());
     command
         .args(line.split(' '))
@@ -72,14 +72,14 @@ fn assert_ends(line: &str, code: i32, words: &str) {
 }
 
 /// A tokens file. Each token is also saved beside it, under its name.
-struct Tokens(PathBuf);
+pub(crate) struct Tokens(pub(crate) PathBuf);
 
 impl Tokens {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(fresh_dir("tokens").join("tokens"))
     }
 
-    fn add(&self, name: &str, options: &str) -> String {
+    pub(crate) fn add(&self, name: &str, options: &str) -> String {
         let (code, token, err) = flotte(
             &format!("token new {} {name} {options}", self.0.display()),
             &[],
@@ -89,7 +89,7 @@ impl Tokens {
         token.trim_end().to_owned()
     }
 
-    fn launch(&self) -> Launch {
+    pub(crate) fn launch(&self) -> Launch {
         Launch::new("admin").env("FLOTTE_ADMIN__TOKENS_FILE", self.0.display())
     }
 }

@@ -1,1 +1,3 @@
 //! The admin API, as other tools and the web page use it: any node answers for the cluster.
+
+mod activity;

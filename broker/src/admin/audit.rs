@@ -24,12 +24,13 @@ use crate::visible::cut;
 /// The name of a caller that has not proved who it is.
 pub(super) const STRANGER: &str = "unknown";
 /// The bodies of these requests are logged, because they say what is changed. Other bodies may contain secrets or messages.
-const LOGGED_BODIES: [&str; 5] = [
+const LOGGED_BODIES: [&str; 6] = [
     "/api/v1/cluster/join",
     "/api/v1/cluster/leave",
     "/api/v1/drain",
     "/api/v1/log",
     "/api/v1/recover",
+    "/api/v1/traces",
 ];
 /// Maximum characters of a path or body in a line.
 const SHOWN_CHARS_MAX: usize = 1_024;

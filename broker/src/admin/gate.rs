@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 
 use super::audit::{self, Audit, Caller};
 use super::problem::problem;
-use super::{Context, origin_guard};
+use super::{Context, live, origin_guard};
 use crate::admin_access::TokensFile;
 use crate::admin_access::tokens::{Invalid, Name, Role};
 
@@ -91,10 +91,10 @@ impl Gate {
             }
             Policy::Tokens(file) => file.current(),
         };
-        let Some(token) = bearer(request.headers()) else {
+        let Some(token) = token_of(request) else {
             return (audit::STRANGER.into(), Err(Denial::NoToken));
         };
-        let (name, verdict) = match tokens.check(token, SystemTime::now()) {
+        let (name, verdict) = match tokens.check(&token, SystemTime::now()) {
             Ok(entry) if entry.role == Role::Operator || needed == Role::Viewer => {
                 (entry.name.clone(), origin())
             }
@@ -106,14 +106,23 @@ impl Gate {
         };
         (format!("token:{name}"), verdict)
     }
+
+    /// Lets a live view check its token again and again.
+    fn add_pass(&self, request: &mut Request) {
+        if let (Policy::Tokens(file), live::PATH) = (&self.policy, request.uri().path()) {
+            let (file, token) = (Arc::clone(file), token_of(request).unwrap_or_default());
+            request.extensions_mut().insert(live::Pass { file, token });
+        }
+    }
 }
 
-async fn pass(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
+async fn pass(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) -> Response {
     let Some(needed) = needed_role(request.method(), request.uri().path()) else {
         return next.run(request).await;
     };
     let (who, verdict) = gate.judge(&request, needed);
     let from = request.extensions().get::<SocketAddr>().copied();
+    gate.add_pass(&mut request);
     let caller = Caller { who, from };
     match (verdict, needed) {
         (Ok(()), Role::Viewer) => next.run(request).await,
@@ -132,6 +141,13 @@ fn needed_role(method: &Method, path: &str) -> Option<Role> {
         return Some(Role::Operator);
     }
     (!MONITORING.contains(&path)).then_some(Role::Viewer)
+}
+
+/// The token of a request. Only a live view may bring it as a subprotocol.
+fn token_of(request: &Request) -> Option<String> {
+    let (headers, is_live) = (request.headers(), request.uri().path() == live::PATH);
+    let offered = || live::offered_token(headers).filter(|_| is_live);
+    bearer(headers).map(str::to_owned).or_else(offered)
 }
 
 /// The token of the only `Authorization` header (RFC 6750, 2.1).

@@ -19,6 +19,8 @@ pub(super) fn record(shared: &Shared) {
     let admission = &shared.admission;
     let short = admission.descriptors.are_short(clients) || admission.shortage.lasts();
     gauge!("flotte_open_files_short").set(f64::from(u8::from(short)));
+    gauge!("flotte_events_bytes").set(shared.events.bytes() as f64);
+    gauge!("flotte_live_views").set(shared.router.taps().view_count() as f64);
     let status = shared.cluster().status();
     gauge!("flotte_lease_seconds_left").set(status.lease_left.as_secs_f64());
     gauge!("flotte_feature_level").set(f64::from(status.feature_level.number()));

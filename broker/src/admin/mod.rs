@@ -8,11 +8,14 @@ mod audit;
 mod backup;
 mod clients;
 mod escape;
+mod events;
 mod gate;
 mod gauges;
 mod groups;
 mod https;
+mod live;
 pub(crate) mod local_clients;
+mod local_traces;
 mod membership;
 mod operations;
 mod origin_guard;
@@ -23,6 +26,7 @@ mod restore;
 mod server;
 mod sessions;
 mod topics;
+mod traces;
 mod why;
 
 use std::future::ready;
@@ -185,6 +189,9 @@ fn routes() -> Router<Context> {
         .merge(sessions::routes())
         .merge(groups::routes())
         .merge(why::routes())
+        .merge(events::routes())
+        .merge(traces::routes())
+        .merge(live::routes())
         .merge(acl_test::routes())
         .merge(topics::routes());
     // Escaping needs the whole answer, and these are streams.

@@ -85,7 +85,14 @@ pub(crate) async fn answer(context: Context, query: AdminQuery) -> Option<Bytes>
             }
         };
     }
-    one_of! {}
+    one_of! {
+        super::events::EventsOf,
+        super::live::PollLive,
+        super::local_traces::DeleteTrace,
+        super::local_traces::ListTraces,
+        super::local_traces::ReadTrace,
+        super::local_traces::StartTrace,
+    }
 }
 
 async fn answer_as<Q: Query>(context: Context, json: &[u8]) -> Option<Bytes> {

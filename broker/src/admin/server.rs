@@ -105,6 +105,7 @@ async fn serve_connection<S>(
         async move { Ok::<_, Infallible>(answer(request.map(Body::new), routes, &state).await) }
     });
     let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+    let connection = connection.with_upgrades();
     tokio::pin!(connection);
     let mut stopping = Box::pin(shutdown.cancelled());
     let mut closing = false;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use super::address::Address;
 use super::section::section;
+use super::types::Size;
 use super::value::{Raw, Refusal, Setting, quoted};
 use crate::host::Host;
 
@@ -26,6 +27,9 @@ section! {
     "admin" {
         /// The address and port.
         bind: Address = DEFAULT_BIND;
+        /// The memory for the recent events of this node's clients (`flotte ctl clients events`). It is taken as events come.
+        /// When it is full, new events displace the oldest. 0: no events are kept.
+        events_max_bytes: Size = Size::mib(32), in 0..=1_073_741_824;
         /// Additional host names of this port, such as the name of a reverse proxy: `["flotte.example"]`. The API always accepts
         /// `localhost`, IP addresses, node names and the names in `cluster.advertise`. It rejects other names (403), so that a
         /// third-party web page cannot use the API. A request with a valid token may use any name.

@@ -7,5 +7,8 @@ section! {
     "sys" {
         /// How often the `$SYS` topics are published. 0: never.
         interval_s: u32 = 10, in 0..=86_400;
+        /// Whether this node publishes `$SYS/brokers/NODE/clients/ID/connected` and `.../disconnected` for its clients, with the
+        /// fields of EMQX 5. They show client identifiers, user names and addresses to everybody who may subscribe to them.
+        client_events: bool = false;
     }
 }

@@ -36,9 +36,11 @@ impl Connection {
         };
         let allowed = rights.may_publish(acl, topic, publish.qos, publish.retain);
         if !allowed {
-            self.log_denied("publish", topic.as_str(), |rules, subject| {
+            let why = |rules: &Rules, subject: &Subject| {
                 rules.refusal_to_publish(subject, topic, (publish.qos, publish.retain))
-            });
+            };
+            self.log_denied("publish", topic.as_str(), why);
+            self.note_refused_publish(topic, "rule", || self.rule(why));
         }
         allowed
     }
@@ -94,9 +96,11 @@ impl Connection {
             Some(Granted::Whole) => Some(rules.generation()),
             Some(Granted::Partly) => Some(0),
             None => {
-                self.log_denied("subscribe", &filter.to_string(), |rules, subject| {
+                let why = |rules: &Rules, subject: &Subject| {
                     rules.refusal_to_subscribe(subject, &filter.filter, qos)
-                });
+                };
+                self.log_denied("subscribe", &filter.to_string(), why);
+                self.note_refused_filter(filter, "rule", &self.rule(why));
                 counter!("flotte_acl_denied_total", "action" => "subscribe").increment(1);
                 None
             }

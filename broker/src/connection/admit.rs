@@ -82,9 +82,11 @@ impl Arrival {
         let mut subject = Subject::new(identity.username, client.clone(), ip);
         (subject.own_rules, subject.ends_at_ms) = (identity.rules, identity.ends_at_ms);
         let subject = Arc::new(subject);
-        access::check_connect(shared, &subject)?;
+        access::check_connect(shared, &subject)
+            .inspect_err(|_| self.note_denied_connect(&subject))?;
         if let (Some((topic, _)), Some(asked)) = (&will, &connect.will) {
-            access::check_will(shared, &subject, topic, asked)?;
+            access::check_will(shared, &subject, topic, asked)
+                .inspect_err(|_| self.note_denied_will(&subject, topic, asked))?;
         }
         if shared.admission.flaps(&subject) {
             return Err(Refusal::Flapping.into());
@@ -128,6 +130,7 @@ impl Arrival {
                     detail => format!("{who}: {detail}"),
                 }
             });
+            self.note_failed_login(&error, attempt.username);
             error.reason()
         })
     }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Instant;
 
 use flotte_mqtt::ByteStr;
 
@@ -34,4 +35,6 @@ pub(super) struct Arrival {
     pub(super) packet_bytes_max: usize,
     /// The client id from CONNECT; empty until then.
     pub(super) claimed: ByteStr,
+    /// When the socket was accepted, and later when its CONNECT was read.
+    pub(super) began: Instant,
 }

@@ -16,6 +16,7 @@ use tracing::debug;
 
 use super::guard::ConnectionGuard;
 use super::{Connection, End};
+use crate::activity::Direction;
 use crate::drain;
 use crate::metrics::Count;
 use crate::notices::Cause;
@@ -57,6 +58,7 @@ impl Connection {
             // The client left first. The expiry of its session now belongs to the new connection.
             end = End::Disconnected { expiry_s: None };
         }
+        self.note_end(&end);
         // Propose the close before the client sees it. The client may reconnect at once, and its Open must come second.
         let commit = self.commit_end(&end, placed, is_settled);
         self.close_socket(&end, commit);
@@ -173,8 +175,10 @@ impl Connection {
             (Some(reason), true, Version::V5) => self.encode_disconnect(reason, bytes_max),
             _ => BytesMut::new(),
         };
-        if !encoded.is_empty() {
+        if let Some(reason) = reason.filter(|_| !encoded.is_empty()) {
             Count::packets_out(PacketType::Disconnect).add(1);
+            let properties = Default::default();
+            self.trace(Direction::Out, &Disconnect { reason, properties }.into());
         }
         if let (End::Moved, Some(commit)) = (end, commit) {
             let rest = self.take_unread();

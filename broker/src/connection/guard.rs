@@ -33,6 +33,11 @@ impl ConnectionGuard {
     pub(super) fn listener(&self) -> &Listener {
         &self.listener.config
     }
+
+    /// The port of that listener.
+    pub(super) fn port(&self) -> u16 {
+        self.listener.port()
+    }
 }
 
 impl Drop for ConnectionGuard {

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use flotte_cluster::eviction::Place;
@@ -26,6 +26,7 @@ use super::timers::Since;
 use super::wait_queue::WaitQueue;
 use super::worker_state::Accepted;
 use super::{Connection, Worker, access, proxied, read_some, resuming};
+use crate::activity::Direction;
 use crate::admission::Refusal;
 use crate::auth::acl::Rights;
 use crate::config::listener::Protocol;
@@ -78,6 +79,7 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
         listener,
         packet_bytes_max: usize::MAX,
         claimed: ByteStr::default(),
+        began: Instant::now(),
     };
     // The connection runs as a new task, so the memory of the handshake is freed.
     match arrival.run_handshake().await {
@@ -118,7 +120,8 @@ impl Arrival {
             // Another client already took the slot, because a busy worker read this CONNECT too late.
             self.refusal.get_or_insert(Refusal::TooMany);
         }
-        self.claimed = connect.client_id.clone();
+        (self.claimed, self.began) = (connect.client_id.clone(), Instant::now());
+        self.trace(Direction::In, || Packet::Connect(connect.clone().into()));
         decoder.set_max_packet_size(max);
         let version = connect.version;
         if let Some(bytes_max) = connect.properties.maximum_packet_size() {
@@ -272,6 +275,7 @@ impl Arrival {
         } = claim
         else {
             counter!("flotte_connects_total", "result" => "taken_over").increment(1);
+            self.note_refused("taken_over", "a newer connection has the same identifier");
             shared.close_unopened(admitted.client.as_bytes().clone(), &opened);
             return None;
         };
@@ -363,6 +367,7 @@ impl Arrival {
         inbound.connect(version);
         inbound.set_topic_alias_maximum(shared.config.topic_alias_maximum(listener));
         drop(inbound);
+        self.note_connected(&admitted, &session, present);
         let output = session.output();
         output.lock().connect(link, peer, &connack.into(), now_ms());
         let wall_time = Duration::from_millis(wall_ms());
@@ -407,6 +412,7 @@ impl Arrival {
         let already_logged = [ReasonCode::BadUserNameOrPassword, ReasonCode::NotAuthorized];
         if !already_logged.contains(&reason) {
             self.log(Cause::Refused(reason.name()), || "");
+            self.note_refused_with(reason);
         }
         counter!("flotte_connects_total", "result" => "refused").increment(1);
         self.send_refusal(version, reason);
@@ -418,6 +424,7 @@ impl Arrival {
             None => String::new(),
         });
         counter!("flotte_connects_total", "result" => refusal.label()).increment(1);
+        self.note_limit(refusal);
         self.send_refusal(version, refusal.reason());
     }
 
@@ -466,6 +473,7 @@ impl Arrival {
             // [MQTT-3.1.2-24]
             if encoded.is_ok() && bytes.len() <= self.packet_bytes_max {
                 Count::packets_out(PacketType::ConnAck).add(1);
+                self.trace(Direction::Out, || ConnAck::refused(reason).into());
                 return self.socket.close(&bytes);
             }
         }

@@ -12,6 +12,7 @@ mod close;
 mod connack;
 mod durable_qos2;
 mod end;
+mod events;
 mod guard;
 mod handshake;
 mod latency;
@@ -58,12 +59,14 @@ use flotte_mqtt::{PacketType, QoS, Version};
 use futures::future::{FutureExt, LocalBoxFuture};
 use tracing::{Span, debug};
 
+use crate::activity::Kind;
 use crate::auth::acl::Rights;
 use crate::metrics::Count;
 use crate::notices::Cause;
 use crate::router::{MatchCache, Permit};
 use crate::session::{Session, Signal, Wake, flush_dirty, mark_dirty, now_ms};
 use crate::transport::Socket;
+use events::label_of;
 use throttle::Throttle;
 use timers::Since;
 use wait_queue::WaitQueue;
@@ -393,6 +396,7 @@ impl Connection {
                     let client = self.session.client.as_str();
                     let notices = &self.worker.shared.notices;
                     notices.log(Cause::unreadable(&e), client, || e.to_string());
+                    self.note(Kind::InvalidPacket, label_of(e.reason()), &e.to_string());
                     return Err(End::Unreadable(e.reason()));
                 }
             }

@@ -71,6 +71,7 @@ impl Arrival {
         match known {
             Presence::Gone => {
                 debug!("client disconnected before CONNACK");
+                self.note_refused("gone", "the client left before it got an answer");
                 counter!("flotte_connects_total", "result" => "gone").increment(1);
             }
             Presence::TooMuch => {}

@@ -7,6 +7,7 @@ use tracing::debug;
 
 use super::timers::{self, Since};
 use super::{Connection, End};
+use crate::activity::Direction;
 use crate::metrics::Count;
 use crate::session::now_ms;
 
@@ -15,6 +16,7 @@ const IDLE_MS: u64 = 3_600_000;
 
 impl Connection {
     pub(super) fn handle_packet(&mut self, packet: Packet) -> Result<(), End> {
+        self.trace(Direction::In, &packet);
         if let Packet::Publish(publish) = packet {
             return self.handle_publish(publish);
         }
@@ -72,15 +74,15 @@ impl Connection {
         ) -> Result<flotte_mqtt::session::Acked, SessionError>,
     ) -> Result<(), End> {
         let now = now_ms();
-        let result = self
-            .session
-            .output()
-            .lock()
-            .acknowledge(|outbound, buffer| match handle(outbound, now, buffer) {
-                Ok(acked) => (Ok(()), acked.tally),
-                Err(e) => (Err(e), Default::default()),
-            });
-        result.map_err(|e| End::Refused(e.reason()))
+        let mut output = self.session.output().lock();
+        let result = output.acknowledge(|outbound, buffer| match handle(outbound, now, buffer) {
+            Ok(acked) => (Ok(acked.delivery), acked.tally),
+            Err(e) => (Err(e), Default::default()),
+        });
+        if let (Some(notes), Ok(Some(copy))) = (output.traced(), &result) {
+            notes.acknowledged(copy);
+        }
+        result.map(drop).map_err(|e| End::Refused(e.reason()))
     }
 
     fn disconnected(&self, disconnect: &Disconnect) -> End {

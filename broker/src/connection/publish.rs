@@ -11,6 +11,7 @@ use flotte_mqtt::{PacketId, QoS, Version};
 use tokio::task::JoinHandle;
 use tracing::debug;
 
+use super::events::{DISK_FULL, DOLLAR_TOPIC, NOT_RETAINED, NOT_TEXT};
 use super::retain::{refusal_of_retain, retain_command};
 use super::wait_queue::{Settled, Waiting};
 use super::{Connection, End};
@@ -58,6 +59,7 @@ impl Connection {
             .shared
             .refuses_topic(self.session.client.as_str(), &topic)
         {
+            self.note_refused_publish(&topic, "dollar_topic", || DOLLAR_TOPIC.into());
             return self.refuse_publish(ticket);
         }
         let topic = self.whole_name(topic)?;
@@ -65,6 +67,7 @@ impl Connection {
             return self.refuse_publish(ticket);
         }
         if self.is_misdeclared(&publish) {
+            self.note_refused_publish(&topic, "payload_format", || NOT_TEXT.into());
             if ticket.is_none() {
                 return Err(End::Refused(ReasonCode::PayloadFormatInvalid));
             }
@@ -73,6 +76,7 @@ impl Connection {
         }
         let message = self.outgoing(&publish, topic);
         if let Some(ticket) = ticket.filter(|_| self.lacks_room(&message)) {
+            self.note_refused_publish(&message.topic, "disk_full", || DISK_FULL.into());
             return self.refuse_without_room(ticket);
         }
         if publish.retain || publish.qos == QoS::ExactlyOnce && self.session.kept().is_some() {
@@ -245,6 +249,8 @@ impl Connection {
                 Settled::Goes => drop(self.place(waiting.message, waiting.ticket)),
                 Settled::Gone => self.complete(waiting.ticket, ReasonCode::Success),
                 Settled::Refused => {
+                    let topic = &waiting.message.topic;
+                    self.note_refused_publish(topic, "retained_quota", || NOT_RETAINED.into());
                     if let Some(ticket) = waiting.ticket {
                         let key = waiting.message.dedup_key.as_ref();
                         let reason = ReasonCode::QuotaExceeded;

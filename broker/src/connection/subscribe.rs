@@ -20,6 +20,7 @@ use metrics::counter;
 use tracing::debug;
 
 use super::end::reason_of;
+use super::events::label_of;
 use super::requests::Answer;
 use super::resuming::record_of;
 use super::{Connection, End, Worker};
@@ -70,6 +71,7 @@ impl Connection {
         let mut durable = Vec::new();
         for (filter, options) in filters {
             if let Some(refusal) = self.refusal(&filter) {
+                self.note_refused_filter(&filter, label_of(refusal), refusal.name());
                 reasons.push(refusal);
                 continue;
             }
@@ -80,6 +82,7 @@ impl Connection {
                 continue;
             };
             reasons.push(ReasonCode::granted(options.qos));
+            self.note_subscribed(&filter, options.qos as u8);
             let known = self.remember(&filter, options, id, grant);
             let mut replay = self.replay_of(&filter, options, known, id);
             if let Some(replay) = &mut replay {
@@ -168,6 +171,7 @@ impl Connection {
             let router = &self.worker.shared.router;
             reasons.push(if router.unsubscribe(&self.session, &filter) {
                 router.leave_share(&self.session, &filter);
+                self.note_unsubscribed(&filter);
                 ReasonCode::Success
             } else {
                 ReasonCode::NoSubscriptionExisted

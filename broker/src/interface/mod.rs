@@ -1,6 +1,7 @@
 //! What the node, its admin API and the commands have in common: JSON types, exit codes and terminal output. This module imports
 //! none of the three.
 
+pub mod activity;
 pub mod backup;
 mod exit;
 pub mod model;

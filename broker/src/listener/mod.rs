@@ -50,8 +50,6 @@ pub struct ListenError {
 pub struct Listener {
     socket: Bound,
     info: Arc<ListenerInfo>,
-    /// The bound address, with the actual port if port 0 was configured.
-    bind: Bind,
     /// The file of a Unix socket. It is removed when the listener is dropped.
     file: Option<SocketFile>,
 }
@@ -91,21 +89,17 @@ impl Listener {
         gauge!("flotte_connections", "listener" => config.name.to_string()).set(0.0);
         let info = Arc::new(ListenerInfo {
             config: config.clone(),
+            address: bind,
             connections: Default::default(),
             arrivals: Default::default(),
             layering,
         });
-        Ok(Listener {
-            socket,
-            info,
-            bind,
-            file,
-        })
+        Ok(Listener { socket, info, file })
     }
 
     /// The bound address.
     pub fn address(&self) -> &Bind {
-        &self.bind
+        &self.info.address
     }
 
     /// Its name.

@@ -10,6 +10,7 @@ use metrics::counter;
 
 use super::Router;
 use super::subscriptions::Target;
+use crate::activity::Kind;
 use crate::auth::acl::{Acl, Refusal, Rules, Subject};
 use crate::notices::{Cause, Notices};
 use crate::session::{Durable, Session};
@@ -93,7 +94,17 @@ fn keeps(access: (&Rules, &Notices), topic: &TopicName, target: &mut Target) -> 
             target.qos = qos;
             true
         }
-        None => false,
+        None => {
+            let why = || {
+                let subject = target.session.subject();
+                let why = subject.map(|subject| access.0.refusal_to_receive(&subject, topic));
+                why.unwrap_or(Refusal::Default).to_string()
+            };
+            let label = (Kind::DeliveryRefused, "rule");
+            let mut output = target.session.output().lock();
+            output.notes().refused(label, topic, why);
+            false
+        }
     }
 }
 

@@ -77,6 +77,22 @@ impl Matched {
         !self.nodes.is_empty() || !self.shares.is_empty() || !self.groups.is_empty()
     }
 
+    /// Says where a message goes, for a trace.
+    pub(super) fn describe(&self) -> String {
+        let counts = [
+            ("sessions here", self.targets.len()),
+            ("other nodes", self.nodes.len() + self.qos0_nodes.len()),
+            ("groups of durable sessions", self.groups.len()),
+            ("shared subscriptions", self.shares.len()),
+        ];
+        let counts = counts.iter().filter(|(_, count)| *count > 0);
+        let parts = Vec::from_iter(counts.map(|(what, count)| format!("{what}: {count}")));
+        match parts.is_empty() {
+            true => "no subscription matches".to_owned(),
+            false => format!("matches {}", parts.join(", ")),
+        }
+    }
+
     /// Tells whether the topic has no receiver.
     pub fn is_empty(&self) -> bool {
         self.targets.is_empty() && self.qos0_nodes.is_empty() && !self.is_remote()

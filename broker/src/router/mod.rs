@@ -50,6 +50,7 @@ use foldhash::quality::RandomState;
 use hashbrown::HashMap;
 use parking_lot::{Mutex, RwLock};
 
+use crate::activity::Taps;
 use crate::auth::acl::Acl;
 use crate::config::durability;
 use crate::config::shared::Strategy;
@@ -93,6 +94,8 @@ pub struct Router {
     shared_wills: Mutex<SharedWills>,
     /// The node is draining.
     leaving: AtomicBool,
+    /// Traces and live views.
+    taps: Taps,
     /// The source of `$SYS` values. Unset if there are none.
     sys: OnceLock<SysValues>,
     /// The most retained messages per second for one replay. `None` means as fast as the client accepts them.
@@ -127,6 +130,7 @@ impl Router {
             has_fences: AtomicBool::new(false),
             shared_wills: Mutex::default(),
             leaving: AtomicBool::new(false),
+            taps: Taps::default(),
             sys: OnceLock::new(),
             retained_rate,
         })
@@ -145,6 +149,11 @@ impl Router {
     /// The cluster this node is part of.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
+    }
+
+    /// The traces and live views of this node.
+    pub fn taps(&self) -> &Taps {
+        &self.taps
     }
 
     /// The queues in which a SUBSCRIBE waits before it takes effect.

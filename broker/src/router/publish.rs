@@ -49,6 +49,18 @@ impl Router {
         self.route(message, &matched, placing)
     }
 
+    /// Routes a QoS 0 message of the node itself to the connected subscribers of all nodes.
+    pub fn publish_own(self: &Arc<Self>, message: &Outgoing) {
+        let mut matched = self.matched(&message.topic, &message.publisher);
+        // A connected durable session gets the message directly. Its session group would deliver it a second time.
+        matched.groups.clear();
+        match matched.is_empty() {
+            // Do not count it as an unmatched publish.
+            true => self.taps.published(message, || matched.describe()),
+            false => drop(self.route(message, &matched, None)),
+        }
+    }
+
     /// Sends a message to all its destinations. For QoS 1 and 2, `placing` is notified when they have placed it.
     pub fn route(
         self: &Arc<Self>,
@@ -56,6 +68,7 @@ impl Router {
         matched: &Matched,
         placing: Option<&Arc<Placing>>,
     ) -> PublishOutcome {
+        self.taps.published(message, || matched.describe());
         let mut outcome = PublishOutcome {
             matched: !matched.is_empty(),
             full: None,

@@ -1,5 +1,6 @@
 //! The outbound half of a session together with the socket it is written to.
 
+mod noting;
 mod replaying;
 
 use std::io;
@@ -15,6 +16,7 @@ use flotte_mqtt::{PacketType, Version};
 
 use super::retained_dedup::RetainedDedup;
 use super::signal::{Signal, Wake};
+use crate::activity::Notes;
 use crate::metrics::{self, Count};
 use crate::transport::Socket;
 
@@ -51,6 +53,8 @@ pub struct Output {
     withheld: bool,
     /// Deduplicates replayed and live retained messages, during a replay and shortly after.
     dedup: Option<Box<RetainedDedup>>,
+    /// Sums of refused and dropped messages, and the traces that watch the session.
+    notes: Option<Box<Notes>>,
 }
 
 impl Output {
@@ -64,25 +68,28 @@ impl Output {
             blocked: false,
             withheld: false,
             dedup: None,
+            notes: None,
         }
     }
 
     /// Attaches a connection. Queues `first` (CONNACK), then resends the messages that were in flight.
     pub fn connect(&mut self, link: OutputLink, peer: Peer, first: &Packet, now_ms: u64) {
         self.buffer = BytesMut::new();
+        self.note_written();
         (self.blocked, self.withheld) = (false, false);
         let version = peer.version;
         self.link = Some(link);
         if codec::encode(first, version, &mut self.buffer).is_ok() {
             Count::packets_out(first.packet_type()).add(1);
             let tally = self.outbound.connect(peer, now_ms, &mut self.buffer);
-            metrics::count(&tally);
+            self.count(&tally);
         }
     }
 
     /// Detaches the connection and discards unwritten bytes.
     pub fn disconnect(&mut self) {
-        metrics::count(&self.outbound.disconnect());
+        let tally = self.outbound.disconnect();
+        self.count(&tally);
         self.buffer = BytesMut::new();
         (self.blocked, self.withheld) = (false, false);
         self.dedup = None;
@@ -91,7 +98,8 @@ impl Output {
 
     /// Drops all copies when the session ends.
     pub fn end(&mut self) {
-        metrics::count(&self.outbound.end());
+        let tally = self.outbound.end();
+        self.count(&tally);
     }
 
     /// How well the client can take one more shared copy of this size.
@@ -120,7 +128,7 @@ impl Output {
     /// Drops the copies that the client may no longer have; see [`Outbound::withdraw`].
     pub fn withdraw(&mut self, is_denied: impl Fn(&Delivery) -> bool) -> Vec<Delivery> {
         let (shared, tally) = self.outbound.withdraw(is_denied);
-        metrics::count(&tally);
+        self.count(&tally);
         shared
     }
 
@@ -217,13 +225,18 @@ impl Output {
         void: Option<Settled>,
         delivery: Delivery,
     ) {
+        if let Some(notes) = self.traced().filter(|_| stage != Stage::Received) {
+            notes.fetched(&delivery);
+        }
         self.outbound
             .enqueue_stored(sequence, stage, void, delivery);
     }
 
     /// Takes the outcomes of copies from the durable queue.
     pub fn take_settled(&mut self) -> Vec<(u64, Settled)> {
-        self.outbound.take_settled()
+        let settled = self.outbound.take_settled();
+        self.note_settled(&settled);
+        settled
     }
 
     /// Call when the cluster has committed that the client received these QoS 2 messages.
@@ -249,15 +262,17 @@ impl Output {
 
     /// Like `enqueue`, for a copy that may have been sent on a previous connection.
     pub fn enqueue_at(&mut self, stage: Stage, delivery: Delivery, now_ms: u64) -> bool {
-        let enqueued = self
-            .outbound
-            .enqueue_at(stage, delivery, now_ms, &mut self.buffer);
-        metrics::count(&enqueued.tally);
+        let tally = self.enqueue_noted(stage, delivery, now_ms);
+        metrics::count(&tally);
         self.needs_flush()
     }
 
     /// Queues an encoded QoS 0 copy if it can be sent unchanged. On `None`, use [`Output::enqueue`].
     pub fn enqueue_frame(&mut self, frame: &[u8]) -> Option<bool> {
+        if self.traced().is_some() {
+            // A trace needs the message, not its bytes.
+            return None;
+        }
         let tally = self.outbound.enqueue_frame(frame, &mut self.buffer)?;
         metrics::count(&tally);
         Some(self.needs_flush())
@@ -295,7 +310,7 @@ impl Output {
         handle: impl FnOnce(&mut Outbound, &mut BytesMut) -> (T, Tally),
     ) -> T {
         let (result, tally) = handle(&mut self.outbound, &mut self.buffer);
-        metrics::count(&tally);
+        self.count(&tally);
         result
     }
 
@@ -322,7 +337,8 @@ impl Output {
                 if !self.outbound.wants_write() {
                     return;
                 }
-                metrics::count(&self.outbound.poll_send(now_ms, &mut self.buffer));
+                let tally = self.outbound.poll_send(now_ms, &mut self.buffer);
+                self.count(&tally);
                 if self.buffer.is_empty() {
                     return;
                 }
@@ -331,6 +347,11 @@ impl Output {
                 return;
             }
         }
+    }
+
+    fn count(&mut self, tally: &Tally) {
+        metrics::count(tally);
+        self.note_losses(tally);
     }
 
     fn withhold(&mut self) {
@@ -345,6 +366,13 @@ impl Output {
 
     /// Writes the encoded bytes. Returns `false` if the socket is full or broken, or if other connections must get a turn.
     fn write_out(&mut self) -> bool {
+        self.note_writing();
+        let is_done = self.write_buffer();
+        self.note_written();
+        is_done
+    }
+
+    fn write_buffer(&mut self) -> bool {
         let Some(link) = &self.link else { return true };
         let before = self.buffer.len();
         let written = match self.outbound.tail_mut() {
@@ -385,7 +413,8 @@ impl Output {
         }
         self.flush(now_ms, leased);
         if !self.blocked {
-            metrics::count(&self.outbound.handle_writable(now_ms, &mut self.buffer));
+            let tally = self.outbound.handle_writable(now_ms, &mut self.buffer);
+            self.count(&tally);
             self.flush(now_ms, leased);
         }
         !self.blocked

@@ -15,12 +15,24 @@ const TELL_ENDS_EVERY: Duration = Duration::from_secs(3_600);
 pub struct ListenerInfo {
     /// Its section of the configuration.
     pub config: crate::config::listener::Config,
+    /// The bound address, with the actual port if port 0 was configured.
+    pub address: crate::config::listener::Bind,
     /// The number of its connections.
     pub connections: AtomicUsize,
     /// The connections that have not sent their CONNECT yet.
     pub arrivals: Arrivals,
     /// The layers between the socket and MQTT, such as TLS and WebSocket.
     pub layering: Layering,
+}
+
+impl ListenerInfo {
+    /// The bound port; 0 for a unix socket.
+    pub fn port(&self) -> u16 {
+        match &self.address {
+            crate::config::listener::Bind::Tcp(address) => address.port(),
+            crate::config::listener::Bind::Unix(_) => 0,
+        }
+    }
 }
 
 /// All listeners of a node.

@@ -1,5 +1,6 @@
 //! The state that all workers of a node share. Connections, listeners, drains and the admin API use this module; it imports none of them.
 
+mod activity;
 mod connect_budget;
 mod departures;
 mod listeners;
@@ -22,6 +23,7 @@ use flotte_mqtt::topic::TopicName;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::activity::{Presence, Ring};
 use crate::admission::Admission;
 use crate::auth::Authenticator;
 use crate::config::Config;
@@ -49,6 +51,10 @@ pub struct Shared {
     pub auth: Authenticator,
     /// Logs notices about clients.
     pub notices: Arc<Notices>,
+    /// The recent events of clients.
+    pub events: Ring,
+    /// The connects and disconnects that wait to be published under `$SYS`. `None` if that is off.
+    pub presence: Option<Presence>,
     /// The listeners of this node.
     pub listeners: Listeners,
     /// The state of a drain.
@@ -173,6 +179,7 @@ impl Shared {
             let mut output = session.output().lock();
             let shared = output.take_undelivered_shared(|_| true);
             output.end();
+            self.record_sums(session, &mut output);
             drop(output);
             if !shared.is_empty() {
                 self.redeliver(shared);

@@ -1,12 +1,14 @@
 //! `$SYS`: node and cluster statistics under Mosquitto's topic names, sent at QoS 0 to local clients only. A new subscriber gets
 //! all values at once, like retained messages, and then the changes. Nothing is replicated or forwarded, and nothing is collected
-//! without a subscriber. Shared subscriptions receive no `$SYS` messages.
+//! without a subscriber. Shared subscriptions receive none of these values. The events of clients differ: see `client_events`.
 
 mod census;
+mod client_events;
 mod load;
 mod snapshot;
 
 pub use census::Census;
+pub use client_events::publish_client_events;
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};

@@ -14,6 +14,7 @@ mod sessions;
 mod show;
 mod socket;
 mod table;
+mod trace;
 mod transfer;
 
 use std::collections::BTreeSet;
@@ -94,6 +95,13 @@ enum Command {
         /// A topic name, without wildcards.
         topic: String,
     },
+    /// Show the packets of a client, or the way of the messages of a topic filter, at all nodes, as they happen.
+    Trace(trace::Arguments),
+    /// List, show or delete the traces of the cluster.
+    Traces {
+        #[command(subcommand)]
+        command: Option<trace::TracesCommand>,
+    },
     /// The access rules.
     Acl {
         #[command(subcommand)]
@@ -173,6 +181,11 @@ enum ClientsCommand {
         /// The client identifier.
         id: String,
     },
+    /// What recently happened to a client, and why; newest first. The client may have left.
+    Events {
+        /// The client identifier.
+        id: String,
+    },
     /// Disconnect a client.
     Kick {
         /// The client identifier.
@@ -244,6 +257,8 @@ impl Arguments {
                 let answer: Value = api.get("/why", &[("client", client), ("topic", topic)])?;
                 self.shown(answer, show::why)?
             }
+            Command::Trace(arguments) => return arguments.run(&api, self.json),
+            Command::Traces { command } => return trace::traces(&api, self.json, command),
             Command::Acl { ref command } => self.shown(command.ask(&api)?, acl::show)?,
             Command::Subscriptions { client } => {
                 let (asked, show) = (client.map(|id| ("client", id)), show::subscriptions);
@@ -285,6 +300,9 @@ impl Arguments {
             }
             Some(ClientsCommand::Show { id }) => {
                 write(&self.shown(api.get(&path(id), &[])?, show::client)?)?
+            }
+            Some(ClientsCommand::Events { id }) => {
+                return list(api, self.json, &(path(id) + "/events"), None, trace::events);
             }
             Some(ClientsCommand::Kick { id }) => {
                 api.delete(&path(id))?;
