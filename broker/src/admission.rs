@@ -49,6 +49,8 @@ pub enum Refusal {
     Memory,
     /// The client reconnects too often.
     Flapping,
+    /// An operator has banned the client's id, user or address.
+    Banned,
     /// Another user is connected with the same client identifier.
     Foreign,
     /// A limit on durable sessions or will bytes is reached, for this user or in total.
@@ -66,6 +68,7 @@ impl Refusal {
             Refusal::Rate => "rate",
             Refusal::Memory => "memory",
             Refusal::Flapping => "flapping",
+            Refusal::Banned => "banned",
             Refusal::Foreign => "foreign",
             Refusal::Kept(_) => "kept",
             Refusal::Will => "will",
@@ -80,7 +83,7 @@ impl Refusal {
             }
             Refusal::Rate => ReasonCode::ConnectionRateExceeded,
             Refusal::Memory => ReasonCode::ServerBusy,
-            Refusal::Flapping => ReasonCode::Banned,
+            Refusal::Flapping | Refusal::Banned => ReasonCode::Banned,
             Refusal::Foreign => ReasonCode::ClientIdentifierNotValid,
         }
     }
@@ -88,6 +91,7 @@ impl Refusal {
     /// The explanation for the log.
     pub fn why(self) -> &'static str {
         match self {
+            Refusal::Banned => "banned: see `flotte ctl bans`",
             Refusal::Foreign => "another user is connected with the client identifier",
             Refusal::Kept(KeptLimit::Sessions) => "`session.durable_max` is reached",
             Refusal::Kept(KeptLimit::SessionsOfUser) => "`session.durable_max_per_user` is reached",

@@ -5,6 +5,7 @@ pub mod admin;
 pub mod admin_access;
 pub mod admission;
 pub mod auth;
+mod bans;
 pub mod cli;
 pub mod config;
 pub mod connection;

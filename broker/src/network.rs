@@ -36,6 +36,11 @@ impl Network {
             .is_none_or(|differ| differ == 0)
     }
 
+    /// The address as it was written, and the length of the prefix.
+    pub fn parts(self) -> (IpAddr, u8) {
+        (self.address, self.prefix)
+    }
+
     /// Whether this is the network of all IPv4 or all IPv6 addresses.
     pub fn is_everything(self) -> bool {
         self.prefix == 0

@@ -225,6 +225,7 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     tokio::spawn(async move { ends.listeners.warn_of_expiry().await });
     let learner = Arc::clone(shared);
     tokio::spawn(async move { learner.auth.learn_logins(learner.cluster()).await });
+    tokio::spawn(crate::bans::enforce(Arc::clone(shared)));
     tokio::spawn(legacy_sessions::end_them(Arc::clone(shared)));
     tokio::spawn(Arc::clone(shared).keep_events_up());
     tokio::spawn(publish_client_events(Arc::clone(shared)));

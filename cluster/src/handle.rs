@@ -1,6 +1,7 @@
 //! The broker's interface to the cluster. The cluster's interface to the broker is in `port`.
 
 mod backup;
+mod bans;
 mod clients;
 mod logins;
 mod membership;
@@ -267,6 +268,18 @@ impl Cluster {
             .retained()
             .tree()
             .page(filter, after, limit, visit)
+    }
+
+    /// Visits the retained messages in order, from the topic `start` on, while `visit` returns true. It gets the topic, and the
+    /// remaining lifetime in ms as in [`Retained::left_ms`]. The state is locked meanwhile, so the caller must stop soon.
+    pub fn scan_retained(&self, start: &str, mut visit: impl FnMut(&[u8], Option<u64>) -> bool) {
+        let now = self.node.meta.time().now_ms();
+        let meta = self.node.meta.read();
+        for one in meta.retained().tree().iter_from(start) {
+            if !visit(one.topic(), one.left_ms(now)) {
+                break;
+            }
+        }
     }
 
     /// The feature level that all members support. It never decreases. Features of higher levels must not be used yet.

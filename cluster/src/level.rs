@@ -34,12 +34,15 @@ impl FeatureLevel {
     /// The queue of a shared subscription gives a message that one member may not read to another member.
     pub const SHARE_REFUSALS: FeatureLevel = FeatureLevel(5);
 
+    /// Operators can ban client ids, users and addresses.
+    pub const BANS: FeatureLevel = FeatureLevel(6);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 
     /// The highest level that this version supports. Raise it when you add a command, a field that changes the effect of a
     /// command, or a kind of snapshot record.
-    pub const KNOWN: FeatureLevel = FeatureLevel(5);
+    pub const KNOWN: FeatureLevel = FeatureLevel(6);
 
     /// Converts the number from a message. 0 (not set) means the first level.
     pub fn from_wire(number: u32) -> FeatureLevel {

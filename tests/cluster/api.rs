@@ -1,3 +1,6 @@
 //! The admin API, as other tools and the web page use it: any node answers for the cluster.
 
 mod activity;
+mod bans;
+mod publish;
+mod retained;

@@ -24,7 +24,8 @@ use crate::visible::cut;
 /// The name of a caller that has not proved who it is.
 pub(super) const STRANGER: &str = "unknown";
 /// The bodies of these requests are logged, because they say what is changed. Other bodies may contain secrets or messages.
-const LOGGED_BODIES: [&str; 6] = [
+const LOGGED_BODIES: [&str; 7] = [
+    "/api/v1/bans",
     "/api/v1/cluster/join",
     "/api/v1/cluster/leave",
     "/api/v1/drain",
@@ -44,6 +45,10 @@ pub(super) struct Caller {
     /// `None` at the socket.
     pub from: Option<SocketAddr>,
 }
+
+/// An extension of a response. The line shows it in place of a body that must not be logged.
+#[derive(Clone)]
+pub(super) struct Summary(pub String);
 
 /// Limits the lines about refused requests.
 #[derive(Default)]
@@ -87,7 +92,11 @@ pub(super) async fn recorded(caller: Caller, mut request: Request, next: Next) -
             line.body = Some(cut(&String::from_utf8_lossy(&body), SHOWN_CHARS_MAX));
             *request.body_mut() = Body::from(body);
         }
-        line.follow(next.run(request).await)
+        let response = next.run(request).await;
+        if let Some(Summary(summary)) = response.extensions().get() {
+            line.body = Some(cut(summary, SHOWN_CHARS_MAX));
+        }
+        line.follow(response)
     });
     handled.await.unwrap_or_else(|error| {
         let detail = error.to_string();

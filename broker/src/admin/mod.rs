@@ -6,6 +6,7 @@ mod acl_test;
 mod api;
 mod audit;
 mod backup;
+mod bans;
 mod clients;
 mod escape;
 mod events;
@@ -20,9 +21,12 @@ mod membership;
 mod operations;
 mod origin_guard;
 mod problem;
+mod publish;
+mod publish_check;
 mod queries;
 mod recover;
 mod restore;
+mod retained_levels;
 mod server;
 mod sessions;
 mod topics;
@@ -184,6 +188,9 @@ fn routes() -> Router<Context> {
     let all = api::routes()
         .merge(clients::routes())
         .merge(operations::routes())
+        .merge(bans::routes())
+        .merge(publish::routes())
+        .merge(retained_levels::routes())
         .merge(membership::routes())
         .merge(recover::routes())
         .merge(sessions::routes())

@@ -86,6 +86,7 @@ pub(crate) async fn answer(context: Context, query: AdminQuery) -> Option<Bytes>
         };
     }
     one_of! {
+        super::bans::CloseBanned,
         super::events::EventsOf,
         super::live::PollLive,
         super::local_traces::DeleteTrace,

@@ -1,6 +1,6 @@
 //! Serves HTTP on the admin port and socket, with a small connection limit. New connections evict idle connections, so that
 //! monitoring always gets through. A request is handled only after it has been received completely, except for
-//! the upload of a backup.
+//! the upload of a backup and a message to publish.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -16,7 +16,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::serve::Listener;
 use flotte_cluster::eviction::{Line, Place, Places};
-use futures::StreamExt as _;
+use futures::{StreamExt as _, stream};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -42,6 +42,8 @@ const NEXT_REQUEST_MAX: Duration = Duration::from_secs(90);
 const BODY_KIB_MAX: usize = 64;
 /// The paths whose requests or responses are streams of any size.
 const STREAMED: [&str; 2] = ["/api/v1/backup", "/api/v1/restore"];
+/// The path whose handler reads a large body itself, after the gate.
+const UPLOADED: &str = "/api/v1/publish";
 
 /// Serves until shutdown, then finishes the pending requests. A connection is never evicted while its request is processed. It
 /// can be evicted while the response is sent. Otherwise a client that never reads would keep its slot.
@@ -127,6 +129,9 @@ async fn answer(request: Request, mut routes: Router, state: &Arc<IdleState>) ->
     if STREAMED.contains(&request.uri().path()) {
         return answer_streamed(request, routes, Arc::clone(state)).await;
     }
+    if request.uri().path() == UPLOADED {
+        return answer_uploaded(request, routes, state).await;
+    }
     let (head, body) = request.into_parts();
     let body = match to_bytes(body, BODY_KIB_MAX << 10).await {
         Ok(body) => body,
@@ -154,6 +159,25 @@ async fn answer_streamed(request: Request, mut routes: Router, state: Arc<IdleSt
     state.set_idle(NEXT_REQUEST_MAX);
     let restart = move |_: &_| state.set_idle(NEXT_REQUEST_MAX);
     answer.map(|body| Body::from_stream(body.into_data_stream().inspect(restart)))
+}
+
+/// Discards the part of the body that the handler has not read, so that a rejected caller receives the reason and not a reset.
+/// The connection counts as idle meanwhile.
+async fn answer_uploaded(request: Request, mut routes: Router, state: &IdleState) -> Response {
+    let (head, body) = request.into_parts();
+    let body = Arc::new(Mutex::new(body.into_data_stream().fuse()));
+    let reader = || {
+        let body = Arc::clone(&body);
+        stream::poll_fn(move |cx| body.lock().poll_next_unpin(cx))
+    };
+    state.set_busy();
+    let request = Request::from_parts(head, Body::from_stream(reader()));
+    let Ok(answer) = routes.call(request).await;
+    state.set_idle(FIRST_REQUEST_MAX);
+    let mut rest = reader();
+    while let Some(Ok(_)) = rest.next().await {}
+    state.set_idle(NEXT_REQUEST_MAX);
+    answer
 }
 
 /// The idle state of a connection. Unless a request is being processed, the connection can time out or be evicted.

@@ -20,6 +20,7 @@ use tracing::info;
 use super::Context;
 use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::problem::problem;
+use super::retained_levels::catch_up;
 use crate::interface::model;
 use crate::session::{Session, wall_ms};
 use crate::state::Shared;
@@ -156,6 +157,7 @@ struct RetainedQuery {
 }
 
 async fn retained(State(context): State<Context>, Query(query): Query<RetainedQuery>) -> Response {
+    catch_up(&context.shared).await;
     if let Some(topic) = &query.topic {
         return one(&context.shared, topic);
     }
@@ -216,6 +218,7 @@ async fn delete(State(context): State<Context>, Query(query): Query<TopicQuery>)
         Ok(topic) => topic,
         Err(error) => return no_topic(&error),
     };
+    catch_up(&context.shared).await;
     let cluster = context.shared.cluster();
     let filter = TopicFilter::try_from(topic.as_str());
     let mut is_there = false;
@@ -236,7 +239,12 @@ async fn delete(State(context): State<Context>, Query(query): Query<TopicQuery>)
         }),
         ..Retain::default()
     };
-    match cluster.retain(command, None).await {
+    let deleted = tokio::time::timeout(cluster.barrier_max(), cluster.retain(command, None));
+    let Ok(deleted) = deleted.await else {
+        let detail = "the cluster did not answer in time, and may still delete the message: see `flotte ctl status`";
+        return problem(StatusCode::GATEWAY_TIMEOUT, "Not confirmed", detail);
+    };
+    match deleted {
         Ok(_) => StatusCode::NO_CONTENT.into_response(),
         Err(error) => problem(
             StatusCode::SERVICE_UNAVAILABLE,

@@ -73,15 +73,22 @@ impl Arrival {
         if !shared.cluster().lease().held() || shared.cluster().is_full() {
             return Err(ReasonCode::ServerUnavailable.into());
         }
+        let ip = self.address().map(|address| address.ip());
+        // Check before the login, so that a banned client costs no password hash.
+        if shared.cluster().ban_of(&client, None, ip).is_some() {
+            return Err(Refusal::Banned.into());
+        }
         let identity = self.authenticate(&connect).await?;
         if let Some(of_token) = identity.client.filter(|_| assigned) {
             arrived = shared.cluster().arrived(of_token.as_bytes());
             client = of_token;
         }
-        let ip = self.address().map(|address| address.ip());
         let mut subject = Subject::new(identity.username, client.clone(), ip);
         (subject.own_rules, subject.ends_at_ms) = (identity.rules, identity.ends_at_ms);
         let subject = Arc::new(subject);
+        if self.is_banned(&subject) {
+            return Err(Refusal::Banned.into());
+        }
         access::check_connect(shared, &subject)
             .inspect_err(|_| self.note_denied_connect(&subject))?;
         if let (Some((topic, _)), Some(asked)) = (&will, &connect.will) {
@@ -106,6 +113,12 @@ impl Arrival {
             return Err(ReasonCode::PacketTooLarge.into());
         }
         Ok(admitted)
+    }
+
+    /// Tells whether the id, user or address of an authenticated client is banned.
+    pub(super) fn is_banned(&self, who: &Subject) -> bool {
+        let (cluster, user) = (self.worker.shared.cluster(), who.username.as_deref());
+        cluster.ban_of(&who.client, user, who.ip).is_some()
     }
 
     async fn authenticate(&self, connect: &Connect) -> Result<Identity, ReasonCode> {

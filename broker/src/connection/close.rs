@@ -145,6 +145,8 @@ impl Connection {
     /// Closes the socket. An MQTT 5 client first receives the reason, if the socket has room [MQTT-3.14.0-1], [MQTT-4.13.1-1].
     fn close_socket(&mut self, end: &End, commit: Option<JoinHandle<()>>) {
         let reason = match end {
+            // Only CONNACK may say "banned".
+            End::SentAway(ReasonCode::Banned) => Some(ReasonCode::AdministrativeAction),
             End::Refused(reason) | End::Unreadable(reason) | End::SentAway(reason) => Some(*reason),
             End::TakenOver => Some(ReasonCode::SessionTakenOver),
             // [MQTT-4.11.0-1]

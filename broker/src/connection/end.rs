@@ -76,6 +76,7 @@ impl End {
             End::Refused(_) | End::Unreadable(_) => "protocol",
             End::TakenOver => "taken_over",
             End::SentAway(ReasonCode::MaximumConnectTime) => "login_expired",
+            End::SentAway(ReasonCode::Banned) => "banned",
             End::SentAway(_) => "sent_away",
             End::Moved => "moved",
             End::Reset => "reset",

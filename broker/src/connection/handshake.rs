@@ -252,7 +252,6 @@ impl Arrival {
         rest: BytesMut,
     ) -> Option<Connection> {
         let shared = Arc::clone(&self.worker.shared);
-        let version = admitted.connect.version;
         let mut kept = opened.kept.take();
         let subscriptions = kept.as_mut().map(|kept| kept.take_subscriptions());
         let is_kept = kept.is_some();
@@ -294,14 +293,9 @@ impl Arrival {
         access::attach(&shared, &session, who, &self.signal);
         let subscriptions = subscriptions.unwrap_or_default();
         let replays = resuming::restore(&shared, &session, subscriptions).await;
-        if shared
-            .cluster()
-            .me()
-            .is_none_or(|me| me.incarnation != opened.incarnation)
-        {
+        if self.refuses_late(&admitted, &opened) {
             shared.end_session(&session);
             session.detach(&self.signal);
-            self.refuse(version, ReasonCode::ServerUnavailable);
             return None;
         }
         counter!("flotte_connects_total", "result" => "accepted").increment(1);
@@ -310,6 +304,23 @@ impl Arrival {
         connection.waiting = WaitQueue::behind(opened.wills);
         connection.go_on_with(replays);
         Some(connection)
+    }
+
+    /// Refuses a client if the incarnation has ended during its handshake, or if it was banned meanwhile. The connection must be
+    /// attached to its session before this call. Then either this check sees a new ban, or the ban finds the connection.
+    fn refuses_late(&self, admitted: &Admitted, opened: &Opened) -> bool {
+        let (shared, version) = (&self.worker.shared, admitted.connect.version);
+        let me = shared.cluster().me();
+        if me.is_none_or(|me| me.incarnation != opened.incarnation) {
+            self.refuse(version, ReasonCode::ServerUnavailable);
+            return true;
+        }
+        let is_banned = self.is_banned(&admitted.subject);
+        if is_banned {
+            shared.close_unopened(admitted.client.as_bytes().clone(), opened);
+            self.refuse_for(version, Refusal::Banned, None);
+        }
+        is_banned
     }
 
     /// The client's address, or `None` on a Unix socket.

@@ -333,6 +333,9 @@ impl Connection {
         if wake.has(Wake::TAKEN_OVER) {
             return Err(End::TakenOver);
         }
+        if wake.has(Wake::BANNED) {
+            return Err(End::SentAway(ReasonCode::Banned));
+        }
         if wake.has(Wake::CLOSE) {
             return Err(End::SentAway(ReasonCode::AdministrativeAction));
         }

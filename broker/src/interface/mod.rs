@@ -3,10 +3,13 @@
 
 pub mod activity;
 pub mod backup;
+pub mod bans;
 mod exit;
 pub mod model;
 pub mod output;
+pub mod publish;
 pub mod recovery;
+pub mod retained;
 
 pub use exit::{Exit, Failure};
 

@@ -21,8 +21,8 @@ use crate::session::Session;
 pub enum Notify {
     /// The publisher's session; its ticket is completed.
     Session(Arc<Session>, Ticket),
-    /// A task, for example one that publishes a will.
-    Task(Mutex<Option<oneshot::Sender<()>>>),
+    /// A task, for example one that publishes a will. It gets the reason code that an MQTT 5 publisher would get.
+    Task(Mutex<Option<oneshot::Sender<ReasonCode>>>),
 }
 
 /// A publish that other nodes still have to place.
@@ -94,7 +94,10 @@ impl Placing {
             }
             Notify::Task(task) => {
                 if let Some(task) = task.lock().take() {
-                    let _ = task.send(());
+                    let _ = task.send(match self.refused.load(Ordering::Relaxed) {
+                        true => ReasonCode::QuotaExceeded,
+                        false => ReasonCode::Success,
+                    });
                 }
             }
         }

@@ -33,6 +33,8 @@ impl Wake {
     pub const GO: Wake = Wake(512);
     /// Another part of the client's large publish has reached its destination.
     pub const PROGRESS: Wake = Wake(1024);
+    /// An operator has banned the client.
+    pub const BANNED: Wake = Wake(2048);
 
     /// Tells whether this set contains any reason of `other`.
     pub fn has(self, other: Wake) -> bool {

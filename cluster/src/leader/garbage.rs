@@ -16,8 +16,8 @@ use crate::raft::Machine;
 
 const TERM: u64 = 4;
 /// Protobuf tags of existing and of unknown commands.
-const TAGS: [u32; 19] = [
-    1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 30, 31, 40, 50, 99,
+const TAGS: [u32; 21] = [
+    1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 30, 31, 40, 50, 60, 61, 99,
 ];
 const NUMBERS: [u64; 12] = [
     0,

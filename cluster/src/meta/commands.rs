@@ -7,6 +7,7 @@ use flotte_proto::meta_command::Command;
 use flotte_proto::{Found, MetaCommand};
 use prost::Message;
 
+use super::ban::{Ban, BanTarget};
 use super::routes::{parse_filter, parse_share_name};
 use crate::backup::check;
 use crate::entries::{InvalidCommand, unknown_command};
@@ -46,6 +47,7 @@ fn required_level(command: &Command) -> FeatureLevel {
         | Command::RetainPart(_) => FeatureLevel::FIRST,
         Command::SetGroupRoute(_) => FeatureLevel::DURABLE_SESSIONS,
         Command::Restore(_) => FeatureLevel::BACKUPS,
+        Command::AddBan(_) | Command::RemoveBan(_) => FeatureLevel::BANS,
     }
 }
 
@@ -73,6 +75,8 @@ pub fn check(command: &Command) -> Result<(), String> {
             None => Ok(()),
         },
         Command::Restore(restore) => check::command(restore),
+        Command::AddBan(add) => Ban::starting(add.clone(), 0).map(drop),
+        Command::RemoveBan(remove) => BanTarget::from_wire(remove.target.clone()).map(drop),
         _ => Ok(()),
     }
 }

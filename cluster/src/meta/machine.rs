@@ -85,6 +85,8 @@ pub struct MetaMachine {
     /// Rises with every change of members, their state or placement.
     membership: watch::Sender<u64>,
     kept_shares: KeptShares,
+    /// Notified when a ban may have been added.
+    new_bans: Notify,
     voids: VoidLog,
 }
 
@@ -107,6 +109,7 @@ impl Default for MetaMachine {
             time: Arc::default(),
             membership: watch::channel(0).0,
             kept_shares: KeptShares::default(),
+            new_bans: Notify::new(),
             voids: VoidLog::default(),
         }
     }
@@ -162,7 +165,15 @@ impl MetaMachine {
         })
     }
 
+    /// Waits until a ban may have been added since the last call. Supports only one caller.
+    pub async fn new_bans(&self) {
+        self.new_bans.notified().await;
+    }
+
     fn publish(&self, effects: &Effects) {
+        if effects.bans {
+            self.new_bans.notify_one();
+        }
         if !effects.kept_shares.is_empty() {
             let mut changed = self.kept_shares.changed.lock();
             if let Some(known) = &mut *changed {
@@ -227,6 +238,7 @@ impl Machine for MetaMachine {
         self.publish(&Effects {
             membership: true,
             all_routes: true,
+            bans: true,
             ..Effects::default()
         });
         Ok(())

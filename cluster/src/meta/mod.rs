@@ -1,6 +1,8 @@
-//! Group 0: members, routes, retained messages and placement, as a replicated state machine.
+//! Group 0: members, routes, retained messages, bans and placement, as a replicated state machine.
 
 mod admission;
+mod ban;
+mod bans;
 mod commands;
 mod loading;
 mod machine;
@@ -19,6 +21,8 @@ mod tests;
 #[cfg(test)]
 pub(crate) use tests::{a_founded_machine, a_founding_entry};
 
+pub use ban::{Ban, BanTarget, IpNetwork};
+pub use bans::Bans;
 pub use commands::{check, read_command};
 pub use machine::{BranchEpochs, MetaMachine};
 pub use membership::Placed;

@@ -57,6 +57,7 @@ impl MetaState {
         records.extend(self.ledger.records().map(R::Proposer));
         records.extend(self.will_keys.records().map(R::WillKeys));
         records.extend(self.fences.records().map(R::Fence));
+        records.extend(self.bans.records().map(R::Ban));
         records.into_iter().map(whole).for_each(&mut take);
         self.routes
             .for_each_record(|route| take(whole(R::Route(route))));
@@ -91,6 +92,7 @@ impl MetaState {
             R::Proposer(record) => self.ledger.restore(record),
             R::WillKeys(record) => self.will_keys.restore(record),
             R::Fence(record) => self.fences.restore(&record),
+            R::Ban(record) => self.bans.restore(record)?,
             R::Route(record) => self.routes.restore(record)?,
             R::Retained(record) if record.payload_bytes > 0 => {
                 let bytes = record.payload_bytes;

@@ -8,8 +8,8 @@ use super::membership::Placed;
 use crate::id::{GroupId, NodeId};
 
 impl MetaMachine {
-    /// Makes `founder` the only member, with all replicas. The state goes on at `index`. It keeps retained messages and settings.
-    /// It drops all routes, because the replicas of the session groups may be ahead of it, behind it, or lost.
+    /// Makes `founder` the only member, with all replicas. The state goes on at `index`. It keeps retained messages, bans of
+    /// clients and settings. It drops all routes, because the replicas of the session groups may be ahead of it, behind it, or lost.
     pub fn recover(&self, founder: Member, index: u64) {
         let state = &mut *self.state.write();
         let id = NodeId(founder.node_id);

@@ -1,4 +1,4 @@
-//! State machine of group 0: members, routes, retained messages, placement. A pure function of state and entry.
+//! State machine of group 0: members, routes, retained messages, bans, placement. A pure function of state and entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +11,7 @@ use flotte_proto::{
 };
 use prost::Message;
 
+use super::bans::Bans;
 use super::commands::read_command;
 use super::membership::Placed;
 use super::node_wants::NodeWants;
@@ -27,7 +28,7 @@ use crate::ledger::{Ledger, Line, reply_at};
 use crate::level::FeatureLevel;
 use crate::will_keys::WillKeys;
 
-/// One entry removes at most this many expired retained messages, so that apply stays fast.
+/// One entry removes at most this many expired retained messages, and as many bans, so that apply stays fast.
 const EXPIRED_MAX: usize = 4_096;
 
 /// An entry written by a newer version. The node must stop, because continuing would fork the state.
@@ -53,6 +54,8 @@ pub struct Effects {
     pub all_routes: bool,
     /// Shared subscriptions that gained or lost a queue in a session group.
     pub kept_shares: Vec<SubscriptionFilter>,
+    /// A ban may have been added.
+    pub bans: bool,
     /// The reason for each void batch. No version can apply such a batch, so it changed nothing.
     pub void: Vec<String>,
 }
@@ -69,6 +72,8 @@ pub struct MetaState {
     pub(super) placement: BTreeMap<GroupId, Placed>,
     pub(super) routes: Routes,
     pub(super) retained: RetainedSet,
+    /// The clients that may not connect.
+    pub(super) bans: Bans,
     /// Partial payloads of retained messages.
     pub(super) assemblies: Assemblies,
     /// Deduplication keys of wills that were retained, or rejected for lack of room.
@@ -107,6 +112,7 @@ impl MetaState {
         (self.index, self.term) = (index, term);
         self.time_ms = self.time_ms.max(entry.time_ms);
         self.retained.expire(self.time_ms, EXPIRED_MAX);
+        self.bans.expire(self.time_ms, EXPIRED_MAX);
         let mut reply = EntryReply::default();
         for batch in entry.batches {
             reply.batches.push(self.apply_batch(batch, level, effects));
@@ -188,6 +194,11 @@ impl MetaState {
             Command::Retain(retain) => self.retain(from, retain),
             Command::RetainPart(part) => self.retain_part(from, part),
             Command::Restore(restore) => Ok(self.load(from.node, restore).encode_to_vec().into()),
+            Command::AddBan(add) => {
+                effects.bans = true;
+                self.bans.handle_add(add, self.time_ms)
+            }
+            Command::RemoveBan(remove) => self.bans.handle_remove(remove, self.time_ms),
             Command::Join(join) => {
                 effects.membership = true;
                 Ok(self.join(join))
@@ -424,6 +435,11 @@ impl MetaState {
     /// The retained messages.
     pub fn retained(&self) -> &RetainedSet {
         &self.retained
+    }
+
+    /// The bans of clients.
+    pub fn bans(&self) -> &Bans {
+        &self.bans
     }
 
     /// Index of the last applied entry.

@@ -542,7 +542,7 @@ pub struct Endpoint {
 pub struct MetaCommand {
     #[prost(
         oneof = "meta_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 30, 50"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 30, 50, 60, 61"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -580,6 +580,10 @@ pub mod meta_command {
         RetainPart(super::RetainPart),
         #[prost(message, tag = "50")]
         Restore(super::Restore),
+        #[prost(message, tag = "60")]
+        AddBan(super::AddBan),
+        #[prost(message, tag = "61")]
+        RemoveBan(super::RemoveBan),
     }
 }
 /// The first command of a cluster.
@@ -895,6 +899,66 @@ pub mod retain_reply {
         }
     }
 }
+/// Adds a ban, or replaces the ban of the same target. The reply is BanReply, without a ban if there is no room.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddBan {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<BanTarget>,
+    /// Empty = none.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// 0 = the ban has no end. Apply converts it to a deadline in state time.
+    #[prost(uint32, tag = "3")]
+    pub duration_s: u32,
+}
+/// The reply is BanReply, without a ban if the target had none.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveBan {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<BanTarget>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BanReply {
+    #[prost(message, optional, tag = "1")]
+    pub ban: ::core::option::Option<BanRecord>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BanTarget {
+    #[prost(oneof = "ban_target::Kind", tags = "1, 2, 3")]
+    pub kind: ::core::option::Option<ban_target::Kind>,
+}
+/// Nested message and enum types in `BanTarget`.
+pub mod ban_target {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        #[prost(string, tag = "1")]
+        Client(::prost::alloc::string::String),
+        #[prost(string, tag = "2")]
+        User(::prost::alloc::string::String),
+        #[prost(message, tag = "3")]
+        Network(super::BanNetwork),
+    }
+}
+/// `address` has 4 or 16 bytes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BanNetwork {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub address: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "2")]
+    pub prefix: u32,
+}
+/// Times are state time; `until_ms` 0 = no end.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BanRecord {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<BanTarget>,
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub since_ms: u64,
+    #[prost(uint64, tag = "4")]
+    pub until_ms: u64,
+}
 /// The reply is RestoreReply.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Restore {
@@ -1010,7 +1074,7 @@ pub struct RestoreReply {
 /// ---- snapshots: a sequence of length-delimited records ----
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MetaRecord {
-    #[prost(oneof = "meta_record::Record", tags = "1, 2, 3, 4, 5, 6, 7, 8, 30, 31")]
+    #[prost(oneof = "meta_record::Record", tags = "1, 2, 3, 4, 5, 6, 7, 8, 30, 31, 60")]
     pub record: ::core::option::Option<meta_record::Record>,
 }
 /// Nested message and enum types in `MetaRecord`.
@@ -1038,6 +1102,8 @@ pub mod meta_record {
         /// A payload part of the preceding RetainedRecord or AssemblyRecord.
         #[prost(bytes, tag = "31")]
         PayloadPart(::prost::bytes::Bytes),
+        #[prost(message, tag = "60")]
+        Ban(super::BanRecord),
     }
 }
 /// An incomplete payload. The `held_bytes` received so far follow as parts.

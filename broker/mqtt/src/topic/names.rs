@@ -83,6 +83,12 @@ impl<V: Named> NameTree<V> {
         self.set.iter().map(|item| &item.0)
     }
 
+    /// The values from the name `start` on, in order. The name need not exist.
+    pub fn iter_from(&self, start: &str) -> impl Iterator<Item = &V> {
+        let range = self.range(Bound::Included(&start.as_bytes()));
+        range.map(|item| &item.0)
+    }
+
     /// Visits, in order, at most `limit` values whose names match `filter` and follow `after`. The name `after` need not exist
     /// any more. Returns the cursor to pass as `after` for the next page, or `None` at the end. The work per page is bounded, so
     /// even a short or empty page may have a next page.
@@ -339,6 +345,8 @@ mod tests {
         let tree = tree(&["a!", "b", "a/b", "a", "a/", "a b", "a//x"]);
         let order: Vec<_> = tree.iter().map(|kept| kept.name.as_str()).collect();
         assert_eq!(order, ["a", "a/", "a//x", "a/b", "a b", "a!", "b"]);
+        let rest = tree.iter_from("a/a").map(|kept| kept.name.as_str());
+        assert_eq!(rest.collect::<Vec<_>>(), ["a/b", "a b", "a!", "b"]);
     }
 
     #[test]

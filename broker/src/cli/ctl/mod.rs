@@ -2,14 +2,17 @@
 
 mod acl;
 mod backup;
+mod bans;
 mod credentials;
 mod health;
 mod http;
 mod join;
 mod leave;
+mod publish;
 mod rebalance;
 mod recover;
 mod restore;
+mod retained_tree;
 mod sessions;
 mod show;
 mod socket;
@@ -125,6 +128,13 @@ enum Command {
         #[command(subcommand)]
         command: Option<RetainedCommand>,
     },
+    /// Publish a message.
+    Publish(publish::Arguments),
+    /// Keep client identifiers, users or addresses out of the whole cluster.
+    Bans {
+        #[command(subcommand)]
+        command: Option<bans::BansCommand>,
+    },
     /// Make a single node join another cluster. The node sets its data aside and restarts. Waits until it is a member.
     Join {
         /// The host:port of the cluster port of any node in that cluster.
@@ -209,6 +219,11 @@ enum RetainedCommand {
         /// A topic filter. Default: all topics that do not begin with `$`.
         filter: Option<String>,
     },
+    /// List one level of the topic tree, with the number of messages in each branch.
+    Tree {
+        /// The topic whose children are listed; "" is the empty first level. Default: the first level.
+        parent: Option<String>,
+    },
     /// Print the payload of a retained message.
     Get {
         /// The topic of the message.
@@ -270,6 +285,8 @@ impl Arguments {
                 command: RoutesCommand::Match { ref topic },
             } => self.shown(api.get("/routes", &[("topic", topic)])?, show::routes)?,
             Command::Retained { command } => return retained(&api, self.json, command),
+            Command::Publish(arguments) => return arguments.run(&api, self.json),
+            Command::Bans { command } => return bans::run(&api, self.json, command),
             Command::Join { address, force } => {
                 return join::join(&api, self.json, address, force);
             }
@@ -366,6 +383,10 @@ fn retained(api: &Api, json: bool, command: Option<RetainedCommand>) -> Result<E
         Some(RetainedCommand::List { filter }) => {
             let asked = filter.map(|filter| ("filter", filter));
             list(api, json, "/retained", asked, show::retained)
+        }
+        Some(RetainedCommand::Tree { parent }) => {
+            let asked = parent.map(|parent| ("parent", parent));
+            list(api, json, "/retained/levels", asked, retained_tree::show)
         }
         Some(RetainedCommand::Get { topic }) => {
             let message: Retained = api.get("/retained", &[("topic", &topic)])?;

@@ -128,6 +128,27 @@ fn the_level_never_falls_and_survives_a_snapshot() {
     assert_eq!(restored.records(), rig.state.records());
 }
 
+#[test]
+fn a_ban_needs_its_level_and_survives_a_snapshot() {
+    let add = Command::AddBan(flotte_proto::AddBan {
+        target: Some(BanTarget::User("ann".into()).to_wire()),
+        ..Default::default()
+    });
+    for (feature_level, bans) in [(5, 0), (6, 1)] {
+        let mut rig = Rig::new();
+        let mut entry = GroupEntry::decode(&*unknown(node(1, 1), 2, feature_level)).unwrap();
+        entry.batches[0].commands = vec![add.clone().into_bytes()];
+        let (entry, mut effects) = (entry.encode_to_vec(), Effects::default());
+        rig.state.apply(9, TERM, &entry, &mut effects).unwrap();
+        assert_eq!((effects.bans, effects.void.len()), (bans == 1, 1 - bans));
+        let mut restored = MetaState::default();
+        for record in rig.state.records() {
+            restored.restore(record).unwrap();
+        }
+        assert_eq!(restored.bans().count(0), bans);
+    }
+}
+
 /// An entry of this feature level, with a member's batch that holds an unknown command.
 fn unknown(from: NodeRef, sequence: u64, feature_level: u32) -> Vec<u8> {
     let batch = Batch {

@@ -1,0 +1,73 @@
+//! Bans of clients. Every node has all of them, so a lookup reads local memory.
+
+use std::net::IpAddr;
+
+use flotte_proto::meta_command::Command;
+use flotte_proto::{AddBan, BanReply, RemoveBan};
+use prost::Message;
+
+use super::Cluster;
+use crate::meta::{Ban, BanTarget};
+use crate::port::Refused;
+
+impl Cluster {
+    /// Finds a ban in force for this client id, authenticated user or address.
+    pub fn ban_of(&self, client: &str, user: Option<&str>, address: Option<IpAddr>) -> Option<Ban> {
+        let meta = self.node.meta.read();
+        if meta.bans().is_empty() {
+            return None;
+        }
+        let now = self.node.meta.time().now_ms();
+        meta.bans().find(client, user, address, now).cloned()
+    }
+
+    /// Up to `limit` bans in force whose targets follow `after`, in order.
+    pub fn bans(&self, after: Option<&BanTarget>, limit: usize) -> Vec<Ban> {
+        let now = self.node.meta.time().now_ms();
+        let meta = self.node.meta.read();
+        meta.bans().after(after, now).take(limit).cloned().collect()
+    }
+
+    /// The number of bans in force.
+    pub fn ban_count(&self) -> usize {
+        let now = self.node.meta.time().now_ms();
+        self.node.meta.read().bans().count(now)
+    }
+
+    /// Waits until this node may have learned of a new ban, from the log or from a snapshot. Supports only one caller.
+    pub async fn new_bans(&self) {
+        self.node.meta.new_bans().await;
+    }
+
+    /// Adds or replaces a ban, and waits until every node that is Up has applied it. Returns `None` if there is no room. The
+    /// cluster must have the feature level for bans. A duration of 0 means no end.
+    pub async fn add_ban(
+        &self,
+        target: &BanTarget,
+        reason: String,
+        duration_s: u32,
+    ) -> Result<Option<Ban>, Refused> {
+        let add = AddBan {
+            target: Some(target.to_wire()),
+            reason,
+            duration_s,
+        };
+        self.change_bans(Command::AddBan(add)).await
+    }
+
+    /// Removes a ban, and waits like [`Cluster::add_ban`]. Returns `None` if the target had no ban.
+    pub async fn remove_ban(&self, target: &BanTarget) -> Result<Option<Ban>, Refused> {
+        let target = Some(target.to_wire());
+        self.change_bans(Command::RemoveBan(RemoveBan { target }))
+            .await
+    }
+
+    async fn change_bans(&self, command: Command) -> Result<Option<Ban>, Refused> {
+        let proposed = self.life()?.proposers.meta(command);
+        let committed = tokio::time::timeout(self.barrier_max(), proposed).await;
+        let (index, reply) = committed.map_err(|_| Refused::TimedOut)??;
+        self.barrier(index).await?;
+        let reply = BanReply::decode(reply).map_err(|_| Refused::NotServing)?;
+        Ok(reply.ban.and_then(|record| Ban::from_wire(record).ok()))
+    }
+}
