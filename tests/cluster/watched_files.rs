@@ -51,12 +51,12 @@ fn changed_users_and_rules_apply_but_damaged_and_empty_files_do_not() {
             )
         })
     };
-    for (users, reason) in [
-        ("", "is empty"),
-        ("# nobody\n", "has no user"),
-        (&format!("{bob}an"), "line 2"),
+    for (users, rules, reason) in [
+        ("", "\u{feff}\r\n", "is empty"),
+        ("# nobody\n", "nonsense\n", "has no user"),
+        (&format!("{bob}an"), "nonsense\n", "line 2"),
     ] {
-        set(users, "nonsense\n");
+        set(users, rules);
         let is_reported = || {
             problems(&node).contains(reason) && node.logged(reason) && failed() == [Some(1.0); 2]
         };

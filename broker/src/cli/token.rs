@@ -188,7 +188,7 @@ fn without(text: &str, name: &Name) -> String {
         .filter(stays)
         .flat_map(|line| [line, "\n"])
         .collect();
-    match text.is_empty() {
+    match text.trim().is_empty() {
         true => HEADING.to_owned(),
         false => text,
     }
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn revoking_the_last_token_leaves_a_file_that_is_not_empty() {
-        let file = file(&format!("\u{feff}{}\r\n", entry("ci")));
+        let file = file(&format!("\u{feff}{}\r\n\r\n", entry("ci")));
         revoke(file.path(), &entry("ci").name).unwrap();
         assert_eq!(std::fs::read_to_string(&file).unwrap(), HEADING);
     }

@@ -148,7 +148,7 @@ fn read<T: Setting>(
     let bad = || ConfigError::BadValue {
         origin: given.origin.clone(),
         key: key.to_owned(),
-        value: given.raw.to_string(),
+        value: T::show_refused(&given.raw),
         allowed: allowed::<T>(range.as_ref()),
     };
     match T::parse(&given.raw) {

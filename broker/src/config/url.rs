@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use axum::http::Uri;
 
-use super::value::TextSetting;
+use super::value::{Raw, TextSetting};
 
 /// An `http` or `https` address. It is shown without credentials and query, because both may hold secrets.
 #[derive(Clone, PartialEq, Eq)]
@@ -76,4 +76,34 @@ impl fmt::Debug for Url {
 
 impl TextSetting for Url {
     const ALLOWED: &str = "an address that begins with http:// or https://";
+
+    /// Hides what may be credentials or a query, as `Display` does for a valid address.
+    fn show_refused(raw: &Raw) -> String {
+        let shown = raw.to_string();
+        let shown = match shown.split_once('?') {
+            Some((before, _)) => format!("{before}?...\""),
+            None => shown,
+        };
+        match shown.rsplit_once('@') {
+            Some((_, after)) => format!("\"...@{after}"),
+            None => shown,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_address_is_shown_without_its_secrets() {
+        for (given, shown) in [
+            ("htp://host/login", "htp://host/login"),
+            ("htp://host/login?key=secret", "htp://host/login?..."),
+            ("ann:secret@host?key=secret@", "...@host?..."),
+        ] {
+            let raw = Raw::Text(given.into());
+            assert_eq!(Url::show_refused(&raw), format!("\"{shown}\""));
+        }
+    }
 }

@@ -120,12 +120,22 @@ pub trait Setting: Sized + PartialEq {
     fn show_magnitude(magnitude: u64) -> String {
         magnitude.to_string()
     }
+
+    /// Formats a refused value for its error.
+    fn show_refused(raw: &Raw) -> String {
+        raw.to_string()
+    }
 }
 
 /// A setting that is parsed from a string and printed as one.
 pub trait TextSetting: std::str::FromStr + std::fmt::Display + PartialEq {
     /// The allowed values, for error messages and the reference.
     const ALLOWED: &str;
+
+    /// See [`Setting::show_refused`].
+    fn show_refused(raw: &Raw) -> String {
+        raw.to_string()
+    }
 }
 
 impl<T: TextSetting> Setting for T {
@@ -139,6 +149,9 @@ impl<T: TextSetting> Setting for T {
     }
     fn to_toml(&self) -> Option<String> {
         Some(quoted(&self.to_string()))
+    }
+    fn show_refused(raw: &Raw) -> String {
+        <T as TextSetting>::show_refused(raw)
     }
 }
 
@@ -160,6 +173,9 @@ impl<T: Setting> Setting for Option<T> {
     }
     fn show_magnitude(magnitude: u64) -> String {
         T::show_magnitude(magnitude)
+    }
+    fn show_refused(raw: &Raw) -> String {
+        T::show_refused(raw)
     }
 }
 

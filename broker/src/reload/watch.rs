@@ -2,7 +2,7 @@
 //! that Kubernetes swaps when a Secret changes.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 pub const POLL_EVERY: Duration = Duration::from_millis(500);
@@ -10,6 +10,8 @@ pub const POLL_EVERY: Duration = Duration::from_millis(500);
 const STILL: Duration = Duration::from_secs(2);
 /// A failed reload is repeated, because its cause may pass: a certificate that is not valid yet, or a lack of file descriptors.
 const RETRY: Duration = Duration::from_secs(15);
+/// A larger file is not read to see whether it is blank.
+const BLANK_BYTES_MAX: u64 = 64 << 10;
 
 /// Device, inode, length and change time of each file, or `None` for a missing file.
 type Version = Vec<Option<(u64, u64, u64, i64, i64)>>;
@@ -57,11 +59,18 @@ impl WatchedFiles {
         self.due = Some(now + RETRY);
     }
 
-    /// A file without any bytes is probably being written, or its writer has failed.
+    /// A file with nothing but white space is probably being written, or its writer has failed, as in `echo "$UNSET" >file`.
     pub fn empty_file(&self) -> Option<&PathBuf> {
-        let is_empty = |path: &&PathBuf| path.metadata().is_ok_and(|file| file.len() == 0);
-        self.paths.iter().find(is_empty)
+        self.paths.iter().find(|path| is_blank(path))
     }
+}
+
+fn is_blank(path: &Path) -> bool {
+    let is_small = path
+        .metadata()
+        .is_ok_and(|file| file.len() <= BLANK_BYTES_MAX);
+    let is_space = |one: char| one.is_whitespace() || one == '\u{feff}';
+    is_small && std::fs::read_to_string(path).is_ok_and(|text| text.chars().all(is_space))
 }
 
 fn version(paths: &[PathBuf]) -> Version {

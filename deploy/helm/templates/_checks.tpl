@@ -79,6 +79,24 @@
     {{- end }}
   {{- end }}
 {{- end }}
+{{- include "flotte.checkRules" $values.acl }}
+{{- end }}
+
+{{- /* Running nodes ignore a broken file of rules, so without this check it would only show at the next restart. */}}
+{{- define "flotte.checkRules" -}}
+{{- if eq .format "mosquitto" }}
+  {{- range .rules | trimPrefix "\uFEFF" | splitList "\n" }}
+    {{- if not (regexMatch `(?i)^\s*(#|$|(user|topic|pattern)\s+\S)` .) }}
+      {{- fail (printf "acl.rules: expected a line of `user`, `topic` or `pattern`, as acl.format is mosquitto: %s" .) }}
+    {{- end }}
+  {{- end }}
+{{- else }}
+  {{- range (include "flotte.parseToml" (list "acl.rules" .rules) | fromJson).paths }}
+    {{- if not (regexMatch `^(rule$|groups($|\.))` .) }}
+      {{- fail (printf "acl.rules: expected `[[rule]]` or `[groups]`, not %s" .) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- end }}
 
 {{- define "flotte.checkListeners" -}}

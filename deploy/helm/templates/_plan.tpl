@@ -10,7 +10,7 @@ What follows from the values, as JSON. Every template reads it, so each one also
 {{- $name := include "flotte.name" . }}
 {{- $values := .Values }}
 {{- $balancer := $values.loadBalancer }}
-{{- $extra := include "flotte.parseToml" $values.extraConfig | fromJson }}
+{{- $extra := include "flotte.parseToml" (list "extraConfig" $values.extraConfig) | fromJson }}
 
 {{- $listeners := list }}
 {{- $secrets := dict }}

@@ -1,11 +1,13 @@
 {{/*
-Splits the text of extraConfig, because TOML forbids a table twice and Helm has no TOML parser before 3.17. Returns JSON:
+Splits the TOML in a value, because TOML forbids a table twice and Helm has no TOML parser before 3.17. Takes (list NAME TEXT).
+Returns JSON:
   tables  for each table its keys, with the text of their values
   arrays  the lines of all [[tables]], unchanged
   paths   the full names of all keys and tables
 It does not check values: the node does.
 */}}
 {{- define "flotte.parseToml" -}}
+{{- $source := first . }}
 {{- $part := "(?:[\\w-]+|\"[^\"]*\"|'[^']*')" }}
 {{- $dotted := printf "%s(?:\\s*\\.\\s*%s)*" $part $part }}
 {{- $ignored := "(?s:\"\"\".*?\"\"\"|'''.*?''')|\"(?:[^\"\\\\\\n]|\\\\.)+\"|'[^'\\n]+'|#.*" }}
@@ -15,7 +17,7 @@ It does not check values: the node does.
 {{- $table := "" }}
 {{- $array := "" }}
 {{- $statement := "" }}
-{{- range $line := . | trimPrefix "\uFEFF" | replace "\r" "" | splitList "\n" }}
+{{- range $line := last . | trimPrefix "\uFEFF" | replace "\r" "" | splitList "\n" }}
   {{- $statement = ternary (trim $line) (printf "%s\n%s" $statement $line) (empty $statement) }}
   {{- /* A statement goes on in the next line while a bracket or a long string is open. */}}
   {{- $code := regexReplaceAll $ignored $statement "" }}
@@ -38,16 +40,16 @@ It does not check values: the node does.
         {{- $_ := set $tables $name (get $tables $name | default dict) }}
       {{- end }}
     {{- else if not (regexMatch (printf "^%s\\s*=\\s*[^\\s#]" $dotted) $statement) }}
-      {{- fail (printf "extraConfig: expected `[table]` or `key = value`: %s" $statement) }}
+      {{- fail (printf "%s: expected `[table]` or `key = value`: %s" $source $statement) }}
     {{- else if $array }}
       {{- $arrays = append $arrays $statement }}
     {{- else }}
       {{- $path := print $table $name }}
       {{- $parts := regexFindAll $part $path -1 }}
-      {{- if eq (len $parts) 1 }}
-        {{- fail (printf "extraConfig: write the key %s below a `[table]`" $path) }}
+      {{- if and (eq (len $parts) 1) (eq $source "extraConfig") }}
+        {{- fail (printf "%s: write the key %s below a `[table]`" $source $path) }}
       {{- else if has $path $paths }}
-        {{- fail (printf "extraConfig sets %s twice" $path) }}
+        {{- fail (printf "%s sets %s twice" $source $path) }}
       {{- end }}
       {{- $paths = append $paths $path }}
       {{- $parent := initial $parts | join "." }}
@@ -58,7 +60,7 @@ It does not check values: the node does.
   {{- end }}
 {{- end }}
 {{- if $statement }}
-  {{- fail (printf "extraConfig: a bracket or a string is not closed: %s" (splitList "\n" $statement | first)) }}
+  {{- fail (printf "%s: a bracket or a string is not closed: %s" $source (splitList "\n" $statement | first)) }}
 {{- end }}
 {{- dict "tables" $tables "arrays" $arrays "paths" $paths | toJson }}
 {{- end }}

@@ -42,6 +42,9 @@
 
 # By templates/_checks.tpl
 - [auth.users and auth.existingSecret, {auth: {existingSecret: a, users: {a: $7$1$a$b}}}]
+- [acl.rules, {acl: {rules: "user alice"}}]
+- [acl.rules, {acl: {rules: "[[rules]]\neffect = 'allow'"}}]
+- [acl.rules, {acl: {format: mosquitto, rules: "[[rule]]"}}]
 - [acl.rules and acl.existingSecret, {acl: {existingSecret: a, rules: a}}]
 - [test.password and test.existingSecret, {test: {username: a, existingSecret: a, password: a}}]
 - [and tls.existingSecret, {tls: {existingSecret: a, certManager: {enabled: true}}}]
