@@ -195,6 +195,7 @@ async fn serve(
         recorder,
         open: open.clone(),
         controls: controls.clone(),
+        baselines: Arc::default(),
     };
     local.set_admin(context.clone());
     tokio::spawn(admin.run(context, stop_admin.clone()));

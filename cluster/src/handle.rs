@@ -8,6 +8,7 @@ mod membership;
 mod operators;
 mod sessions;
 mod shares;
+mod stored;
 
 use crate::clients::commands;
 use crate::runtime::Runtime;
@@ -47,6 +48,7 @@ pub use crate::store::recovery::{OldData, is_recovery_ordered};
 pub use clients::Opened;
 pub use sessions::{DurableSession, Subscribed};
 pub use shares::{ShareMembership, ShareTerms};
+pub use stored::StoredClient;
 
 /// One node's handle to the cluster. Cheap to clone.
 #[derive(Clone)]

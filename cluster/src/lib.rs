@@ -46,12 +46,11 @@ pub mod wire {
     pub use flotte_proto::clients_response::Kicked;
     pub use flotte_proto::retain_reply::Result as RetainResult;
     pub use flotte_proto::{
-        AclDecision, AclTest, Addressee, AdminQuery, ClientConnection, ClientSession, ClientsPage,
-        ClientsRequest, ClientsResponse, Close, Endpoint, Enqueue, EnqueueReply, Fate, Forward,
-        KeptClient, KeptLimit, KeptPage, KeptShare, LedGroup, Login, LoginsRequest, LoginsResponse,
-        MatchingFilter, NamedClients, Open, Origin, Overflow, Publication, QueueLimits, Replay,
-        ReplayStep, Replayed, Retain, RetainedMessage, SharePick, ShareStrategy, Subscription, Why,
-        WhyAsk, Will, WillAuthor, WillKey,
+        AclDecision, AclTest, Addressee, AdminQuery, ClientSession, ClientsRequest,
+        ClientsResponse, Close, Endpoint, Enqueue, EnqueueReply, Fate, Forward, KeptClient,
+        KeptLimit, KeptPage, LedGroup, Login, LoginsRequest, LoginsResponse, NamedClients, Open,
+        Origin, Overflow, Publication, QueueLimits, Replay, ReplayStep, Replayed, Retain,
+        RetainedMessage, SharePick, ShareStrategy, Subscription, Will, WillAuthor, WillKey,
     };
 
     pub use crate::will_keys::WillKeys;

@@ -14,7 +14,7 @@ use flotte_tests::{Authority, Broker, Launch, admin, skip};
 use serde_json::json;
 
 /// The routes that a viewer may use.
-const READING: [&str; 13] = [
+const READING: [&str; 15] = [
     "status",
     "nodes",
     "clients",
@@ -24,6 +24,8 @@ const READING: [&str; 13] = [
     "groups",
     "shares",
     "subscriptions",
+    "receivers?topic=a",
+    "top",
     "routes?topic=a",
     "retained",
     "why?client=x&topic=a",

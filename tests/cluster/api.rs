@@ -2,5 +2,6 @@
 
 mod activity;
 mod bans;
+mod clients;
 mod publish;
 mod retained;

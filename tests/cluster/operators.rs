@@ -126,7 +126,7 @@ fn routes_tell_where_a_topic_goes() {
 }
 
 #[test]
-fn subscriptions_of_a_client_are_listed_where_its_session_is() {
+fn subscriptions_of_a_client_are_listed_by_every_node() {
     on_shared(|cluster| async move {
         let id = fresh("subs");
         let (plain, shared) = (format!("{id}/+/thing"), format!("$share/g/{id}/#"));
@@ -145,7 +145,7 @@ fn subscriptions_of_a_client_are_listed_where_its_session_is() {
             filters,
             [(&json!(shared), &json!(0)), (&json!(plain), &json!(2))]
         );
-        assert_eq!(listed(1)["items"], json!([]));
+        assert_eq!(listed(1), listed(0));
         let (shown, _) = ctl(&cluster.nodes[0], &["subscriptions", "--client", &id]);
         assert!(String::from_utf8_lossy(&shown).contains(&plain));
     });

@@ -155,7 +155,8 @@ fn decide(shared: &Shared, who: &Subject, ask: &AclTest) -> Result<AclDecision, 
     })
 }
 
-fn name(rule: Refusal, who: &Subject) -> String {
+/// Names a deciding rule for operators.
+pub(super) fn name(rule: Refusal, who: &Subject) -> String {
     match rule {
         Refusal::Rule(_) | Refusal::Line(_) => format!("{rule} of the file"),
         Refusal::Default if who.own_rules.is_some() => {

@@ -29,13 +29,7 @@ async fn status(State(context): State<Context>) -> Json<model::Status> {
     if context.shared.cluster().is_restoring() {
         status.problems.push(backup::Error::Unfinished.to_string());
     }
-    let clients = context
-        .shared
-        .registry
-        .all()
-        .iter()
-        .filter(|s| s.client_info().is_some())
-        .count();
+    let clients = context.shared.registry.connected();
     Json(status_model(
         &status,
         clients as u64,

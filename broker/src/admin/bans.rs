@@ -135,7 +135,7 @@ fn target_of(kind: BanKind, value: &str) -> Result<BanTarget, String> {
     }
 }
 
-fn shown(ban: Ban) -> model::Ban {
+pub(super) fn shown(ban: Ban) -> model::Ban {
     let (kind, value) = match ban.target {
         BanTarget::Client(id) => (BanKind::Client, id),
         BanTarget::User(name) => (BanKind::User, name),

@@ -1,23 +1,26 @@
 //! The API for clients of the whole cluster. The node queries all nodes that are Up, and each reports its own clients.
 
-use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use bytes::Bytes;
-use flotte_cluster::wire::{
-    ClientSession, ClientsAsk, ClientsPage, ClientsRequest, ClientsResponse, Kicked,
-};
-use serde::Deserialize;
+use flotte_cluster::handle::StoredClient;
+use flotte_cluster::wire::{ClientsAsk, ClientsRequest, ClientsResponse, Kicked};
+use serde::{Deserialize, Serialize};
 
 use super::Context;
-use super::api::{LIMIT, LIMIT_MAX, rfc3339};
+use super::paging::{self, First, Listed, Part, Window};
 use super::problem::problem;
-use super::queries::{Answers, gather};
+use super::queries::{self, Answers, gather};
+use super::reading::{self, Reading};
+use crate::interface::clients::{ClientState, ClientsQuery, MqttVersion};
 use crate::interface::model;
+use crate::network::Network;
+use crate::session::Session;
 use crate::state::Shared;
 
 pub(super) fn routes() -> axum::Router<Context> {
@@ -26,37 +29,38 @@ pub(super) fn routes() -> axum::Router<Context> {
         .route("/clients/{id}", get(client).delete(kick))
 }
 
-#[derive(Debug, Deserialize)]
-struct PageQuery {
-    limit: Option<usize>,
-    cursor: Option<String>,
-}
-
-async fn clients(
-    State(context): State<Context>,
-    Query(query): Query<PageQuery>,
-) -> Json<model::Page<model::Client>> {
-    let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
-    let page = ClientsPage {
-        after: query.cursor.unwrap_or_default().into(),
-        limit: u32::try_from(limit).unwrap_or(u32::MAX),
+async fn clients(State(context): State<Context>, Query(query): Query<ClientsQuery>) -> Response {
+    if let Some(Err(error)) = query.address.as_deref().map(str::parse::<Network>) {
+        let detail = format!("address: {error}");
+        return problem(StatusCode::BAD_REQUEST, "Invalid address", &detail);
+    }
+    let find = |window| FindClients {
+        window,
+        id: None,
+        prefix: query.prefix.clone().unwrap_or_default(),
+        contains: query.contains.clone().unwrap_or_default(),
+        user: query.user.clone(),
+        address: query.address.clone(),
+        version: query.version,
+        state: query.state,
+        backlog: query.backlog.unwrap_or_default(),
+        skips_stored: query.node.is_some(),
     };
-    let answers = ask_all(&context.shared, ClientsAsk::Page(page)).await;
-    let (items, next) = merge(answers.given, limit);
-    Json(model::Page {
-        items,
-        next,
-        missing: answers.missing,
-    })
+    let window = Window::after(query.cursor.as_deref(), query.limit);
+    let page = paging::page(&context.shared, query.node.as_deref(), window, find);
+    Json(page.await).into_response()
 }
 
 async fn client(State(context): State<Context>, Path(id): Path<String>) -> Response {
-    let ask = ClientsAsk::Show(id.clone().into());
-    let answers = ask_all(&context.shared, ask).await;
-    let (found, _) = merge(answers.given, 1);
-    match found.into_iter().next() {
+    let find = |window| FindClients {
+        window,
+        id: Some(id.clone()),
+        ..FindClients::default()
+    };
+    let page = paging::page(&context.shared, None, Window::after(None, Some(1)), find).await;
+    match page.items.into_iter().next() {
         Some(client) => Json(client).into_response(),
-        None => unknown(&id, &answers.missing),
+        None => unknown(&id, &page.missing),
     }
 }
 
@@ -91,15 +95,6 @@ pub(super) fn unknown(id: &str, missing: &[String]) -> Response {
     problem(StatusCode::GATEWAY_TIMEOUT, "Client not found", &detail)
 }
 
-/// Picks the connected session among the sessions that the nodes report for one client.
-pub(super) fn connected(given: Vec<(String, ClientsResponse)>) -> Option<model::Client> {
-    let sessions = given.into_iter().flat_map(|(node, answer)| {
-        let sessions = answer.sessions.into_iter();
-        sessions.map(move |session| shown(node.clone(), session))
-    });
-    sessions.into_iter().find(|session| session.connected)
-}
-
 /// Asks this node and all others that are up, at the same time.
 pub(super) async fn ask_all(shared: &Shared, ask: ClientsAsk) -> Answers<ClientsResponse> {
     let asked = |node| {
@@ -110,118 +105,137 @@ pub(super) async fn ask_all(shared: &Shared, ask: ClientsAsk) -> Answers<Clients
     gather(shared, asked).await
 }
 
-/// Merges the nodes' pages into one page and the next cursor. If a client has two sessions, the connected session wins, because
-/// the other is about to end.
-fn merge(
-    pages: Vec<(String, ClientsResponse)>,
-    limit: usize,
-) -> (Vec<model::Client>, Option<String>) {
-    // Stop where the earliest truncated page ends: that node's later items are not known yet.
-    let unfinished = pages.iter().filter(|(_, page)| page.more);
-    let ends = unfinished.filter_map(|(_, page)| Some(page.sessions.last()?.client.clone()));
-    let horizon = ends.min();
-    let mut all: BTreeMap<Bytes, (String, ClientSession)> = BTreeMap::new();
-    for (node, page) in pages {
-        for session in page.sessions {
-            let known = all.get(&session.client);
-            let counts = known.is_none_or(|(_, known)| known.connection.is_none());
-            if counts && horizon.as_ref().is_none_or(|end| session.client <= *end) {
-                all.insert(session.client.clone(), (node.clone(), session));
-            }
-        }
-    }
-    let more = horizon.is_some() || all.len() > limit;
-    let page = all.into_values().take(limit);
-    let items: Vec<_> = page.map(|(node, session)| shown(node, session)).collect();
-    let next = items.last().map(|last| last.client_id.clone());
-    (items, next.filter(|_| more))
+/// Asks a node for its clients that pass all filters of [`ClientsQuery`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct FindClients {
+    window: Window,
+    /// Only this client.
+    id: Option<String>,
+    prefix: String,
+    contains: String,
+    user: Option<String>,
+    address: Option<String>,
+    version: Option<MqttVersion>,
+    state: Option<ClientState>,
+    backlog: u64,
+    /// Leave out the offline sessions of the session groups, which belong to no node.
+    skips_stored: bool,
 }
 
-fn shown(node: String, session: ClientSession) -> model::Client {
-    let text = |bytes: Bytes| String::from_utf8_lossy(&bytes).into_owned();
-    let connection = session.connection;
-    let of = connection.as_ref();
-    let version = |version| match version {
-        3 => "3.1",
-        4 => "3.1.1",
-        _ => "5.0",
-    };
-    model::Client {
-        client_id: text(session.client),
-        node,
-        session: if session.durable { "durable" } else { "live" }.into(),
-        connected: connection.is_some(),
-        subscriptions: session.subscriptions,
-        queued: session.queued,
-        inflight: session.inflight,
-        username: of.and_then(|of| of.username.clone()),
-        version: of.map(|of| version(of.version).into()),
-        address: of.map(|of| of.address.clone()),
-        connected_at: of.map(|of| rfc3339(of.since_ms)),
-        keep_alive_s: of.map(|of| u16::try_from(of.keep_alive_s).unwrap_or(u16::MAX)),
-        clean_start: of.map(|of| of.clean_start),
-    }
+/// A client that may be on the page.
+enum Found {
+    Here(Reading),
+    Stored(Box<model::Client>),
 }
 
-#[cfg(test)]
-mod tests {
-    use flotte_cluster::wire::ClientConnection;
+impl queries::Query for FindClients {
+    const NAME: &'static str = "clients";
+    type Answer = Part<model::Client>;
 
-    use super::*;
-
-    fn page(node: &str, ids: &[&str], more: bool) -> (String, ClientsResponse) {
-        let sessions = ids.iter().map(|id| ClientSession {
-            client: Bytes::copy_from_slice(id.trim_end_matches('*').as_bytes()),
-            connection: id.ends_with('*').then(ClientConnection::default),
-            ..ClientSession::default()
+    async fn answer(self, context: Context) -> Self::Answer {
+        let (shared, backlog) = (Arc::clone(&context.shared), self.backlog);
+        let found = tokio::task::spawn_blocking(move || self.find(&shared)).await;
+        let (mut found, end) = found.unwrap_or_default();
+        let readings = found.iter_mut().filter_map(|one| match one {
+            Found::Here(reading) => Some(reading),
+            Found::Stored(_) => None,
         });
-        let response = ClientsResponse {
-            sessions: sessions.collect(),
-            more,
-            ..ClientsResponse::default()
+        reading::complete(&context.shared, readings.collect()).await;
+        let node = context.shared.cluster().node_name();
+        let clients = found.into_iter().map(|one| match one {
+            Found::Here(reading) => reading.client(&context.shared, &node),
+            Found::Stored(client) => *client,
+        });
+        Part::new(clients.filter(|client| client.queued >= backlog), end)
+    }
+}
+
+impl FindClients {
+    fn find(&self, shared: &Shared) -> (Vec<Found>, Option<String>) {
+        if let Some(id) = &self.id {
+            let reading = shared.registry.find(id).map(|one| Reading::of(&one));
+            return (reading.map(Found::Here).into_iter().collect(), None);
+        }
+        let network = self.address.as_deref().and_then(|text| text.parse().ok());
+        let from = self.window.from.as_str().max(&self.prefix);
+        let mut first = First::new(&self.window);
+        shared.registry.visit(from, |session| {
+            let read = || self.read(session, network).map(Found::Here);
+            self.offer(&mut first, &session.client, read)
+        });
+        let needs_connection = self.address.is_some() || self.version.is_some();
+        if self.state == Some(ClientState::Offline) && !needs_connection && !self.skips_stored {
+            shared.cluster().visit_offline(from, |stored| {
+                let read = || self.read_stored(stored).map(Box::new).map(Found::Stored);
+                self.offer(&mut first, stored.id(), read)
+            });
+        }
+        first.finish()
+    }
+
+    fn offer(
+        &self,
+        first: &mut First<Found>,
+        id: &str,
+        read: impl FnOnce() -> Option<Found>,
+    ) -> ControlFlow<()> {
+        if !id.starts_with(&self.prefix) || !first.wants(id) {
+            return ControlFlow::Break(());
+        }
+        if id.contains(&self.contains)
+            && let Some(found) = read()
+        {
+            first.insert(id.to_owned(), found);
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn read(&self, session: &Arc<Session>, network: Option<Network>) -> Option<Reading> {
+        let info = session.client_info();
+        let info = info.as_ref();
+        let is_connected = |state| info.is_some() == (state == ClientState::Connected);
+        let is_inside = |network: Network| {
+            let address = info.and_then(|info| info.address);
+            address.is_some_and(|ip| network.contains(ip))
         };
-        (node.to_owned(), response)
+        let version = info.map(|info| MqttVersion::from(info.version));
+        let passes = self.state.is_none_or(is_connected)
+            && self.is_user(info.and_then(|info| info.username.as_deref()))
+            && network.is_none_or(is_inside)
+            && self.version.is_none_or(|wanted| version == Some(wanted));
+        let reading = passes.then(|| Reading::of(session))?;
+        (reading.queued >= self.backlog || reading.may_have_more()).then_some(reading)
     }
 
-    fn merged(pages: &[(String, ClientsResponse)], limit: usize) -> (String, Option<String>) {
-        let (items, next) = merge(pages.to_vec(), limit);
-        let names = items
-            .iter()
-            .map(|one| format!("{}@{}", one.client_id, one.node));
-        (names.collect::<Vec<_>>().join(" "), next)
+    fn read_stored(&self, stored: &StoredClient<'_>) -> Option<model::Client> {
+        let queue = self.is_user(stored.user()).then(|| stored.queue())??;
+        (queue.messages >= self.backlog).then(|| model::Client {
+            client_id: stored.id().to_owned(),
+            username: stored.user().map(Into::into),
+            session: "durable".into(),
+            subscriptions: queue.subscriptions,
+            queued: queue.messages,
+            inflight: queue.in_flight,
+            dropped: stored.overflowed(),
+            ..model::Client::default()
+        })
     }
 
-    #[test]
-    fn pages_of_all_nodes_are_merged_in_order() {
-        let pages = [
-            page("n1", &["a", "d"], false),
-            page("n2", &["b", "c"], false),
-        ];
-        assert_eq!(merged(&pages, 4), ("a@n1 b@n2 c@n2 d@n1".into(), None));
-        assert_eq!(
-            merged(&pages, 3),
-            ("a@n1 b@n2 c@n2".into(), Some("c".into()))
-        );
+    fn is_user(&self, name: Option<&str>) -> bool {
+        let wanted = self.user.as_deref();
+        wanted.is_none_or(|wanted| name.unwrap_or_default() == wanted)
+    }
+}
+
+impl Listed for model::Client {
+    fn key(&self) -> String {
+        self.client_id.clone()
     }
 
-    #[test]
-    fn merge_stops_at_the_end_of_a_truncated_page() {
-        let pages = [
-            page("n1", &["a", "b"], true),
-            page("n2", &["a2", "x"], false),
-        ];
-        assert_eq!(
-            merged(&pages, 9),
-            ("a@n1 a2@n2 b@n1".into(), Some("b".into()))
-        );
-    }
-
-    #[test]
-    fn merge_prefers_the_connected_session() {
-        for nodes in [["n1", "n2"], ["n2", "n1"]] {
-            let pages =
-                nodes.map(|node| page(node, &[if node == "n2" { "a*" } else { "a" }], false));
-            assert_eq!(merged(&pages, 9), ("a@n2".into(), None));
+    /// The connected session wins, because the other is about to end. Of two replicas, one may have seen more drops.
+    fn merge(&mut self, other: Self) {
+        if (other.connected, other.dropped) > (self.connected, self.dropped) {
+            *self = other;
         }
     }
 }

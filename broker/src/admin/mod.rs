@@ -20,15 +20,20 @@ mod local_traces;
 mod membership;
 mod operations;
 mod origin_guard;
+mod paging;
 mod problem;
 mod publish;
 mod publish_check;
 mod queries;
+mod reading;
 mod recover;
 mod restore;
 mod retained_levels;
 mod server;
 mod sessions;
+mod shares;
+mod subscriptions;
+mod top;
 mod topics;
 mod traces;
 mod why;
@@ -91,6 +96,7 @@ pub(crate) struct Context {
     /// Cancelled once all listeners accept clients.
     pub(crate) open: CancellationToken,
     pub(crate) controls: Controls,
+    pub(crate) baselines: Arc<top::Baselines>,
 }
 
 /// Commands for the node, from signals and operators.
@@ -195,6 +201,9 @@ fn routes() -> Router<Context> {
         .merge(recover::routes())
         .merge(sessions::routes())
         .merge(groups::routes())
+        .merge(shares::routes())
+        .merge(subscriptions::routes())
+        .merge(top::routes())
         .merge(why::routes())
         .merge(events::routes())
         .merge(traces::routes())

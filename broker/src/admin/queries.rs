@@ -87,12 +87,18 @@ pub(crate) async fn answer(context: Context, query: AdminQuery) -> Option<Bytes>
     }
     one_of! {
         super::bans::CloseBanned,
+        super::clients::FindClients,
         super::events::EventsOf,
         super::live::PollLive,
         super::local_traces::DeleteTrace,
         super::local_traces::ListTraces,
         super::local_traces::ReadTrace,
         super::local_traces::StartTrace,
+        super::reading::StoredQueues,
+        super::shares::FindShares,
+        super::subscriptions::FindSubscriptions,
+        super::top::Rank,
+        super::why::Inquiry,
     }
 }
 

@@ -20,6 +20,7 @@ use super::Context;
 use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::clients::ask_all;
 use super::problem::problem;
+use crate::interface::clients::SessionsQuery;
 use crate::interface::model;
 use crate::state::Shared;
 
@@ -29,25 +30,31 @@ pub(super) fn routes() -> axum::Router<Context> {
         .route("/sessions/{id}", get(session).delete(purge))
 }
 
-#[derive(Debug, Deserialize)]
-struct PageQuery {
-    limit: Option<usize>,
-    cursor: Option<String>,
-    user: Option<String>,
-}
-
 async fn sessions(
     State(context): State<Context>,
-    Query(query): Query<PageQuery>,
+    Query(query): Query<SessionsQuery>,
 ) -> Json<model::Page<model::Session>> {
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
+    let prefix = query.prefix.unwrap_or_default();
+    let cursor = query.cursor.unwrap_or_default().into_bytes();
     let page = KeptPage {
-        after: query.cursor.unwrap_or_default().into(),
+        after: cursor.max(just_before(&prefix)).into(),
         limit: u32::try_from(limit).unwrap_or(u32::MAX),
         user: query.user,
         client: None,
     };
-    Json(page_of(&context.shared, page, limit).await)
+    let mut page = page_of(&context.shared, page, limit).await;
+    page.items.retain(|one| one.client_id.starts_with(&prefix));
+    page.next.take_if(|last| !last.starts_with(&prefix));
+    Json(page)
+}
+
+/// Bytes that sort before `text`, and after every smaller text. UTF-8 never contains 0xFF.
+fn just_before(text: &str) -> Vec<u8> {
+    match text.as_bytes() {
+        [] => Vec::new(),
+        [first @ .., last] => [first, &[last.saturating_sub(1), 0xFF]].concat(),
+    }
 }
 
 async fn session(State(context): State<Context>, Path(id): Path<String>) -> Response {
@@ -121,11 +128,7 @@ fn unknown(id: &str, missing: &[String]) -> Response {
     problem(StatusCode::NOT_FOUND, "Unknown client", &detail)
 }
 
-pub(super) async fn page_of(
-    shared: &Shared,
-    page: KeptPage,
-    limit: usize,
-) -> model::Page<model::Session> {
+async fn page_of(shared: &Shared, page: KeptPage, limit: usize) -> model::Page<model::Session> {
     let answers = ask_all(shared, ClientsAsk::Kept(page)).await;
     let names = Names::new(shared);
     let responses = answers.given.into_iter().map(|(_, response)| response);

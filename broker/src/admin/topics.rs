@@ -1,6 +1,4 @@
-//! The API for topics: local subscriptions, routes and retained messages.
-
-use std::sync::Arc;
+//! The API for topics: routes and retained messages.
 
 use axum::Json;
 use axum::extract::{Query, State};
@@ -12,7 +10,6 @@ use base64::engine::general_purpose::STANDARD;
 use flotte_cluster::id::NodeRef;
 use flotte_cluster::meta::Retained as Stored;
 use flotte_cluster::wire::{Retain, RetainedMessage};
-use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::topic::{TopicFilter, TopicName};
 use serde::Deserialize;
 use tracing::info;
@@ -22,78 +19,13 @@ use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::problem::problem;
 use super::retained_levels::catch_up;
 use crate::interface::model;
-use crate::session::{Session, wall_ms};
+use crate::session::wall_ms;
 use crate::state::Shared;
 
 pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new()
-        .route("/subscriptions", get(subscriptions))
         .route("/routes", get(destinations))
         .route("/retained", get(retained).delete(delete))
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SubscriptionsQuery {
-    /// List only the subscriptions of this client.
-    client: Option<String>,
-    limit: Option<usize>,
-    cursor: Option<String>,
-}
-
-/// Lists the subscriptions on this node. A session is never split across pages, so a page may exceed the limit.
-async fn subscriptions(
-    State(context): State<Context>,
-    Query(query): Query<SubscriptionsQuery>,
-) -> Json<model::Page<model::Subscription>> {
-    let mut sessions = context.shared.registry.all();
-    let is_asked = |session: &Arc<Session>| match &query.client {
-        Some(client) => session.client.as_str() == client,
-        None => true,
-    };
-    let is_after = |session: &Arc<Session>| {
-        let cursor = query.cursor.as_deref();
-        cursor.is_none_or(|cursor| session.client.as_str() > cursor)
-    };
-    sessions.retain(|session| is_asked(session) && is_after(session));
-    sessions.sort_by(|a, b| a.client.cmp(&b.client));
-    let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
-    let (mut items, mut next) = (Vec::new(), None);
-    let mut rest = sessions.iter().peekable();
-    while let Some(session) = rest.next() {
-        let held = session.subscriptions().lock();
-        items.extend(held.iter().map(|(filter, options)| model::Subscription {
-            client_id: session.client.as_str().to_owned(),
-            filter: filter.to_string(),
-            qos: options.qos as u8,
-            no_local: options.no_local,
-            retain_as_published: options.retain_as_published,
-        }));
-        if items.len() >= limit && rest.peek().is_some() {
-            next = Some(session.client.as_str().to_owned());
-            break;
-        }
-    }
-    if let (Some(client), true) = (&query.client, sessions.is_empty()) {
-        items = kept_subscriptions(&context.shared, client);
-    }
-    Json(model::Page::of_one_node(items, next))
-}
-
-/// The subscriptions of a client that is not connected here, if a local replica holds its session.
-fn kept_subscriptions(shared: &Shared, client: &str) -> Vec<model::Subscription> {
-    let all = shared.cluster().kept_subscriptions(client.as_bytes());
-    let shown = all.into_iter().flatten().filter_map(|one| {
-        let options = SubscribeOptions::from_byte(u8::try_from(one.options).ok()?).ok()?;
-        Some(model::Subscription {
-            client_id: client.to_owned(),
-            filter: String::from_utf8_lossy(&one.filter).into_owned(),
-            qos: options.qos as u8,
-            no_local: options.no_local,
-            retain_as_published: options.retain_as_published,
-        })
-    });
-    shown.collect()
 }
 
 #[derive(Debug, Deserialize)]

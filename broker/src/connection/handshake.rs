@@ -284,6 +284,7 @@ impl Arrival {
             shared.end_session(&replaced);
         }
         session.set_durable(admitted.expiry_s > 0);
+        session.set_listener(shared.listeners.position(&self.listener));
         if opened.overtakes {
             session.set_overtaking();
         }

@@ -40,6 +40,7 @@ pub(super) fn ack_packet(ack: AckOut) -> Packet {
 impl Connection {
     pub(super) fn handle_publish(&mut self, publish: Publish) -> Result<(), End> {
         Count::received(publish.qos).add(1);
+        self.session.count_received();
         Count::PAYLOAD_IN.add(publish.payload.len() as u64);
         self.limit_rate(publish.payload.len());
         let topic = self.topic_of(&publish)?;

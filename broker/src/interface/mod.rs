@@ -4,6 +4,7 @@
 pub mod activity;
 pub mod backup;
 pub mod bans;
+pub mod clients;
 mod exit;
 pub mod model;
 pub mod output;

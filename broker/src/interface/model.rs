@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::clients::{Member, Step, WaitsFor};
+
 /// `GET /readyz`: whether a node serves clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ready {
@@ -197,8 +199,11 @@ pub struct Why {
     pub topic: String,
     /// Whether the client receives the messages, immediately or after it reconnects.
     pub gets: bool,
-    /// Human-readable explanations.
+    /// The findings of all steps.
     pub reasons: Vec<String>,
+    /// The way of a message, one step for each of the five stages.
+    #[serde(default)]
+    pub steps: Vec<Step>,
 }
 
 /// `GET /api/v1/acl/test?client=C&user=U&action=A&topic=T`: what the access rules decide.
@@ -215,7 +220,7 @@ pub struct AclTest {
     pub notes: Vec<String>,
 }
 
-/// A subscription of a session on the responding node.
+/// `GET /api/v1/subscriptions`: a subscription of a connected or offline client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {
     pub client_id: String,
@@ -224,10 +229,13 @@ pub struct Subscription {
     pub qos: u8,
     pub no_local: bool,
     pub retain_as_published: bool,
+    /// The node that holds the session. `None` for an offline durable session.
+    #[serde(default)]
+    pub node: Option<String>,
 }
 
-/// A shared subscription whose messages wait in the cluster until a member has capacity for them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// `GET /api/v1/shares`: a shared subscription, with its members and its lag.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
     /// With `$share/NAME/`.
     pub filter: String,
@@ -239,9 +247,16 @@ pub struct Share {
     pub messages: u64,
     /// How many of `messages` are not assigned to a member.
     pub waiting: u64,
+    /// The size of the queue in the cluster. 0 unless `durable`.
     pub bytes: u64,
-    /// The age of the oldest message. `None` if the queue is empty.
+    /// The age of the oldest message. `None` if the queue is empty, or if not `durable`.
     pub oldest_s: Option<u64>,
+    /// Whether the messages wait in one queue in the cluster. Otherwise they wait at the members.
+    #[serde(default)]
+    pub durable: bool,
+    /// At most 100 members, those with the longest backlog first.
+    #[serde(default)]
+    pub members: Vec<Member>,
 }
 
 /// `GET /api/v1/routes?topic=T`: where a message to a topic goes.
@@ -341,11 +356,11 @@ pub struct VoterChange {
 }
 
 /// A client and its session.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Client {
     pub client_id: String,
     pub username: Option<String>,
-    /// The node that has the client's connection or stores its session.
+    /// The node that holds the session. Empty for an offline durable session.
     pub node: String,
     /// "3.1", "3.1.1" or "5.0".
     pub version: Option<String>,
@@ -359,8 +374,25 @@ pub struct Client {
     pub session: String,
     pub connected: bool,
     pub subscriptions: u64,
+    /// The backlog: all messages for the client that wait or are in flight.
     pub queued: u64,
+    /// How many of `queued` are sent but not acknowledged.
     pub inflight: u64,
+    /// The name of the listener. `None` while the client is offline.
+    #[serde(default)]
+    pub listener: Option<String>,
+    /// Messages from the client, since its session came to this node.
+    #[serde(default)]
+    pub received: u64,
+    /// Messages to the client, since its session came to this node. Resends count.
+    #[serde(default)]
+    pub sent: u64,
+    /// Messages for the client that were dropped. For a durable session this includes earlier overflows of its queue.
+    #[serde(default)]
+    pub dropped: u64,
+    /// What holds up further messages at this moment. `None` if nothing does.
+    #[serde(default)]
+    pub waits_for: Option<WaitsFor>,
 }
 
 /// A page of a list.

@@ -177,6 +177,18 @@ impl Members {
         self.connected.iter().map(|member| &member.subscriber)
     }
 
+    /// Returns the session of each member, with the number of unfinished copies that it has from this subscription.
+    pub fn loads(&self) -> Vec<(Arc<Session>, u32)> {
+        let all = self.connected.iter().chain(&self.away);
+        all.map(|one| {
+            (
+                Arc::clone(&one.subscriber.session),
+                one.load.load(Ordering::Relaxed),
+            )
+        })
+        .collect()
+    }
+
     /// Whether a member other than this session is connected.
     pub fn has_other(&self, session: &Arc<Session>) -> bool {
         self.connected

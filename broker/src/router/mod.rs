@@ -252,6 +252,19 @@ impl Router {
         self.epochs.touch_all();
     }
 
+    /// The shared subscriptions that have members on this node.
+    pub fn shared_filters(&self) -> Vec<SubscriptionFilter> {
+        self.subscriptions.read().shared()
+    }
+
+    /// The local members of a shared subscription; see [`Members::loads`].
+    pub fn member_loads(&self, filter: &SubscriptionFilter) -> Vec<(Arc<Session>, u32)> {
+        let subscriptions = self.subscriptions.read();
+        subscriptions
+            .members(filter)
+            .map_or(Vec::new(), Members::loads)
+    }
+
     /// Number of subscriptions of this node's sessions.
     pub fn subscription_count(&self) -> usize {
         self.subscriptions.read().len()

@@ -1,7 +1,7 @@
 //! The subscriptions of this node's sessions, by filter. The code is pure. It finds the local receivers of a topic, and reports
 //! when a filter gains its first subscriber or loses its last.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotte_cluster::meta::{NodeWants, ShareMembers};
@@ -60,6 +60,8 @@ pub struct Subscriptions {
     count: usize,
     /// The number of ordinary `$SYS` subscriptions.
     sys: usize,
+    /// The shared subscriptions that have members here, for operators.
+    shared: BTreeSet<SubscriptionFilter>,
 }
 
 impl Change {
@@ -103,7 +105,10 @@ impl Subscriptions {
             .shares
             .get_or_insert_default()
             .entry(name.clone())
-            .or_insert_with(|| Members::new(filter));
+            .or_insert_with(|| {
+                self.shared.insert(filter.clone());
+                Members::new(filter)
+            });
         self.count += usize::from(share.insert(subscriber));
         Change::Members(share.summary())
     }
@@ -128,6 +133,7 @@ impl Subscriptions {
                 let left = share.summary();
                 if share.is_empty() {
                     shares.remove(name);
+                    self.shared.remove(filter);
                 }
                 if shares.is_empty() {
                     entry.shares = None;
@@ -180,6 +186,11 @@ impl Subscriptions {
     pub fn members(&self, filter: &SubscriptionFilter) -> Option<&Members> {
         let name = filter.share.as_ref()?;
         self.tree.get(&filter.filter)?.shares.as_ref()?.get(name)
+    }
+
+    /// The shared subscriptions that have members here.
+    pub fn shared(&self) -> Vec<SubscriptionFilter> {
+        self.shared.iter().cloned().collect()
     }
 
     /// Records that a member's client connected or disconnected.

@@ -20,7 +20,7 @@ pub use subscriptions::SubscriptionSet;
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use flotte_cluster::fences::FENCED_MS;
@@ -95,6 +95,10 @@ pub struct Session {
     overtakes_until_s: AtomicU32,
     /// Set if the cluster stores the session. This `Session` is then only the local part, and ends with the connection.
     kept: Option<Box<Durable>>,
+    /// PUBLISH packets from the client. Only its connection writes this.
+    received: AtomicU64,
+    /// The position of the latest connection's listener among those of the node; `u16::MAX` before the first connection.
+    listener: AtomicU16,
 }
 
 /// A session's connection, for callers that close or describe it.
@@ -187,6 +191,8 @@ impl Session {
             granted: AtomicU32::new(0),
             overtakes_until_s: AtomicU32::new(0),
             kept: None,
+            received: AtomicU64::new(0),
+            listener: AtomicU16::new(u16::MAX),
         }
     }
 
@@ -329,6 +335,27 @@ impl Session {
         Some(attachment.client.as_ref()?.info.clone())
     }
 
+    /// Counts a PUBLISH from the client. There is one writer, so this needs no atomic addition.
+    pub fn count_received(&self) {
+        self.received.store(self.received() + 1, Ordering::Relaxed);
+    }
+
+    /// The number of PUBLISH packets from the client.
+    pub fn received(&self) -> u64 {
+        self.received.load(Ordering::Relaxed)
+    }
+
+    /// Records the position of the client's listener among those of the node.
+    pub fn set_listener(&self, position: usize) {
+        let position = u16::try_from(position).unwrap_or(u16::MAX);
+        self.listener.store(position, Ordering::Relaxed);
+    }
+
+    /// The value of [`Session::set_listener`].
+    pub fn listener(&self) -> usize {
+        self.listener.load(Ordering::Relaxed).into()
+    }
+
     /// Makes the session end with its connection.
     pub fn doom(&self) {
         self.doomed.store(true, Ordering::Release);
@@ -359,7 +386,7 @@ mod size {
     #[test]
     fn an_idle_session_is_small() {
         // The 16 bytes are the reference counts of the `Arc`.
-        assert!(size_of::<Session>() + 16 <= 376, "{}", size_of::<Session>());
+        assert!(size_of::<Session>() + 16 <= 392, "{}", size_of::<Session>());
         assert!(size_of::<Attached>() <= 56, "{}", size_of::<Attached>());
     }
 }

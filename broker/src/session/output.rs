@@ -2,6 +2,7 @@
 
 mod noting;
 mod replaying;
+mod traffic;
 
 use std::io;
 use std::sync::Arc;
@@ -10,14 +11,16 @@ use bytes::{Buf as _, BytesMut};
 use flotte_mqtt::codec;
 use flotte_mqtt::packet::Packet;
 use flotte_mqtt::reason::ReasonCode;
-use flotte_mqtt::session::{Delivery, Outbound, Peer, Readiness, Settled, Stage, Tail, Tally};
+use flotte_mqtt::session::{
+    Delivery, DropReason, Outbound, Peer, Readiness, Settled, Stage, Tail, Tally,
+};
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_mqtt::{PacketType, Version};
 
 use super::retained_dedup::RetainedDedup;
 use super::signal::{Signal, Wake};
 use crate::activity::Notes;
-use crate::metrics::{self, Count};
+use crate::metrics::Count;
 use crate::transport::Socket;
 
 /// `send` fails once more than this many bytes wait for the socket. Such a client sends requests but never reads the answers.
@@ -55,6 +58,11 @@ pub struct Output {
     dedup: Option<Box<RetainedDedup>>,
     /// Sums of refused and dropped messages, and the traces that watch the session.
     notes: Option<Box<Notes>>,
+    /// PUBLISH packets for the client, including resends.
+    sent: u64,
+    /// Copies that were dropped. It stops at its maximum.
+    dropped: u32,
+    last_drop: Option<DropReason>,
 }
 
 impl Output {
@@ -69,6 +77,9 @@ impl Output {
             withheld: false,
             dedup: None,
             notes: None,
+            sent: 0,
+            dropped: 0,
+            last_drop: None,
         }
     }
 
@@ -236,13 +247,14 @@ impl Output {
     pub fn take_settled(&mut self) -> Vec<(u64, Settled)> {
         let settled = self.outbound.take_settled();
         self.note_settled(&settled);
+        self.count_settled(&settled);
         settled
     }
 
     /// Call when the cluster has committed that the client received these QoS 2 messages.
     pub fn handle_noted(&mut self, sequences: &[u64]) {
         let tally = self.outbound.handle_noted(sequences, &mut self.buffer);
-        metrics::count(&tally);
+        self.count(&tally);
     }
 
     /// Whether something was not written yet.
@@ -263,7 +275,7 @@ impl Output {
     /// Like `enqueue`, for a copy that may have been sent on a previous connection.
     pub fn enqueue_at(&mut self, stage: Stage, delivery: Delivery, now_ms: u64) -> bool {
         let tally = self.enqueue_noted(stage, delivery, now_ms);
-        metrics::count(&tally);
+        self.count_noted(&tally);
         self.needs_flush()
     }
 
@@ -274,7 +286,7 @@ impl Output {
             return None;
         }
         let tally = self.outbound.enqueue_frame(frame, &mut self.buffer)?;
-        metrics::count(&tally);
+        self.count(&tally);
         Some(self.needs_flush())
     }
 
@@ -347,11 +359,6 @@ impl Output {
                 return;
             }
         }
-    }
-
-    fn count(&mut self, tally: &Tally) {
-        metrics::count(tally);
-        self.note_losses(tally);
     }
 
     fn withhold(&mut self) {

@@ -1,20 +1,24 @@
 //! The sessions of this node by client id, and their pending Opens. A kick can name an epoch before the Open of that epoch has
 //! returned, and such a kick must not be lost.
 
-use std::collections::BTreeMap;
+use std::borrow::Borrow;
+use std::collections::BTreeSet;
 use std::hash::BuildHasher;
+use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use flotte_mqtt::ClientId;
 use foldhash::quality::RandomState;
-use hashbrown::{HashMap, HashTable};
+use hashbrown::HashMap;
 use parking_lot::Mutex;
 
 use super::{ClientInfo, Closer, Session, Signal};
 
 /// The registry is sharded: locks are short, but connects and kicks come from all workers.
 const SHARDS: usize = 16;
+/// How many sessions a visit takes from a shard under one lock.
+const BATCH: usize = 64;
 
 /// The result of claiming a session after the Open has returned.
 #[derive(Debug)]
@@ -53,10 +57,14 @@ pub struct Registry {
 /// The sessions of some clients, at most one per client.
 #[derive(Debug, Default)]
 struct Shard {
-    /// Keyed by the hash of the client id, so an entry is only one pointer.
-    sessions: HashTable<Arc<Session>>,
+    /// Sorted, so that a page of a list costs the same however many sessions there are.
+    sessions: BTreeSet<ById>,
     pending: HashMap<ClientId, Pending, RandomState>,
 }
+
+/// Compares a session by its client id, so an entry is only one pointer.
+#[derive(Debug)]
+struct ById(Arc<Session>);
 
 impl Default for Registry {
     fn default() -> Self {
@@ -70,7 +78,7 @@ impl Default for Registry {
 impl Registry {
     /// Registers an Open before it is proposed. Returns its number among the client's pending Opens.
     pub fn opening(&self, client: &ClientId) -> u64 {
-        let mut shard = self.shard(self.hash(client)).lock();
+        let mut shard = self.shard(client).lock();
         let pending = shard.pending.entry(client.clone()).or_default();
         pending.opens += 1;
         pending.latest += 1;
@@ -79,7 +87,7 @@ impl Registry {
 
     /// Tells whether a pending Open is the client's latest Open on this node.
     pub fn is_latest(&self, client: &ClientId, number: u64) -> bool {
-        let shard = self.shard(self.hash(client)).lock();
+        let shard = self.shard(client).lock();
         let pending = shard.pending.get(client);
         pending.is_some_and(|pending| pending.latest == number)
     }
@@ -92,7 +100,7 @@ impl Registry {
 
     /// Unregisters an Open that failed.
     pub fn open_failed(&self, client: &ClientId) {
-        self.shard(self.hash(client)).lock().settle(client);
+        self.shard(client).lock().settle(client);
     }
 
     /// Claims or creates the session after the Open has returned. The connection is attached under the same lock, so a kick finds
@@ -105,9 +113,8 @@ impl Registry {
         connection: (ClientInfo, Arc<Signal>),
     ) -> Claim {
         let mut orphans = Vec::new();
-        let hash = self.hash(client);
-        let mut shard = self.shard(hash).lock();
-        let claim = self.claim(&mut shard, hash, client, opened, fresh);
+        let mut shard = self.shard(client).lock();
+        let claim = shard.claim(client, opened, fresh);
         if let Claim::Mine { session, .. } = &claim {
             orphans = session.attach(connection.0, connection.1);
         }
@@ -119,26 +126,25 @@ impl Registry {
 
     /// Records a kick. Returns the client's session if its epoch is at most `epoch`.
     pub fn kicked(&self, client: &ClientId, epoch: u64) -> Option<Arc<Session>> {
-        let hash = self.hash(client);
-        let mut shard = self.shard(hash).lock();
+        let mut shard = self.shard(client).lock();
         if let Some(pending) = shard.pending.get_mut(client) {
             pending.kicked = pending.kicked.max(epoch);
         }
         shard
-            .find(hash, client)
+            .find(client)
             .filter(|session| session.epoch() <= epoch)
             .cloned()
     }
 
     /// Removes a session and marks it as ended. Only the first caller gets `true`, and that caller must clean up.
     pub fn remove(&self, session: &Arc<Session>) -> bool {
-        let hash = self.hash(&session.client);
-        let mut shard = self.shard(hash).lock();
-        let held = shard
-            .sessions
-            .find_entry(hash, |held| Arc::ptr_eq(held, session));
-        if let Ok(held) = held {
-            held.remove();
+        let client = session.client.as_str();
+        let mut shard = self.shard(client).lock();
+        if shard
+            .find(client)
+            .is_some_and(|held| Arc::ptr_eq(held, session))
+        {
+            shard.sessions.remove(client);
         }
         drop(shard);
         !session.ended.swap(true, Ordering::AcqRel)
@@ -146,36 +152,38 @@ impl Registry {
 
     /// The session of a client, if this node holds it.
     pub fn find(&self, client: &str) -> Option<Arc<Session>> {
-        let client = ClientId::try_from(client).ok()?;
-        let hash = self.hash(&client);
-        self.shard(hash).lock().find(hash, &client).cloned()
+        self.shard(client).lock().find(client).cloned()
     }
 
-    /// Returns up to `count` sessions whose client id sorts after `after`, in order. Pass `""` for the first page.
-    pub fn page(&self, after: &str, count: usize) -> Vec<Arc<Session>> {
-        let mut first: BTreeMap<ClientId, Arc<Session>> = BTreeMap::new();
+    /// Visits the sessions from the client id `from` on, in several runs that are each sorted by client id. `Break` ends only the
+    /// current run. No lock is held during a visit.
+    pub fn visit(&self, from: &str, mut visit: impl FnMut(&Arc<Session>) -> ControlFlow<()>) {
         for shard in &self.shards {
-            for session in &shard.lock().sessions {
-                let id = session.client.as_str();
-                let last = first.last_key_value();
-                let is_full = first.len() >= count;
-                if id <= after || is_full && last.is_none_or(|(last, _)| id >= last.as_str()) {
-                    continue;
-                }
-                first.insert(session.client.clone(), Arc::clone(session));
-                if first.len() > count {
-                    first.pop_last();
-                }
+            let mut batch = shard.lock().batch(Bound::Included(from));
+            while batch.iter().try_for_each(&mut visit).is_continue()
+                && let Some(last) = batch.get(BATCH - 1)
+            {
+                let next = shard.lock().batch(Bound::Excluded(last.client.as_str()));
+                batch = next;
             }
         }
-        first.into_values().collect()
+    }
+
+    /// Counts the sessions whose clients are connected.
+    pub fn connected(&self) -> usize {
+        let mut count = 0;
+        self.visit("", |session| {
+            count += usize::from(session.is_connected());
+            ControlFlow::Continue(())
+        });
+        count
     }
 
     /// All sessions, in no order.
     pub fn all(&self) -> Vec<Arc<Session>> {
         let mut all = Vec::new();
         for shard in &self.shards {
-            all.extend(shard.lock().sessions.iter().cloned());
+            all.extend(shard.lock().sessions.iter().map(|one| Arc::clone(&one.0)));
         }
         all
     }
@@ -191,25 +199,20 @@ impl Registry {
         self.len() == 0
     }
 
-    fn hash(&self, client: &ClientId) -> u64 {
-        self.hasher.hash_one(client.as_str())
+    fn shard(&self, client: &str) -> &Mutex<Shard> {
+        &self.shards[self.hasher.hash_one(client) as usize % SHARDS]
     }
+}
 
-    fn shard(&self, hash: u64) -> &Mutex<Shard> {
-        // Use other bits of the hash than the hash tables do.
-        &self.shards[(hash >> 32) as usize % SHARDS]
-    }
-
+impl Shard {
     fn claim(
-        &self,
-        shard: &mut Shard,
-        hash: u64,
+        &mut self,
         client: &ClientId,
         (epoch, present): (u64, bool),
         fresh: impl FnOnce(ClientId, &Weak<Session>) -> Session,
     ) -> Claim {
-        let kicked = shard.pending.get(client).map_or(0, |opens| opens.kicked);
-        let held = shard.find(hash, client);
+        let kicked = self.pending.get(client).map_or(0, |opens| opens.kicked);
+        let held = self.find(client);
         if kicked >= epoch || held.is_some_and(|session| session.epoch() > epoch) {
             return Claim::TakenOver;
         }
@@ -223,27 +226,21 @@ impl Registry {
         }
         let session = Arc::new_cyclic(|me| fresh(client.compact(), me));
         session.epoch.store(epoch, Ordering::Release);
-        let replaced = match shard.sessions.find_mut(hash, |held| held.client == *client) {
-            Some(held) => Some(std::mem::replace(held, Arc::clone(&session))),
-            None => {
-                let rehash = |held: &Arc<Session>| self.hash(&held.client);
-                shard
-                    .sessions
-                    .insert_unique(hash, Arc::clone(&session), rehash);
-                None
-            }
-        };
+        let replaced = self.sessions.replace(ById(Arc::clone(&session)));
         Claim::Mine {
             session,
             present: false,
-            replaced,
+            replaced: replaced.map(|replaced| replaced.0),
         }
     }
-}
 
-impl Shard {
-    fn find(&self, hash: u64, client: &ClientId) -> Option<&Arc<Session>> {
-        self.sessions.find(hash, |held| held.client == *client)
+    fn find(&self, client: &str) -> Option<&Arc<Session>> {
+        self.sessions.get(client).map(|held| &held.0)
+    }
+
+    fn batch(&self, start: Bound<&str>) -> Vec<Arc<Session>> {
+        let rest = self.sessions.range::<str, _>((start, Bound::Unbounded));
+        rest.take(BATCH).map(|one| Arc::clone(&one.0)).collect()
     }
 
     /// Unregisters an Open that has returned or failed.
@@ -256,6 +253,32 @@ impl Shard {
         }
     }
 }
+
+impl Borrow<str> for ById {
+    fn borrow(&self) -> &str {
+        self.0.client.as_str()
+    }
+}
+
+impl Ord for ById {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        self.0.client.as_str().cmp(other.0.client.as_str())
+    }
+}
+
+impl PartialOrd for ById {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for ById {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.client == other.0.client
+    }
+}
+
+impl Eq for ById {}
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -399,26 +422,27 @@ mod tests {
     }
 
     #[test]
-    fn sessions_are_paged_in_the_order_of_their_clients() {
+    fn a_visit_covers_each_session_once_and_can_end_early() {
         let registry = Registry::default();
-        for name in ["d", "b", "a", "c", "e"] {
-            let client = ClientId::try_from(name).unwrap();
+        let names: Vec<String> = (0..4 * SHARDS * BATCH).map(|n| format!("{n:05}")).collect();
+        for name in &names {
+            let client = ClientId::try_from(name.as_str()).unwrap();
             registry.opening(&client);
             let connection = (info(), Arc::new(Signal::default()));
             registry.opened(&client, (1, false), fresh, connection);
         }
-        let page = |after, count| {
-            let page = registry.page(after, count);
-            let names = page
-                .iter()
-                .map(|session| session.client.as_str().to_owned());
-            names.collect::<String>()
-        };
-        assert_eq!(
-            (page("", 2), page("b", 2), page("d", 9)),
-            ("ab".into(), "cd".into(), "e".into())
-        );
-        assert_eq!((page("e", 9), page("", 0)), (String::new(), String::new()));
+        let (mut seen, mut beyond) = (Vec::new(), 0);
+        registry.visit(&names[10], |session| {
+            if session.client.as_str() >= names[3_000].as_str() {
+                beyond += 1;
+                return ControlFlow::Break(());
+            }
+            seen.push(session.client.as_str().to_owned());
+            ControlFlow::Continue(())
+        });
+        seen.sort();
+        assert_eq!((&seen[..], beyond), (&names[10..3_000], SHARDS));
+        assert_eq!(registry.connected(), names.len());
     }
 
     #[test]

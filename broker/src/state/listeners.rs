@@ -40,6 +40,12 @@ impl ListenerInfo {
 pub struct Listeners(pub Vec<Arc<ListenerInfo>>);
 
 impl Listeners {
+    /// The index of a listener.
+    pub fn position(&self, listener: &Arc<ListenerInfo>) -> usize {
+        let found = self.0.iter().position(|one| Arc::ptr_eq(one, listener));
+        found.unwrap_or(self.0.len())
+    }
+
     /// Reloads certificates, keys, CAs and revocation lists for new connections. This call blocks. All files are read first, so
     /// an error changes nothing. The error names the config key and the file. Returns warnings about the new files.
     pub fn reload(&self) -> Result<Vec<String>, String> {

@@ -97,6 +97,13 @@ impl Clients {
         all.map(|(id, client)| (&**id, client))
     }
 
+    /// Like [`Clients::after`], but includes `id`.
+    pub fn starting_at(&self, id: &[u8]) -> impl Iterator<Item = (&[u8], &Client)> {
+        let from = (Bound::Included(id), Bound::Unbounded);
+        let all = self.all.range::<[u8], _>(from);
+        all.map(|(id, client)| (&**id, client))
+    }
+
     #[cfg(test)]
     pub fn len(&self) -> usize {
         self.all.len()

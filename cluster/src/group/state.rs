@@ -373,6 +373,11 @@ impl GroupState {
         self.clients.after(id)
     }
 
+    /// The clients from `id` on, in order.
+    pub fn clients_from(&self, id: &[u8]) -> impl Iterator<Item = (&[u8], &Client)> {
+        self.clients.starting_at(id)
+    }
+
     /// Wills to be published.
     pub fn outbox(&self) -> &Outbox {
         &self.outbox

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use flotte_proto::{ClientsRequest, ClientsResponse, KeptPage, Subscription};
+use flotte_proto::{ClientsRequest, ClientsResponse, KeptPage};
 
 use super::Cluster;
 use crate::group::Usage;
@@ -43,15 +43,6 @@ impl Cluster {
     /// Lists a page of the clients in the local replicas. May block for a while if there are many clients.
     pub fn kept(&self, page: &KeptPage) -> ClientsResponse {
         kept_page(&self.node, page)
-    }
-
-    /// The subscriptions of a durable session, if a local replica stores that session.
-    pub fn kept_subscriptions(&self, client: &[u8]) -> Option<Vec<Subscription>> {
-        self.node.machines().iter().find_map(|machine| {
-            let state = machine.read();
-            let session = state.client(client)?.session?;
-            Some(state.sessions().subscriptions(session))
-        })
     }
 
     /// Asks another node, or this one, about its clients.

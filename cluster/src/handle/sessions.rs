@@ -147,12 +147,16 @@ impl DurableSession {
         session.map_or(0, |number| state.sessions().queue_end(number))
     }
 
-    /// Counts the queued messages from sequence `from` on. Returns `None` if no local replica has the session.
-    pub fn count_from(&self, from: u64) -> Option<u64> {
+    /// Counts the queued messages from sequence `from` on, and the messages that the full queue has dropped. Returns `None` if no
+    /// local replica has the session.
+    pub fn counts_from(&self, from: u64) -> Option<(u64, u64)> {
         let machine = self.machine()?;
         let state = machine.read();
-        let number = state.client(&self.client)?.session?;
-        Some(state.sessions().count_from(number, from))
+        let (number, sessions) = (state.client(&self.client)?.session?, state.sessions());
+        Some((
+            sessions.count_from(number, from),
+            sessions.overflowed(number),
+        ))
     }
 
     /// One past the sequence of the last queued message at the time of the Open.

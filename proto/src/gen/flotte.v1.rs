@@ -2865,37 +2865,25 @@ pub struct Login {
 /// An operator's request about the callee's clients.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClientsRequest {
-    #[prost(oneof = "clients_request::Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8, 12, 13")]
+    #[prost(oneof = "clients_request::Ask", tags = "3, 4, 6, 7, 12, 13")]
     pub ask: ::core::option::Option<clients_request::Ask>,
 }
 /// Nested message and enum types in `ClientsRequest`.
 pub mod clients_request {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Ask {
-        /// List the callee's sessions, ordered by client id.
-        #[prost(message, tag = "1")]
-        Page(super::ClientsPage),
-        /// Show the session of this client.
-        #[prost(bytes, tag = "2")]
-        Show(::prost::bytes::Bytes),
         /// Disconnect this client.
         #[prost(bytes, tag = "3")]
         Kick(::prost::bytes::Bytes),
         /// List the clients stored in the callee's replicas of session groups. From feature level 3 on.
         #[prost(message, tag = "4")]
         Kept(super::KeptPage),
-        /// Explain why a client does or does not get the messages of a topic. From feature level 4 on.
-        #[prost(message, tag = "5")]
-        Why(super::WhyAsk),
-        /// Show the sessions of these clients. From feature level 4 on, like the requests below.
+        /// Count the messages in flight to these clients. From feature level 4 on, like the requests below.
         #[prost(message, tag = "6")]
         Named(super::NamedClients),
         /// List the session groups that the callee leads.
         #[prost(bool, tag = "7")]
         Groups(bool),
-        /// List the queues of shared subscriptions in the callee's replicas, ordered by `$share/NAME/FILTER`.
-        #[prost(message, tag = "8")]
-        Shares(super::ClientsPage),
         /// Apply the access rules of a client that is connected to the callee. Older versions answer nothing.
         #[prost(message, tag = "12")]
         AclTest(super::AclTest),
@@ -2933,35 +2921,6 @@ pub struct LedGroup {
     /// Entries that the slowest replica lacks.
     #[prost(uint64, tag = "5")]
     pub lag: u64,
-}
-/// The queue of a shared subscription.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeptShare {
-    /// `$share/NAME/FILTER`.
-    #[prost(string, tag = "1")]
-    pub share: ::prost::alloc::string::String,
-    /// The number of connected members; `away` counts the offline members.
-    #[prost(uint64, tag = "2")]
-    pub connected: u64,
-    #[prost(uint64, tag = "3")]
-    pub away: u64,
-    /// Messages that no member has acknowledged; `waiting` counts those not assigned to a member.
-    #[prost(uint64, tag = "4")]
-    pub messages: u64,
-    #[prost(uint64, tag = "5")]
-    pub waiting: u64,
-    #[prost(uint64, tag = "6")]
-    pub bytes: u64,
-    /// Age of the oldest message; unset = the queue is empty.
-    #[prost(uint64, optional, tag = "7")]
-    pub age_ms: ::core::option::Option<u64>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WhyAsk {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub client: ::prost::bytes::Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub topic: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AclTest {
@@ -3006,17 +2965,9 @@ pub struct KeptPage {
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub client: ::core::option::Option<::prost::bytes::Bytes>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ClientsPage {
-    /// Start after this id; empty = from the beginning.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub after: ::prost::bytes::Bytes,
-    /// The maximum number of results.
-    #[prost(uint32, tag = "2")]
-    pub limit: u32,
-}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClientsResponse {
+    /// The result of `named`.
     #[prost(message, repeated, tag = "1")]
     pub sessions: ::prost::alloc::vec::Vec<ClientSession>,
     /// More results follow this page.
@@ -3028,13 +2979,8 @@ pub struct ClientsResponse {
     /// The result of `kept`, ordered by client id.
     #[prost(message, repeated, tag = "4")]
     pub kept: ::prost::alloc::vec::Vec<KeptClient>,
-    /// The result of `why`; unset = the callee knows no session of the client.
-    #[prost(message, optional, tag = "5")]
-    pub why: ::core::option::Option<Why>,
     #[prost(message, repeated, tag = "6")]
     pub groups: ::prost::alloc::vec::Vec<LedGroup>,
-    #[prost(message, repeated, tag = "7")]
-    pub shares: ::prost::alloc::vec::Vec<KeptShare>,
     /// The result of `acl_test`; unset = the client is not connected to the callee as this user.
     #[prost(message, optional, tag = "12")]
     pub acl_decision: ::core::option::Option<AclDecision>,
@@ -3090,29 +3036,6 @@ pub mod clients_response {
         }
     }
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Why {
-    /// The client is connected to the callee, so the access rules were checked. Otherwise the data comes from a replica.
-    #[prost(bool, tag = "1")]
-    pub connected: bool,
-    /// The client's total number of subscriptions.
-    #[prost(uint64, tag = "2")]
-    pub subscriptions: u64,
-    /// The subscriptions that match the topic.
-    #[prost(message, repeated, tag = "3")]
-    pub matching: ::prost::alloc::vec::Vec<MatchingFilter>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MatchingFilter {
-    #[prost(string, tag = "1")]
-    pub filter: ::prost::alloc::string::String,
-    /// The granted QoS.
-    #[prost(uint32, tag = "2")]
-    pub qos: u32,
-    /// The access rules forbid delivery of the topic.
-    #[prost(bool, tag = "3")]
-    pub forbidden: bool,
-}
 /// A session group's record of a client, connected or not.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeptClient {
@@ -3157,35 +3080,8 @@ pub struct KeptQueue {
 pub struct ClientSession {
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
-    #[prost(bool, tag = "2")]
-    pub durable: bool,
-    #[prost(uint64, tag = "3")]
-    pub subscriptions: u64,
-    #[prost(uint64, tag = "4")]
-    pub queued: u64,
     #[prost(uint64, tag = "5")]
     pub inflight: u64,
-    /// Unset while the client is not connected.
-    #[prost(message, optional, tag = "6")]
-    pub connection: ::core::option::Option<ClientConnection>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ClientConnection {
-    #[prost(string, optional, tag = "1")]
-    pub username: ::core::option::Option<::prost::alloc::string::String>,
-    /// The MQTT protocol level: 3, 4 or 5.
-    #[prost(uint32, tag = "2")]
-    pub version: u32,
-    /// The client's address, for display.
-    #[prost(string, tag = "3")]
-    pub address: ::prost::alloc::string::String,
-    /// Wall clock, ms since the epoch.
-    #[prost(uint64, tag = "4")]
-    pub since_ms: u64,
-    #[prost(uint32, tag = "5")]
-    pub keep_alive_s: u32,
-    #[prost(bool, tag = "6")]
-    pub clean_start: bool,
 }
 /// Reads the durable sessions of the caller's clients, if the caller has no replica of their group. From feature level 4 on.
 #[derive(Clone, PartialEq, ::prost::Message)]

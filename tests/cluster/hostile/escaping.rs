@@ -48,6 +48,10 @@ fn client_supplied_names_are_escaped_in_admin_output() {
             &["clients"],
             &["clients", "show", &id],
             &["subscriptions"],
+            &["receivers", &topic],
+            &["shares"],
+            &["why", &id, &topic],
+            &["top"],
             &["retained", "list"],
         ] {
             let run = ctl(&node, arguments);

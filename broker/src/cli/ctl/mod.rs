@@ -4,6 +4,7 @@ mod acl;
 mod backup;
 mod bans;
 mod credentials;
+mod filters;
 mod health;
 mod http;
 mod join;
@@ -13,10 +14,12 @@ mod rebalance;
 mod recover;
 mod restore;
 mod retained_tree;
+mod screen;
 mod sessions;
 mod show;
 mod socket;
 mod table;
+mod top;
 mod trace;
 mod transfer;
 
@@ -31,6 +34,7 @@ use serde_json::{Value, json};
 
 use acl::AclCommand;
 use credentials::Credentials;
+use filters::{ClientFilters, SubscriptionFilters};
 use health::{alive, ready};
 pub use http::CtlError;
 use http::{Api, Target, path_segment};
@@ -110,13 +114,16 @@ enum Command {
         #[command(subcommand)]
         command: AclCommand,
     },
-    /// The subscriptions of the sessions on the contacted node.
-    Subscriptions {
-        /// Show only the subscriptions of this client.
-        #[arg(long, value_name = "ID")]
-        client: Option<String>,
+    /// The subscriptions of connected and offline clients.
+    Subscriptions(SubscriptionFilters),
+    /// The clients that would get a message to a topic.
+    Receivers {
+        /// A topic name, without wildcards.
+        topic: String,
     },
-    /// The cluster-wide queues of shared subscriptions. A subscription has such a queue if a member has a durable session.
+    /// The busiest and the slowest clients, live. The keys r, b and d sort by rate, backlog and drops; q quits.
+    Top(top::Arguments),
+    /// Shared subscriptions, with their members and the messages that wait.
     Shares,
     /// Where messages go.
     Routes {
@@ -184,8 +191,8 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum ClientsCommand {
-    /// All clients (the default).
-    List,
+    /// All clients (the default), or those that pass all filters.
+    List(ClientFilters),
     /// One client.
     Show {
         /// The client identifier.
@@ -275,10 +282,9 @@ impl Arguments {
             Command::Trace(arguments) => return arguments.run(&api, self.json),
             Command::Traces { command } => return trace::traces(&api, self.json, command),
             Command::Acl { ref command } => self.shown(command.ask(&api)?, acl::show)?,
-            Command::Subscriptions { client } => {
-                let (asked, show) = (client.map(|id| ("client", id)), show::subscriptions);
-                return list(&api, self.json, "/subscriptions", asked, show);
-            }
+            Command::Subscriptions(filters) => return filters.list(&api, self.json),
+            Command::Receivers { topic } => return filters::receivers(&api, self.json, topic),
+            Command::Top(top) => return top.run(api, self.json),
             Command::Groups => return list(&api, self.json, "/groups", None, show::groups),
             Command::Shares => return list(&api, self.json, "/shares", None, show::shares),
             Command::Routes {
@@ -312,9 +318,8 @@ impl Arguments {
     fn clients(&self, api: &Api, command: Option<&ClientsCommand>) -> Result<Exit, CtlError> {
         let path = |id| format!("/clients/{}", path_segment(id));
         match command {
-            None | Some(ClientsCommand::List) => {
-                return list(api, self.json, "/clients", None, show::clients);
-            }
+            None => return ClientFilters::default().list(api, self.json),
+            Some(ClientsCommand::List(filters)) => return filters.list(api, self.json),
             Some(ClientsCommand::Show { id }) => {
                 write(&self.shown(api.get(&path(id), &[])?, show::client)?)?
             }
@@ -414,15 +419,16 @@ fn list<T: serde::de::DeserializeOwned>(
     api: &Api,
     json: bool,
     path: &str,
-    asked: Option<(&str, String)>,
+    asked: impl IntoIterator<Item = (&'static str, String)>,
     show: impl Fn(&[T]) -> String,
 ) -> Result<Exit, CtlError> {
+    let asked: Vec<_> = asked.into_iter().collect();
     let mut all: Vec<Value> = Vec::new();
     let mut missing = BTreeSet::new();
     let mut cursor: Option<String> = None;
     loop {
         let mut query = vec![("limit", PAGE)];
-        query.extend(asked.as_ref().map(|(name, value)| (*name, value.as_str())));
+        query.extend(asked.iter().map(|(name, value)| (*name, value.as_str())));
         query.extend(cursor.as_deref().map(|cursor| ("cursor", cursor)));
         let page: Page<Value> = api.get(path, &query)?;
         if json {

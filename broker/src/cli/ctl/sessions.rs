@@ -3,6 +3,7 @@
 use clap::Subcommand;
 use serde_json::json;
 
+use super::filters::given;
 use super::http::{Api, CtlError, path_segment};
 use super::show::{or_dash, yes_or_no};
 use super::table::Table;
@@ -18,6 +19,9 @@ pub(super) enum SessionsCommand {
         /// List only this user's sessions; "" means clients without a user name.
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
+        /// List only the sessions whose client identifier begins with this text.
+        #[arg(long, value_name = "TEXT")]
+        prefix: Option<String>,
     },
     /// Show the session of one client.
     Show {
@@ -40,9 +44,13 @@ pub(super) fn run(
     json: bool,
     command: Option<SessionsCommand>,
 ) -> Result<Exit, CtlError> {
-    match command.unwrap_or(SessionsCommand::List { user: None }) {
-        SessionsCommand::List { user } => {
-            let asked = user.map(|user| ("user", user));
+    let all = SessionsCommand::List {
+        user: None,
+        prefix: None,
+    };
+    match command.unwrap_or(all) {
+        SessionsCommand::List { user, prefix } => {
+            let asked = given([("user", user), ("prefix", prefix)]);
             list(api, json, "/sessions", asked, sessions)
         }
         SessionsCommand::Show { id } => {

@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use super::table::Table;
+use crate::interface::clients::{Receiver, Stage, Verdict, WaitsFor};
 use crate::interface::model::{
     Client, Group, Node, Reload, Retained, Routes, SessionGroup, Share, Status, Subscription, Why,
 };
@@ -33,8 +34,23 @@ pub fn why(why: &Why) -> String {
         true => format!("yes: {client} gets the messages of {topic}\n"),
         false => format!("no: {client} does not get the messages of {topic}\n"),
     };
-    for reason in &why.reasons {
-        text.push_str(&format!("- {reason}\n"));
+    for step in &why.steps {
+        let stage = match step.stage {
+            Stage::Rule => "rule",
+            Stage::Subscription => "subscription",
+            Stage::Node => "node",
+            Stage::Queue => "queue",
+            Stage::Delivery => "delivery",
+        };
+        let verdict = match step.verdict {
+            Verdict::Ok => "ok",
+            Verdict::Warn => "warn",
+            Verdict::Stop => "STOP",
+        };
+        text.push_str(&format!("\n{stage}: {verdict}\n"));
+        for finding in &step.findings {
+            text.push_str(&format!("- {finding}\n"));
+        }
     }
     text
 }
@@ -194,7 +210,14 @@ fn node_state(node: &Node) -> String {
 
 /// Subscriptions, one per line.
 pub fn subscriptions(subscriptions: &[Subscription]) -> String {
-    let mut table = Table::new(&["CLIENT", "FILTER", "QOS", "NO LOCAL", "RETAIN AS PUBLISHED"]);
+    let mut table = Table::new(&[
+        "CLIENT",
+        "FILTER",
+        "QOS",
+        "NO LOCAL",
+        "RETAIN AS PUBLISHED",
+        "NODE",
+    ]);
     for one in subscriptions {
         table.push(vec![
             one.client_id.clone(),
@@ -202,6 +225,23 @@ pub fn subscriptions(subscriptions: &[Subscription]) -> String {
             one.qos.to_string(),
             yes_or_no(one.no_local),
             yes_or_no(one.retain_as_published),
+            or_dash(one.node.as_deref()),
+        ]);
+    }
+    table.text()
+}
+
+/// The subscriptions that match a topic, one per line.
+pub fn receivers(receivers: &[Receiver]) -> String {
+    let mut table = Table::new(&["CLIENT", "NODE", "CONNECTED", "ALLOWED", "QOS", "FILTER"]);
+    for one in receivers {
+        table.push(vec![
+            one.client_id.clone(),
+            or_dash(one.node.as_deref()),
+            yes_or_no(one.connected),
+            or_dash(one.allowed.map(yes_or_no).as_deref()),
+            one.qos.to_string(),
+            one.filter.clone(),
         ]);
     }
     table.text()
@@ -217,8 +257,18 @@ pub fn shares(shares: &[Share]) -> String {
         "WAITING",
         "BYTES",
         "OLDEST",
+        "DURABLE",
+        "MEMBERS (BACKLOG)",
     ]);
     for one in shares {
+        let first = one.members.iter().take(3);
+        let mut members: Vec<String> = first
+            .map(|member| match member.connected {
+                true => format!("{} ({})", member.client_id, member.backlog),
+                false => format!("{} (away)", member.client_id),
+            })
+            .collect();
+        members.extend((one.members.len() > 3).then(|| "...".to_owned()));
         table.push(vec![
             one.filter.clone(),
             one.connected.to_string(),
@@ -227,6 +277,8 @@ pub fn shares(shares: &[Share]) -> String {
             one.waiting.to_string(),
             one.bytes.to_string(),
             or_dash(one.oldest_s.map(duration).as_deref()),
+            yes_or_no(one.durable),
+            members.join(", "),
         ]);
     }
     table.text()
@@ -313,11 +365,14 @@ pub fn clients(clients: &[Client]) -> String {
         "SUBS",
         "QUEUED",
         "INFLIGHT",
+        "RECEIVED",
+        "SENT",
+        "DROPPED",
     ]);
     for client in clients {
         table.push(vec![
             client.client_id.clone(),
-            client.node.clone(),
+            or_dash(Some(client.node.as_str()).filter(|node| !node.is_empty())),
             yes_or_no(client.connected),
             client.session.clone(),
             or_dash(client.version.as_deref()),
@@ -326,6 +381,9 @@ pub fn clients(clients: &[Client]) -> String {
             client.subscriptions.to_string(),
             client.queued.to_string(),
             client.inflight.to_string(),
+            client.received.to_string(),
+            client.sent.to_string(),
+            client.dropped.to_string(),
         ]);
     }
     table.text()
@@ -339,6 +397,7 @@ pub fn client(client: &Client) -> String {
     fact("connected", yes_or_no(client.connected));
     fact("since", or_dash(client.connected_at.as_deref()));
     fact("address", or_dash(client.address.as_deref()));
+    fact("listener", or_dash(client.listener.as_deref()));
     fact("user", or_dash(client.username.as_deref()));
     fact("version", or_dash(client.version.as_deref()));
     fact(
@@ -355,7 +414,18 @@ pub fn client(client: &Client) -> String {
     fact("subscriptions", client.subscriptions.to_string());
     fact("queued", client.queued.to_string());
     fact("inflight", client.inflight.to_string());
+    fact("waits for", waits_for(client));
+    fact("received", client.received.to_string());
+    fact("sent", client.sent.to_string());
+    fact("dropped", client.dropped.to_string());
     table.text()
+}
+
+pub(super) fn waits_for(client: &Client) -> String {
+    or_dash(client.waits_for.map(|what| match what {
+        WaitsFor::Socket => "socket",
+        WaitsFor::Ack => "ack",
+    }))
 }
 
 pub(super) fn or_dash(text: Option<&str>) -> String {

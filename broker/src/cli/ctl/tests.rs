@@ -75,8 +75,7 @@ fn client(id: &str) -> Client {
         session: "live".to_owned(),
         connected: true,
         subscriptions: 1,
-        queued: 0,
-        inflight: 0,
+        ..Client::default()
     }
 }
 
@@ -283,6 +282,14 @@ fn every_page_of_clients_is_fetched() {
             requests[1]
         );
     }
+}
+
+#[test]
+fn filters_are_not_sent_to_a_node_that_would_ignore_them() {
+    let old = r#"{"items":[{"client_id":"a","queued":0}]}"#;
+    let (url, _served) = node(vec![("200 OK", old.to_owned())]);
+    let error = run(&url, "clients list --prefix b").unwrap_err();
+    assert!(error.to_string().contains("older version"), "{error}");
 }
 
 #[test]

@@ -337,6 +337,24 @@ impl Sessions {
         })
     }
 
+    /// The filters of a session in their order, each with its options as in an MQTT 5 SUBSCRIBE.
+    pub fn filters_of(&self, number: SessionNo) -> impl Iterator<Item = (&str, u8)> {
+        let all = self.get(number).into_iter();
+        let all = all.flat_map(|session| session.subscriptions.iter());
+        all.map(|(text, entry)| (text, entry.options))
+    }
+
+    /// The limits of a session's queue.
+    pub fn limits(&self, number: SessionNo) -> Option<QueueLimits> {
+        self.get(number).map(|session| session.limits)
+    }
+
+    /// How many copies this replica saw the full queue of a session drop.
+    pub fn overflowed(&self, number: SessionNo) -> u64 {
+        let session = self.get(number);
+        session.map_or(0, |session| session.queue.overflowed().into())
+    }
+
     /// One past the sequence of the last message for a client.
     pub fn queue_end(&self, number: SessionNo) -> u64 {
         self.get(number).map_or(0, |session| session.queue.end())

@@ -96,6 +96,8 @@ pub(super) struct Queue {
     sent_end: u64,
     /// The number of unsettled copies.
     undone: u32,
+    /// Copies that this replica saw the full queue drop. For operators only: it is not replicated, and starts at 0 in a snapshot.
+    overflowed: u32,
     bytes: u64,
     /// No expiry scan runs before this state time: either no unsent copy expires earlier, or the last scan is too recent.
     expires_from_ms: u64,
@@ -109,6 +111,10 @@ impl Queue {
 
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    pub fn overflowed(&self) -> u32 {
+        self.overflowed
     }
 
     pub fn first(&self) -> u64 {
@@ -188,7 +194,7 @@ impl Queue {
         };
         let bytes = message.held_bytes();
         if !self.make_room(bytes, (limits, kept), now_ms, counts) {
-            counts.drop(Dropped::QueueFull, 1);
+            self.count_overflow(counts);
             return false;
         }
         if self.copies.is_empty() {
@@ -220,9 +226,14 @@ impl Queue {
             if !may_drop || !self.drop_oldest(kept) {
                 return self.undone == 0;
             }
-            counts.drop(Dropped::QueueFull, 1);
+            self.count_overflow(counts);
         }
         true
+    }
+
+    fn count_overflow(&mut self, counts: &mut Counts) {
+        counts.drop(Dropped::QueueFull, 1);
+        self.overflowed = self.overflowed.saturating_add(1);
     }
 
     /// Tells whether a message of this size fits without dropping a copy, and leaves half of the slots for other messages.

@@ -1,0 +1,131 @@
+//! Lets operators read the clients in the local replicas of the session groups, without a copy of what they do not need.
+
+use std::ops::ControlFlow;
+
+use flotte_proto::{KeptQueue, QueueLimits};
+
+use super::Cluster;
+use crate::group::{Absent, Client, GroupState};
+use crate::id::{GroupId, NodeId};
+
+/// How many clients are read under one lock. The replica cannot apply entries meanwhile.
+const BATCH: usize = 256;
+
+/// A session group's record of a client. The replica is locked while this exists.
+pub struct StoredClient<'a> {
+    state: &'a GroupState,
+    group: GroupId,
+    id: &'a [u8],
+    client: &'a Client,
+}
+
+impl Cluster {
+    /// Reads the record of a client, if a local replica has one.
+    pub fn read_stored<T>(&self, id: &str, read: impl FnOnce(&StoredClient<'_>) -> T) -> Option<T> {
+        let id = id.as_bytes();
+        for machine in self.node.machines() {
+            let (group, state) = (machine.group(), &*machine.read());
+            if let Some(client) = state.client(id).filter(|client| !client.is_trace()) {
+                return Some(read(&StoredClient {
+                    state,
+                    group,
+                    id,
+                    client,
+                }));
+            }
+        }
+        None
+    }
+
+    /// Visits the offline durable sessions from the client id `from` on. The sessions of each group come sorted by client id.
+    /// `Break` ends only the visit of the current group. `visit` must be quick, and must not call the cluster.
+    pub fn visit_offline(
+        &self,
+        from: &str,
+        mut visit: impl FnMut(&StoredClient<'_>) -> ControlFlow<()>,
+    ) {
+        for machine in self.node.machines() {
+            let (group, mut next) = (machine.group(), Some(from.as_bytes().to_vec()));
+            while let Some(start) = next.take() {
+                let state = &*machine.read();
+                if state.sessions().sums().away == 0 {
+                    break;
+                }
+                let mut clients = state.clients_from(&start);
+                let flow = (clients.by_ref().take(BATCH))
+                    .filter(|(_, one)| one.offline_since_ms.is_some() && one.session.is_some())
+                    .try_for_each(|(id, client)| {
+                        visit(&StoredClient {
+                            state,
+                            group,
+                            id,
+                            client,
+                        })
+                    });
+                let following = clients.next().filter(|_| flow.is_continue());
+                next = following.map(|(id, _)| id.to_vec());
+            }
+        }
+    }
+
+    /// The offline members of the shared queues in the local replicas, each as `$share/NAME/FILTER` and client id.
+    pub fn absent_members(&self) -> Vec<(String, String)> {
+        let mut all: Vec<Absent> = Vec::new();
+        for machine in self.node.machines() {
+            all.extend(machine.read().sessions().shares().absent());
+        }
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        all.iter()
+            .map(|one| (text(&one.share), text(&one.client)))
+            .collect()
+    }
+}
+
+impl StoredClient<'_> {
+    /// The client id.
+    pub fn id(&self) -> &str {
+        std::str::from_utf8(self.id).unwrap_or_default()
+    }
+
+    /// The session group that has this record.
+    pub fn group(&self) -> GroupId {
+        self.group
+    }
+
+    /// The user who owns the client.
+    pub fn user(&self) -> Option<&str> {
+        self.client.user.as_deref()
+    }
+
+    /// The node of the latest connection.
+    pub fn last_node(&self) -> NodeId {
+        self.client.opened_by
+    }
+
+    /// The state time at which the connection ended. `None` while the client is connected.
+    pub fn offline_since_ms(&self) -> Option<u64> {
+        self.client.offline_since_ms
+    }
+
+    /// The queue. `None` unless the group stores the session.
+    pub fn queue(&self) -> Option<KeptQueue> {
+        self.state.sessions().holds(self.client.session?)
+    }
+
+    /// The limits of that queue.
+    pub fn limits(&self) -> Option<QueueLimits> {
+        self.state.sessions().limits(self.client.session?)
+    }
+
+    /// How many messages this replica saw the full queue drop.
+    pub fn overflowed(&self) -> u64 {
+        let session = self.client.session;
+        session.map_or(0, |number| self.state.sessions().overflowed(number))
+    }
+
+    /// The filters in their order, each with its options as in an MQTT 5 SUBSCRIBE.
+    pub fn filters(&self) -> impl Iterator<Item = (&str, u8)> {
+        let session = self.client.session.into_iter();
+        session.flat_map(|number| self.state.sessions().filters_of(number))
+    }
+}
