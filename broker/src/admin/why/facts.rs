@@ -19,7 +19,7 @@ use crate::session::Session;
 use crate::state::Shared;
 use crate::visible::cut;
 
-/// A client with a full socket or window is stuck if it takes no message for this long.
+/// A client with a full socket or with messages in flight is stuck if it makes no progress for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How many matching subscriptions are reported.
@@ -48,7 +48,7 @@ pub(in crate::admin) struct Facts {
 }
 
 /// A session in the memory of its node.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Held {
     pub(super) client: model::Client,
     pub(super) interest: Interest,
@@ -59,7 +59,7 @@ pub(super) struct Held {
     pub(super) packet_bytes_max: Option<usize>,
     /// The metric label of the latest drop on this node.
     pub(super) last_drop: Option<String>,
-    /// The client took no message for [`STUCK_AFTER`], though its socket or window is full.
+    /// See [`STUCK_AFTER`].
     pub(super) is_stuck: bool,
 }
 
@@ -86,7 +86,7 @@ pub(super) struct StoredQueue {
 }
 
 /// The limits of a queue.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Limits {
     pub(super) messages: u64,
     pub(super) bytes: u64,
@@ -179,11 +179,12 @@ async fn watch(shared: &Shared, session: &Arc<Session>) -> (Reading, bool) {
         let mut output = session.output().lock();
         match output.is_socket_full() {
             true => (output.sent(), output.tail_left()),
-            false => (output.window_start(), None),
+            false => (output.window_start(), (output.counts().1 == 0).then_some(0)),
         }
     };
-    let (mut reading, before) = (Reading::of(session), progress());
-    let (mut is_stuck, since) = (reading.waits_for.is_some(), Instant::now());
+    let (before, mut reading) = (progress(), Reading::of(session));
+    let mut is_stuck = reading.waits_for.is_some() || reading.inflight > 0;
+    let since = Instant::now();
     while is_stuck && since.elapsed() < STUCK_AFTER {
         tokio::time::sleep(LOOK_EVERY).await;
         is_stuck = progress() == before;

@@ -17,6 +17,7 @@ const RIVALRY_MS: u64 = 60_000;
 const LOST_MAX: usize = 3;
 
 /// What has happened to a client.
+#[derive(Default)]
 pub(super) struct History {
     /// Newest first.
     events: Vec<ClientEvent>,

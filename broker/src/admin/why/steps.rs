@@ -362,7 +362,8 @@ impl<'a> Case<'a> {
             (Some(WaitsFor::Ack), false) => found.warn(format!(
                 "its window of {window} messages is full: the client acknowledges more slowly than messages arrive"
             )),
-            (None, _) => found.ok("the connection has room for more messages"),
+            (None, true) => found.warn("the client has acknowledged nothing for a second; delivery stops when its window is full"),
+            (None, false) => found.ok("the connection has room for more messages"),
         }
         if client.inflight > 0 {
             found.ok(format!(
@@ -433,6 +434,90 @@ impl Findings {
             verdict,
             text: sentences.collect::<Vec<_>>().join(" "),
             findings,
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use flotte_cluster::id::NodeId;
+    use flotte_cluster::level::FeatureLevel;
+
+    use super::super::facts::Matching;
+    use super::*;
+
+    fn member(id: u64) -> NodeStatus {
+        NodeStatus {
+            id: NodeId(id),
+            name: format!("n{id}"),
+            address: String::new(),
+            incarnation: 1,
+            up: true,
+            since_ms: 0,
+            leaving: false,
+            draining: false,
+            leader: false,
+            voter: true,
+            connected: true,
+            feature_level: FeatureLevel::OWNED_CLIENTS,
+            down_after_ms: 0,
+        }
+    }
+
+    /// The node step of a subscriber at n1, in a cluster of two that `change` may damage.
+    fn node_step(change: impl FnOnce(&mut [Facts; 2], &mut NodeStatus)) -> (Verdict, String) {
+        let mut held = Held::default();
+        (held.client.node, held.client.connected) = ("n1".into(), true);
+        held.interest.matching.push(Matching {
+            filter: "t".into(),
+            qos: 1,
+            no_local: false,
+            is_shared: false,
+        });
+        let mut facts = [Facts::default(), Facts::default()];
+        (facts[0].held, facts[0].has_lease, facts[1].routed_nodes) = (Some(held), true, vec![1]);
+        let mut members = [member(1), member(2)];
+        change(&mut facts, &mut members[0]);
+        let answers = Answers {
+            given: ["n1".into(), "n2".into()].into_iter().zip(facts).collect(),
+            missing: Vec::new(),
+        };
+        let (history, config, topic) = (
+            History::default(),
+            Config::default(),
+            "t".try_into().unwrap(),
+        );
+        let mut step = Case::new((&answers, &history), &members, &config, &topic)
+            .steps()
+            .remove(2);
+        (step.verdict, step.findings.remove(0))
+    }
+
+    #[test]
+    fn trouble_between_the_nodes_is_named() {
+        for ((verdict, finding), expected, words) in [
+            (node_step(|_, _| {}), Verdict::Ok, "connected to n1"),
+            (
+                node_step(|facts, _| facts[1].routed_nodes.clear()),
+                Verdict::Warn,
+                "n2 has no route",
+            ),
+            (
+                node_step(|_, home| home.draining = true),
+                Verdict::Warn,
+                "n1 is draining",
+            ),
+            (
+                node_step(|facts, _| facts[0].has_lease = false),
+                Verdict::Stop,
+                "n1 has lost touch",
+            ),
+        ] {
+            assert!(
+                verdict == expected && finding.contains(words),
+                "{verdict:?}: {finding}"
+            );
         }
     }
 }

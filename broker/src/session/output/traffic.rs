@@ -23,11 +23,10 @@ impl Output {
 
     /// Tells whether the next QoS 1 or 2 copy must wait for an acknowledgement.
     pub fn is_window_full(&self) -> bool {
-        let (held, inflight) = self.counts();
         match self.outbound.readiness(0) {
             Readiness::Waiting => true,
-            // A full queue hides the state of the window. With room in the socket, copies wait only for the window.
-            Readiness::Full => inflight > 0 && held > inflight && !self.blocked,
+            // With room in the socket, a full queue gets room only from an acknowledgement.
+            Readiness::Full => self.counts().1 > 0 && !self.blocked,
             _ => false,
         }
     }

@@ -168,6 +168,28 @@ fn connections_that_take_nothing_are_explained() {
             take(&mut client, 30).await;
             expect(asked, (&id, &id), "ok ok ok ok ok", &["queue is empty"]).await;
         }
+        let id = fresh("why");
+        let mut silent = Client::connect(cluster.mqtt(0), Version::V311, connect(&id)).await;
+        silent.subscribe(&id, 1).await;
+        publish_numbers(&mut publisher, &id, 0..1).await;
+        expect(
+            asked,
+            (&id, &id),
+            "ok ok ok ok warn",
+            &["acknowledged nothing"],
+        )
+        .await;
+        // Now the whole queue is in flight, and the window still has room.
+        publish_numbers(&mut publisher, &id, 1..QUEUE_MAX).await;
+        expect(
+            asked,
+            (&id, &id),
+            "ok ok ok warn stop",
+            &["does not acknowledge"],
+        )
+        .await;
+
+        let id = fresh("why");
         let small = connect(&id).props(props().u32(prop::MAXIMUM_PACKET_SIZE, 200));
         let mut client = Client::connect(cluster.mqtt(0), Version::V5, small).await;
         client.subscribe(&id, 1).await;
@@ -177,6 +199,7 @@ fn connections_that_take_nothing_are_explained() {
         let words = ["is 200 bytes", "so far: 1, the latest because it exceeded"];
         expect(asked, (&id, &id), "ok ok ok warn warn", &words).await;
 
+        let id = fresh("why");
         let mut deaf = Client::connect(cluster.mqtt(0), Version::V311, connect(&id)).await;
         deaf.subscribe(&id, 0).await;
         let is_full = || get(asked, &format!("/clients/{id}"))["waits_for"] == "socket";
