@@ -81,7 +81,7 @@ impl Arrival {
         let identity = self.authenticate(&connect).await?;
         if let Some(of_token) = identity.client.filter(|_| assigned) {
             arrived = shared.cluster().arrived(of_token.as_bytes());
-            client = of_token;
+            client = self.of_token.get_or_init(|| of_token).clone();
         }
         let mut subject = Subject::new(identity.username, client.clone(), ip);
         (subject.own_rules, subject.ends_at_ms) = (identity.rules, identity.ends_at_ms);

@@ -1,11 +1,12 @@
 //! The state that the steps of a handshake share.
 
+use std::cell::OnceCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use flotte_mqtt::ByteStr;
+use flotte_mqtt::{ByteStr, ClientId};
 
 use super::guard::ConnectionGuard;
 use super::{Deadline, Worker};
@@ -35,6 +36,16 @@ pub(super) struct Arrival {
     pub(super) packet_bytes_max: usize,
     /// The client id from CONNECT; empty until then.
     pub(super) claimed: ByteStr,
+    /// The client id from the login, if CONNECT has none.
+    pub(super) of_token: OnceCell<ClientId>,
     /// When the socket was accepted, and later when its CONNECT was read.
     pub(super) began: Instant,
+}
+
+impl Arrival {
+    /// The client id that CONNECT or the login has named so far. It may be empty.
+    pub(super) fn named(&self) -> &str {
+        let of_token = self.of_token.get();
+        of_token.map_or(self.claimed.as_str(), ClientId::as_str)
+    }
 }

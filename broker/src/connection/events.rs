@@ -60,12 +60,12 @@ impl Arrival {
         }
     }
 
-    /// Records a refused CONNECT, if it named a client.
+    /// Records a refused CONNECT, if it or its login named a client.
     pub(super) fn note_refused(&self, reason: impl Into<Cow<'static, str>>, why: &str) {
-        if !self.claimed.is_empty() {
+        if !self.named().is_empty() {
             let detail = format!("the connection was refused: {why}");
             let event = Event::told(Kind::Refused, reason, &detail).at_address(self.address());
-            self.worker.shared.record(self.claimed.as_str(), &event);
+            self.worker.shared.record(self.named(), &event);
         }
     }
 
@@ -141,7 +141,7 @@ impl Arrival {
     pub(super) fn trace(&self, direction: Direction, packet: impl FnOnce() -> Packet) {
         let taps = self.worker.shared.router.taps();
         if taps.is_tracing() {
-            taps.packet(self.claimed.as_str(), direction, &packet());
+            taps.packet(self.named(), direction, &packet());
         }
     }
 }

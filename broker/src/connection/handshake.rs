@@ -79,6 +79,7 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
         listener,
         packet_bytes_max: usize::MAX,
         claimed: ByteStr::default(),
+        of_token: Default::default(),
         began: Instant::now(),
     };
     // The connection runs as a new task, so the memory of the handshake is freed.
@@ -443,9 +444,9 @@ impl Arrival {
     /// Logs a notice about this client.
     pub(super) fn log<D: Display>(&self, cause: Cause, detail: impl FnOnce() -> D) {
         let peer = self.known_peer().to_string();
-        let client = match self.claimed.as_str() {
+        let client = match self.named() {
             "" => &peer,
-            claimed => claimed,
+            named => named,
         };
         let detail = || match detail().to_string() {
             none if none.is_empty() => format!("from {peer}"),

@@ -172,6 +172,26 @@ fn claims_give_user_and_client_id_also_to_a_token_in_the_user_name() {
 }
 
 #[test]
+fn refusals_are_events_of_the_client_id_in_the_token() {
+    let node = with_secret("client_id_claim = 'device'");
+    let rules = json!([{"effect": "deny", "topics": ["closed"]}]);
+    let packet = || connect("").username(token(json!({"device": "d7", "rules": rules})));
+    block_on(async {
+        let with_will = packet().will(will("closed", "gone"));
+        assert_eq!(code(&node, with_will).await, NOT_AUTHORIZED);
+        assert_eq!(
+            ctl(node.admin(), &["bans", "add", "client", "d7"]).1,
+            Some(0)
+        );
+        assert_eq!(code(&node, packet()).await, 0x8A);
+    });
+    let page =
+        flotte_tests::admin::json(node.admin(), "/api/v1/clients/d7/events").expect("a page");
+    let reasons = [0, 1].map(|at| &page["items"][at]["reason"]);
+    assert_eq!(reasons, ["banned", "will"], "{page}");
+}
+
+#[test]
 fn the_connection_ends_with_the_token_and_the_session_stays() {
     let node = with_secret("leeway_s = 0");
     let watch = login("any", &token(json!({})));
