@@ -248,6 +248,7 @@ fn share(
     listeners: &[Listener],
 ) -> Arc<Shared> {
     let notices: Arc<Notices> = Arc::default();
+    let events = Ring::new(config.admin.events_max_bytes.as_usize());
     Arc::new(Shared {
         router: Router::new(
             cluster,
@@ -256,13 +257,14 @@ fn share(
             (config.shared.strategy, limits(&config).queue),
             config.durability.clone(),
             NonZeroU32::new(config.retained.delivery_rate),
+            events.is_on(),
         ),
         registry: Default::default(),
         limits: limits(&config),
         admission: Admission::new(&config.limits),
         auth,
         notices,
-        events: Ring::new(config.admin.events_max_bytes.as_usize()),
+        events,
         presence: config.sys.client_events.then(Presence::default),
         listeners: Listeners(listeners.iter().map(Listener::info).cloned().collect()),
         connections: Default::default(),

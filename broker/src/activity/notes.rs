@@ -16,11 +16,14 @@ use crate::interface::activity::TraceRecord;
 
 /// With this many sums, the refusals of further topics share one sum for each reason.
 const SUMS_MAX: usize = 8;
+/// How long denied deliveries are summed up. They are normal for a subscription that the rules grant in part, so a sum for each
+/// minute would displace all other events.
+const DENIED_SUMMED_US: u64 = 3_600_000_000;
 
 /// The notes of one session.
 #[derive(Debug, Default)]
 pub struct Notes {
-    /// Moved to the ring once a minute.
+    /// Moved to the ring once a minute, except for a young sum of denied deliveries.
     sums: Vec<Sum>,
     traced: Option<Traced>,
 }
@@ -67,7 +70,7 @@ impl Notes {
         self.dropped(reason, why, 1);
     }
 
-    /// Notes that a message from or for the client was refused. Calls `why` only for the first of a sum, and for traces.
+    /// Notes that a message from the client was refused. Calls `why` only for the first of a sum, and for traces.
     pub fn refused(
         &mut self,
         (kind, reason): (Kind, &'static str),
@@ -85,6 +88,27 @@ impl Notes {
             let detail = || "messages to further topics were refused".to_owned();
             self.add((kind, reason), &[], 1, detail);
         }
+        self.trace_refusal((kind, reason), topic, why);
+    }
+
+    /// Notes that the rules keep a message from the client. All topics share one sum. Traces are not told.
+    pub fn denied(&mut self, topic: &TopicName, why: impl FnOnce() -> String) {
+        self.add((Kind::DeliveryRefused, "rule"), &[], 1, || {
+            let topic = clipped(topic.as_str(), NAME_BYTES_MAX);
+            format!(
+                "messages for the client were refused, the first to {topic}: {}",
+                why()
+            )
+        });
+    }
+
+    /// Records that a message from or for the client was refused.
+    pub fn trace_refusal(
+        &self,
+        (kind, reason): (Kind, &'static str),
+        topic: &TopicName,
+        why: impl Fn() -> String,
+    ) {
         if let Some(traced) = &self.traced {
             traced.about(topic, || TraceRecord {
                 reason: Some(reason.to_owned()),
@@ -99,9 +123,12 @@ impl Notes {
         self.sums.iter().map(Sum::event).collect()
     }
 
-    /// Forgets the sums.
-    pub fn clear(&mut self) {
-        self.sums = Vec::new();
+    /// Removes the sums that are due at this time, and returns them as events.
+    pub fn take_due(&mut self, now_us: u64) -> Vec<Event> {
+        let due = self.sums.extract_if(.., |sum| sum.is_due(now_us));
+        let events = due.map(|sum| sum.event()).collect();
+        self.sums.shrink_to_fit();
+        events
     }
 
     /// Replaces the traces. `buffered` is the length of the write buffer.
@@ -225,6 +252,10 @@ impl Sum {
         self.kind == kind && self.reason == reason && *self.topic == *topic
     }
 
+    fn is_due(&self, now_us: u64) -> bool {
+        self.kind != Kind::DeliveryRefused || now_us >= self.first_us + DENIED_SUMMED_US
+    }
+
     fn event(&self) -> Event {
         let since = UNIX_EPOCH + Duration::from_micros(self.first_us);
         let since = humantime::format_rfc3339_seconds(since);
@@ -326,7 +357,16 @@ mod tests {
         let first = events[0].detail();
         let expected = "a message to t/0 was refused: rule 1 (100 times since ";
         assert!(first.starts_with(expected), "{first}");
-        notes.clear();
+        assert_eq!(notes.take_due(wall_us()).len(), events.len());
+        assert!(notes.is_empty());
+    }
+
+    #[test]
+    fn denied_deliveries_are_due_after_an_hour() {
+        let mut notes = Notes::default();
+        notes.denied(&TopicName::try_from("t").unwrap(), || "rule 1".into());
+        assert!(notes.take_due(wall_us() + DENIED_SUMMED_US / 2).is_empty());
+        assert_eq!(notes.take_due(wall_us() + DENIED_SUMMED_US).len(), 1);
         assert!(notes.is_empty());
     }
 }

@@ -8,8 +8,8 @@ use flotte_mqtt::session::Delivery;
 use flotte_mqtt::topic::TopicName;
 use metrics::counter;
 
-use super::Router;
 use super::subscriptions::Target;
+use super::{Outgoing, Router};
 use crate::activity::Kind;
 use crate::auth::acl::{Acl, Refusal, Rules, Subject};
 use crate::notices::{Cause, Notices};
@@ -77,33 +77,51 @@ impl Router {
         self.redeliver(shared, None);
     }
 
-    /// Removes the targets that may not receive this topic.
-    pub(super) fn keep_allowed(&self, topic: &TopicName, targets: &mut Vec<Target>) {
+    /// Removes the targets that may not receive this topic, and returns their number.
+    pub(super) fn keep_allowed(&self, topic: &TopicName, targets: &mut Vec<Target>) -> usize {
+        let all = targets.len();
         if let Some(rules) = self.acl.rules() {
-            targets.retain_mut(|target| keeps((&rules, &self.notices), topic, target));
+            targets.retain_mut(|target| self.keeps(&rules, topic, target));
         }
+        all - targets.len()
     }
-}
 
-/// Lowers a target's QoS to the allowed maximum. Returns `false` if the topic is denied.
-fn keeps(access: (&Rules, &Notices), topic: &TopicName, target: &mut Target) -> bool {
-    match allowed_qos(access, topic, &target.session, target.qos) {
-        // A durable session gets QoS 1 and 2 from its group, lowered on sending. Lowering to 0 here would deliver twice.
-        Some(_) if target.session.kept().is_some() => true,
-        Some(qos) => {
-            target.qos = qos;
-            true
+    /// Lowers a target's QoS to the allowed maximum. Returns `false` if the topic is denied.
+    fn keeps(&self, rules: &Rules, topic: &TopicName, target: &mut Target) -> bool {
+        let session = &target.session;
+        let allowed = allowed_qos((rules, &self.notices), topic, session, target.qos);
+        match allowed {
+            // A durable session gets QoS 1 and 2 from its group, lowered on sending. Lowering to 0 here would deliver twice.
+            Some(_) if session.kept().is_some() => {}
+            Some(qos) => target.qos = qos,
+            None if self.records_events => {
+                let why = || refusal(rules, topic, session).to_string();
+                session.output().lock().notes().denied(topic, why);
+            }
+            None => {}
         }
-        None => {
-            let why = || {
-                let subject = target.session.subject();
-                let why = subject.map(|subject| access.0.refusal_to_receive(&subject, topic));
-                why.unwrap_or(Refusal::Default).to_string()
-            };
-            let label = (Kind::DeliveryRefused, "rule");
-            let mut output = target.session.output().lock();
-            output.notes().refused(label, topic, why);
-            false
+        allowed.is_some()
+    }
+
+    /// Shows the traces which sessions may not receive a message. `denied` is their number. A cached match does not hold these
+    /// sessions, so the topic is matched again.
+    #[inline]
+    pub(super) fn trace_denied(&self, message: &Outgoing, denied: usize) {
+        if denied == 0 || !self.taps.is_tracing() {
+            return;
+        }
+        let (topic, publisher) = (&message.topic, &message.publisher);
+        let Some(rules) = self.acl.rules() else {
+            return;
+        };
+        let targets = self.subscriptions.read().targets(topic.as_str(), publisher);
+        for Target { session, qos, .. } in &targets {
+            if received_qos(&rules, topic, session, *qos).is_none()
+                && let Some(notes) = session.output().lock().traced()
+            {
+                let why = || refusal(&rules, topic, session).to_string();
+                notes.trace_refusal((Kind::DeliveryRefused, "rule"), topic, why);
+            }
         }
     }
 }
@@ -115,19 +133,29 @@ pub(super) fn allowed_qos(
     session: &Session,
     max: QoS,
 ) -> Option<QoS> {
-    if session.is_granted_under(rules) {
-        return Some(max);
-    }
-    let subject = session.subject();
-    let subject = subject.as_deref();
-    let allowed = subject.and_then(|subject| rules.received_qos(subject, topic, max));
+    let allowed = received_qos(rules, topic, session, max);
     if allowed.is_none() {
         // While a publisher caches the match, only its first message is counted.
         counter!("flotte_acl_denied_total", "action" => "deliver").increment(1);
         notices.log_later(Cause::Rules("deliver"), session.client.as_str(), || {
-            let why = subject.map(|subject| rules.refusal_to_receive(subject, topic));
-            format!("{}: {}", topic.as_str(), why.unwrap_or(Refusal::Default))
+            format!("{}: {}", topic.as_str(), refusal(rules, topic, session))
         });
     }
     allowed
+}
+
+fn received_qos(rules: &Rules, topic: &TopicName, session: &Session, max: QoS) -> Option<QoS> {
+    if session.is_granted_under(rules) {
+        return Some(max);
+    }
+    let subject = session.subject()?;
+    rules.received_qos(&subject, topic, max)
+}
+
+/// Names the rule that keeps a topic from a session.
+fn refusal(rules: &Rules, topic: &TopicName, session: &Session) -> Refusal {
+    let subject = session.subject();
+    subject.map_or(Refusal::Default, |who| {
+        rules.refusal_to_receive(&who, topic)
+    })
 }

@@ -25,6 +25,8 @@ const TARGETS_MAX: usize = 8_192;
 pub struct Matched {
     /// Sessions of this node.
     pub targets: Vec<Target>,
+    /// The number of sessions of this node that match, but may not receive the topic.
+    pub denied: usize,
     /// Other nodes with ordinary subscriptions.
     pub nodes: SmallVec<[NodeRef; 2]>,
     /// Other nodes that need only QoS 0 messages.
@@ -81,6 +83,7 @@ impl Matched {
     pub(super) fn describe(&self) -> String {
         let counts = [
             ("sessions here", self.targets.len()),
+            ("sessions here that the rules deny", self.denied),
             ("other nodes", self.nodes.len() + self.qos0_nodes.len()),
             ("groups of durable sessions", self.groups.len()),
             ("shared subscriptions", self.shares.len()),
@@ -139,13 +142,14 @@ impl Router {
         let mut targets = subscriptions.targets(topic.as_str(), publisher);
         let is_own = targets.is_empty() && subscriptions.is_own(topic.as_str(), publisher);
         drop(subscriptions);
-        self.keep_allowed(topic, &mut targets);
+        let denied = self.keep_allowed(topic, &mut targets);
         let me = self.cluster.node_id();
         let mut destinations = self.cluster.destinations(topic.as_str());
         destinations.nodes.retain(|node| node.node != me);
         destinations.qos0_nodes.retain(|node| node.node != me);
         Matched {
             targets,
+            denied,
             nodes: destinations.nodes,
             qos0_nodes: destinations.qos0_nodes,
             groups: destinations.groups,
@@ -211,6 +215,7 @@ mod tests {
         };
         Arc::new(Matched {
             targets: vec![target; targets],
+            denied: 0,
             nodes: SmallVec::new(),
             qos0_nodes: SmallVec::new(),
             groups: SmallVec::new(),

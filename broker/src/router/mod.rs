@@ -96,6 +96,8 @@ pub struct Router {
     leaving: AtomicBool,
     /// Traces and live views.
     taps: Taps,
+    /// The node has a ring of client events.
+    records_events: bool,
     /// The source of `$SYS` values. Unset if there are none.
     sys: OnceLock<SysValues>,
     /// The most retained messages per second for one replay. `None` means as fast as the client accepts them.
@@ -111,6 +113,7 @@ impl Router {
         (strategy, queue): (Strategy, QueueLimits),
         durability: durability::Config,
         retained_rate: Option<NonZeroU32>,
+        records_events: bool,
     ) -> Arc<Router> {
         Arc::new(Router {
             cluster,
@@ -131,6 +134,7 @@ impl Router {
             shared_wills: Mutex::default(),
             leaving: AtomicBool::new(false),
             taps: Taps::default(),
+            records_events,
             sys: OnceLock::new(),
             retained_rate,
         })

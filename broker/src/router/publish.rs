@@ -56,7 +56,7 @@ impl Router {
         matched.groups.clear();
         match matched.is_empty() {
             // Do not count it as an unmatched publish.
-            true => self.taps.published(message, || matched.describe()),
+            true => self.show(message, &matched),
             false => drop(self.route(message, &matched, None)),
         }
     }
@@ -68,7 +68,7 @@ impl Router {
         matched: &Matched,
         placing: Option<&Arc<Placing>>,
     ) -> PublishOutcome {
-        self.taps.published(message, || matched.describe());
+        self.show(message, matched);
         let mut outcome = PublishOutcome {
             matched: !matched.is_empty(),
             full: None,
@@ -108,13 +108,21 @@ impl Router {
         outcome
     }
 
+    /// Shows a message that this node routes to the traces and live views.
+    #[inline]
+    fn show(&self, message: &Outgoing, matched: &Matched) {
+        self.taps.published(message, || matched.describe());
+        self.trace_denied(message, matched.denied);
+    }
+
     /// Puts a message of another node into the queues of all ordinary subscribers here.
     pub fn deliver_all(&self, message: &Outgoing) {
         let mut targets = self
             .subscriptions
             .read()
             .targets(message.topic.as_str(), &message.publisher);
-        self.keep_allowed(&message.topic, &mut targets);
+        let denied = self.keep_allowed(&message.topic, &mut targets);
+        self.trace_denied(message, denied);
         self.deliver_once(message, &targets);
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Shared;
-use crate::activity::Event;
+use crate::activity::{Event, wall_us};
 use crate::session::{Output, Session};
 
 /// How long a session sums up its refused and dropped messages before they become events.
@@ -30,14 +30,15 @@ impl Shared {
         events
     }
 
-    /// Moves the sums of all sessions to the ring, once a minute. Never returns.
+    /// Moves the due sums of all sessions to the ring, once a minute. Never returns.
     pub async fn keep_events_up(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SUMMED_FOR).await;
             let shared = Arc::clone(&self);
             let moved = tokio::task::spawn_blocking(move || {
+                let now_us = wall_us();
                 for session in shared.registry.all() {
-                    shared.record_sums(&session, &mut session.output().lock());
+                    shared.record_sums(&session, &mut session.output().lock(), now_us);
                 }
             });
             let _ = moved.await;
@@ -52,8 +53,9 @@ impl Shared {
         output.set_traces(&session.client, traces);
     }
 
-    pub(super) fn record_sums(&self, session: &Session, output: &mut Output) {
-        for event in output.take_sums() {
+    /// Moves the sums that are due at `now_us` to the ring. `u64::MAX` moves all.
+    pub(super) fn record_sums(&self, session: &Session, output: &mut Output, now_us: u64) {
+        for event in output.take_sums(now_us) {
             self.events.record(session.client.as_str(), &event);
         }
     }

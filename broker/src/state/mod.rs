@@ -113,7 +113,8 @@ impl Shared {
             epoch: opened.epoch,
             discard_will: !opened.drops_will,
             will_after_s: opened.drops_will.then_some(will_after_s),
-            sent_end: opened.kept.as_ref().map(|_| 0),
+            // Nothing was sent. With `None`, a durable queue would assume that all copies within reach were.
+            sent_end: Some(0),
             ..Close::default()
         }));
     }
@@ -179,7 +180,7 @@ impl Shared {
             let mut output = session.output().lock();
             let shared = output.take_undelivered_shared(|_| true);
             output.end();
-            self.record_sums(session, &mut output);
+            self.record_sums(session, &mut output, u64::MAX);
             drop(output);
             if !shared.is_empty() {
                 self.redeliver(shared);

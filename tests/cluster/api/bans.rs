@@ -11,7 +11,7 @@ use flotte_tests::release::first_release;
 use flotte_tests::run::until_blocking;
 use flotte_tests::{
     Authority, Broker, Client, Cluster, Connect, Launch, Version, admin, block_on, connect, fresh,
-    publish, skip, until,
+    publish, skip, until, will,
 };
 use serde_json::{Value, json};
 
@@ -92,9 +92,11 @@ async fn expect_sent_away(client: &mut Client) {
 fn a_banned_client_id_gets_in_nowhere_and_keeps_its_session() {
     on(&SHARED, guarded, |cluster| async move {
         let (id, topic, first) = (fresh("c"), fresh("t"), &cluster.nodes[0]);
-        let mut client = Client::connect(cluster.mqtt(1), V5, durable(V5, &id)).await;
+        let packet = durable(V5, &id).will(will(&id, "gone"));
+        let mut client = Client::connect(cluster.mqtt(1), V5, packet).await;
         client.subscribe(&topic, 1).await;
         let mut bystander = cluster.client(1, V5).await;
+        bystander.subscribe(&id, 0).await;
         let (said, exit) = ctl(
             first.admin(),
             &["bans", "add", "client", &id, "--reason", "floods"],
@@ -103,6 +105,7 @@ fn a_banned_client_id_gets_in_nowhere_and_keeps_its_session() {
         let shown = admin::json(first.admin(), &format!("/api/v1/clients/{id}"));
         assert!(shown.is_none_or(|shown| shown["connected"] == false));
         expect_sent_away(&mut client).await;
+        bystander.take("gone").await;
         for node in &cluster.nodes {
             assert_eq!(code(node, V5, connect(&id)).await, BANNED);
             assert_eq!(code(node, Version::V311, connect(&id)).await, 5);
@@ -336,6 +339,59 @@ fn a_ban_reaches_a_frozen_node_and_outlives_a_restart_and_a_recovery() {
             wait_node_ready(node);
             assert_eq!(bans(node), all);
             assert_eq!(code(node, V5, connect("x")).await, BANNED);
+        }
+    });
+}
+
+#[test]
+fn a_ban_during_the_handshake_leaves_queued_messages_unsent() {
+    block_on(async {
+        let cluster = Cluster::start_steady();
+        let (node, frozen) = (
+            &cluster.nodes[cluster.leader()],
+            &cluster.nodes[cluster.follower()],
+        );
+        let ids = Vec::from_iter((0..12).map(|number| format!("c{number}")));
+        for id in &ids {
+            let mut client = Client::connect(node.mqtt(), V5, durable(V5, id)).await;
+            client.subscribe("t", 1).await;
+            client.leave().await;
+        }
+        let mut publisher = Client::connect(node.mqtt(), V5, connect("p")).await;
+        publisher.publish(publish("t").qos1(1).payload("new")).await;
+        let address = node.admin();
+        let metric = |name| admin::metric(address, name).unwrap_or(0.0);
+        let reaches = |name, count| {
+            until_blocking(START_LIMIT, name, || (metric(name) >= count).then_some(()));
+        };
+        let logins = metric("flotte_auth_total");
+        // Handshakes wait for the frozen node, after their login.
+        frozen.pause();
+        let mut arriving = Vec::new();
+        for id in &ids {
+            let mut client = Client::dial(node.mqtt(), V5).await;
+            client.send(durable(V5, id)).await;
+            arriving.push((id, client));
+        }
+        reaches("flotte_auth_total", logins + 12.0);
+        let banning = tokio::task::spawn_blocking(move || ban(address, "address", "127.0.0.1"));
+        reaches("flotte_bans ", 1.0);
+        frozen.resume();
+        banning.await.expect("it is added");
+        let mut refused = Vec::new();
+        for (id, mut client) in arriving {
+            if client.recv_kind(2).await.reason() == BANNED {
+                refused.push(id);
+            }
+        }
+        assert!(!refused.is_empty(), "no handshake has waited");
+        assert_eq!(
+            ctl(address, &["bans", "remove", "address", "127.0.0.1"]).1,
+            Some(0)
+        );
+        for id in refused {
+            let mut back = Client::connect(node.mqtt(), V5, durable(V5, id)).await;
+            assert!(!back.take("new").await.dup(), "{id} never got this message");
         }
     });
 }

@@ -19,14 +19,11 @@ impl Output {
         self.notes.as_deref().map_or(Vec::new(), Notes::events)
     }
 
-    /// Like [`Output::sums`], but starts new sums.
-    pub fn take_sums(&mut self) -> Vec<Event> {
-        let sums = self.sums();
-        if let Some(notes) = &mut self.notes {
-            notes.clear();
-        }
+    /// Removes the sums that are due at this time, and returns them.
+    pub fn take_sums(&mut self, now_us: u64) -> Vec<Event> {
+        let sums = self.notes.as_mut().map(|notes| notes.take_due(now_us));
         self.notes.take_if(|notes| notes.is_empty());
-        sums
+        sums.unwrap_or_default()
     }
 
     /// Replaces the traces that watch this output.

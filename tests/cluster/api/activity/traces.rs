@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
 use flotte_tests::broker::binary;
+use flotte_tests::cluster::steady;
 use flotte_tests::run::{patience, until_blocking};
 use flotte_tests::wire::prop;
 use flotte_tests::{
@@ -12,7 +13,7 @@ use flotte_tests::{
 use serde_json::{Value, json};
 
 use super::{all_items, column, on_cluster};
-use crate::access::{PASSWORD, user};
+use crate::access::{Files, PASSWORD, user};
 use crate::common::{ctl, publish_numbers};
 
 fn try_start(node: &Broker, asked: &Value) -> (u16, Value) {
@@ -117,6 +118,55 @@ fn a_topic_trace_says_who_got_a_message_and_why_others_did_not() {
         assert_eq!(lines, expected);
         assert!(all.iter().all(|one| one.get("payload_base64").is_none()));
         delete(&cluster.nodes[0], &trace);
+    });
+}
+
+#[test]
+fn traces_show_each_delivery_that_the_rules_deny_also_for_a_cached_match() {
+    let rules = "[[rule]]\neffect = \"deny\"\naction = \"subscribe\"\ntopics = [\"sec/#\"]\n\
+                 [[rule]]\neffect = \"allow\"\ntopics = [\"#\"]\n";
+    let files = Files::new("flotte", rules, "");
+    let cluster = Cluster::start_with(|launch| files.configure(steady(launch)));
+    let node = &cluster.nodes[0];
+    block_on(async {
+        let mut reader = Client::connect(node.mqtt(), Version::V5, connect("a")).await;
+        reader.subscribe("#", 1).await;
+        let mut near = cluster.client(0, Version::V5).await;
+        let mut far = cluster.client(1, Version::V5).await;
+        near.publish(publish("sec/1").qos1(1)).await;
+        let of_client = start(node, json!({ "client": "a" }));
+        let of_topic = start(node, json!({ "topic": "sec/#" }));
+        for id in 1..=5 {
+            near.publish(publish("sec/1").qos1(id)).await;
+        }
+        for number in 0..20 {
+            far.publish(publish(format!("sec/far{number}")).qos1(1))
+                .await;
+        }
+        let denied = records(node, &of_client);
+        assert_eq!(column(&denied, "event"), ["delivery_refused"; 25]);
+        assert!(column(&denied, "detail")[0].contains("rule 1"));
+        let all = records(node, &of_topic);
+        assert_eq!(
+            column(&all, "event")[..10],
+            ["received", "delivery_refused"].repeat(5)
+        );
+        assert_eq!(
+            all[0]["detail"],
+            "matches sessions here that the rules deny: 1"
+        );
+
+        // All topics share one event, which outlives the session.
+        reader.leave().await;
+        let events = until_blocking(patience(), "the end of the session", || {
+            let is_gone = admin::json(node.admin(), "/api/v1/clients/a").is_none();
+            is_gone.then(|| all_items(node, "/clients/a/events?"))
+        });
+        let sums = events
+            .iter()
+            .filter(|one| one["kind"] == "delivery_refused");
+        let counts = Vec::from_iter(sums.map(|sum| sum["count"].as_u64()));
+        assert!(matches!(counts[..], [Some(21..)]), "{events:#?}");
     });
 }
 
