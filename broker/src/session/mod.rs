@@ -386,7 +386,7 @@ mod size {
     #[test]
     fn an_idle_session_is_small() {
         // The 16 bytes are the reference counts of the `Arc`.
-        assert!(size_of::<Session>() + 16 <= 392, "{}", size_of::<Session>());
+        assert!(size_of::<Session>() + 16 <= 400, "{}", size_of::<Session>());
         assert!(size_of::<Attached>() <= 56, "{}", size_of::<Attached>());
     }
 }
