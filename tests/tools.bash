@@ -1,4 +1,4 @@
-# Provides the dependencies of the stages of tests/run: system commands, Python packages, and the node binary.
+# Provides the dependencies of the stages of tests/run: system commands, Python and npm packages, and the node binary.
 # Each stage requests its own dependencies, so it can run alone on a fresh machine. If a tool cannot be installed,
 # the tests that need it count as skips. Sourced, never run.
 # shellcheck shell=bash
@@ -79,4 +79,14 @@ python_packages() {
     python3 -m venv "$venv" || return 1
     timeout 240 "$venv/bin/pip" install --quiet "${@:2}" || return 1
     echo "$wanted" >"$venv/wanted"
+}
+
+# node_packages FOLDER PACKAGE...: a folder with these npm packages, made once for each set of versions.
+node_packages() {
+    local folder="$1" mark="$1/${*:2}"
+    need node npm || return 1
+    [[ ! -f "$mark" ]] || return 0
+    mkdir -p "$folder"
+    timeout 240 npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$folder" "${@:2}" || return 1
+    touch "$mark"
 }

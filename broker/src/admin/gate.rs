@@ -13,9 +13,10 @@ use axum::response::{IntoResponse, Response};
 
 use super::audit::{self, Audit, Caller};
 use super::problem::problem;
-use super::{Context, live, origin_guard};
+use super::{Context, live, origin_guard, page};
 use crate::admin_access::TokensFile;
 use crate::admin_access::tokens::{Invalid, Name, Role};
+use crate::interface::me::Me;
 
 /// Anybody may read these paths, under any host name: load balancers and Prometheus do.
 const MONITORING: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
@@ -71,14 +72,15 @@ impl Gate {
         routes.layer(from_fn_with_state(gate, pass))
     }
 
-    /// Returns who the caller is, for the audit log, and whether the request may pass.
-    fn judge(&self, request: &Request, needed: Role) -> (String, Result<(), Denial>) {
+    /// Returns who the caller is, for the audit log, and the caller's role if the request may pass.
+    fn judge(&self, request: &Request, needed: Role) -> (String, Result<Role, Denial>) {
         let origin = || origin_guard::check_origin(&self.context, request).map_err(Denial::Origin);
         let tokens = match &self.policy {
-            Policy::Socket => return ("socket".into(), origin()),
+            Policy::Socket => return ("socket".into(), origin().and(Ok(Role::Operator))),
             Policy::Loopback => {
                 let checked = origin_guard::check_host_and_origin(&self.context, request);
-                return ("loopback".into(), checked.map_err(Denial::Origin));
+                let verdict = checked.map_err(Denial::Origin).and(Ok(Role::Operator));
+                return ("loopback".into(), verdict);
             }
             Policy::MonitoringOnly => {
                 let detail = "without `admin.tokens_file`, this port serves only /healthz, /readyz and /metrics: configure \
@@ -96,7 +98,7 @@ impl Gate {
         };
         let (name, verdict) = match tokens.check(&token, SystemTime::now()) {
             Ok(entry) if entry.role == Role::Operator || needed == Role::Viewer => {
-                (entry.name.clone(), origin())
+                (entry.name.clone(), origin().and(Ok(entry.role)))
             }
             Ok(entry) => (entry.name.clone(), Err(Denial::Role(entry.name.clone()))),
             Err(Invalid::Expired(name)) => {
@@ -120,16 +122,28 @@ async fn pass(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) -
     let Some(needed) = needed_role(request.method(), request.uri().path()) else {
         return next.run(request).await;
     };
+    let is_page = page::is_read(request.method(), request.uri().path());
+    // The page asks for the token, so its own files cannot need one.
+    if is_page && matches!(gate.policy, Policy::Tokens(_)) {
+        return next.run(request).await;
+    }
     let (who, verdict) = gate.judge(&request, needed);
+    if let Ok(role) = &verdict {
+        let (who, role) = (who.clone(), role.to_string());
+        request.extensions_mut().insert(Me { who, role });
+    }
     let from = request.extensions().get::<SocketAddr>().copied();
     gate.add_pass(&mut request);
     let caller = Caller { who, from };
     match (verdict, needed) {
-        (Ok(()), Role::Viewer) => next.run(request).await,
-        (Ok(()), Role::Operator) => audit::recorded(caller, request, next).await,
+        (Ok(_), Role::Viewer) => next.run(request).await,
+        (Ok(_), Role::Operator) => audit::recorded(caller, request, next).await,
         (Err(denial), _) => {
             gate.audit.refused(caller, &request, denial.label());
-            denial.into_response()
+            match denial {
+                Denial::NotServed(reason) if is_page => page::absent(reason),
+                _ => denial.into_response(),
+            }
         }
     }
 }

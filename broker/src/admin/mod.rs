@@ -17,9 +17,11 @@ mod https;
 mod live;
 pub(crate) mod local_clients;
 mod local_traces;
+mod me;
 mod membership;
 mod operations;
 mod origin_guard;
+mod page;
 mod paging;
 mod problem;
 mod publish;
@@ -193,6 +195,7 @@ fn bind_socket(path: &Path) -> io::Result<(UnixListener, SocketFile)> {
 fn routes() -> Router<Context> {
     let all = api::routes()
         .merge(clients::routes())
+        .merge(me::routes())
         .merge(operations::routes())
         .merge(bans::routes())
         .merge(publish::routes())
@@ -216,6 +219,7 @@ fn routes() -> Router<Context> {
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
+        .merge(page::routes())
         .nest(
             "/api/v1",
             all.layer(map_response(escape::shown)).merge(streamed),

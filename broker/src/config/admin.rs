@@ -44,10 +44,8 @@ section! {
         /// Allows `tokens_file` on a non-loopback address without `tls`. Set it only if a proxy or a service mesh encrypts the
         /// traffic: whoever reads a request can use its token.
         insecure: bool = false;
-    }
-    later {
-        /// Whether the dashboard is served.
-        "dashboard": bool = true;
+        /// Whether `/` serves the web page. The page is served only where the API is.
+        dashboard: bool = true;
     }
 }
 

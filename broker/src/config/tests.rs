@@ -306,7 +306,6 @@ fn unimplemented_keys_and_values_are_reported() {
             "[auth.scram]\nissuer = \"me\"\n",
             "`auth.scram.issuer = \"me\"`",
         ),
-        ("[admin]\ndashboard = false\n", "`admin.dashboard = false`"),
     ] {
         let error = error(toml);
         assert!(
@@ -314,11 +313,6 @@ fn unimplemented_keys_and_values_are_reported() {
             "{error}"
         );
     }
-}
-
-#[test]
-fn an_unimplemented_key_accepts_its_default() {
-    config("[admin]\ndashboard = true\n");
 }
 
 #[test]

@@ -6,6 +6,7 @@ pub mod backup;
 pub mod bans;
 pub mod clients;
 mod exit;
+pub mod me;
 pub mod model;
 pub mod output;
 pub mod publish;

@@ -237,15 +237,16 @@ fn announce(plan: &Plan, nodes: &Nodes) {
         let (from, to) = (last.mqtt.port(), first.mqtt.port());
         let flotte = plan::program();
         text.push_str(&format!(
-            "\nTry it:\n\
+            "\nThe web page: http://{admin}/\n\
+             \nTry it:\n\
              \x20 mosquitto_sub -p {from} -t 'try/#' -v\n\
              \x20 mosquitto_pub -p {to} -t try/it -m hello\n\
              or\n\
              \x20 {flotte} sub -p {from} -t 'try/#' -v\n\
              \x20 {flotte} pub -p {to} -t try/it -m hello\n\
-             \x20 {flotte} ctl --url http://{} status\n\
+             \x20 {flotte} ctl --url http://{admin} status\n\
              Kill a node (kill -9 PID) and the others continue. Ctrl-C stops all.\n\n",
-            first.admin
+            admin = first.admin
         ));
     }
     let _ = print(&text);

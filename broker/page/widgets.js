@@ -1,0 +1,127 @@
+// The parts that all views are made of.
+
+import { connection, mayOperate, now } from "./api.js";
+import { h } from "./dom.js";
+import { NONE, capital, clock, date, duration, visible } from "./format.js";
+import { icon } from "./icons.js";
+import { href } from "./route.js";
+
+/** Text that a client chose: an id, a user name or a topic. It cannot change the direction of the text around it. */
+export const name = (text, max) => (text == null ? NONE : h("bdi.name", visible(text, max)));
+export const clientLink = (id) => h("a", { href: href("client", { id }) }, name(id));
+export const muted = (...content) => h("span.muted", content);
+export const unseen = (...content) => h("span.unseen", content);
+
+/** A sentence of the API, which puts names and commands between backticks. */
+export function sentence(text) {
+  const parts = (/^[a-z]+ /.test(text) ? capital(text) : text).split("`");
+  if (parts.length % 2 === 0) return parts.join("`");
+  return parts.map((part, index) => (index % 2 ? h("code", h("bdi", visible(part, 400))) : part));
+}
+
+/** `tone` is "ok", "warn", "bad" or "info", here and below. Each has its own icon, so colour is never the only signal. */
+export const badge = (tone, text) => h("span.badge", { class: tone }, icon(tone), text);
+export const tag = (text) => h("span.badge", text);
+export const note = (tone, ...content) => h("div.note", { class: tone }, icon(tone), h("div", content));
+export const empty = (title, ...hint) => h("div.empty", h("strong", title), hint.length > 0 && h("p", hint));
+
+const time = (at, text) => h("time", { datetime: at, title: `${date(at)} ${clock(at)}` }, text);
+export const ago = (at) => (at ? time(at, `${duration((now() - Date.parse(at)) / 1000)} ago`) : NONE);
+export const ahead = (at) => time(at, `in ${duration((Date.parse(at) - now()) / 1000)}`);
+export const moment = (at) => time(at, date(at) === date(now()) ? clock(at) : `${date(at)} ${clock(at)}`);
+
+export function heading(title, lead, ...tools) {
+  return h("div.heading", h("div", h("h1", { tabindex: -1 }, title), lead && h("p", lead)), h("div.tools", tools));
+}
+
+export const oldMark = () => connection.isLost && badge("warn", "old data");
+
+/** A titled section. `id` lets an action move the focus to it. */
+export function card({ title, id, hint, tools }, ...content) {
+  return h(
+    "section.card",
+    { id, tabindex: id && -1, "aria-label": title },
+    h("header", h("h2", title), hint && muted(hint), oldMark(), h("div.tools", tools)),
+    content,
+  );
+}
+
+/** Shows the data of a source with `describe`, or that it is loading, or its error. Names the nodes that did not answer. */
+export function loaded(source, describe) {
+  const { data, error } = source;
+  const hasData = data !== undefined;
+  // The banner already says that the node is gone.
+  const isExplained = error?.status === 0 && connection.isLost && hasData;
+  return [
+    error && !isExplained && note("bad", sentence(`${error.message}.`), hasData && " What you see here is old."),
+    data?.missing?.length > 0 && note("warn", "This is incomplete: ", [...new Set(data.missing)].join("; "), "."),
+    hasData ? describe(data) : !error && h("div.empty", "Loading…"),
+  ];
+}
+
+/**
+ * A column is `[title, cell(item), class]`. The class "number" aligns right, and "wide" takes a whole line on a phone,
+ * where each row becomes a block. There "late" comes last, without its title.
+ * `key(item)` identifies a row across updates.
+ */
+export function table(label, columns, items, key) {
+  const head = ([title, , kind]) => h("th", { scope: "col", class: kind }, title || unseen("Actions"));
+  const cell = (item, [title, describe, kind]) => {
+    const content = describe(item);
+    return h("td", { class: content === NONE ? `${kind ?? ""} blank` : kind, "data-label": title || null }, content);
+  };
+  const row = (item, index) =>
+    h(
+      "tr",
+      { key: JSON.stringify(key(item, index)) },
+      columns.map((column) => cell(item, column)),
+    );
+  return h("div.table", h("table", { "aria-label": label }, h("thead", h("tr", columns.map(head))), h("tbody", items.map(row))));
+}
+
+/** Pairs of `[term, value]`. Pairs that are `false` or missing are left out. */
+export function facts(...pairs) {
+  return h(
+    "dl.facts",
+    pairs.map((pair) => pair && h("div", h("dt", pair[0]), h("dd", pair[1] ?? NONE))),
+  );
+}
+
+/** A value with a bar that shows its share, from 0 to 1. */
+export function bar(share, text) {
+  const fill = h("rect", { width: `${Math.min(100, 100 * share || 0)}%`, height: "100%" });
+  return h("span.bar", h("span", text), h("svg", { "aria-hidden": true }, fill));
+}
+
+export const button = (label, onclick, props = {}) => h("button", { type: "button", onclick, ...props }, label);
+
+/** The props of a control that changes something, which a viewer may not do. */
+export const forOperators = () => (mayOperate() ? {} : { disabled: true, title: "This needs a token with the role operator" });
+export const action = (label, onclick, props) => button(label, onclick, { ...props, ...forOperators() });
+
+/** Buttons of which one is pressed. An option is `[value, label]`. */
+export function choice(label, options, chosen, choose) {
+  const one = ([value, text]) => button(text, () => choose(value), { key: value, "aria-pressed": value === chosen });
+  return h("div.choice", { role: "group", "aria-label": label }, options.map(one));
+}
+
+export const field = (label, control, kind) => h("label.field", { class: kind }, h("span", label), control);
+export const input = (props) => h("input", { autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...props });
+export const checkbox = (label, props) => h("label.check", h("input", { type: "checkbox", ...props }), label);
+
+export function select(props, options, chosen) {
+  return h(
+    "select",
+    props,
+    options.map(([value, text]) => h("option", { key: value, value, selected: value === chosen }, text)),
+  );
+}
+
+/** A form that passes its named values to `submit`. */
+export function form(submit, ...content) {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    submit(Object.fromEntries(new FormData(event.target)));
+  };
+  return h("form.fields", { onsubmit }, content);
+}

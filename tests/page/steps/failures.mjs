@@ -1,0 +1,49 @@
+// Nodes drain, die and return while the page is open.
+
+import assert from "node:assert/strict";
+
+import { connect } from "../fleet.mjs";
+import { eventually } from "../tools.mjs";
+
+export const steps = {
+    async "another node is drained, and the drain is undone"({ open, nodes }) {
+        const client = await connect(nodes[1], "drained");
+        const tab = await open();
+        await tab.go("nodes");
+        await tab.press("Drain n2");
+        await tab.confirm("Drain");
+        await eventually("the client is sent away", () => !client.connected);
+        await tab.sees('table[aria-label="Members"]', /n2\s+draining/);
+        await tab.press("Undo drain n2");
+        await tab.confirm("Undo drain");
+        await eventually("n2 takes clients", () => connect(nodes[1], "drained"));
+    },
+
+    async "a node dies and returns, and is the one that was restarted last"({ open, nodes: [n1, n2] }) {
+        const [other, own, live] = [await open(n1.url), await open(n2.url), await open(n2.url)];
+        own.expected = live.expected = /net::ERR_|WebSocket connection/;
+        await Promise.all([other.go(""), own.go("clients"), live.go("live", { filter: "plant/#" })]);
+        await other.sees("main", "Restarted last");
+        await own.sees("tbody", "archiver");
+        await live.sees("main", "watching");
+
+        await n2.kill();
+        await other.sees(".note", /This is incomplete: node n2/);
+        await own.sees("main", "n2, the node that serves this page, does not answer", "old data", "archiver");
+        await live.sees("main", "interrupted", "plant/line-");
+        await own.assertAccessible();
+        await other.sees("body", "2 of 3 nodes up");
+        const { problems } = await n1.api("status");
+        assert.match(problems.join(), /n2/);
+        await other.sees(".problems", /^n1[^:]*: .*n2/m);
+        await other.go("nodes");
+        await other.sees("main", "n2 is down", /n2\s+down/);
+
+        await n2.start();
+        await own.sees("main", /^(?![^]*(old data|does not answer))[^]*archiver/);
+        await live.sees("main", "watching");
+        await other.sees('table[aria-label="Members"] tr:has-text("restarted last")', /^n2/);
+        await other.go("");
+        await other.sees("main", /Restarted last\s+n2\s+Started [^,\n]* ago\n/);
+    },
+};
