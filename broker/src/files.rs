@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use crate::admin_access::{AdminAccess, TokensError, TokensFile};
 use crate::auth::acl::{Acl, AclFileError};
-use crate::auth::{AuthFileError, Authenticator};
+use crate::auth::{AuthFileError, Authenticator, SetupError};
 use crate::config::{Config, admin};
+use crate::otlp::Collector;
 use crate::transport::{Layering, NodeTls, Tls, TlsError};
 
 /// The warning for rules that name users although no client can authenticate as a user.
@@ -22,6 +23,7 @@ pub struct Files {
     pub layerings: Vec<Layering>,
     pub node_tls: Option<NodeTls>,
     pub admin: AdminAccess,
+    pub collector: Option<Collector>,
 }
 
 /// What is wrong with a file; the message names it.
@@ -35,6 +37,8 @@ pub enum FileError {
     Tls(#[from] TlsError),
     #[error(transparent)]
     Tokens(#[from] TokensError),
+    #[error(transparent)]
+    Collector(#[from] SetupError),
     #[error("node.data_dir = {data_dir:?}: {file:?} is a file and has to be a directory")]
     DataDirectory { data_dir: PathBuf, file: PathBuf },
 }
@@ -69,6 +73,7 @@ impl Files {
             .then(|| NodeTls::new(&config.cluster));
         let node_tls = node_tls.and_then(|read| or_record(read, &mut errors));
         let admin = admin_access(&config.admin, &mut errors);
+        let collector = or_record(Collector::new(&config.otlp), &mut errors).flatten();
         or_record(data_directory(&config.node.data_dir), &mut errors);
         match (auth, acl) {
             (Some(auth), Some(acl)) if errors.is_empty() => Ok(Files {
@@ -77,6 +82,7 @@ impl Files {
                 layerings,
                 node_tls,
                 admin,
+                collector,
             }),
             _ => Err(errors),
         }

@@ -22,6 +22,7 @@ pub mod metrics;
 pub mod network;
 pub mod node;
 pub mod notices;
+pub mod otlp;
 mod ports;
 pub mod rebalance;
 pub mod reload;

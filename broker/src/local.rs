@@ -168,11 +168,15 @@ async fn reset(shared: &Arc<Shared>) {
 
 fn outgoing_from(publish: Forward) -> Option<Outgoing> {
     let expires_in_ms = Some(publish.expires_in_ms).filter(|left| *left != 0);
+    let mut properties = properties_from(publish.properties)?;
+    if let Some(trace) = publish.trace {
+        properties.attach(Arc::new(*trace));
+    }
     Some(Outgoing {
         content: Message {
             topic: topic_from(publish.topic)?,
             payload: publish.payload,
-            properties: properties_from(publish.properties)?,
+            properties,
             qos: qos_from(publish.qos)?,
             retain: publish.retain,
             publisher: ClientId::try_from(publish.publisher).ok()?,

@@ -178,6 +178,8 @@ async fn serve(
         .map_err(|e| refused_start(&e))?;
     drop((starting, alive));
     let shared = share(config, cluster.clone(), access, &ports.listeners);
+    let tracer = shared.router.tracer();
+    tracer.start(&shared.config, files.collector);
     local.set(Arc::clone(&shared));
     watch(&shared, &shutdown);
     let origin = (sources, loaded.effective);
@@ -329,6 +331,7 @@ impl Running {
                 tokio::time::timeout(CLOSE_GRACE, tokio::task::spawn_blocking(|| workers.join()))
                     .await;
         }
+        self.shared.router.tracer().flush().await;
         exit
     }
 

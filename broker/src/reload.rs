@@ -4,6 +4,7 @@
 //! does not block the others. Changes to other configuration keys are reported as needing a restart.
 
 mod admin;
+mod otlp;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -72,6 +73,7 @@ pub fn watched_files(config: &Config) -> Watched {
     });
     let nodes = config.cluster.tls_files().map(|(_, path)| path);
     let admin_tls = [&config.admin.tls_cert, &config.admin.tls_key];
+    let collector = [&config.otlp.ca, &config.otlp.headers_file];
     let auth = &config.auth;
     let keys = auth.jwt_key_files().into_iter().chain([&auth.jwt_jwks_ca]);
     Watched::from([
@@ -80,6 +82,7 @@ pub fn watched_files(config: &Config) -> Watched {
             HTTP,
             WatchedFiles::new([&auth.http_ca, &auth.http_headers_file]),
         ),
+        (otlp::NAME, WatchedFiles::new(collector)),
         (USERS, WatchedFiles::new([&config.auth.password_file])),
         (RULES, WatchedFiles::new([&config.acl.file])),
         (CERTIFICATES, WatchedFiles::new(listeners)),
@@ -155,6 +158,7 @@ impl Reloader {
         if shared.config.acl.file.is_some() {
             parts.push(rules(Arc::clone(shared)));
         }
+        parts.extend(otlp::part(shared));
         parts.push(certificates(Arc::clone(shared)));
         parts.extend(node_tls.map(node_certificates));
         parts.extend(admin.tokens.map(admin::tokens));

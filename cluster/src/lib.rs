@@ -50,7 +50,8 @@ pub mod wire {
         ClientsResponse, Close, Endpoint, Enqueue, EnqueueReply, Fate, Forward, KeptClient,
         KeptLimit, KeptPage, LedGroup, Login, LoginsRequest, LoginsResponse, NamedClients, Open,
         Origin, Overflow, Publication, QueueLimits, Replay, ReplayStep, Replayed, Retain,
-        RetainedMessage, SharePick, ShareStrategy, Subscription, Will, WillAuthor, WillKey,
+        RetainedMessage, SharePick, ShareStrategy, Subscription, TraceContext, Will, WillAuthor,
+        WillKey,
     };
 
     pub use crate::will_keys::WillKeys;

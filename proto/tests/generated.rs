@@ -10,6 +10,9 @@ fn generate(into: &Path) -> Result<String, Box<dyn std::error::Error>> {
     let descriptors = protox::compile(FILES, ["proto"])?;
     tonic_prost_build::configure()
         .bytes(".")
+        // Few messages are traced.
+        .boxed(".flotte.v1.Forward.trace")
+        .boxed(".flotte.v1.Publication.trace")
         .out_dir(into)
         .compile_fds(descriptors)?;
     Ok(std::fs::read_to_string(into.join("flotte.v1.rs"))?)

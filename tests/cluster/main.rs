@@ -40,6 +40,7 @@ mod node;
 mod node_tls;
 mod notices;
 mod operators;
+mod otlp;
 mod owners;
 #[allow(dead_code)]
 #[path = "../faults/preload.rs"]

@@ -13,7 +13,7 @@ use crate::packet::{PacketType, QoS};
 use crate::text::ByteStr;
 use crate::wire::Reader;
 use kind::Kind;
-pub use list::Properties;
+pub use list::{Attachment, Properties};
 
 /// Where properties and reason codes appear: a packet, or the will inside CONNECT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

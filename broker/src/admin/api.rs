@@ -26,6 +26,9 @@ async fn status(State(context): State<Context>) -> Json<model::Status> {
     let mut status = context.shared.cluster().status();
     status.problems.extend(context.reloader.problems());
     status.problems.extend(context.shared.auth.outages());
+    status
+        .problems
+        .extend(context.shared.router.tracer().outage());
     if context.shared.cluster().is_restoring() {
         status.problems.push(backup::Error::Unfinished.to_string());
     }

@@ -92,7 +92,7 @@ pub enum AuthError {
     },
 }
 
-/// Why a file of `[auth.jwt]` or `[auth.http]` cannot be used.
+/// Why a file of `[auth.jwt]`, `[auth.http]` or `[otlp]` cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     #[error("{key} = {path:?}: {problem}")]

@@ -2,6 +2,7 @@
 //! and a size limit. Connections are reused, and redirects are not followed. Log, metrics and status report failures.
 
 mod connector;
+mod headers;
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -17,7 +18,8 @@ use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 use tracing::{info, warn};
 
-use self::connector::Connector;
+pub(crate) use self::connector::Connector;
+pub(crate) use self::headers::read_headers;
 use super::login::SetupError;
 use crate::config::{Size, Url};
 
@@ -235,7 +237,7 @@ impl Service {
 }
 
 /// The innermost error, because the outer ones say little.
-fn root_cause(error: &(dyn Error + 'static)) -> String {
+pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |cause| (*cause).source());
     causes.last().unwrap_or(error).to_string()
 }

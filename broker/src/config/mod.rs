@@ -20,6 +20,7 @@ pub mod log;
 pub mod metrics;
 pub mod mqtt;
 pub mod node;
+pub mod otlp;
 mod print;
 mod reference;
 pub mod retained;
@@ -102,6 +103,7 @@ config! {
     limits,
     admin,
     metrics,
+    otlp,
     log,
     sys,
 }

@@ -695,6 +695,33 @@ fn a_listener_speaks_at_least_one_version_and_each_once() {
 }
 
 #[test]
+fn a_ratio_is_a_number_from_0_to_1() {
+    for (text, value) in [("0", 0.0), ("1", 1.0), ("0.25", 0.25), ("1e-6", 1e-6)] {
+        let otlp = config(&format!("[otlp]\nsample_ratio = {text}")).otlp;
+        assert_eq!(otlp.sample_ratio.value(), value);
+    }
+    for text in ["5", "-0.1", "nan", "\"1%\""] {
+        let error = error(&format!("[otlp]\nsample_ratio = {text}"));
+        assert!(error.contains("a number from 0 to 1"), "{error}");
+    }
+}
+
+#[test]
+fn the_keys_of_the_collector_have_to_fit_together() {
+    let otlp = |keys: &str| format!("[otlp]\n{keys}");
+    let refusal = error(&otlp("endpoint = 'https://me:secret@c'"));
+    assert!(refusal.contains("otlp.headers_file") && !refusal.contains("secret"));
+    let grpc = otlp("endpoint = 'http://c/v1/traces'\nprotocol = 'grpc'");
+    assert!(error(&grpc).contains("only a host and a port"));
+    assert!(error(&otlp("endpoint = 'http://c'\nca = 'ca.pem'")).contains("https"));
+    let warning = |keys| load(&otlp(keys)).unwrap().warnings.concat();
+    assert!(warning("sample_ratio = 1").contains("nothing is traced"));
+    assert!(warning("endpoint = 'http://c:4317'").contains("\"grpc\""));
+    assert!(warning("endpoint = 'http://c'\nheaders_file = 'h'").contains("no TLS"));
+    assert_eq!(warning("endpoint = 'http://c:4318'"), "");
+}
+
+#[test]
 fn log_levels_are_levels_or_directives() {
     for good in ["info", "trace", "warn,flotte::connection=debug"] {
         config(&format!("[log]\nlevel = \"{good}\"\n"));

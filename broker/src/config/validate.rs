@@ -1,6 +1,7 @@
 //! Validation across keys: finds combinations that are unsafe, contradictory or cannot work.
 
 mod auth_services;
+mod otlp;
 
 use std::collections::BTreeMap;
 
@@ -31,6 +32,7 @@ impl Checked<'_> {
         self.addresses_are_different();
         self.cluster();
         self.admin();
+        self.otlp();
     }
 
     fn authentication(&mut self) {

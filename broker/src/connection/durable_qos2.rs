@@ -13,6 +13,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::{Connection, End};
+use crate::otlp::{Outcome, Store};
 use crate::router::{Outgoing, encode_properties};
 use crate::session::now_ms;
 
@@ -59,13 +60,15 @@ impl Connection {
             .kept()
             .filter(|_| message.qos == QoS::ExactlyOnce)?;
         let progress = Arc::clone(&self.session) as Arc<dyn Progress>;
+        let span = self.tracer().commit(message, Store::Qos2);
         let will = posted_from(message);
         let post = kept.session().post(id.value(), will, Arc::clone(&progress));
         if let Some(room) = kept.session().room() {
             self.full = Some(room);
         }
         let cluster = self.worker.shared.cluster().clone();
-        Some(finish(cluster, post, retain, progress).boxed())
+        let posting = finish(cluster, post, retain, progress).boxed();
+        Some(span.until(posting, Outcome::of_commit))
     }
 
     /// Handles PUBREL for a durable session. The packet id is free only after the cluster has committed the release.

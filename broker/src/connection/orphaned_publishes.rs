@@ -11,6 +11,7 @@ use tokio::task::JoinHandle;
 
 use super::Worker;
 use super::wait_queue::{Settled, WaitQueue};
+use crate::otlp::{Outcome, Span};
 use crate::session::flush_dirty;
 
 /// Limits per worker for disconnected clients with waiting publishes: their number and their total bytes. A single client may
@@ -80,7 +81,9 @@ impl Worker {
         };
         match waiting.settle(version) {
             Settled::Goes => {
-                self.shared.router.publish_once(&waiting.message, None);
+                let span = Span::detach(&mut waiting.message.content);
+                let outcome = self.shared.router.publish_once(&waiting.message, None);
+                span.end(Outcome::of_routing(outcome.matched));
                 flush_dirty(self.shared.cluster().lease());
             }
             Settled::Gone => {}

@@ -9,6 +9,7 @@ use super::timers::{self, Since};
 use super::{Connection, End};
 use crate::activity::Direction;
 use crate::metrics::Count;
+use crate::otlp::Span;
 use crate::session::now_ms;
 
 /// The time until the next check of a connection that has no timeout running.
@@ -76,7 +77,10 @@ impl Connection {
         let now = now_ms();
         let mut output = self.session.output().lock();
         let result = output.acknowledge(|outbound, buffer| match handle(outbound, now, buffer) {
-            Ok(acked) => (Ok(acked.delivery), acked.tally),
+            Ok(acked) => {
+                Span::handle_acked(&acked);
+                (Ok(acked.delivery), acked.tally)
+            }
             Err(e) => (Err(e), Default::default()),
         });
         if let (Some(notes), Ok(Some(copy))) = (output.traced(), &result) {

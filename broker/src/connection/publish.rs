@@ -16,6 +16,7 @@ use super::retain::{refusal_of_retain, retain_command};
 use super::wait_queue::{Settled, Waiting};
 use super::{Connection, End};
 use crate::metrics::Count;
+use crate::otlp::{Outcome, Span, Store, Tracer};
 use crate::router::{Full, Notify, Outgoing, Placing};
 use crate::session::now_ms;
 
@@ -64,20 +65,27 @@ impl Connection {
             return self.refuse_publish(ticket);
         }
         let topic = self.whole_name(topic)?;
+        let span = self
+            .tracer()
+            .receive(&publish, &topic, &self.session.client);
         if !self.may_publish(&publish, &topic) {
+            span.end(Outcome::NotAuthorized);
             return self.refuse_publish(ticket);
         }
         if self.is_misdeclared(&publish) {
             self.note_refused_publish(&topic, "payload_format", || NOT_TEXT.into());
+            span.end(Outcome::PayloadFormatInvalid);
             if ticket.is_none() {
                 return Err(End::Refused(ReasonCode::PayloadFormatInvalid));
             }
             self.complete(ticket, ReasonCode::PayloadFormatInvalid);
             return Ok(());
         }
-        let message = self.outgoing(&publish, topic);
+        let mut message = self.outgoing(&publish, topic);
+        span.attach(&mut message.content);
         if let Some(ticket) = ticket.filter(|_| self.lacks_room(&message)) {
             self.note_refused_publish(&message.topic, "disk_full", || DISK_FULL.into());
+            span.end(Outcome::QuotaExceeded);
             return self.refuse_without_room(ticket);
         }
         if publish.retain || publish.qos == QoS::ExactlyOnce && self.session.kept().is_some() {
@@ -98,6 +106,10 @@ impl Connection {
             });
         }
         Ok(())
+    }
+
+    pub(super) fn tracer(&self) -> &Tracer {
+        self.worker.shared.router.tracer()
     }
 
     /// Tells whether the disk is full and the message would have to be stored for a durable session.
@@ -218,7 +230,8 @@ impl Connection {
         let retain = command.filter(|_| posting.is_none()).map(|command| {
             let cluster = self.worker.shared.cluster();
             let progress = Arc::clone(&self.session) as Arc<dyn Progress>;
-            cluster.retain(command, Some(progress))
+            let span = self.tracer().commit(&message, Store::Retained);
+            span.until(cluster.retain(command, Some(progress)), Outcome::of_retain)
         });
         self.waiting.push(Waiting {
             message,
@@ -266,13 +279,14 @@ impl Connection {
     }
 
     /// Routes a message. Returns whether it matched any subscription.
-    fn place(&mut self, message: Outgoing, ticket: Option<Ticket>) -> bool {
+    fn place(&mut self, mut message: Outgoing, ticket: Option<Ticket>) -> bool {
+        let mut span = Span::detach(&mut message.content);
         let router = Arc::clone(&self.worker.shared.router);
         let matched = router.matched_cached(&mut self.matches, &message.topic, &message.publisher);
         // Local delivery is immediate. Only other nodes and session groups need tracking.
         let placing = ticket.filter(|_| matched.is_remote()).map(|ticket| {
             let publisher = Notify::Session(Arc::clone(&self.session), ticket);
-            Placing::of(publisher, message.dedup_key)
+            Placing::of(publisher, message.dedup_key, std::mem::take(&mut span))
         });
         let outcome = router.route(&message, &matched, placing.as_ref());
         if let Some(full) = outcome.full {
@@ -289,6 +303,7 @@ impl Connection {
                 placing.done();
             }
             None => {
+                span.end(Outcome::of_routing(outcome.matched));
                 if let (Some(key), Some(kept)) = (message.dedup_key, self.session.kept()) {
                     kept.session().posted(key.key);
                 }

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use super::durable_qos2::{Posted, Posting};
 use super::retain::{RetainRefusal, refusal_of_retain};
+use crate::otlp::{Outcome, Span};
 use crate::router::Outgoing;
 
 /// Reading pauses at this many waiting publishes.
@@ -80,6 +81,7 @@ impl Waiting {
             Some(Ok((_, RetainResult::Quota))) => {
                 counter!("flotte_retained_refused_total", "reason" => "quota").increment(1);
                 if refusal_of_retain(version, self.ticket) == RetainRefusal::Reported {
+                    Span::of(&self.message).end(Outcome::QuotaExceeded);
                     return Settled::Refused;
                 }
             }
@@ -88,6 +90,7 @@ impl Waiting {
             Some(Err(refused)) => return Settled::Failed(refused),
         }
         if self.is_known {
+            Span::of(&self.message).end(Outcome::Duplicate);
             return Settled::Gone;
         }
         Settled::Goes

@@ -216,5 +216,6 @@ fn publication(copy: &Delivery) -> Publication {
             .expires_at_ms
             .map(|at| at.saturating_sub(now_ms()).max(1)),
         retain_index: 0,
+        trace: None,
     }
 }

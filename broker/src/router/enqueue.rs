@@ -14,6 +14,7 @@ use super::placing::Placing;
 use super::{Outgoing, Router};
 use crate::config::durability::Ack;
 use crate::metrics::Count;
+use crate::otlp::Outcome;
 use crate::session::now_ms;
 
 impl Matched {
@@ -68,14 +69,15 @@ impl Router {
                 Arc::clone(placing)
             });
             let progress = placing.clone().map(|placing| placing as Arc<dyn Progress>);
+            let mut enqueue = enqueue.clone();
+            let span = self.tracer.enqueue(message, *group, &mut enqueue);
             let done = move |reply: EnqueueReply| {
+                span.end(Outcome::of_enqueue(&reply));
                 if let Some(placing) = placing {
                     placing.kept(&reply);
                 }
             };
-            let lane = self
-                .cluster()
-                .enqueue(*group, enqueue.clone(), progress, done);
+            let lane = self.cluster().enqueue(*group, enqueue, progress, done);
             full = lane.map(|lane| (*group, lane)).or(full);
         }
         full

@@ -10,6 +10,7 @@ use flotte_mqtt::session::{Delivery, DropReason, Settled, Stage};
 use super::Router;
 use super::access::allowed_qos;
 use crate::auth::acl::Rules;
+use crate::otlp::Span;
 use crate::session::{Durable, Form, Output, Session, now_ms};
 
 impl Router {
@@ -82,6 +83,8 @@ impl Router {
                 void = Some(Settled::Delivered);
             }
         }
+        let delivery = self.tracer.deliver(delivery, &session.client);
+        Span::handle_stored(&delivery, void);
         output.enqueue_stored(copy.sequence, stage, void, delivery);
         Ok(())
     }

@@ -11,6 +11,7 @@ use super::members::{Member, Members, Offered};
 use super::publish::Frames;
 use crate::auth::acl::Rules;
 use crate::notices::Notices;
+use crate::otlp::Tracer;
 use crate::session::{Session, mark_dirty};
 
 /// A message that is being offered to local members.
@@ -19,6 +20,7 @@ pub(super) struct Handoff<'a> {
     pub(super) keeper: Option<Keeper>,
     pub(super) rules: Option<Arc<Rules>>,
     pub(super) notices: &'a Notices,
+    pub(super) tracer: &'a Tracer,
     pub(super) frames: Frames,
     /// The message in its queued form. Created for the first member that needs it.
     pub(super) kept: Option<Arc<Message>>,
@@ -75,7 +77,7 @@ impl Handoff<'_> {
                 subscription_ids: subscriber.ids(),
                 share: Some(copy),
             };
-            output.enqueue(delivery, now)
+            output.enqueue(self.tracer.deliver(delivery, &session.client), now)
         });
         drop(output);
         if dirty {

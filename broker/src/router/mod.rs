@@ -55,6 +55,7 @@ use crate::auth::acl::Acl;
 use crate::config::durability;
 use crate::config::shared::Strategy;
 use crate::notices::Notices;
+use crate::otlp::Tracer;
 use crate::session::Session;
 
 /// Returns the current `$SYS` messages that match a filter.
@@ -92,6 +93,8 @@ pub struct Router {
     has_fences: AtomicBool,
     /// Like `keys`, for members of shared subscriptions.
     shared_wills: Mutex<SharedWills>,
+    /// Begins the spans of sampled messages.
+    tracer: Tracer,
     /// The node is draining.
     leaving: AtomicBool,
     /// Traces and live views.
@@ -132,6 +135,7 @@ impl Router {
             fences: Mutex::default(),
             has_fences: AtomicBool::new(false),
             shared_wills: Mutex::default(),
+            tracer: Tracer::default(),
             leaving: AtomicBool::new(false),
             taps: Taps::default(),
             records_events,
@@ -158,6 +162,11 @@ impl Router {
     /// The traces and live views of this node.
     pub fn taps(&self) -> &Taps {
         &self.taps
+    }
+
+    /// The tracer for OpenTelemetry.
+    pub fn tracer(&self) -> &Tracer {
+        &self.tracer
     }
 
     /// The queues in which a SUBSCRIBE waits before it takes effect.

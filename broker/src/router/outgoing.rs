@@ -10,6 +10,8 @@ use flotte_mqtt::session::Message;
 use flotte_mqtt::topic::TopicName;
 use flotte_mqtt::{ByteStr, QoS};
 
+use crate::otlp::context_of;
+
 /// A smaller payload is copied when its message is queued, because a slice would pin the whole read buffer.
 const COPY_BYTES_MAX: usize = 16 << 10;
 
@@ -78,6 +80,7 @@ impl Outgoing {
             retain_index: self.retain_index,
             large: None,
             origin: self.origin,
+            trace: sent.trace,
         }
     }
 
@@ -93,6 +96,7 @@ impl Outgoing {
                 .expires_at_ms
                 .map(|at| at.saturating_sub(now_ms).max(1)),
             retain_index: self.retain_index,
+            trace: context_of(self).map(Box::new),
         }
     }
 }

@@ -16,6 +16,7 @@ use super::node_choice::{Round, Tried};
 use super::placing::Placing;
 use super::{Outgoing, Router};
 use crate::metrics;
+use crate::otlp::Outcome;
 use crate::session::{flush_dirty, now_ms};
 
 /// A message in flight to one member.
@@ -164,7 +165,7 @@ impl Router {
     }
 
     pub(super) fn keep_pick(self: &Arc<Self>, pick: &Arc<Pick>, group: GroupId) -> Option<Lane> {
-        let enqueue = Enqueue {
+        let mut enqueue = Enqueue {
             message: Some(pick.message.publication(now_ms())),
             publisher: pick.message.publisher.as_bytes().clone(),
             key: pick.message.dedup_key,
@@ -173,10 +174,12 @@ impl Router {
             origin: pick.message.origin,
             assembled: None,
         };
+        let span = self.tracer.enqueue(&pick.message, group, &mut enqueue);
         let placing = pick.placing.lock().clone();
         let progress = placing.map(|placing| placing as Arc<dyn Progress>);
         let pick = Arc::clone(pick);
         let done = move |reply: EnqueueReply| {
+            span.end(Outcome::of_enqueue(&reply));
             if reply.overtaken {
                 // The publisher has a newer connection, so the old connection gets no acknowledgement.
                 return;

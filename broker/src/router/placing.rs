@@ -14,6 +14,7 @@ use flotte_mqtt::session::Ticket;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::otlp::{Outcome, Span};
 use crate::session::Session;
 
 /// The receiver of the notification that a publish is placed.
@@ -34,18 +35,21 @@ pub struct Placing {
     refused: AtomicBool,
     /// The cluster stores the message under this key until it is placed.
     key: Option<WillKey>,
+    /// Ends when the publish is placed.
+    span: Span,
 }
 
 impl Placing {
     /// Starts with a count of one for the caller, who must call [`Placing::done`].
     pub fn new(notify: Notify) -> Arc<Placing> {
-        Self::of(notify, None)
+        Self::of(notify, None, Span::default())
     }
 
-    /// Like `new`, for a message that the cluster stores under `key` until it is placed.
-    pub fn of(notify: Notify, key: Option<WillKey>) -> Arc<Placing> {
+    /// Like `new`, for a client's publish. The cluster may store it under `key` until it is placed.
+    pub fn of(notify: Notify, key: Option<WillKey>, span: Span) -> Arc<Placing> {
         Arc::new(Placing {
             key,
+            span,
             left: AtomicU32::new(1),
             notify,
             refused: AtomicBool::new(false),
@@ -88,6 +92,10 @@ impl Placing {
         if self.left.fetch_sub(1, Ordering::AcqRel) != 1 {
             return false;
         }
+        self.span.end(match self.refused.load(Ordering::Relaxed) {
+            true => Outcome::QuotaExceeded,
+            false => Outcome::Placed,
+        });
         match &self.notify {
             Notify::Session(session, ticket) => {
                 session.complete_kept(self.key.as_ref(), *ticket, self.reason(session));

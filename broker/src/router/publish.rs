@@ -200,6 +200,7 @@ impl Router {
             if target.session.is_ended() {
                 continue;
             }
+            let delivery = self.tracer.deliver(delivery, &target.session.client);
             let dirty = output.enqueue(delivery, now);
             drop(output);
             if dirty {
@@ -246,8 +247,10 @@ pub(super) struct Frames {
 
 impl Frames {
     /// Tells whether a message can use prebuilt frames. It must have no expiry, and must be small because frames are copied.
+    /// Frames have no spans, so it must not be traced.
     pub(super) fn suit(message: &Outgoing) -> bool {
-        message.expires_at_ms.is_none() && message.payload.len() < TAIL_BYTES
+        let is_traced = message.properties.attachment().is_some();
+        !is_traced && message.expires_at_ms.is_none() && message.payload.len() < TAIL_BYTES
     }
 
     pub(super) fn of(&mut self, message: &Outgoing, version: Version, retain: bool) -> &[u8] {

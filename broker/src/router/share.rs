@@ -39,6 +39,7 @@ use super::publish::Frames;
 use super::{Outgoing, Router};
 use crate::config::shared::Strategy;
 use crate::metrics;
+use crate::otlp::{Outcome, Span};
 use crate::session::{Session, flush_dirty, now_ms};
 
 /// Unused entries are removed from `Router::shares` only once it has this many entries.
@@ -102,6 +103,7 @@ impl Router {
     pub fn redeliver(self: &Arc<Self>, taken: Vec<Delivery>, placing: Option<&Arc<Placing>>) {
         for delivery in taken {
             let Some(copy) = delivery.share else { continue };
+            Span::of(&delivery.message).end(Outcome::Moved);
             if copy.goes_back() {
                 metrics::count(&Tally::of_dropped(DropReason::ShareMoved, 1));
                 continue;
@@ -366,6 +368,7 @@ impl Router {
             keeper,
             rules: self.acl().rules(),
             notices: &self.notices,
+            tracer: &self.tracer,
             frames: Frames::default(),
             kept: None,
         };

@@ -122,6 +122,7 @@ impl ShareConsumer {
             subscription_ids: copy.subscription_ids.clone(),
             share: Some(fetched),
         };
+        let delivery = self.router.tracer.deliver(delivery, &session.client);
         // The caller flushes.
         let _ = output.enqueue(delivery, now_ms());
     }

@@ -1660,6 +1660,23 @@ pub struct Publication {
     /// Meta index of the Retain command for this publish; 0 = not retained.
     #[prost(uint64, tag = "7")]
     pub retain_index: u64,
+    /// Set if the message is traced. It needs no feature level: no decision depends on it, so a replica may lack it.
+    #[prost(message, optional, boxed, tag = "8")]
+    pub trace: ::core::option::Option<::prost::alloc::boxed::Box<TraceContext>>,
+}
+/// The place of a sampled message in an OpenTelemetry trace. Clients never see it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TraceContext {
+    #[prost(fixed64, tag = "1")]
+    pub trace_id_high: u64,
+    #[prost(fixed64, tag = "2")]
+    pub trace_id_low: u64,
+    /// The span that the next spans of the message are children of.
+    #[prost(fixed64, tag = "3")]
+    pub parent_id: u64,
+    /// The id of the message's first span. It tells the messages of one trace apart.
+    #[prost(fixed64, tag = "4")]
+    pub message_id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Addressee {
@@ -3434,6 +3451,9 @@ pub struct Forward {
     /// The publisher's connection; unset = the epoch is not checked.
     #[prost(message, optional, tag = "14")]
     pub origin: ::core::option::Option<Origin>,
+    /// Set if the message is traced.
+    #[prost(message, optional, boxed, tag = "15")]
+    pub trace: ::core::option::Option<::prost::alloc::boxed::Box<TraceContext>>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Large {

@@ -1,5 +1,9 @@
 //! The list of properties of one packet.
 
+use std::any::Any;
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 
 use super::{Context, Property, PropertyId, Seen, UserProperty};
@@ -14,9 +18,34 @@ const USUAL_LEN_MAX: usize = 4;
 /// Properties in packet order. Most packets have none: an empty list takes 8 bytes and no allocation. The size of the source
 /// packet bounds the list.
 // A `Vec` alone would put 24 bytes into every packet and message.
-#[allow(clippy::box_collection)]
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Properties(Option<Box<Vec<Property>>>);
+#[derive(Debug, Clone, Default)]
+pub struct Properties(Option<Box<List>>);
+
+/// What the broker notes about a message, such as its trace. It is no property: it is never encoded, and comparisons ignore it.
+pub type Attachment = Arc<dyn Any + Send + Sync>;
+
+/// Has the size of a `Vec`, so only a list with an attachment pays for it.
+#[derive(Debug, Clone)]
+enum List {
+    Plain(Vec<Property>),
+    Attached(Box<(Vec<Property>, Attachment)>),
+}
+
+impl List {
+    fn items(&self) -> &[Property] {
+        match self {
+            List::Plain(items) => items,
+            List::Attached(both) => &both.0,
+        }
+    }
+
+    fn items_mut(&mut self) -> &mut Vec<Property> {
+        match self {
+            List::Plain(items) => items,
+            List::Attached(both) => &mut both.0,
+        }
+    }
+}
 
 /// Defines getters that return a copy of the first value of a property.
 macro_rules! copied {
@@ -62,7 +91,7 @@ impl Properties {
 
     /// All properties, in order.
     pub fn as_slice(&self) -> &[Property] {
-        self.0.as_deref().map_or(&[], Vec::as_slice)
+        self.0.as_deref().map_or(&[], List::items)
     }
 
     /// Iterates over the properties in order.
@@ -72,18 +101,38 @@ impl Properties {
 
     /// Appends a property. It is validated later, when the packet is encoded.
     pub fn push(&mut self, property: Property) {
-        self.0.get_or_insert_default().push(property);
+        self.items_mut().push(property);
+    }
+
+    fn items_mut(&mut self) -> &mut Vec<Property> {
+        let empty = || Box::new(List::Plain(Vec::new()));
+        self.0.get_or_insert_with(empty).items_mut()
+    }
+
+    /// Sets or replaces the attachment. Clones and [`compact`](Self::compact) keep it.
+    pub fn attach(&mut self, attachment: Attachment) {
+        let items = std::mem::take(self.items_mut());
+        self.0 = Some(Box::new(List::Attached(Box::new((items, attachment)))));
+    }
+
+    /// The attachment, if there is one.
+    #[inline]
+    pub fn attachment(&self) -> Option<&Attachment> {
+        match self.0.as_deref()? {
+            List::Plain(_) => None,
+            List::Attached(both) => Some(&both.1),
+        }
     }
 
     /// Removes every property with this id. Returns whether any was removed.
     pub fn remove(&mut self, id: PropertyId) -> bool {
-        let Some(list) = &mut self.0 else {
+        let Some(list) = self.0.as_deref_mut().map(List::items_mut) else {
             return false;
         };
         let before = list.len();
         list.retain(|property| property.id() != id);
         let removed = list.len() < before;
-        if list.is_empty() {
+        if list.is_empty() && self.attachment().is_none() {
             self.0 = None;
         }
         removed
@@ -161,7 +210,11 @@ impl Properties {
     /// Copies the properties into their own buffers, so that they do not keep a read buffer alive.
     #[must_use]
     pub fn compact(&self) -> Self {
-        self.iter().map(Property::compact).collect()
+        let mut copy: Self = self.iter().map(Property::compact).collect();
+        if let Some(attachment) = self.attachment() {
+            copy.attach(Arc::clone(attachment));
+        }
+        copy
     }
 
     /// Approximate memory use in bytes. Tiny properties are several times larger in memory than on the wire.
@@ -199,9 +252,8 @@ impl Properties {
 
     /// Frees the spare capacity of a long list. Tiny properties are already several times larger in memory than on the wire.
     fn shrink(&mut self) {
-        match &mut self.0 {
-            Some(list) if list.len() > USUAL_LEN_MAX => list.shrink_to_fit(),
-            _ => {}
+        if self.len() > USUAL_LEN_MAX {
+            self.items_mut().shrink_to_fit();
         }
     }
 
@@ -250,6 +302,20 @@ impl Properties {
     }
 }
 
+impl PartialEq for Properties {
+    fn eq(&self, other: &Self) -> bool {
+        self.as_slice() == other.as_slice()
+    }
+}
+
+impl Eq for Properties {}
+
+impl Hash for Properties {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.as_slice().hash(state);
+    }
+}
+
 impl<'a> IntoIterator for &'a Properties {
     type Item = &'a Property;
     type IntoIter = std::slice::Iter<'a, Property>;
@@ -270,7 +336,7 @@ impl From<Vec<Property>> for Properties {
         if list.is_empty() {
             return Self::new();
         }
-        Self(Some(Box::new(list)))
+        Self(Some(Box::new(List::Plain(list))))
     }
 }
 
@@ -288,6 +354,21 @@ mod tests {
         assert!(!properties.remove(PropertyId::TopicAlias));
         assert_eq!(properties, Properties::new());
         assert_eq!(Properties::from(vec![]), Properties::new());
+    }
+
+    #[test]
+    fn an_attachment_follows_copies_and_is_never_encoded() {
+        assert_eq!(size_of::<List>(), size_of::<Vec<Property>>());
+        let mut properties = Properties::from(vec![Property::TopicAlias(1)]);
+        properties.attach(Arc::new(7_u8));
+        assert_eq!(properties.topic_alias(), Some(1));
+        properties.remove(PropertyId::TopicAlias);
+        let copy = properties.compact();
+        assert_eq!(copy.attachment().unwrap().downcast_ref(), Some(&7_u8));
+        let mut bytes = BytesMut::new();
+        copy.put(&mut bytes);
+        assert_eq!(bytes[..], [0]);
+        assert_eq!(copy, Properties::new());
     }
 
     #[test]
@@ -347,7 +428,7 @@ mod tests {
         let mut src = Bytes::from([0x26, 0, 0, 0, 0].repeat(1025));
         let list = Properties::decode(&mut src, Context::Will).unwrap();
         assert_eq!(list.len(), 1025);
-        assert_eq!(list.0.unwrap().capacity(), 1025);
+        assert_eq!(list.0.unwrap().items_mut().capacity(), 1025);
     }
 
     #[test]

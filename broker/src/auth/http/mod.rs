@@ -3,7 +3,6 @@
 mod answer;
 mod breaker;
 mod cache;
-mod headers;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -297,7 +296,8 @@ fn default_user<'a>(attempt: &Attempt<'a>) -> Result<Option<&'a str>, &'static s
 }
 
 fn client(config: &Config) -> Result<Client, SetupError> {
-    let headers = config.http_headers_file.as_deref().map(headers::read);
+    let headers = config.http_headers_file.as_deref();
+    let headers = headers.map(|path| super::read_headers("auth.http.headers_file", path));
     Client::new(
         config.http_url.iter().chain(&config.http_rules_url),
         ("auth.http.ca", &config.http_ca),

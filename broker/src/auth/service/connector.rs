@@ -32,12 +32,12 @@ const CONNECT_MAX: Duration = Duration::from_secs(60);
 type AnyError = Box<dyn Error + Send + Sync>;
 
 #[derive(Clone)]
-pub(super) struct Connector {
+pub(crate) struct Connector {
     tcp: HttpConnector,
     tls: Option<TlsConnector>,
 }
 
-pub(super) struct Stream(TokioIo<Either<TcpStream, Box<TlsStream<TcpStream>>>>);
+pub(crate) struct Stream(TokioIo<Either<TcpStream, Box<TlsStream<TcpStream>>>>);
 
 impl Connector {
     /// A connector for `http` only.
@@ -71,6 +71,16 @@ impl Connector {
             tls: Some(Arc::new(config).into()),
             ..Self::plain()
         })
+    }
+
+    /// Asks for HTTP/2 in the TLS handshake, as gRPC servers require.
+    pub fn for_http2(mut self) -> Self {
+        if let Some(tls) = &mut self.tls {
+            let mut config = ClientConfig::clone(tls.config());
+            config.alpn_protocols = vec![b"h2".to_vec()];
+            *tls = Arc::new(config).into();
+        }
+        self
     }
 
     async fn connect(mut self, uri: Uri) -> Result<Stream, AnyError> {

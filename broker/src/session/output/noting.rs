@@ -7,6 +7,7 @@ use flotte_mqtt::session::{Delivery, Settled, Stage, Tally};
 
 use super::Output;
 use crate::activity::{Event, Notes, Recording};
+use crate::otlp::Span;
 
 impl Output {
     /// The notes, for a caller that adds to them.
@@ -41,8 +42,10 @@ impl Output {
     /// Like [`Outbound::enqueue_at`](flotte_mqtt::session::Outbound::enqueue_at), and notes what becomes of the copy.
     pub(super) fn enqueue_noted(&mut self, stage: Stage, copy: Delivery, now_ms: u64) -> Tally {
         let traced = self.traced().map(|_| copy.clone());
+        let (span, qos) = (Span::of(&copy.message), copy.qos);
         let buffer = &mut self.buffer;
         let enqueued = self.outbound.enqueue_at(stage, copy, now_ms, buffer);
+        span.handle_enqueued(qos, enqueued.outcome);
         let tally = enqueued.tally;
         match traced {
             Some(copy) => self.notes().enqueued(&copy, enqueued.outcome, &tally),

@@ -116,6 +116,7 @@ fn stored(message: BackupMessage, now_ms: u64, files: &mut PayloadFiles) -> Arc<
         payload: message.payload,
         expiry_ms: None,
         retain_index: QUEUED_INDEX * u64::from(message.was_retained),
+        trace: None,
     };
     let times = (message.expires_at_ms, message.since_ms.min(now_ms));
     Arc::new(Stored::expiring(&publication, times, files))

@@ -9,8 +9,9 @@ use flotte_mqtt::property::{Context, Properties};
 use flotte_mqtt::session::Message;
 use flotte_mqtt::topic::TopicName;
 use flotte_mqtt::{ByteStr, ClientId, QoS};
-use flotte_proto::{BackupMessage, Publication};
+use flotte_proto::{BackupMessage, Publication, TraceContext};
 use parking_lot::Mutex;
+use prost::Message as _;
 
 use super::payload_files::{Counted, FiledPayload, PayloadFiles};
 use crate::assemblies::PART_BYTES;
@@ -21,13 +22,16 @@ const COPY_BYTES: usize = 128;
 /// An application message as a group stores it. It never changes.
 #[derive(Debug)]
 pub struct Stored {
-    /// Topic, properties and payload, concatenated. They are copied, because a slice would keep the whole log entry in memory.
+    /// Topic, properties, trace context and payload, concatenated. They are copied, because a slice would keep the whole log
+    /// entry in memory.
     data: Bytes,
     /// A payload that is not in `data`.
     apart: Option<Box<Apart>>,
     size: Counted,
     topic_bytes: u32,
     properties_bytes: u32,
+    /// 0 unless the message is traced. No limit counts these bytes, because replicas of older versions lack them.
+    trace_bytes: u8,
     qos: u8,
     retain: bool,
     /// The expiry in state time, or 0 for never.
@@ -80,16 +84,18 @@ impl Stored {
         };
         let apart = apart.map(Box::new);
         let inside = if apart.is_some() { &[] } else { &payload[..] };
-        let mut data = BytesMut::with_capacity(topic.len() + properties.len() + inside.len());
-        data.extend_from_slice(topic);
-        data.extend_from_slice(properties);
-        data.extend_from_slice(inside);
+        let trace = publication.trace.as_deref();
+        let trace = trace.map_or_else(Vec::new, TraceContext::encode_to_vec);
+        let parts = [&topic[..], &properties[..], &trace[..], inside];
+        let mut data = BytesMut::with_capacity(parts.iter().map(|part| part.len()).sum());
+        parts.iter().for_each(|part| data.extend_from_slice(part));
         Self {
             data: data.freeze(),
             apart,
             size: files.count(Self::bytes_of(publication)),
             topic_bytes: topic.len() as u32,
             properties_bytes: properties.len() as u32,
+            trace_bytes: trace.len() as u8,
             qos: publication.qos.min(2) as u8,
             retain: publication.retain,
             expires_at_ms,
@@ -110,23 +116,24 @@ impl Stored {
             payload,
             expiry_ms: None,
             retain_index: self.retain_index,
+            trace: self.trace().map(Box::new),
         })
     }
 
     /// Returns the message for a backup without its payload, and the size of the payload.
     pub(super) fn backup_head(&self) -> (BackupMessage, usize) {
-        let (topic_end, payload_at) = (self.topic_bytes as usize, self.payload_at());
+        let (topic_end, trace_at) = (self.topic_bytes as usize, self.trace_at());
         let head = BackupMessage {
             topic: self.data.slice(..topic_end),
             qos: self.qos.into(),
             retain: self.retain,
-            properties: self.data.slice(topic_end..payload_at),
+            properties: self.data.slice(topic_end..trace_at),
             expires_at_ms: self.expires_at_ms,
             since_ms: self.since_ms,
             was_retained: self.retain_index != 0,
             ..BackupMessage::default()
         };
-        (head, self.held_bytes() as usize - COPY_BYTES - payload_at)
+        (head, self.held_bytes() as usize - COPY_BYTES - trace_at)
     }
 
     /// Returns a range within the payload. Fails on a disk error.
@@ -138,8 +145,19 @@ impl Stored {
         }
     }
 
-    fn payload_at(&self) -> usize {
+    fn trace_at(&self) -> usize {
         self.topic_bytes as usize + self.properties_bytes as usize
+    }
+
+    fn payload_at(&self) -> usize {
+        self.trace_at() + usize::from(self.trace_bytes)
+    }
+
+    fn trace(&self) -> Option<TraceContext> {
+        if self.trace_bytes == 0 {
+            return None;
+        }
+        TraceContext::decode(&self.data[self.trace_at()..self.payload_at()]).ok()
     }
 
     /// Moves the payload out of a nearly empty file; the caller has already read it. Otherwise a few messages for an offline
@@ -162,7 +180,7 @@ impl Stored {
         };
         Ok((
             self.data.slice(..topic_end),
-            self.data.slice(topic_end..payload_at),
+            self.data.slice(topic_end..self.trace_at()),
             payload,
         ))
     }
@@ -239,10 +257,14 @@ impl Stored {
         (topic, mut properties, payload): (Bytes, Bytes, Bytes),
         expires_at_ms: impl FnOnce(u64) -> u64,
     ) -> Option<Arc<Message>> {
+        let mut properties = Properties::decode(&mut properties, Context::Publish).ok()?;
+        if let Some(trace) = self.trace() {
+            properties.attach(Arc::new(trace));
+        }
         Some(Arc::new(Message {
             topic: TopicName::parse(ByteStr::try_from(topic).ok()?).ok()?,
             payload,
-            properties: Properties::decode(&mut properties, Context::Publish).ok()?,
+            properties,
             qos: QoS::try_from(self.qos).ok()?,
             retain: self.retain,
             // The sender does not need the publisher, because No Local was already applied.

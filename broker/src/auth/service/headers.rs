@@ -1,4 +1,4 @@
-//! Reads `auth.http.headers_file`. The values are secrets, so errors name only the line.
+//! Reads a file of request headers. The values are secrets, so errors name only the line.
 
 use std::path::Path;
 
@@ -10,9 +10,9 @@ use crate::text_file;
 
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Reads `Name: value` lines; blocks.
-pub(super) fn read(path: &Path) -> Result<HeaderMap, SetupError> {
-    let unusable = |why: String| SetupError::file("auth.http.headers_file", path, why);
+/// Reads `Name: value` lines; blocks. `key` is the configuration key of `path`.
+pub(crate) fn read_headers(key: &'static str, path: &Path) -> Result<HeaderMap, SetupError> {
+    let unusable = |why: String| SetupError::file(key, path, why);
     let text =
         text_file::read(path, FILE_BYTES_MAX).map_err(|error| unusable(error.to_string()))?;
     let mut headers = HeaderMap::new();
