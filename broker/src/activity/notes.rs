@@ -118,6 +118,12 @@ impl Notes {
         }
     }
 
+    /// Notes that a session group refused a publish of the client. Its topic is no longer known.
+    pub fn refused_by_queue(&mut self) {
+        let detail = || "a message was refused: the queue of a durable session is full".to_owned();
+        self.add((Kind::PublishRefused, "queue_full"), &[], 1, detail);
+    }
+
     /// The sums so far, as events.
     pub fn events(&self) -> Vec<Event> {
         self.sums.iter().map(Sum::event).collect()

@@ -88,7 +88,9 @@ fn name_successors(all: &mut [Found]) {
         let is_here = |found: &Found| found.event.node == closed.event.node;
         let is_own = |found: &Found| is_here(found) && found.event.address == closed.event.address;
         let own = (at..all.len()).find(|at| is_connect(&all[*at]) && is_own(&all[*at]));
-        let mut later = all[..own.unwrap_or(all.len())].iter().rev();
+        // If the start of the closed connection is not in the list, only its end says which connections are later.
+        let by_time = || all.partition_point(|found| found.at_us + SKEW_US >= closed.at_us);
+        let mut later = all[..own.unwrap_or_else(by_time)].iter().rev();
         let Some(next) = later.find(|found| is_connect(found)) else {
             continue;
         };
@@ -174,5 +176,41 @@ fn found(node: &str, event: &Event) -> Found {
             address: event.address.map(|address| address.to_string()),
             count: event.count(),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64, node: &str, kind: Kind, address: &str) -> Found {
+        let event = Event::told(kind, "taken_over", "unknown").at_address(address.parse().ok());
+        let at_us = ms * 1_000;
+        Found {
+            began_us: at_us - 20_000,
+            ..found(node, &Event { at_us, ..event })
+        }
+    }
+
+    #[test]
+    fn a_takeover_is_blamed_only_on_a_connection_that_was_under_way() {
+        let (old, new) = ("10.0.0.1:1", "10.0.0.2:2");
+        for (connect_ms, node, is_blamed) in [
+            (5_010, "n1", true),
+            (5_100, "n1", false),
+            (4_900, "n2", true),
+            (9_000, "n2", false),
+            (1_000, "n2", false),
+        ] {
+            let mut all = [
+                at(5_000, "n1", Kind::Disconnected, old),
+                at(connect_ms, node, Kind::Connected, new),
+            ];
+            all.sort_by_key(|found| std::cmp::Reverse(found.at_us));
+            name_successors(&mut all);
+            let mut details = all.iter().filter_map(|found| found.event.detail.as_ref());
+            let is_named = details.any(|detail| detail.contains(new));
+            assert_eq!(is_named, is_blamed, "{connect_ms} at {node}");
+        }
     }
 }

@@ -27,6 +27,8 @@ const DURATION_S: u32 = 60;
 const DURATIONS_S: RangeInclusive<u32> = 1..=3_600;
 const RECORDS: u32 = 10_000;
 const RECORD_COUNTS: RangeInclusive<u32> = 1..=50_000;
+/// Every publish is matched against the filter of a trace or a live view.
+const FILTER_BYTES_MAX: usize = 1_024;
 
 pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new()
@@ -95,6 +97,9 @@ fn checked(asked: NewTrace) -> Result<StartTrace, String> {
 
 /// Parses the topic filter in the parameter `name`.
 pub(super) fn parse_filter(name: &str, text: &str) -> Result<TopicFilter, String> {
+    if text.len() > FILTER_BYTES_MAX {
+        return Err(format!("`{name}` has more than {FILTER_BYTES_MAX} bytes"));
+    }
     if text.starts_with("$share/") {
         return Err(format!("`{name}` is shared: leave out `$share/GROUP/`"));
     }

@@ -38,7 +38,7 @@ pub struct ClientEvent {
 pub struct NewTrace {
     /// The identifier of the client to trace. The client need not be connected.
     pub client: Option<String>,
-    /// The topic filter whose messages are traced.
+    /// The topic filter whose messages are traced; at most 1,024 bytes.
     pub topic: Option<String>,
     /// How long the trace records: 1 to 3,600 seconds, 60 by default.
     pub duration_s: Option<u32>,
@@ -116,7 +116,7 @@ pub struct TraceRecord {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LiveQuery {
-    /// The topic filter whose messages are shown.
+    /// The topic filter whose messages are shown; at most 1,024 bytes.
     pub filter: String,
 }
 

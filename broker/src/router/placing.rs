@@ -80,8 +80,12 @@ impl Placing {
 
     /// Returns the reason code for the publisher. MQTT 3.x can only report success.
     fn reason(&self, session: &Session) -> ReasonCode {
-        let is_v5 = || session.output().lock().version() == Some(Version::V5);
-        match self.refused.load(Ordering::Relaxed) && is_v5() {
+        if !self.refused.load(Ordering::Relaxed) {
+            return ReasonCode::Success;
+        }
+        let mut output = session.output().lock();
+        output.notes().refused_by_queue();
+        match output.version() == Some(Version::V5) {
             true => ReasonCode::QuotaExceeded,
             false => ReasonCode::Success,
         }
