@@ -70,6 +70,12 @@ impl Notes {
         self.dropped(reason, why, 1);
     }
 
+    /// Notes copies that the full durable queue dropped.
+    pub fn overflowed(&mut self, count: u64) {
+        let (reason, why) = explained(Some(DropReason::QueueFull));
+        self.dropped(reason, why, count);
+    }
+
     /// Notes that a message from the client was refused. Calls `why` only for the first of a sum, and for traces.
     pub fn refused(
         &mut self,

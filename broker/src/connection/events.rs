@@ -150,6 +150,7 @@ impl Connection {
     /// Records the end of the connection.
     pub(super) fn note_end(&self, end: &End) {
         let (shared, client) = (&self.worker.shared, &self.session.client);
+        self.session.note_overflows();
         // After a takeover, a resumed session describes the new connection.
         let info = self.session.client_info();
         let info = info.filter(|_| self.session.epoch() == self.epoch);

@@ -21,6 +21,8 @@ pub struct Durable {
     follower: Arc<dyn QueueWatcher>,
     /// Each copy below this sequence number needs an ACL check: its subscription or rules may no longer exist.
     check_before: AtomicU64,
+    /// How many copies the full queue had dropped when [`Durable::take_overflows`] last looked.
+    overflows_seen: AtomicU64,
     /// The session's memberships in the durable queues of shared subscriptions.
     consumers: Mutex<Vec<Weak<ShareMember>>>,
 }
@@ -37,6 +39,7 @@ impl Durable {
             session,
             follower,
             check_before: AtomicU64::new(0),
+            overflows_seen: AtomicU64::new(0),
             consumers: Mutex::default(),
         }
     }
@@ -44,7 +47,15 @@ impl Durable {
     /// Starts the notifications of new messages.
     pub fn begin(&self) {
         self.recheck_queue();
+        // What the queue dropped earlier does not belong to this connection.
+        self.take_overflows();
         self.session.follow(Arc::downgrade(&self.follower));
+    }
+
+    /// Returns how many copies the full queue has dropped since the last call. Returns 0 if no local replica has the session.
+    pub fn take_overflows(&self) -> u64 {
+        let (_, all) = self.session.counts_from(u64::MAX).unwrap_or_default();
+        all.saturating_sub(self.overflows_seen.fetch_max(all, Ordering::Relaxed))
     }
 
     /// Requires an ACL check for every copy queued so far. Call this when subscriptions or rules change.
@@ -131,6 +142,13 @@ impl ShareMember {
 }
 
 impl Session {
+    /// Adds the drops of the durable queue to the notes. The replica reports none of them, so their time is that of this call.
+    pub fn note_overflows(&self) {
+        if let Some(count @ 1..) = self.kept().map(Durable::take_overflows) {
+            self.output().lock().notes().overflowed(count);
+        }
+    }
+
     /// Like [`Session::complete`], for a publish that the cluster may store under a key.
     pub fn complete_kept(
         self: &Arc<Self>,

@@ -21,7 +21,10 @@ impl Shared {
     pub fn events_of(&self, client: &str) -> Vec<Event> {
         let session = self.registry.find(client).filter(|_| self.events.is_on());
         // Read the sums first. If they move to the ring meanwhile, they are found twice instead of never.
-        let sums = session.map(|session| session.output().lock().sums());
+        let sums = session.map(|session| {
+            session.note_overflows();
+            session.output().lock().sums()
+        });
         let mut events = self.events.events_of(client);
         events.extend(sums.unwrap_or_default());
         events.reverse();
@@ -38,6 +41,7 @@ impl Shared {
             let moved = tokio::task::spawn_blocking(move || {
                 let now_us = wall_us();
                 for session in shared.registry.all() {
+                    session.note_overflows();
                     shared.record_sums(&session, &mut session.output().lock(), now_us);
                 }
             });

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{all_items, column, on_cluster};
 use crate::access::{ask, user};
-use crate::common::{ctl, publish_numbers};
+use crate::common::{ctl, durable, publish_numbers};
 
 /// Waits until the client has `count` events, and returns them oldest first. Small pages test the cursor.
 fn events(cluster: &Cluster, id: &str, count: usize) -> Vec<Value> {
@@ -130,6 +130,24 @@ fn drops_are_summed_up_by_reason_and_outlive_the_session() {
         ];
         assert_eq!(summary(&all)[2..], last);
         assert_eq!([&all[2]["count"], &all[4]["count"]], [480, 20]);
+    });
+}
+
+#[test]
+fn the_full_queue_of_a_connected_durable_client_makes_events_too() {
+    on_cluster(|cluster| async move {
+        let (id, topic) = (fresh("slow"), format!("open/{}", fresh("t")));
+        let mut slow =
+            Client::connect(cluster.mqtt(0), Version::V5, durable(Version::V5, &id)).await;
+        slow.subscribe(&topic, 1).await;
+        let mut publisher = cluster.client(1, Version::V5).await;
+        publish_numbers(&mut publisher, &topic, 0..100).await;
+        until_blocking(patience(), "80 drops", || {
+            let all = events(cluster, &id, 3);
+            let drops = all.iter().filter(|event| event["reason"] == "queue_full");
+            let count: u64 = drops.filter_map(|event| event["count"].as_u64()).sum();
+            (count == 80).then_some(())
+        });
     });
 }
 
