@@ -8,6 +8,8 @@ import { ago, card, clientLink, empty, field, form, heading, input, loaded, name
 
 /** How long the typing must pause before the search starts. */
 const TYPING_MS = 200;
+/** Each request makes every node look at all of its clients. */
+const EVERY_MS = 4000;
 const FILTERS = ["contains", "state", "node", "version", "user", "address", "backlog"];
 
 const COLUMNS = [
@@ -27,7 +29,7 @@ export function clients({ signal, params, status }) {
     state: "connected",
     ...Object.fromEntries(FILTERS.filter((key) => params[key]).map((key) => [key, params[key]])),
   });
-  const source = paged(signal, (get, page) => get("clients", { ...query(), ...page }));
+  const source = paged(signal, (get, page) => get("clients", { ...query(), ...page }), { everyMs: EVERY_MS });
   const hadFilters = FILTERS.slice(2).some((key) => params[key]);
   const isRoomy = matchMedia("(min-width: 761px)").matches;
   let timer;

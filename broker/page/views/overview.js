@@ -42,7 +42,7 @@ const latency = (kind) => combined(worst, { p99: `${kind}_p99_ms`, median: `${ki
 const CHARTS = [
   { title: "Messages", hint: "per second", format: short, lines: combined(sum, { in: "received_per_s", out: "sent_per_s" }) },
   { title: "Connections", format: count, steps: "whole", lines: byNode("connections") },
-  { title: "Dropped messages", hint: "per second, by reason", format: short, lines: byReason },
+  { title: "Drops by reason", hint: "per second", format: short, lines: byReason },
   { title: "Time to deliver", hint: "slowest node", format: milliseconds, isSparse: true, lines: latency("deliver") },
   { title: "Time to acknowledge", hint: "slowest node", format: milliseconds, isSparse: true, lines: latency("ack") },
   { title: "Queued messages", format: short, steps: "whole", lines: byNode("queued") },
@@ -171,12 +171,12 @@ function restartTile(source) {
   const label = "Restarted last";
   if (!source.data) return tile(label, href("nodes"), count(null), pending(source));
   const node = restartedLast(source.data.items);
-  const { length } = source.data.items;
+  const started = source.data.items.filter((other) => other.started_at);
   const isTogether = (other) => Date.parse(node.started_at) - Date.parse(other.started_at) < TOGETHER_MS;
   const detail = node && [
     "Started ",
     ago(node.started_at),
-    length > 1 && source.data.items.every(isTogether) && ", with the others",
+    started.length > 1 && started.every(isTogether) && ", with the others",
   ];
   return tile(label, href("nodes"), node?.name ?? count(null), detail);
 }
