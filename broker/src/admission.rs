@@ -224,6 +224,11 @@ impl Admission {
         self.flapping.lock().connects(who, limits, self.now_us())
     }
 
+    /// The limits in force.
+    pub fn config(&self) -> Config {
+        self.config.read().clone()
+    }
+
     /// Whether publishes have to be paced at all.
     pub fn throttles(&self) -> bool {
         self.throttles.load(Ordering::Relaxed)

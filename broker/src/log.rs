@@ -6,7 +6,9 @@ mod fields;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal as _, Write};
 use std::panic::PanicHookInfo;
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tracing::Subscriber;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::registry::LookupSpan;
@@ -24,6 +26,8 @@ pub const AUDIT: &str = "flotte::audit";
 #[derive(Debug, Clone)]
 pub struct Handle {
     filter: reload::Handle<EnvFilter, Registry>,
+    /// The level from which the filter was made. Locked while the filter changes.
+    level: Arc<Mutex<Level>>,
 }
 
 /// Why logging could not be set up or changed.
@@ -46,7 +50,10 @@ pub fn init(config: &Config) -> Result<Handle, Error> {
         .try_init()
         .map_err(|error| Error::AlreadyThere(error.to_string()))?;
     std::panic::set_hook(Box::new(log_panic));
-    Ok(Handle { filter: handle })
+    Ok(Handle {
+        filter: handle,
+        level: Arc::new(Mutex::new(config.level.clone())),
+    })
 }
 
 /// Writes a panic directly to stderr, because the panicking thread may hold the logger's locks.
@@ -112,9 +119,17 @@ impl<W: Write> Write for JsonLines<W> {
 impl Handle {
     /// Changes the log level.
     pub fn set_level(&self, level: &Level) -> Result<(), Error> {
+        let mut current = self.level.lock();
         self.filter
             .reload(filter(level)?)
-            .map_err(|error| Error::Gone(error.to_string()))
+            .map_err(|error| Error::Gone(error.to_string()))?;
+        *current = level.clone();
+        Ok(())
+    }
+
+    /// The log level in force.
+    pub fn level(&self) -> Level {
+        self.level.lock().clone()
     }
 }
 
@@ -274,7 +289,8 @@ mod tests {
     #[test]
     fn the_level_changes_while_running() {
         let (layer, filter) = reload::Layer::new(filter(&"info".parse().unwrap()).unwrap());
-        let handle = Handle { filter };
+        let level = Arc::new(Mutex::new(Level::info()));
+        let handle = Handle { filter, level };
         with_default(tracing_subscriber::registry().with(layer), || {
             assert!(!tracing::enabled!(target: "flotte", tracing::Level::DEBUG));
             handle.set_level(&"debug".parse().unwrap()).unwrap();

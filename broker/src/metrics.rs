@@ -7,10 +7,12 @@ mod descriptions;
 mod process;
 mod session_groups;
 mod shares;
+mod tap;
 
 pub use counts::Count;
 pub use process::resident_bytes;
 pub use shares::ShareLags;
+pub use tap::{TAPPED, Timings};
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -103,10 +105,14 @@ static HOT: OnceLock<Hot> = OnceLock::new();
 
 /// Installs the recorder of this process. Returns the handle that renders the metrics.
 pub fn install() -> Result<PrometheusHandle, BuildError> {
-    let handle = PrometheusBuilder::new()
+    let recorder = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), SECONDS)?
         .set_buckets_for_metric(Matcher::Full("flotte_raft_batch_commands".into()), COMMANDS)?
-        .install_recorder()?;
+        .build_recorder();
+    let handle = recorder.handle();
+    metrics::set_global_recorder(tap::Tap(recorder)).map_err(|error| {
+        BuildError::FailedToSetGlobalRecorder(metrics::SetRecorderError(error.into_inner().0))
+    })?;
     describe();
     let per_qos = |name: &'static str| QOS.map(|qos| histogram!(name, "qos" => digit(qos)));
     let _ = HOT.set(Hot {

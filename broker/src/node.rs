@@ -157,8 +157,7 @@ async fn serve(
     let starting = Starting::new(controls.stop.clone());
     let config = loaded.config;
     // Note the versions of the files before they are read, so that no change is missed.
-    let watched = reload::watched_files(&config);
-    let files = files(&config)?;
+    let (watched, files) = (reload::watched_files(&config), files(&config)?);
     let mut ports = ports::take(&config, files.layerings).await?;
     let bind = ports.admin.address();
     let no_admin = |e: std::io::Error| {
@@ -182,6 +181,7 @@ async fn serve(
     tracer.start(&shared.config, files.collector);
     local.set(Arc::clone(&shared));
     watch(&shared, &shutdown);
+    let vitals = admin::Vitals::new(&cluster, node_tls.clone(), files.admin.tls.clone());
     let origin = (sources, loaded.effective);
     let reloader = Reloader::new(&shared, origin, log, watched, node_tls, files.admin.clone());
     if shared.config.node.watch_files {
@@ -195,6 +195,7 @@ async fn serve(
         shared: Arc::clone(&shared),
         reloader,
         recorder,
+        vitals,
         open: open.clone(),
         controls: controls.clone(),
         baselines: Arc::default(),

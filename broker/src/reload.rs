@@ -264,7 +264,9 @@ impl Reloader {
     /// One sentence for each part that runs on outdated files.
     pub fn problems(&self) -> Vec<String> {
         let sentence = |(part, error)| {
-            format!("{part}: not reloaded, so the previous files stay in use: {error}")
+            format!(
+                "{part}: not reloaded, so the previous files stay in use: {error}; mend the file, then run `flotte ctl reload`"
+            )
         };
         self.failures.lock().iter().map(sentence).collect()
     }
@@ -272,6 +274,11 @@ impl Reloader {
     /// Sets the log level. The next reload restores the configured level.
     pub fn set_log_level(&self, level: &Level) -> Result<(), log::Error> {
         self.log.set_level(level)
+    }
+
+    /// The log level in force.
+    pub fn log_level(&self) -> Level {
+        self.log.level()
     }
 
     /// The keys that have changed since startup and need a restart.

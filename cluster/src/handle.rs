@@ -2,6 +2,7 @@
 
 mod backup;
 mod bans;
+mod checks;
 mod clients;
 mod logins;
 mod membership;
@@ -32,6 +33,7 @@ use crate::runtime::{Incarnation, Node, retained};
 pub use crate::assemblies::PART_BYTES;
 pub use crate::clients::open::Arrived;
 pub use crate::config::Config;
+pub use crate::disk_space::Usage as DiskUsage;
 pub use crate::group::{Counts, FiredWill, NEVER_S, QueueWatcher, QueuedCopy, ShareQueue};
 pub use crate::journal::JournalError;
 pub use crate::link::{Kept, Placement};

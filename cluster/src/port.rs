@@ -116,6 +116,6 @@ pub enum Unanswered {
     #[error("does not answer")]
     NotReached,
     /// The node's version does not support the query.
-    #[error("runs an older version that cannot list its clients to other nodes: ask it directly")]
+    #[error("runs an older version that cannot answer for other nodes: ask it directly")]
     OlderVersion,
 }

@@ -3,5 +3,8 @@
 mod activity;
 mod bans;
 mod clients;
+mod ctl_json;
+mod doctor;
+mod nodes;
 mod publish;
 mod retained;

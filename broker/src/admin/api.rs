@@ -1,15 +1,14 @@
-//! The API endpoints for status and nodes. The response types are in `interface::model`.
+//! The API endpoint for the status. The response types are in `interface::model`.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::Json;
 use axum::extract::State;
 use axum::routing::get;
-use flotte_cluster::backup;
 use flotte_cluster::handle::{NodeStatus, Role, State as NodeState, Status};
 use flotte_cluster::id::NodeId;
 
-use super::Context;
+use super::{Context, troubles};
 use crate::interface::model;
 
 /// The default page size.
@@ -17,33 +16,18 @@ pub(super) const LIMIT: usize = 100;
 pub(super) const LIMIT_MAX: usize = 1_000;
 
 pub(super) fn routes() -> axum::Router<Context> {
-    axum::Router::new()
-        .route("/status", get(status))
-        .route("/nodes", get(nodes))
+    axum::Router::new().route("/status", get(status))
 }
 
 async fn status(State(context): State<Context>) -> Json<model::Status> {
     let mut status = context.shared.cluster().status();
-    status.problems.extend(context.reloader.problems());
-    status.problems.extend(context.shared.auth.outages());
-    status
-        .problems
-        .extend(context.shared.router.tracer().outage());
-    if context.shared.cluster().is_restoring() {
-        status.problems.push(backup::Error::Unfinished.to_string());
-    }
+    status.problems = troubles::all(&context, &status);
     let clients = context.shared.registry.connected();
     Json(status_model(
         &status,
         clients as u64,
         context.shared.departures.reason().is_some(),
     ))
-}
-
-async fn nodes(State(context): State<Context>) -> Json<model::Page<model::Node>> {
-    let status = context.shared.cluster().status();
-    let nodes = status.nodes.iter().map(node_model).collect();
-    Json(model::Page::of_one_node(nodes, None))
 }
 
 fn status_model(status: &Status, clients: u64, draining: bool) -> model::Status {
@@ -119,7 +103,7 @@ fn name_of(nodes: &[NodeStatus], id: NodeId) -> String {
         .map_or_else(|| id.to_string(), |node| node.name.clone())
 }
 
-fn node_model(node: &NodeStatus) -> model::Node {
+pub(super) fn node_model(node: &NodeStatus) -> model::Node {
     model::Node {
         name: node.name.clone(),
         id: node.id.to_string(),

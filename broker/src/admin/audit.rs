@@ -15,6 +15,7 @@ use flotte_cluster::log_limit::LogLimit;
 use futures::{StreamExt as _, stream};
 use metrics::counter;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 use super::problem::problem;
@@ -38,7 +39,8 @@ const SHOWN_CHARS_MAX: usize = 1_024;
 /// The interval between checks for refusals that were held back.
 const POLL_EVERY: Duration = Duration::from_secs(5);
 
-/// The sender of a request.
+/// The sender of a request. Handlers of requests that need an operator find it in the extensions.
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Caller {
     /// `token:NAME`, `socket`, `loopback` or [`STRANGER`].
     pub who: String,
@@ -74,6 +76,7 @@ struct Pending {
 
 /// Handles a request and writes its line. The request runs to its end even if the caller disconnects, so the line has the result.
 pub(super) async fn recorded(caller: Caller, mut request: Request, next: Next) -> Response {
+    request.extensions_mut().insert(caller.clone());
     let target = request
         .uri()
         .path_and_query()
@@ -102,6 +105,20 @@ pub(super) async fn recorded(caller: Caller, mut request: Request, next: Next) -
         let detail = error.to_string();
         problem(StatusCode::INTERNAL_SERVER_ERROR, "Failed", &detail)
     })
+}
+
+/// Writes the line of a request that the node `via` has received and passed on to this node.
+pub(super) fn relayed(caller: &Caller, via: &str, what: &str, body: &str, status: u16) {
+    info!(
+        target: AUDIT,
+        who = caller.who,
+        from = caller.from.map(display),
+        via,
+        what,
+        body = %cut(body, SHOWN_CHARS_MAX),
+        result = status,
+        "admin request"
+    );
 }
 
 impl Pending {

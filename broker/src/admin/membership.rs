@@ -1,6 +1,4 @@
-//! The API for cluster operations: join, leave, drain and rebalance.
-
-use std::time::Duration;
+//! The API for cluster operations: join, leave and rebalance.
 
 use axum::Json;
 use axum::extract::State;
@@ -9,25 +7,18 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use flotte_cluster::handle::{JoinError, LeaveError};
-use flotte_mqtt::reason::ReasonCode;
-use tokio::time::Instant;
 use tracing::info;
 
 use super::Context;
 use super::problem::problem;
 use crate::config::HostPort;
-use crate::interface::model::{Drain, Join, Joining, Leave, NodeLoad, Rebalance};
+use crate::interface::model::{Join, Joining, Leave, NodeLoad, Rebalance};
 use crate::rebalance;
-
-/// How long to wait for the node to accept clients again after a drain is cancelled.
-const UNDO_MAX: Duration = Duration::from_secs(5);
-const UNDO_POLL: Duration = Duration::from_millis(20);
 
 pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new()
         .route("/cluster/join", post(join))
         .route("/cluster/leave", post(leave))
-        .route("/drain", post(drain))
         .route("/rebalance", get(rebalanced).post(begin_rebalance))
 }
 
@@ -137,51 +128,6 @@ fn not_joined(error: &JoinError) -> Response {
         | JoinError::NameTaken(_) => (StatusCode::CONFLICT, "Refused"),
     };
     problem(status, title, &error.to_string())
-}
-
-/// 202: the node moves its clients to other nodes and refuses new clients. 200: the node accepts clients again.
-async fn drain(
-    State(context): State<Context>,
-    asked: Result<Json<Drain>, JsonRejection>,
-) -> Response {
-    match asked {
-        Ok(Json(asked)) if asked.undo => undo_drain(&context, asked).await,
-        Ok(Json(asked)) => {
-            info!(stop = asked.stop, "asked to drain");
-            context.controls.drain.send_replace(true);
-            if asked.stop {
-                context.controls.stop.cancel();
-            }
-            (StatusCode::ACCEPTED, Json(asked)).into_response()
-        }
-        Err(error) => problem(error.status(), "Invalid request", &error.body_text()),
-    }
-}
-
-async fn undo_drain(context: &Context, asked: Drain) -> Response {
-    let refused = |detail: &str| problem(StatusCode::CONFLICT, "Refused", detail);
-    if asked.stop || context.controls.stop.is_cancelled() {
-        return refused("this node is stopping");
-    }
-    info!("asked to accept clients again");
-    context.controls.drain.send_replace(false);
-    let departures = &context.shared.departures;
-    let begin = Instant::now();
-    // A node whose leave was cancelled accepts clients again by itself, so keep waiting in that case.
-    let leaves = || {
-        departures.reason() == Some(ReasonCode::ServerMoved)
-            && context.shared.cluster().membership().is_leaving()
-    };
-    while departures.reason().is_some() && !leaves() && begin.elapsed() < UNDO_MAX {
-        tokio::time::sleep(UNDO_POLL).await;
-    }
-    match departures.reason() {
-        None => Json(asked).into_response(),
-        Some(ReasonCode::ServerMoved) => {
-            refused("this node is leaving the cluster: cancel with `flotte ctl leave --stay`")
-        }
-        Some(_) => refused("this node is stopping"),
-    }
 }
 
 /// 202: nodes with too many clients move some to nodes with too few. GET reports the progress.

@@ -8,6 +8,7 @@ mod audit;
 mod backup;
 mod bans;
 mod clients;
+mod doctor;
 mod escape;
 mod events;
 mod gate;
@@ -19,8 +20,11 @@ pub(crate) mod local_clients;
 mod local_traces;
 mod me;
 mod membership;
+mod nodes;
 mod operations;
+mod orders;
 mod origin_guard;
+mod overview;
 mod page;
 mod paging;
 mod problem;
@@ -31,6 +35,7 @@ mod reading;
 mod recover;
 mod restore;
 mod retained_levels;
+mod samples;
 mod server;
 mod sessions;
 mod shares;
@@ -38,6 +43,8 @@ mod subscriptions;
 mod top;
 mod topics;
 mod traces;
+mod troubles;
+mod vitals;
 mod why;
 
 use std::future::ready;
@@ -74,6 +81,7 @@ use crate::unix_socket::SocketFile;
 use audit::Audit;
 use gate::{Gate, Policy};
 use server::CONNECTIONS_MAX;
+pub(crate) use vitals::Vitals;
 
 /// Only the node's own user may connect to the socket.
 const SOCKET_MODE: u32 = 0o600;
@@ -95,6 +103,7 @@ pub(crate) struct Context {
     pub(crate) shared: Arc<Shared>,
     pub(crate) reloader: Arc<Reloader>,
     pub(crate) recorder: PrometheusHandle,
+    pub(crate) vitals: Arc<Vitals>,
     /// Cancelled once all listeners accept clients.
     pub(crate) open: CancellationToken,
     pub(crate) controls: Controls,
@@ -163,7 +172,8 @@ impl Admin {
             }
         };
         let upkeep = async { tokio::join!(audit.keep_up(), https::warn_of_expiry(tls.as_deref())) };
-        tokio::join!(port, socket, shutdown.run_until_cancelled(upkeep));
+        let sampling = shutdown.run_until_cancelled(samples::keep_taking(&context));
+        tokio::join!(port, socket, sampling, shutdown.run_until_cancelled(upkeep));
     }
 }
 
@@ -196,6 +206,10 @@ fn routes() -> Router<Context> {
     let all = api::routes()
         .merge(clients::routes())
         .merge(me::routes())
+        .merge(nodes::routes())
+        .merge(overview::routes())
+        .merge(doctor::routes())
+        .merge(orders::routes())
         .merge(operations::routes())
         .merge(bans::routes())
         .merge(publish::routes())

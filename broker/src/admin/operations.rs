@@ -1,23 +1,18 @@
-//! The API to reload a node's files and to change its log level.
+//! The API to reload a node's files.
 
 use axum::Json;
 use axum::extract::State;
-use axum::extract::rejection::JsonRejection;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use serde_json::json;
-use tracing::info;
 
 use super::Context;
 use super::problem::problem;
-use crate::config::log::Level;
-use crate::interface::model::{LogLevel, Reload};
+use crate::interface::model::Reload;
 
 pub(super) fn routes() -> axum::Router<Context> {
-    axum::Router::new()
-        .route("/reload", post(reload))
-        .route("/log", post(log))
+    axum::Router::new().route("/reload", post(reload))
 }
 
 /// 200 if all parts were reloaded. Otherwise 422, with the result of every part in the problem document.
@@ -52,33 +47,4 @@ fn incomplete(report: &Reload) -> Response {
     });
     let kind = [(header::CONTENT_TYPE, "application/problem+json")];
     (status, kind, body.to_string()).into_response()
-}
-
-/// Sets the log level. The next reload restores the configured level.
-async fn log(
-    State(context): State<Context>,
-    asked: Result<Json<LogLevel>, JsonRejection>,
-) -> Response {
-    let asked = match asked {
-        Ok(Json(asked)) => asked,
-        Err(error) => return problem(error.status(), "Invalid request", &error.body_text()),
-    };
-    let level = match asked.level.parse::<Level>() {
-        Ok(level) => level,
-        Err(error) => {
-            let detail = format!("`{}` is {error}", asked.level);
-            return problem(StatusCode::BAD_REQUEST, "Invalid log level", &detail);
-        }
-    };
-    match context.reloader.set_log_level(&level) {
-        Ok(()) => {
-            info!(level = level.as_str(), "log level set");
-            Json(asked).into_response()
-        }
-        Err(error) => problem(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "Log level not set",
-            &error.to_string(),
-        ),
-    }
 }

@@ -2,6 +2,8 @@
 //! answers travel as JSON, so an answer can use the types of the API. Both sides must ignore unknown fields and give new fields
 //! a default, because two versions run together during an upgrade.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use flotte_cluster::id::NodeId;
 use flotte_cluster::wire::{AdminQuery, ClientsAsk, ClientsRequest};
@@ -54,6 +56,19 @@ pub(super) async fn ask<Q: Query>(
     answer.ok_or_else(|| "cannot answer this: it is starting, or runs an older version".into())
 }
 
+/// Like [`ask_all`], for answers that are polled: a node that hangs delays them by `limit` at most.
+pub(super) async fn ask_all_within<Q: Query>(
+    shared: &Shared,
+    query: &Q,
+    limit: Duration,
+) -> Answers<Q::Answer> {
+    gather(shared, |node| async move {
+        let answer = tokio::time::timeout(limit, ask(shared, node, query)).await;
+        answer.unwrap_or_else(|_| Err(format!("does not answer within {limit:?}")))
+    })
+    .await
+}
+
 /// Calls `ask` for this node and all others that are up, at the same time.
 pub(super) async fn gather<T, F>(shared: &Shared, ask: impl Fn(NodeId) -> F) -> Answers<T>
 where
@@ -99,6 +114,13 @@ pub(crate) async fn answer(context: Context, query: AdminQuery) -> Option<Bytes>
         super::subscriptions::FindSubscriptions,
         super::top::Rank,
         super::why::Inquiry,
+        super::doctor::Clock,
+        super::doctor::Examine,
+        super::nodes::About,
+        super::nodes::Certificates,
+        super::nodes::Listeners,
+        super::orders::Relayed,
+        super::overview::Recent,
     }
 }
 

@@ -162,7 +162,8 @@ impl Service {
         let failure = self.health.lock().failure.clone()?;
         let (name, url) = (self.name, &self.url);
         Some(format!(
-            "{name} service: the latest request to {url} failed ({failure}); {}",
+            "{name} service: the latest request to {url} failed ({failure}); {}; check that the service runs and that \
+             this node reaches it",
             self.consequence
         ))
     }

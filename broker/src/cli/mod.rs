@@ -15,7 +15,7 @@ mod verify;
 
 use std::io;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::interface::{Exit, Failure, output};
 
@@ -49,6 +49,11 @@ enum Command {
     Config(config::Command),
     /// Inspect or control a running node.
     Ctl(ctl::Arguments),
+    /// Print the completion script for a shell. In bash, load it with `source <(flotte completions bash)`.
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
     /// Run a hook of the Helm chart, inside a pod.
     #[command(subcommand)]
     Kubernetes(kubernetes::Command),
@@ -67,6 +72,12 @@ impl Cli {
             Command::Token(command) => reported(command.run()),
             Command::Config(command) => command.run(),
             Command::Ctl(arguments) => reported(arguments.run()),
+            Command::Completions { shell } => {
+                // The generator panics if it cannot write, so it gets a buffer.
+                let mut script = Vec::new();
+                clap_complete::generate(shell, &mut Cli::command(), "flotte", &mut script);
+                written(output::print_bytes(&script))
+            }
             Command::Kubernetes(command) => reported(command.run()),
         }
     }
@@ -95,8 +106,6 @@ fn written(result: io::Result<()>) -> Exit {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     #[test]
@@ -143,6 +152,7 @@ mod tests {
                 "token",
                 "config",
                 "ctl",
+                "completions",
                 "kubernetes"
             ]
         );

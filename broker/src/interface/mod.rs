@@ -8,6 +8,7 @@ pub mod clients;
 mod exit;
 pub mod me;
 pub mod model;
+pub mod nodes;
 pub mod output;
 pub mod publish;
 pub mod recovery;

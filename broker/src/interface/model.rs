@@ -132,6 +132,9 @@ pub struct Drain {
     /// Cancel the drain. Omitted if false, because older versions do not know this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undo: bool,
+    /// The name of the node. Unset: the node that receives the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
 /// `/api/v1/rebalance`: how clients are spread over the nodes that serve.
@@ -443,7 +446,11 @@ pub struct ReloadedPart {
 /// `POST /api/v1/log`: the new log level. The response repeats it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLevel {
+    /// error, warn, info, debug or trace; or directives such as `warn,flotte=debug`.
     pub level: String,
+    /// The name of the node. Unset: the node that receives the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
 /// A problem document (RFC 9457).

@@ -27,7 +27,7 @@ pub use layered::LayerError;
 use layered::{Layered, Layers};
 pub use proxy::skip_proxy_header;
 pub use stream::{Accepted, Stream};
-pub use tls::{Loaded, NodeTls, Session, Tls, TlsError, private_key};
+pub use tls::{CertificateSummary, Loaded, NodeTls, Session, Tls, TlsError, private_key};
 pub use ws::{ForwardedFor, Origins, Rules, WebSocket};
 
 /// A connected socket.

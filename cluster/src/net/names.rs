@@ -106,7 +106,7 @@ impl Names {
     }
 
     /// Resolves the host name of a node. The returned addresses have port 0.
-    pub(super) async fn node(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+    pub(crate) async fn node(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
         if self.server.is_some()
             && let Ok(records) = self.hosts(name).await
         {

@@ -24,12 +24,17 @@ pub(super) struct Arguments {
 }
 
 impl Arguments {
+    /// Whether the backup itself goes to stdout.
+    pub fn takes_stdout(&self) -> bool {
+        self.file == Path::new(STANDARD)
+    }
+
     pub fn run(self, api: &Api, json: bool) -> Result<Exit, CtlError> {
         let shown = |backup: Backup| match json {
             true => pretty(&json!(backup)),
             false => summary(&backup),
         };
-        if self.file != Path::new(STANDARD) {
+        if !self.takes_stdout() {
             write(&shown(to_file(api, &self.file)?))?;
             return Ok(Exit::Done);
         }

@@ -67,6 +67,11 @@ pub(super) fn run(api: &Api, json: bool, command: Option<BansCommand>) -> Result
             let kind = kind.name();
             api.delete(&format!("/bans?kind={kind}&value={}", path_segment(&value)))?;
             note(format_args!("removed the ban of {kind} {value}"));
+            if json {
+                write(&pretty(
+                    &json!({ "kind": kind, "value": value, "removed": true }),
+                ))?;
+            }
         }
     }
     Ok(Exit::Done)

@@ -24,7 +24,7 @@ pub(super) fn ready(api: &Api, json: bool) -> Result<Exit, CtlError> {
     }
     if !answer.ready {
         let reasons = answer.reasons.join("; ");
-        return Err(CtlError::Refused(format!("not ready: {reasons}")));
+        return Err(CtlError::Negative(format!("not ready: {reasons}")));
     }
     if !json {
         write("ready\n")?;

@@ -12,8 +12,9 @@ use ureq::tls::TlsConfig;
 use ureq::unversioned::resolver::DefaultResolver;
 
 use super::credentials::{Credentials, CredentialsError, explain_tls};
+use super::rejection::Rejection;
 use super::socket::SocketConnector;
-use crate::interface::model::{Problem, Ready};
+use crate::interface::model::Ready;
 use crate::interface::{Exit, Failure, SOCKET};
 use crate::unix_socket;
 
@@ -31,9 +32,15 @@ pub enum CtlError {
     Unreachable { url: String, reason: String },
     #[error("{0}")]
     Refused(String),
+    /// The node answered with an error other than 404.
+    #[error("{0}")]
+    Rejected(Rejection),
     /// The resource does not exist (404).
     #[error("{0}")]
-    Unknown(String),
+    Unknown(Rejection),
+    /// The command has printed its answer, and that answer means a failure.
+    #[error("{0}")]
+    Negative(String),
     #[error("{url} does not answer like a Flotte node: {reason}")]
     Unexpected { url: String, reason: String },
     #[error("invalid URL {url:?}: {reason}")]
@@ -55,7 +62,9 @@ impl Failure for CtlError {
     fn exit(&self) -> Exit {
         match self {
             Self::Unreachable { .. } | Self::Unexpected { .. } => Exit::Unreachable,
-            Self::Refused(_) | Self::Unknown(_) => Exit::Refused,
+            Self::Refused(_) | Self::Rejected(_) | Self::Unknown(_) | Self::Negative(_) => {
+                Exit::Refused
+            }
             Self::BadUrl { .. } | Self::Credentials(_) => Exit::Usage,
             Self::Output(_) => Exit::DiskFailed,
             Self::File { exit, .. } => *exit,
@@ -252,18 +261,10 @@ impl Api {
         if status.is_success() {
             return Ok(text);
         }
-        let why = match serde_json::from_str::<Problem>(&text) {
-            Ok(Problem {
-                title,
-                detail: Some(detail),
-                ..
-            }) => format!("{title}: {detail}"),
-            Ok(Problem { title, .. }) => title,
-            Err(_) => format!("{} answers {status}", self.target()),
-        };
+        let why = Rejection::new(&self.target(), status, &text);
         Err(match status {
             StatusCode::NOT_FOUND => CtlError::Unknown(why),
-            _ => CtlError::Refused(why),
+            _ => CtlError::Rejected(why),
         })
     }
 

@@ -4,14 +4,17 @@ mod acl;
 mod backup;
 mod bans;
 mod credentials;
+mod doctor;
 mod filters;
 mod health;
 mod http;
 mod join;
 mod leave;
+mod nodes;
 mod publish;
 mod rebalance;
 mod recover;
+mod rejection;
 mod restore;
 mod retained_tree;
 mod screen;
@@ -43,7 +46,7 @@ pub(super) use table::Table;
 
 use crate::config::node;
 use crate::interface::Exit;
-use crate::interface::model::{Drain, LogLevel, Node, Page, Retained};
+use crate::interface::model::{Page, Retained};
 use crate::interface::output::{note, print, print_payload};
 use crate::visible::{self, Visible};
 
@@ -61,7 +64,7 @@ pub struct Arguments {
     data_dir: Option<PathBuf>,
     #[command(flatten)]
     credentials: Credentials,
-    /// Print the answer as JSON.
+    /// Print the answer as JSON, and an error as a problem document.
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
@@ -81,8 +84,8 @@ enum Command {
         #[arg(long)]
         ready: bool,
     },
-    /// The members of the cluster.
-    Nodes,
+    #[command(flatten)]
+    Node(nodes::NodeCommand),
     /// The session groups, each with its leader, the lag of its slowest replica, and its size.
     Groups,
     /// Clients and their sessions.
@@ -161,15 +164,6 @@ enum Command {
         #[arg(long)]
         stay: bool,
     },
-    /// Make the node redirect its clients to other nodes and reject new clients.
-    Drain {
-        /// Stop the node after the drain.
-        #[arg(long)]
-        stop: bool,
-        /// Cancel the drain, so the node accepts clients again.
-        #[arg(long, conflicts_with = "stop")]
-        undo: bool,
-    },
     /// Move clients from busy nodes to less busy nodes. Waits until no two nodes differ by 10%, or until the balance stops
     /// improving.
     Rebalance,
@@ -182,11 +176,6 @@ enum Command {
     Recover(recover::Arguments),
     /// Read certificates, users, rules and the log level again.
     Reload,
-    /// Change the log level until the next reload.
-    Log {
-        /// error, warn, info, debug or trace; or directives such as warn,flotte=debug.
-        level: String,
-    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -247,17 +236,25 @@ impl Arguments {
     /// Sends the request and prints the response.
     pub fn run(self) -> Result<Exit, CtlError> {
         let target = self.target(|variable| std::env::var_os(variable));
-        if !matches!(self.command, Command::Health { .. }) {
-            return self.ask(&target);
-        }
+        let is_health = matches!(self.command, Command::Health { .. });
         let target = match target {
             // Another node may be listening at the default URL.
-            Target::Near(dir) => Target::DataDir(dir),
-            named => named,
+            Target::Near(dir) if is_health => Target::DataDir(dir),
+            other => other,
         };
-        // Container engines allow only the exit codes 0 and 1.
-        self.ask(&target)
-            .map_err(|error| CtlError::Refused(error.to_string()))
+        let is_taken = matches!(&self.command, Command::Backup(backup) if backup.takes_stdout());
+        let json = self.json && !is_taken;
+        self.ask(&target).map_err(|error| {
+            if let Some(document) = error.document().filter(|_| json) {
+                // The first error is the one to report.
+                let _ = write(&pretty(&document));
+            }
+            match is_health {
+                // Container engines allow only the exit codes 0 and 1.
+                true => CtlError::Refused(error.to_string()),
+                false => error,
+            }
+        })
     }
 
     fn ask(self, target: &Target) -> Result<Exit, CtlError> {
@@ -266,10 +263,7 @@ impl Arguments {
             Command::Status => self.shown(api.get("/status", &[])?, show::status)?,
             Command::Ready | Command::Health { ready: true } => return ready(&api, self.json),
             Command::Health { ready: false } => return alive(&api, self.json),
-            Command::Nodes => {
-                let answer = api.get("/nodes", &[])?;
-                self.shown(answer, |page: &Page<Node>| show::nodes(&page.items))?
-            }
+            Command::Node(ref command) => return command.run(&api, &self),
             Command::Clients { ref command } => return self.clients(&api, command.as_ref()),
             Command::Sessions { command } => return sessions::run(&api, self.json, command),
             Command::Why {
@@ -299,17 +293,11 @@ impl Arguments {
             Command::Leave { node, force, stay } => {
                 return leave::leave(&api, self.json, node, force, stay);
             }
-            Command::Drain { stop, undo } => self.drain(&api, stop, undo)?,
             Command::Rebalance => return rebalance::rebalance(&api, self.json),
             Command::Backup(arguments) => return arguments.run(&api, self.json),
             Command::Restore(arguments) => return arguments.run(&api, self.json),
             Command::Recover(recover) => return recover.run(&api, self.json),
             Command::Reload => self.shown(api.post("/reload", &json!({}))?, show::reload)?,
-            Command::Log { ref level } => {
-                let answer: Value = api.post("/log", &json!({ "level": level }))?;
-                let show = |log: &LogLevel| format!("log level {}\n", log.level);
-                self.shown(answer, show)?
-            }
         };
         write(&text)?;
         Ok(Exit::Done)
@@ -329,22 +317,12 @@ impl Arguments {
             Some(ClientsCommand::Kick { id }) => {
                 api.delete(&path(id))?;
                 note(format_args!("{id} was kicked"));
+                if self.json {
+                    write(&pretty(&json!({ "client_id": id, "kicked": true })))?;
+                }
             }
         }
         Ok(Exit::Done)
-    }
-
-    fn drain(&self, api: &Api, stop: bool, undo: bool) -> Result<String, CtlError> {
-        // Older nodes reject unknown fields, so send `undo` only if it is set.
-        let asked = match undo {
-            true => json!({ "undo": true }),
-            false => json!({ "stop": stop }),
-        };
-        let answer: Value = api.post("/drain", &asked)?;
-        self.shown(answer, |drain: &Drain| match drain.undo {
-            true => "the node accepts clients again\n".to_owned(),
-            false => "the node is draining\n".to_owned(),
-        })
     }
 
     /// Selects the node to contact. Flags override the environment.
@@ -409,6 +387,9 @@ fn retained(api: &Api, json: bool, command: Option<RetainedCommand>) -> Result<E
         Some(RetainedCommand::Delete { topic }) => {
             api.delete(&format!("/retained?topic={}", path_segment(&topic)))?;
             note(format_args!("{topic} is deleted"));
+            if json {
+                write(&pretty(&json!({ "topic": topic, "deleted": true })))?;
+            }
             Ok(Exit::Done)
         }
     }

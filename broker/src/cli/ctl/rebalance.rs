@@ -35,7 +35,7 @@ pub(super) fn rebalance(api: &Api, json: bool) -> Result<Exit, CtlError> {
     if state.even {
         return Ok(Exit::Done);
     }
-    Err(CtlError::Refused(
+    Err(CtlError::Negative(
         "clients are not spread evenly: MQTT 3.x clients may reconnect to the same node, and sessions that outlive their \
          connections stay where they are"
             .to_owned(),

@@ -44,7 +44,7 @@ impl Arguments {
             show(&plan).lines().for_each(note);
         }
         if let Some(why) = plan.refused {
-            return Err(CtlError::Refused(format!("Refused: {why}")));
+            return Err(CtlError::Negative(format!("Refused: {why}")));
         }
         if self.dry_run {
             return Ok(Exit::Done);
@@ -70,7 +70,7 @@ impl Arguments {
         });
         let answer = api.post_within::<Value>("/recover", &asked, WAIT_MAX);
         let answer = answer.map_err(|error| match error {
-            CtlError::Unknown(why) => CtlError::Unknown(format!(
+            CtlError::Unknown(why) => CtlError::Refused(format!(
                 "{why}: if the node has an older version, start this version on its data first"
             )),
             other => other,

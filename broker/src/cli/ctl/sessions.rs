@@ -77,7 +77,7 @@ fn purge_all(api: &Api, json: bool, ids: Vec<String>) -> Result<Exit, CtlError> 
                 note(format_args!("purged the session of {id}"));
                 ended.push(id);
             }
-            Err(CtlError::Unknown(why)) => unknown.push((id, why)),
+            Err(CtlError::Unknown(why)) => unknown.push((id, why.to_string())),
             Err(error) => return Err(error),
         }
     }
@@ -89,7 +89,7 @@ fn purge_all(api: &Api, json: bool, ids: Vec<String>) -> Result<Exit, CtlError> 
         true => Ok(Exit::Done),
         false => {
             let why: Vec<String> = unknown.into_iter().map(|(_, why)| why).collect();
-            Err(CtlError::Unknown(why.join("; ")))
+            Err(CtlError::Negative(why.join("; ")))
         }
     }
 }

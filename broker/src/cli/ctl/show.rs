@@ -138,7 +138,7 @@ fn voters(group: &Group) -> String {
 }
 
 /// The problem lines. They are printed first, so an operator does not miss them.
-fn problems(problems: &[String]) -> String {
+pub(super) fn problems(problems: &[String]) -> String {
     let lines = problems
         .iter()
         .map(|problem| format!("problem: {problem}\n"));
@@ -153,40 +153,42 @@ fn list(names: &[String]) -> Option<String> {
     (!names.is_empty()).then(|| names.join(", "))
 }
 
+/// The columns of [`node_cells`].
+pub(super) const NODE_COLUMNS: [&str; 8] = [
+    "NODE",
+    "STATE",
+    "META",
+    "ADDRESS",
+    "INCARNATION",
+    "SINCE",
+    "LEVEL",
+    "ID",
+];
+
 /// The members of the cluster.
-pub fn nodes(nodes: &[Node]) -> String {
-    let mut table = Table::new(&[
-        "NODE",
-        "STATE",
-        "META",
-        "ADDRESS",
-        "INCARNATION",
-        "SINCE",
-        "LEVEL",
-        "ID",
-    ]);
-    for node in nodes {
-        let role = match (node.leader, node.voter) {
-            (true, _) => "leader",
-            (false, true) => "voter",
-            (false, false) => "learner",
-        };
-        table.push(vec![
-            node.name.clone(),
-            node_state(node),
-            role.to_owned(),
-            node.address.clone(),
-            node.incarnation.to_string(),
-            or_dash(since(node.since.as_deref(), SystemTime::now()).as_deref()),
-            or_dash(
-                (node.feature_level > 0)
-                    .then(|| node.feature_level.to_string())
-                    .as_deref(),
-            ),
-            node.id.clone(),
-        ]);
-    }
+fn nodes(nodes: &[Node]) -> String {
+    let mut table = Table::new(&NODE_COLUMNS);
+    nodes.iter().for_each(|node| table.push(node_cells(node)));
     table.text()
+}
+
+pub(super) fn node_cells(node: &Node) -> Vec<String> {
+    let role = match (node.leader, node.voter) {
+        (true, _) => "leader",
+        (false, true) => "voter",
+        (false, false) => "learner",
+    };
+    let level = (node.feature_level > 0).then(|| node.feature_level.to_string());
+    vec![
+        node.name.clone(),
+        node_state(node),
+        role.to_owned(),
+        node.address.clone(),
+        node.incarnation.to_string(),
+        or_dash(since(node.since.as_deref(), SystemTime::now()).as_deref()),
+        or_dash(level.as_deref()),
+        node.id.clone(),
+    ]
 }
 
 /// A timestamp with its age.
@@ -436,7 +438,7 @@ pub(super) fn yes_or_no(yes: bool) -> String {
     if yes { "yes" } else { "no" }.to_owned()
 }
 
-fn duration(seconds: u64) -> String {
+pub(super) fn duration(seconds: u64) -> String {
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds} s"),

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::http::{Api, CtlError, path_segment};
-use super::{PAGE, Table, list};
+use super::{PAGE, Table, list, pretty, write};
 use crate::interface::Exit;
 use crate::interface::activity::{ClientEvent, NewTrace, Trace, TraceRecord};
 use crate::interface::model::Page;
@@ -90,6 +90,9 @@ pub fn traces(api: &Api, json: bool, command: Option<TracesCommand>) -> Result<E
         Some(TracesCommand::Delete { id }) => {
             api.delete(&path(&id))?;
             note(format_args!("trace {id} is deleted"));
+            if json {
+                write(&pretty(&json!({ "id": id, "deleted": true })))?;
+            }
             Ok(Exit::Done)
         }
     }

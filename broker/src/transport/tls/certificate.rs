@@ -33,6 +33,28 @@ impl Identity {
     }
 }
 
+/// What operators need to know about a certificate that a node presents.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Summary {
+    /// The distinguished name, or the alternative names if that is empty.
+    pub subject: String,
+    pub not_before: SystemTime,
+    pub not_after: SystemTime,
+}
+
+impl Summary {
+    /// Returns `None` if the certificate cannot be decoded.
+    pub(super) fn of(der: &[u8]) -> Option<Summary> {
+        let (not_before, not_after) = holds(der)?;
+        let name = Identity(CertIdentity::DistinguishedName).of(der);
+        Some(Summary {
+            subject: name.map_or_else(|| host_names(der).join(", "), String::from),
+            not_before,
+            not_after,
+        })
+    }
+}
+
 /// The start and end of a certificate's validity period.
 pub fn holds(der: &[u8]) -> Option<(SystemTime, SystemTime)> {
     let certificate = Certificate::from_der(der).ok()?;

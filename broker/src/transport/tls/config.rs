@@ -14,7 +14,7 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{CipherSuite, ServerConfig};
 use tracing::warn;
 
-use super::certificate::{self, Identity};
+use super::certificate::{self, Identity, Summary};
 use super::pem::{PemReader, TlsError};
 use super::session::Session;
 use super::settings::{CurrentSettings, TlsSettings};
@@ -48,9 +48,7 @@ struct Current {
     terms: Arc<TlsSettings>,
     /// The digest of all files, to detect changes.
     digest: [u8; 32],
-    /// The validity period of the certificate.
-    certificate_begin: Option<SystemTime>,
-    certificate_end: Option<SystemTime>,
+    certificate: Option<Summary>,
     /// The earliest `nextUpdate` of the revocation lists.
     crl_end: Option<SystemTime>,
 }
@@ -152,12 +150,23 @@ impl Tls {
         Arc::clone(&self.current.read().terms.config)
     }
 
+    /// The certificate in force.
+    pub fn certificate(&self) -> Option<Summary> {
+        self.current.read().certificate.clone()
+    }
+
+    /// When the next update of the revocation lists in force is due.
+    pub fn crl_end(&self) -> Option<SystemTime> {
+        self.current.read().crl_end
+    }
+
     /// Exports the expiry times of the certificate and revocation lists, and logs each file that is not valid at `now`.
     pub fn warn_of_expiry(&self, now: SystemTime) {
         let current = Arc::clone(&self.current.read());
         let Files { listener, .. } = &self.files;
+        let certificate = current.certificate.as_ref();
         for (name, end) in [
-            (CERTIFICATE_END, current.certificate_end),
+            (CERTIFICATE_END, certificate.map(|own| own.not_after)),
             (CRL_END, current.crl_end),
         ] {
             let since_1970 = end.and_then(|end| end.duration_since(SystemTime::UNIX_EPOCH).ok());
@@ -176,11 +185,12 @@ impl Tls {
         let Files { cert, crl, .. } = &self.files;
         let name = |file: &Option<PathBuf>| file.clone().unwrap_or_default().display().to_string();
         let mut warnings = Vec::new();
-        if current.certificate_begin.is_some_and(|begin| begin > now) {
+        let certificate = current.certificate.as_ref();
+        if certificate.is_some_and(|own| own.not_before > now) {
             let text = "the certificate is not valid yet: clients refuse it";
             warnings.push(format!("{}: {text}", name(cert)));
         }
-        if current.certificate_end.is_some_and(|end| end < now) {
+        if certificate.is_some_and(|own| own.not_after < now) {
             let text = "the certificate has expired: clients refuse it";
             warnings.push(format!("{}: {text}", name(cert)));
         }
@@ -203,11 +213,7 @@ impl Files {
         let key = files.required("key", &self.key)?;
         let provider = Arc::new(provider());
         let certified = files.certified(cert, key, &provider)?;
-        let holds = certified
-            .cert
-            .first()
-            .and_then(|own| certificate::holds(own));
-        let (certificate_begin, certificate_end) = holds.unzip();
+        let certificate = certified.cert.first().and_then(|own| Summary::of(own));
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(|e| files.unusable("cert", cert, e.to_string()))?;
@@ -227,8 +233,7 @@ impl Files {
         Ok(Arc::new(Current {
             terms: Arc::new(TlsSettings::new(config, clients)),
             digest: files.digest(),
-            certificate_begin,
-            certificate_end,
+            certificate,
             crl_end,
         }))
     }

@@ -10,6 +10,7 @@ mod session;
 mod settings;
 mod verifier;
 
+pub use certificate::Summary as CertificateSummary;
 pub use config::{Loaded, Tls};
 pub use nodes::NodeTls;
 pub use pem::{TlsError, private_key};

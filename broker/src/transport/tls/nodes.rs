@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use flotte_cluster::config::{Credentials, Tls};
 use metrics::gauge;
+use parking_lot::Mutex;
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::UnixTime;
@@ -13,30 +14,42 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::watch;
 
-use super::certificate;
+use super::certificate::Summary;
 use super::node_verifier::NodeVerifier;
 use super::pem::{PemReader, TlsError};
 use crate::config::cluster::Config;
 
-/// This node's credentials towards other nodes.
+/// This node's credentials towards other nodes. Clones share them.
+#[derive(Clone)]
 pub struct NodeTls {
     config: Config,
     current: watch::Sender<Credentials>,
+    /// Describes the certificate in `current`.
+    certificate: Arc<Mutex<Option<Summary>>>,
 }
 
 impl NodeTls {
     /// Reads the files; blocks.
     pub fn new(config: &Config) -> Result<NodeTls, TlsError> {
+        let (credentials, certificate) = load(config)?;
         Ok(NodeTls {
-            current: watch::Sender::new(load(config)?),
+            current: watch::Sender::new(credentials),
+            certificate: Arc::new(Mutex::new(certificate)),
             config: config.clone(),
         })
     }
 
     /// Reads the files again; blocks. After an error, the previous credentials stay in use.
     pub fn reload(&self) -> Result<(), TlsError> {
-        self.current.send_replace(load(&self.config)?);
+        let (credentials, certificate) = load(&self.config)?;
+        self.current.send_replace(credentials);
+        *self.certificate.lock() = certificate;
         Ok(())
+    }
+
+    /// The certificate in force.
+    pub fn certificate(&self) -> Option<Summary> {
+        self.certificate.lock().clone()
     }
 
     pub fn for_cluster(&self) -> Tls {
@@ -47,7 +60,7 @@ impl NodeTls {
     }
 }
 
-fn load(config: &Config) -> Result<Credentials, TlsError> {
+fn load(config: &Config) -> Result<(Credentials, Option<Summary>), TlsError> {
     let mut files = PemReader::new("cluster.tls".into());
     let [cert, key, ca] = config
         .tls_files()
@@ -61,14 +74,15 @@ fn load(config: &Config) -> Result<Credentials, TlsError> {
     let (own, issuers) = certified.cert.split_first().expect("the reader found one");
     let checked = verifier.check(own, issuers, UnixTime::now());
     checked.map_err(|why| files.unusable("cert", cert, format!("the certificate {why}")))?;
-    let end = certificate::holds(own)
-        .and_then(|(_, end)| end.duration_since(SystemTime::UNIX_EPOCH).ok());
+    let certificate = Summary::of(own);
+    let end = certificate.as_ref().map(|own| own.not_after);
+    let end = end.and_then(|end| end.duration_since(SystemTime::UNIX_EPOCH).ok());
     let credentials = credentials(certified, Arc::new(verifier), provider)
         .map_err(|error| files.unusable("cert", cert, error.to_string()))?;
     if let Some(end) = end {
         gauge!("flotte_tls_node_certificate_expiry_timestamp_seconds").set(end);
     }
-    Ok(credentials)
+    Ok((credentials, certificate))
 }
 
 /// Only TLS 1.3, which renews the keys of a long connection. Sessions are not resumed, so every connection checks the certificate.

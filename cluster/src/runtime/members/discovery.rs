@@ -92,6 +92,17 @@ impl Discovery {
         self.trouble.lock().clone()
     }
 
+    /// Looks up the discovery name without the cache, and counts the addresses. `None` if no name is configured.
+    pub async fn look_up(&self) -> Option<Result<usize, NameError>> {
+        let found = self.ask(self.what.as_ref()?).await;
+        Some(found.map(|(addresses, _)| addresses.len()))
+    }
+
+    /// The resolver for the names of nodes.
+    pub fn names(&self) -> &Names {
+        &self.names
+    }
+
     async fn resolve(&self, what: &Discover) -> BTreeSet<String> {
         let mut resolved = self.resolved.lock().await;
         if resolved.until.is_some_and(|until| Instant::now() < until) {

@@ -1,5 +1,5 @@
-//! Describes the cluster's problems for the operator on call, the most urgent first. This module is pure. Its input is this
-//! node's view, which may be outdated if the node is cut off.
+//! Describes the cluster's problems for the operator on call, the most urgent first. Each sentence says what is the matter and
+//! what to do. This module is pure. Its input is this node's view, which may be outdated if the node is cut off.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,8 @@ impl View<'_> {
         self.this_node(&mut problems);
         if let Some((free, needed)) = self.full {
             problems.push(format!(
-                "the disk of this node is full: {} MiB are free and {} MiB are needed; retained messages and new clients are refused",
+                "the disk of this node is full: {} MiB are free and {} MiB are needed; retained messages and new clients are refused \
+                 until you make room on the volume of its data directory, or delete retained messages",
                 free >> 20,
                 needed >> 20
             ));
@@ -61,19 +62,28 @@ impl View<'_> {
     fn this_node(&self, problems: &mut Vec<String>) {
         match self.state {
             State::Up | State::Left => return,
-            State::Joining => problems.push(format!("this node is not up: {}", self.progress)),
+            State::Joining => problems.push(format!(
+                "this node is not up: {}; if this lasts, see its log, and check the network with `flotte ctl doctor`",
+                self.progress
+            )),
             State::NoQuorum => {
                 let since = self.unleased_ms.map(|ms| format!(" for {}", duration(ms)));
                 problems.push(format!(
-                    "this node has had no lease to serve{}, as {}: it does not read from clients",
+                    "this node has had no lease to serve{}, as {}: it does not read from clients until it reaches a \
+                     majority again; check the other nodes and the network with `flotte ctl doctor`, as a restart does not help",
                     since.unwrap_or_default(),
                     self.why_unleased()
                 ));
             }
         }
-        problems.extend(self.trouble.clone());
+        problems.extend(self.trouble.iter().map(|trouble| {
+            format!("{trouble}; check `cluster.discover_dns` and the records in DNS")
+        }));
         if !self.nodes.is_empty() {
-            problems.push("this node's information about other nodes may be old".into());
+            problems.push(
+                "this node's information about other nodes may be old: ask a node that is up"
+                    .into(),
+            );
         }
     }
 
@@ -113,7 +123,8 @@ impl View<'_> {
         for group in self.groups {
             let Some(joint) = &group.joint else { continue };
             problems.push(format!(
-                "the voters of {} change from {} to {}: until that is finished it needs a majority of both",
+                "the voters of {} change from {} to {}: until that is finished it needs a majority of both, so do not \
+                 stop any of them",
                 groups_named(&[group.id]),
                 names(&joint.old),
                 names(&joint.new)
@@ -123,22 +134,20 @@ impl View<'_> {
 
     /// Reports groups without a reachable quorum or without a leader.
     fn quorums(&self, problems: &mut Vec<String>) {
-        problems.extend(self.lost_quorums(|_| true));
+        let effect = match self.state {
+            State::Up => "clients whose sessions are in a group without a quorum cannot connect: ",
+            _ => "",
+        };
+        let lost = self.lost_quorums(|_| true).into_iter();
+        problems.extend(lost.map(|lost| format!("{lost}; {effect}{WAY_OUT}")));
         let groups = self.groups.iter().filter(|group| group.leader.is_none());
         let leaderless =
             groups.filter(|group| !group.voters.is_empty() && !self.lacks_quorum(group));
         let leaderless: Vec<GroupId> = leaderless.map(|group| group.id).collect();
-        if self.groups.iter().any(|group| self.lacks_quorum(group)) {
-            if self.state == State::Up {
-                problems.push(
-                    "clients whose sessions are in a group without a quorum cannot connect".into(),
-                );
-            }
-            problems.push(WAY_OUT.into());
-        }
         if !leaderless.is_empty() {
             problems.push(format!(
-                "no leader of {}: an election is in progress",
+                "no leader of {}: an election is in progress; if it takes more than some seconds, check the network and the \
+                 disks with `flotte ctl doctor`",
                 groups_named(&leaderless)
             ));
         }
@@ -184,10 +193,14 @@ impl View<'_> {
             let NodeStatus { name, address, .. } = node;
             if !node.up {
                 let since = self.since(node);
-                problems.push(format!("node {name} ({address}) is down since {since}"));
+                problems.push(format!(
+                    "node {name} ({address}) is down since {since}: start it again, or check the network if it runs; if it is \
+                     gone for good, remove it with `flotte ctl leave --force {name}`"
+                ));
             } else if !node.connected {
                 problems.push(format!(
-                    "node {name} ({address}) counts as up, but this node does not reach it"
+                    "node {name} ({address}) counts as up, but this node does not reach it: check that it runs, and find \
+                     out why its port does not answer with `flotte ctl doctor`"
                 ));
             }
         }
@@ -233,7 +246,8 @@ impl View<'_> {
         let others = self.nodes.iter().filter(|node| node.down_after_ms > 0);
         for node in others.filter(|node| node.down_after_ms != mine) {
             problems.push(format!(
-                "node {} has `cluster.node_down_after_ms` = {}, this one {mine}: it should be the same on all nodes",
+                "node {} has `cluster.node_down_after_ms` = {}, this one {mine}: it should be the same on all nodes, so \
+                 change it and restart them one by one",
                 node.name, node.down_after_ms
             ));
         }
@@ -248,11 +262,14 @@ impl View<'_> {
                     0 => "it holds no replica any more, and ends when its clients are gone".into(),
                     _ => format!("{left} of its replicas have to move first"),
                 };
-                problems.push(format!("node {name} is leaving the cluster: {how_far}"));
+                problems.push(format!(
+                    "node {name} is leaving the cluster: {how_far}; keep it running, or cancel with `flotte ctl leave --stay {name}`"
+                ));
             }
             if node.draining && node.up {
                 problems.push(format!(
-                    "node {name} is draining: its clients go to other nodes, and it takes no new ones until its disk has room, its next start, or `flotte ctl drain --undo`"
+                    "node {name} is draining: its clients go to other nodes, and it takes no new ones; end that with \
+                     `flotte ctl drain --undo --node {name}` or a restart, or make room if its disk is full"
                 ));
             }
         }
@@ -431,7 +448,10 @@ mod tests {
         (known.nodes[0].up, known.nodes[0].connected) = (false, false);
         assert_eq!(
             known.problems(),
-            ["node n1 (n1.example:7883) is down since 1 h 2 min"]
+            [
+                "node n1 (n1.example:7883) is down since 1 h 2 min: start it again, or check the network if it runs; if it is \
+                 gone for good, remove it with `flotte ctl leave --force n1`"
+            ]
         );
     }
 
@@ -449,12 +469,13 @@ mod tests {
         assert!(problems[1].contains("may be old"), "{problems:?}");
         assert_eq!(
             problems[2],
-            "no quorum of the meta group and groups 1, 2 from here: of 3 voters 2 are missing: \
-             n1 (down since 1 h 2 min), n2 (not reached at n2.example:7883)"
+            format!(
+                "no quorum of the meta group and groups 1, 2 from here: of 3 voters 2 are missing: \
+                 n1 (down since 1 h 2 min), n2 (not reached at n2.example:7883); {WAY_OUT}"
+            )
         );
-        assert_eq!(problems[3], WAY_OUT);
         assert!(
-            problems[5].contains("n2.example:7883) counts as up, but"),
+            problems[4].contains("n2.example:7883) counts as up, but"),
             "{problems:?}"
         );
     }
@@ -480,7 +501,7 @@ mod tests {
             problems[0].starts_with("no quorum of group 2 from here: of 2 voters 1 is missing: n1"),
             "{problems:?}"
         );
-        assert!(problems[1].contains("cannot connect"), "{problems:?}");
+        assert!(problems[0].contains("cannot connect"), "{problems:?}");
     }
 
     /// With node 1 down, the three new voters still have a majority, but the two old voters do not.
@@ -491,7 +512,8 @@ mod tests {
             old: [1, 2].map(NodeId).into(),
             new: [1, 2, 3].map(NodeId).into(),
         }));
-        let changes = "the voters of group 2 change from n1, n2 to n1, n2, n3: until that is finished it needs a majority of both";
+        let changes = "the voters of group 2 change from n1, n2 to n1, n2, n3: until that is finished it needs a majority of both, \
+                       so do not stop any of them";
         assert_eq!(known.problems(), [changes]);
         (known.nodes[0].up, known.nodes[0].connected) = (false, false);
         let problems = known.problems();
@@ -505,9 +527,11 @@ mod tests {
     fn an_election_is_no_lost_quorum() {
         let mut known = known();
         known.groups[1].leader = None;
-        assert_eq!(
-            known.problems(),
-            ["no leader of group 1: an election is in progress"]
+        let problems = known.problems();
+        let words = "no leader of group 1: an election is in progress; if it takes";
+        assert!(
+            problems.len() == 1 && problems[0].starts_with(words),
+            "{problems:?}"
         );
     }
 
@@ -557,10 +581,8 @@ mod tests {
         known.groups.clear();
         known.state = State::Joining;
         let problems = known.problems();
-        assert_eq!(
-            problems[0],
-            "this node is not up: asking to join the cluster"
-        );
+        let words = "this node is not up: asking to join the cluster; if this lasts";
+        assert!(problems[0].starts_with(words), "{problems:?}");
         assert_eq!(
             problems.last().map(String::as_str),
             Some("two nodes tolerate no failure: add a third")

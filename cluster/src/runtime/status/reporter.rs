@@ -130,8 +130,12 @@ impl Reporter {
                 (status.disk.free, needed)
             }),
         };
-        let fatal = self.node.host.fatal.reason().map(|death| death.to_string());
-        let failure = self.node.recovery.failure.clone();
+        let fatal = self.node.host.fatal.reason();
+        let fatal =
+            fatal.map(|death| format!("{death}; this node exits, so see the end of its log"));
+        let failure = self.node.recovery.failure.as_ref();
+        let failure =
+            failure.map(|why| format!("{why}; mend that, then repeat `flotte ctl recover`"));
         let urgent = [fatal, failure, self.membership.rival()].into_iter();
         urgent.flatten().chain(view.problems()).collect()
     }

@@ -1,0 +1,3 @@
+# shellcheck shell=bash
+# Completion of flotte for bash. The installed binary makes the script.
+eval "$(flotte completions bash)"
