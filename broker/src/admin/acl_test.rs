@@ -11,12 +11,12 @@ use axum::routing::get;
 use flotte_cluster::wire::{AclDecision, AclTest, ClientsAsk};
 use flotte_mqtt::ClientId;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
-use serde::Deserialize;
 
 use super::Context;
 use super::clients::ask_all;
 use super::problem::problem;
 use crate::auth::acl::{Granted, Refusal, Subject};
+use crate::interface::clients::{AclAction, AclTestQuery};
 use crate::interface::model;
 use crate::router::qos_from;
 use crate::state::Shared;
@@ -25,35 +25,12 @@ pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new().route("/acl/test", get(test))
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TestQuery {
-    client: String,
-    #[serde(default)]
-    user: String,
-    action: Action,
-    topic: String,
-    #[serde(default)]
-    qos: u32,
-    #[serde(default)]
-    retain: bool,
-    /// The address of a client that is not connected.
-    ip: Option<IpAddr>,
-}
-
-#[derive(Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Action {
-    Publish,
-    Subscribe,
-}
-
-async fn test(State(context): State<Context>, Query(query): Query<TestQuery>) -> Response {
+async fn test(State(context): State<Context>, Query(query): Query<AclTestQuery>) -> Response {
     let shared = &context.shared;
     let ask = AclTest {
         client: query.client,
         user: query.user,
-        subscribe: query.action == Action::Subscribe,
+        subscribe: query.action == AclAction::Subscribe,
         topic: query.topic,
         qos: query.qos,
         retain: query.retain,

@@ -14,8 +14,9 @@ use serde::{Deserialize, Serialize};
 use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::problem::problem;
 use super::{Context, queries};
-use crate::interface::bans::{self as model, BanKind, BanQuery, BansQuery, NewBan};
+use crate::interface::bans::{self as model, BanKind, BanQuery, NewBan};
 use crate::interface::model::Page;
+use crate::interface::model::PageQuery;
 use crate::network::Network;
 use crate::state::Shared;
 
@@ -40,7 +41,7 @@ impl queries::Query for CloseBanned {
 }
 
 /// Lists client ids, then users, then addresses. A cursor is `KIND:VALUE`.
-async fn list(State(context): State<Context>, Query(query): Query<BansQuery>) -> Response {
+async fn list(State(context): State<Context>, Query(query): Query<PageQuery>) -> Response {
     let after = match query.cursor.as_deref().map(target_of_cursor) {
         Some(None) => {
             let detail = "`cursor` must be `next` of the previous page";

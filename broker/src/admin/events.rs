@@ -12,8 +12,9 @@ use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::problem::problem;
 use super::queries::{self, ANSWER_BYTES_MAX, ask_all};
 use crate::activity::{Event, Kind, What};
-use crate::interface::activity::{ActivityQuery, ClientEvent};
+use crate::interface::activity::ClientEvent;
 use crate::interface::model::Page;
+use crate::interface::model::PageQuery;
 use crate::state::Shared;
 
 /// How far the clocks of two nodes may differ for a takeover to be matched with its cause.
@@ -28,7 +29,7 @@ pub(super) fn routes() -> axum::Router<Context> {
 async fn events(
     State(context): State<Context>,
     Path(id): Path<String>,
-    Query(query): Query<ActivityQuery>,
+    Query(query): Query<PageQuery>,
 ) -> Response {
     let Ok(before_us) = query.cursor.as_deref().map_or(Ok(u64::MAX), str::parse) else {
         return bad_cursor();

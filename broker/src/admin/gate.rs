@@ -149,7 +149,7 @@ async fn pass(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) -
 }
 
 /// The role that a request needs. `None` if anybody may send it.
-fn needed_role(method: &Method, path: &str) -> Option<Role> {
+pub(super) fn needed_role(method: &Method, path: &str) -> Option<Role> {
     let reads = matches!(*method, Method::GET | Method::HEAD);
     if !reads || OPERATORS_ONLY.iter().any(|part| path.starts_with(part)) {
         return Some(Role::Operator);

@@ -2,7 +2,6 @@
 
 use axum::Json;
 use axum::extract::State;
-use axum::extract::rejection::JsonRejection;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -23,14 +22,7 @@ pub(super) fn routes() -> axum::Router<Context> {
 }
 
 /// 202: the member will leave once its replicas have moved. 200: it was removed by force, or it stays.
-async fn leave(
-    State(context): State<Context>,
-    asked: Result<Json<Leave>, JsonRejection>,
-) -> Response {
-    let asked = match asked {
-        Ok(Json(asked)) => asked,
-        Err(error) => return problem(error.status(), "Invalid request", &error.body_text()),
-    };
+async fn leave(State(context): State<Context>, Json(asked): Json<Leave>) -> Response {
     let cluster = context.shared.cluster().clone();
     let name = asked.node.clone().unwrap_or_else(|| cluster.node_name());
     info!(%name, force = asked.force, stay = asked.stay, "asked to leave");
@@ -68,14 +60,7 @@ fn refused(error: &LeaveError) -> Response {
 }
 
 /// 202: the request is saved on disk. The node drains, restarts with a new identity and joins the other cluster.
-async fn join(
-    State(context): State<Context>,
-    asked: Result<Json<Join>, JsonRejection>,
-) -> Response {
-    let asked = match asked {
-        Ok(Json(asked)) => asked,
-        Err(error) => return problem(error.status(), "Invalid request", &error.body_text()),
-    };
+async fn join(State(context): State<Context>, Json(asked): Json<Join>) -> Response {
     if let Err(error) = asked.address.parse::<HostPort>() {
         let detail = format!("`{}`: {error}", asked.address);
         return problem(StatusCode::BAD_REQUEST, "Invalid address", &detail);

@@ -21,6 +21,7 @@ mod local_traces;
 mod me;
 mod membership;
 mod nodes;
+mod openapi;
 mod operations;
 mod orders;
 mod origin_guard;
@@ -226,18 +227,17 @@ fn routes() -> Router<Context> {
         .merge(traces::routes())
         .merge(live::routes())
         .merge(acl_test::routes())
+        .merge(openapi::routes())
         .merge(topics::routes());
     // Escaping needs the whole answer, and these are streams.
     let streamed = backup::routes().merge(restore::routes());
+    let api = all.layer(map_response(escape::shown)).merge(streamed);
     Router::new()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
         .merge(page::routes())
-        .nest(
-            "/api/v1",
-            all.layer(map_response(escape::shown)).merge(streamed),
-        )
+        .nest("/api/v1", api.layer(map_response(problem::from_rejection)))
         .fallback(problem::not_found)
 }
 

@@ -15,7 +15,8 @@ use super::problem::problem;
 use super::vitals::{epoch_ms, wall_ms};
 use super::{Context, queries};
 use crate::interface::model::Page;
-use crate::interface::nodes::{Certificate, Listener, Member, PageQuery};
+use crate::interface::model::PageQuery;
+use crate::interface::nodes::{Certificate, Listener, Member};
 
 /// Scripts poll the members while nodes fail, so the list does not wait long for any node.
 const ABOUT_MAX: Duration = Duration::from_millis(500);

@@ -2,7 +2,6 @@
 
 use axum::Json;
 use axum::extract::State;
-use axum::extract::rejection::JsonRejection;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
@@ -19,14 +18,7 @@ pub(super) fn routes() -> axum::Router<Context> {
 }
 
 /// 200: the plan; nothing has changed. 202: the order is saved on disk, and the node restarts as a cluster of one.
-async fn recover(
-    State(context): State<Context>,
-    asked: Result<Json<Recover>, JsonRejection>,
-) -> Response {
-    let asked = match asked {
-        Ok(Json(asked)) => asked,
-        Err(error) => return problem(error.status(), "Invalid request", &error.body_text()),
-    };
+async fn recover(State(context): State<Context>, Json(asked): Json<Recover>) -> Response {
     let cluster = context.shared.cluster();
     let others = match asked.force {
         true => Others::GivenUp,

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::body::{Body, BodyDataStream};
-use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -18,7 +17,6 @@ use axum::routing::get;
 use bytes::Bytes;
 use flotte_cluster::backup::{Contents, Error, Verifier};
 use futures::{StreamExt as _, stream};
-use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -27,7 +25,7 @@ use super::Context;
 use super::backup::refusal;
 use super::problem::problem;
 use crate::config::Config;
-use crate::interface::backup::{RestoreLine, RestoreState, Restored};
+use crate::interface::backup::{RestoreLine, RestoreQuery, RestoreState, Restored};
 
 const REFUSED: &str = "Not restored";
 /// An upload that sends nothing for this long counts as ended.
@@ -40,22 +38,11 @@ pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new().route("/restore", get(check).post(restore).delete(undo))
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Asked {
-    /// The id of the backup, in hex.
-    backup: Option<String>,
-    /// Restore the backup even if it exceeds limits of this node.
-    #[serde(default)]
-    over_limits: bool,
-}
-
-type Asking = Result<Query<Asked>, QueryRejection>;
-
 /// Tells whether the cluster would take a backup now. Changes nothing.
-async fn check(State(context): State<Context>, asked: Asking) -> Response {
-    let id = asked.ok().and_then(|Query(asked)| asked.backup);
-    let id = id.and_then(|id| u64::from_str_radix(&id, 16).ok());
+async fn check(State(context): State<Context>, Query(asked): Query<RestoreQuery>) -> Response {
+    let id = asked
+        .backup
+        .and_then(|id| u64::from_str_radix(&id, 16).ok());
     let checked = async {
         let restorer = context.shared.cluster().restorer().await?;
         restorer.check(id.unwrap_or(u64::MAX))?;
@@ -84,11 +71,11 @@ fn state(title: &str, unfinished: Result<bool, Error>) -> Response {
     }
 }
 
-async fn restore(State(context): State<Context>, asked: Asking, body: Body) -> Response {
-    let asked = match asked {
-        Ok(Query(asked)) => asked,
-        Err(error) => return problem(error.status(), "Invalid request", &error.body_text()),
-    };
+async fn restore(
+    State(context): State<Context>,
+    Query(asked): Query<RestoreQuery>,
+    body: Body,
+) -> Response {
     let checked = async {
         let (file, contents) = receive(&context, body.into_data_stream()).await?;
         let restorer = context.shared.cluster().restorer().await?;

@@ -14,12 +14,12 @@ use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::{
     ClientsAsk, ClientsResponse, KeptClient, KeptPage, Kicked, NamedClients,
 };
-use serde::Deserialize;
 
 use super::Context;
 use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::clients::ask_all;
 use super::problem::problem;
+use crate::interface::clients::PurgeQuery;
 use crate::interface::clients::SessionsQuery;
 use crate::interface::model;
 use crate::state::Shared;
@@ -67,13 +67,6 @@ async fn session(State(context): State<Context>, Path(id): Path<String>) -> Resp
         Some(found) => Json(found).into_response(),
         None => unknown(&id, &page.missing),
     }
-}
-
-#[derive(Debug, Deserialize)]
-struct PurgeQuery {
-    /// Purge the session only if its client is offline.
-    #[serde(default)]
-    away: bool,
 }
 
 /// Ends a session as if it had expired. A connected client is disconnected first.

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::paging::{self, First, Listed, Part, Window};
 use super::reading::Reading;
 use super::{Context, queries};
-use crate::interface::clients::{Member, SharesQuery};
+use crate::interface::clients::Member;
+use crate::interface::model::PageQuery;
 use crate::interface::model::{Page, Share};
 use crate::state::Shared;
 
@@ -27,7 +28,7 @@ pub(super) fn routes() -> axum::Router<Context> {
 
 async fn shares(
     State(context): State<Context>,
-    Query(query): Query<SharesQuery>,
+    Query(query): Query<PageQuery>,
 ) -> Json<Page<Share>> {
     let window = Window::after(query.cursor.as_deref(), query.limit);
     Json(

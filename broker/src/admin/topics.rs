@@ -11,7 +11,6 @@ use flotte_cluster::id::NodeRef;
 use flotte_cluster::meta::Retained as Stored;
 use flotte_cluster::wire::{Retain, RetainedMessage};
 use flotte_mqtt::topic::{TopicFilter, TopicName};
-use serde::Deserialize;
 use tracing::info;
 
 use super::Context;
@@ -19,6 +18,7 @@ use super::api::{LIMIT, LIMIT_MAX, rfc3339};
 use super::problem::problem;
 use super::retained_levels::catch_up;
 use crate::interface::model;
+use crate::interface::retained::{RetainedAnswer, RetainedQuery, TopicQuery};
 use crate::session::wall_ms;
 use crate::state::Shared;
 
@@ -26,11 +26,6 @@ pub(super) fn routes() -> axum::Router<Context> {
     axum::Router::new()
         .route("/routes", get(destinations))
         .route("/retained", get(retained).delete(delete))
-}
-
-#[derive(Debug, Deserialize)]
-struct TopicQuery {
-    topic: String,
 }
 
 fn no_topic(error: &impl ToString) -> Response {
@@ -77,17 +72,6 @@ async fn destinations(State(context): State<Context>, Query(query): Query<TopicQ
     Json(routes).into_response()
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RetainedQuery {
-    /// Return only the message of this topic, with its payload.
-    topic: Option<String>,
-    /// List the messages that match this filter. The default is `#`, which excludes `$` topics.
-    filter: Option<String>,
-    limit: Option<usize>,
-    cursor: Option<String>,
-}
-
 async fn retained(State(context): State<Context>, Query(query): Query<RetainedQuery>) -> Response {
     catch_up(&context.shared).await;
     if let Some(topic) = &query.topic {
@@ -105,7 +89,7 @@ async fn retained(State(context): State<Context>, Query(query): Query<RetainedQu
         limit,
         &mut |stored, left_ms| items.push(shown(stored, left_ms, false)),
     );
-    Json(model::Page::of_one_node(items, next)).into_response()
+    Json(RetainedAnswer::Many(model::Page::of_one_node(items, next))).into_response()
 }
 
 fn one(shared: &Shared, topic: &str) -> Response {
@@ -121,7 +105,7 @@ fn one(shared: &Shared, topic: &str) -> Response {
             found = Some(shown(stored, left_ms, true));
         });
     match found {
-        Some(message) => Json(message).into_response(),
+        Some(message) => Json(RetainedAnswer::One(message)).into_response(),
         None => nothing(topic),
     }
 }

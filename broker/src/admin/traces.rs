@@ -17,8 +17,9 @@ use super::local_traces::{DeleteTrace, ListTraces, Part, ReadTrace, StartTrace};
 use super::problem::problem;
 use super::queries::ask_all;
 use crate::activity::TRACES_MAX;
-use crate::interface::activity::{ActivityQuery, NewTrace, Trace, TraceRecord, TraceRecordsQuery};
+use crate::interface::activity::{NewTrace, Trace, TraceRecord, TraceRecordsQuery};
 use crate::interface::model::Page;
+use crate::interface::model::PageQuery;
 use crate::session::wall_ms;
 use crate::state::Shared;
 use crate::visible::cut;
@@ -106,10 +107,7 @@ pub(super) fn parse_filter(name: &str, text: &str) -> Result<TopicFilter, String
     TopicFilter::try_from(text).map_err(|error| format!("`{name}` is no topic filter: {error}"))
 }
 
-async fn list(
-    State(context): State<Context>,
-    Query(query): Query<ActivityQuery>,
-) -> Json<Page<Trace>> {
+async fn list(State(context): State<Context>, Query(query): Query<PageQuery>) -> Json<Page<Trace>> {
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
     let (mut items, missing) = all_traces(&context.shared).await;
     items.retain(|trace| Some(&trace.id) > query.cursor.as_ref());

@@ -1,19 +1,10 @@
 //! The JSON types of the admin API for the events of a client, for traces and for the live view.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The query of `GET /api/v1/clients/{id}/events` and of `GET /api/v1/traces`.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ActivityQuery {
-    /// The most items on a page: 100 by default, 1,000 at most.
-    pub limit: Option<usize>,
-    /// `next` of the previous page.
-    pub cursor: Option<String>,
-}
-
 /// Something that happened to a client.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClientEvent {
     /// When it happened, RFC 3339, UTC. With a `count` above 1: the last time.
     pub at: String,
@@ -33,7 +24,7 @@ pub struct ClientEvent {
 }
 
 /// The body of `POST /api/v1/traces`. It names either a client or a topic filter.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewTrace {
     /// The identifier of the client to trace. The client need not be connected.
@@ -49,7 +40,7 @@ pub struct NewTrace {
 }
 
 /// A recording of one client or one topic filter at all nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Trace {
     /// Identifies the trace at every node.
     pub id: String,
@@ -74,7 +65,7 @@ pub struct Trace {
 }
 
 /// The query of `GET /api/v1/traces/{id}/records`.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TraceRecordsQuery {
     /// The most items on a page: 100 by default, 1,000 at most.
@@ -86,7 +77,7 @@ pub struct TraceRecordsQuery {
 }
 
 /// One line of a trace.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TraceRecord {
     /// When it happened, RFC 3339 with microseconds, UTC.
     pub at: String,
@@ -113,7 +104,7 @@ pub struct TraceRecord {
 }
 
 /// The query of the WebSocket `GET /api/v1/live`.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LiveQuery {
     /// The topic filter whose messages are shown; at most 1,024 bytes.
@@ -121,7 +112,7 @@ pub struct LiveQuery {
 }
 
 /// A text frame of the WebSocket `GET /api/v1/live`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LiveFrame {
     /// The messages since the previous frame, oldest first.
     pub messages: Vec<LiveMessage>,
@@ -133,7 +124,7 @@ pub struct LiveFrame {
 }
 
 /// A published message in the live view.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LiveMessage {
     /// When the node routed it, RFC 3339 with microseconds, UTC.
     pub at: String,

@@ -3,13 +3,14 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use flotte_cluster::backup::{self, Contents, FORMAT};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The last moment that RFC 3339 can express, in ms since the Unix epoch.
 const TIME_MS_MAX: u64 = 253_402_300_799_000;
 
 /// What a backup file holds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Backup {
     pub id: String,
     /// The version of the file format.
@@ -28,22 +29,33 @@ pub struct Backup {
 }
 
 /// Numbers of retained messages, durable sessions and queued messages. A message counts once for each queue that holds it.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Items {
     pub retained: u64,
     pub sessions: u64,
     pub queued: u64,
 }
 
+/// The query of `GET` and `POST /api/v1/restore`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreQuery {
+    /// The id of the backup, in hex.
+    pub backup: Option<String>,
+    /// Restore the backup even if it exceeds limits of this node.
+    #[serde(default)]
+    pub over_limits: bool,
+}
+
 /// `GET` and `DELETE /api/v1/restore`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RestoreState {
     /// An earlier restore had begun and not ended.
     pub unfinished: bool,
 }
 
 /// One line of the answer to `POST /api/v1/restore`. The last line is `restored` or `error`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RestoreLine {
     Percent(u64),
@@ -52,7 +64,7 @@ pub enum RestoreLine {
 }
 
 /// The result of a restore.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Restored {
     pub backup: Backup,
     /// What was left out because its time ran out. `None` if an interrupted restore had loaded everything.

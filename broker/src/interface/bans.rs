@@ -1,9 +1,12 @@
 //! The types of `/api/v1/bans`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// What a ban is compared with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum BanKind {
     /// The client identifier.
@@ -26,7 +29,7 @@ impl BanKind {
 }
 
 /// A ban in force. No node of the cluster admits a client that it matches.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Ban {
     /// What `value` is.
     pub kind: BanKind,
@@ -41,7 +44,7 @@ pub struct Ban {
 }
 
 /// The body of `POST /api/v1/bans`. It replaces a ban of the same kind and value.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewBan {
     /// What `value` is.
@@ -54,18 +57,8 @@ pub struct NewBan {
     pub duration_s: Option<u32>,
 }
 
-/// The query of `GET /api/v1/bans`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct BansQuery {
-    /// The page size: 100 by default, at most 1,000.
-    pub limit: Option<usize>,
-    /// `next` of the previous page.
-    pub cursor: Option<String>,
-}
-
 /// The query of `DELETE /api/v1/bans`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BanQuery {
     /// What `value` is.

@@ -2,12 +2,13 @@
 
 use clap::ValueEnum;
 use flotte_mqtt::Version;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::model::Client;
 
 /// The query of `GET /api/v1/clients`. A client must pass all filters.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClientsQuery {
     /// The client id begins with this text.
@@ -33,7 +34,7 @@ pub struct ClientsQuery {
 }
 
 /// A version of MQTT.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum MqttVersion {
     /// MQTT 3.1.
     #[serde(rename = "3.1")]
@@ -68,7 +69,7 @@ impl From<Version> for MqttVersion {
 }
 
 /// Whether a client has a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientState {
     /// The client is connected.
@@ -78,7 +79,7 @@ pub enum ClientState {
 }
 
 /// What holds up the messages for a client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum WaitsFor {
     /// The socket is full: the client must read.
@@ -88,7 +89,7 @@ pub enum WaitsFor {
 }
 
 /// The query of `GET /api/v1/sessions`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SessionsQuery {
     /// The client id begins with this text.
@@ -102,7 +103,7 @@ pub struct SessionsQuery {
 }
 
 /// The query of `GET /api/v1/top`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TopQuery {
     /// The order; `rate` by default.
@@ -112,7 +113,7 @@ pub struct TopQuery {
 }
 
 /// What clients are ranked by.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TopOrder {
     /// Messages a second, in and out.
@@ -124,7 +125,7 @@ pub enum TopOrder {
 }
 
 /// `GET /api/v1/top`: the connected clients with the highest figures.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Top {
     /// The clients, worst first.
     pub items: Vec<TopClient>,
@@ -138,7 +139,7 @@ pub struct Top {
 }
 
 /// A client in a ranking.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TopClient {
     /// The client and its session.
     #[serde(flatten)]
@@ -149,7 +150,7 @@ pub struct TopClient {
 }
 
 /// The sums over the connected clients of one node.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeTotals {
     /// The name of the node.
     pub node: String,
@@ -163,7 +164,7 @@ pub struct NodeTotals {
 }
 
 /// Messages a second, averaged over the last 0.5 to 15 seconds: the time since an earlier request.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Rates {
     /// Messages from clients.
     pub received_per_s: f64,
@@ -174,7 +175,7 @@ pub struct Rates {
 }
 
 /// The query of `GET /api/v1/subscriptions`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SubscriptionsQuery {
     /// The client id.
@@ -190,7 +191,7 @@ pub struct SubscriptionsQuery {
 }
 
 /// The query of `GET /api/v1/receivers`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReceiversQuery {
     /// A topic name, without wildcards.
@@ -202,7 +203,7 @@ pub struct ReceiversQuery {
 }
 
 /// `GET /api/v1/receivers`: a subscription that matches a topic.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Receiver {
     /// The client id.
     pub client_id: String,
@@ -220,18 +221,9 @@ pub struct Receiver {
     pub shared: bool,
 }
 
-/// The query of `GET /api/v1/shares`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SharesQuery {
-    /// The size of the page: 100 by default, at most 1,000.
-    pub limit: Option<usize>,
-    /// `next` of the previous page.
-    pub cursor: Option<String>,
-}
-
 /// A member of a shared subscription.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "GroupMember")]
 pub struct Member {
     /// The client id.
     pub client_id: String,
@@ -244,7 +236,7 @@ pub struct Member {
 }
 
 /// The query of `GET /api/v1/why`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WhyQuery {
     /// The client id.
@@ -254,7 +246,7 @@ pub struct WhyQuery {
 }
 
 /// One stage on the way of a message to a client.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Step {
     /// Which stage this is.
     pub stage: Stage,
@@ -267,7 +259,7 @@ pub struct Step {
 }
 
 /// The stages on the way of a message, in their order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Stage {
     /// The access rules.
@@ -283,8 +275,11 @@ pub enum Stage {
 }
 
 /// Whether a message passes a stage.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "StepVerdict")]
 pub enum Verdict {
     /// Messages pass.
     Ok,
@@ -292,4 +287,44 @@ pub enum Verdict {
     Warn,
     /// Messages do not pass.
     Stop,
+}
+
+/// The query of `DELETE /api/v1/sessions/{id}`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PurgeQuery {
+    /// Purge the session only if its client is offline.
+    #[serde(default)]
+    pub away: bool,
+}
+
+/// The query of `GET /api/v1/acl/test`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AclTestQuery {
+    /// The client id.
+    pub client: String,
+    /// The user name. Empty for a client without one.
+    #[serde(default)]
+    pub user: String,
+    /// What the client wants to do.
+    pub action: AclAction,
+    /// A topic name to publish to, or a filter to subscribe to.
+    pub topic: String,
+    /// 0, 1 or 2.
+    #[serde(default)]
+    pub qos: u32,
+    /// Whether the publish is retained.
+    #[serde(default)]
+    pub retain: bool,
+    /// The address of a client that is not connected.
+    pub ip: Option<std::net::IpAddr>,
+}
+
+/// What the access rules are asked about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum AclAction {
+    Publish,
+    Subscribe,
 }

@@ -1,12 +1,13 @@
 //! The JSON types of the admin API, shared by `ctl` and the node. Unknown fields in query responses are ignored, so an older
 //! `ctl` can query a newer node.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::clients::{Member, Step, WaitsFor};
 
 /// `GET /readyz`: whether a node serves clients.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Ready {
     pub ready: bool,
     /// Why the node is not ready.
@@ -14,7 +15,7 @@ pub struct Ready {
 }
 
 /// `GET /api/v1/status`: the cluster as this node sees it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
     pub cluster_id: String,
     /// The node that answers.
@@ -40,7 +41,7 @@ pub struct Status {
 }
 
 /// The node that answers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ThisNode {
     pub name: String,
     pub id: String,
@@ -50,7 +51,7 @@ pub struct ThisNode {
 }
 
 /// A member of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Node {
     pub name: String,
     pub id: String,
@@ -84,7 +85,7 @@ pub struct Node {
 }
 
 /// `POST /api/v1/cluster/leave`: asks a member to leave.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Leave {
     /// The member's name. Unset: the node that receives the request.
@@ -99,7 +100,7 @@ pub struct Leave {
 }
 
 /// `POST /api/v1/cluster/join`: asks a single node to join another cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Join {
     /// host:port of a node of that cluster.
@@ -110,7 +111,7 @@ pub struct Join {
 }
 
 /// The response to a join request. The node then drains, restarts and joins.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Joining {
     /// The id of the target cluster.
     pub cluster_id: String,
@@ -123,7 +124,7 @@ pub struct Joining {
 }
 
 /// `POST /api/v1/drain`: the node disconnects its clients and rejects new ones.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Drain {
     /// Exit after the drain.
@@ -138,7 +139,7 @@ pub struct Drain {
 }
 
 /// `/api/v1/rebalance`: how clients are spread over the nodes that serve.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Rebalance {
     /// Clients are still being moved.
     pub running: bool,
@@ -149,7 +150,7 @@ pub struct Rebalance {
 }
 
 /// The number of clients on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeLoad {
     /// The node's name.
     pub name: String,
@@ -158,7 +159,7 @@ pub struct NodeLoad {
 }
 
 /// The message queue of a session.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Queue {
     /// The number of the session's subscriptions.
     pub subscriptions: u64,
@@ -173,7 +174,7 @@ pub struct Queue {
 }
 
 /// `GET /api/v1/sessions`: the session of a connected or offline client.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Session {
     pub client_id: String,
     /// The user who owns the session, if any.
@@ -196,7 +197,7 @@ pub struct Session {
 }
 
 /// `GET /api/v1/why?client=C&topic=T`: whether a client gets the messages of a topic.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Why {
     pub client_id: String,
     pub topic: String,
@@ -210,7 +211,7 @@ pub struct Why {
 }
 
 /// `GET /api/v1/acl/test?client=C&user=U&action=A&topic=T`: what the access rules decide.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AclTest {
     pub allowed: bool,
     /// The deciding rule, such as "rule 2 of the token".
@@ -224,7 +225,7 @@ pub struct AclTest {
 }
 
 /// `GET /api/v1/subscriptions`: a subscription of a connected or offline client.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Subscription {
     pub client_id: String,
     /// Includes `$share/NAME/` for a shared subscription.
@@ -238,7 +239,7 @@ pub struct Subscription {
 }
 
 /// `GET /api/v1/shares`: a shared subscription, with its members and its lag.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Share {
     /// With `$share/NAME/`.
     pub filter: String,
@@ -263,7 +264,7 @@ pub struct Share {
 }
 
 /// `GET /api/v1/routes?topic=T`: where a message to a topic goes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Routes {
     pub topic: String,
     /// Nodes with ordinary subscribers.
@@ -276,7 +277,7 @@ pub struct Routes {
 }
 
 /// A shared subscription that a topic goes to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ShareRoute {
     pub group: String,
     pub filter: String,
@@ -284,7 +285,7 @@ pub struct ShareRoute {
 }
 
 /// The members that a shared subscription has on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ShareMember {
     pub node: String,
     pub members: u32,
@@ -293,7 +294,7 @@ pub struct ShareMember {
 }
 
 /// A retained message.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Retained {
     pub topic: String,
     pub qos: u32,
@@ -311,7 +312,7 @@ pub struct Retained {
 }
 
 /// A consensus group.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Group {
     pub id: u64,
     /// "leader", "follower", "learner" or "candidate".
@@ -333,7 +334,7 @@ pub struct Group {
 }
 
 /// `GET /api/v1/groups`: a session group. The numbers come from its leader, and are `None` if no leader responds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SessionGroup {
     pub id: u32,
     pub leader: Option<String>,
@@ -350,7 +351,7 @@ pub struct SessionGroup {
 }
 
 /// An unfinished change of voters. Until it finishes, the group needs a majority of both the old and the new voters.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VoterChange {
     /// The names of the old voters.
     pub from: Vec<String>,
@@ -359,7 +360,7 @@ pub struct VoterChange {
 }
 
 /// A client and its session.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Client {
     pub client_id: String,
     pub username: Option<String>,
@@ -398,12 +399,22 @@ pub struct Client {
     pub waits_for: Option<WaitsFor>,
 }
 
+/// The query of a list without filters.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PageQuery {
+    /// The size of the page: 100 by default, at most 1,000.
+    pub limit: Option<usize>,
+    /// `next` of the previous page.
+    pub cursor: Option<String>,
+}
+
 /// A page of a list.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "{T}Page")]
 pub struct Page<T> {
     pub items: Vec<T>,
     /// The cursor for the next page. `None` on the last page.
-    #[serde(default = "Option::default")]
     pub next: Option<String>,
     /// One sentence for each node whose items are missing because it did not respond.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -422,7 +433,7 @@ impl<T> Page<T> {
 }
 
 /// `POST /api/v1/reload`: the result of a reload.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reload {
     pub parts: Vec<ReloadedPart>,
     /// Keys of the configuration that changed and need a restart.
@@ -431,7 +442,7 @@ pub struct Reload {
 }
 
 /// The reload result of one part, such as the ACL.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReloadedPart {
     pub name: String,
     /// Whether the new version was applied. Otherwise the previous version stays active.
@@ -444,7 +455,7 @@ pub struct ReloadedPart {
 }
 
 /// `POST /api/v1/log`: the new log level. The response repeats it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LogLevel {
     /// error, warn, info, debug or trace; or directives such as `warn,flotte=debug`.
     pub level: String,
@@ -454,7 +465,7 @@ pub struct LogLevel {
 }
 
 /// A problem document (RFC 9457).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Problem {
     #[serde(rename = "type", default = "about_blank")]
     pub kind: String,

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::model::Node;
 
 /// `GET /api/v1/nodes`: a member of the cluster, with what its process reports. Those fields are null if the member is down or
 /// does not answer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Member {
     /// What the cluster knows about the member.
     #[serde(flatten)]
@@ -24,7 +25,7 @@ pub struct Member {
 }
 
 /// The query of `GET /api/v1/overview`.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OverviewQuery {
     /// Return only samples after this time, in ms since 1970. Unset: all of the last ten minutes.
@@ -32,7 +33,7 @@ pub struct OverviewQuery {
 }
 
 /// `GET /api/v1/overview`: the recent load and the problems of all nodes that are up.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Overview {
     /// The time between two samples of a node.
     pub interval_ms: u64,
@@ -48,7 +49,7 @@ pub struct Overview {
 }
 
 /// The samples of one node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeSamples {
     /// The node's name.
     pub node: String,
@@ -58,7 +59,7 @@ pub struct NodeSamples {
 
 /// One interval at one node. Rates and percentiles are of the interval, other values of its end. Sums over all nodes count
 /// everything once. A percentile is null if nothing was observed.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Sample {
     /// The end of the interval, in ms since 1970. It is a multiple of `interval_ms`.
@@ -108,7 +109,7 @@ pub struct Sample {
 }
 
 /// A problem that needs an operator's attention.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Trouble {
     /// What is the matter, and what to do. "This node" means each of `nodes`.
     pub text: String,
@@ -116,18 +117,8 @@ pub struct Trouble {
     pub nodes: Vec<String>,
 }
 
-/// The query of a list without filters.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PageQuery {
-    /// The most items to return: 100 by default, and never more than 1000.
-    pub limit: Option<usize>,
-    /// The `next` of the previous page.
-    pub cursor: Option<String>,
-}
-
 /// `GET /api/v1/listeners`: a port or socket for clients.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Listener {
     /// The node's name.
     pub node: String,
@@ -146,7 +137,7 @@ pub struct Listener {
 }
 
 /// `GET /api/v1/certificates`: a certificate that a node presents now.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Certificate {
     /// The node's name.
     pub node: String,
@@ -161,7 +152,7 @@ pub struct Certificate {
 }
 
 /// `GET /api/v1/doctor`: a result of one check at one node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Finding {
     /// The node's name.
     pub node: String,
@@ -177,8 +168,11 @@ pub struct Finding {
 }
 
 /// The verdict of a check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "FindingVerdict")]
 pub enum Verdict {
     /// Nothing needs to be done.
     Ok,

@@ -1,9 +1,10 @@
 //! The types of `POST /api/v1/publish`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A message to publish.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Publish {
     /// A topic name without wildcards. No mountpoint is added.
@@ -32,7 +33,7 @@ pub struct Publish {
 }
 
 /// An MQTT 5 user property.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UserProperty {
     /// The name. Several properties may have the same name.
@@ -42,7 +43,7 @@ pub struct UserProperty {
 }
 
 /// The result of a publish.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Published {
     /// At least one subscription in the cluster matches the topic.
     pub matched: bool,

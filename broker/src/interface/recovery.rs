@@ -1,9 +1,10 @@
 //! The JSON types of `POST /api/v1/recover`, shared by `ctl` and the node.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Recover {
     /// The `node_id` of a plan: recover this node. Without it, the node only answers with the plan.
@@ -16,7 +17,8 @@ pub struct Recover {
 }
 
 /// The answer: what a recovery of the node keeps and loses.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "RecoveryPlan")]
 pub struct Plan {
     pub node: String,
     pub node_id: String,
@@ -42,7 +44,8 @@ pub struct Plan {
 }
 
 /// What a recovery keeps of one group.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "RecoveryGroup")]
 pub struct Group {
     pub id: u32,
     /// Whether the node has a replica. Otherwise the group starts empty.
@@ -57,7 +60,7 @@ pub struct Group {
 }
 
 /// A member that still runs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Survivor {
     pub name: String,
     /// The groups that it has a replica of. Empty if its version does not report them.

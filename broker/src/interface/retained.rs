@@ -1,9 +1,12 @@
-//! The types of `GET /api/v1/retained/levels`.
+//! The types of `/api/v1/retained`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::model::{Page, Retained};
+
 /// One branch in the tree of retained messages.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RetainedLevel {
     /// The last level of `topic`. It may be empty.
     pub level: String,
@@ -20,7 +23,7 @@ pub struct RetainedLevel {
 }
 
 /// The query of `GET /api/v1/retained/levels`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RetainedLevelsQuery {
     /// The topic whose children are listed. The empty text is the empty first level. Without it, the first level is listed.
@@ -29,4 +32,35 @@ pub struct RetainedLevelsQuery {
     pub limit: Option<usize>,
     /// `next` of the previous page.
     pub cursor: Option<String>,
+}
+
+/// The query of `GET /api/v1/retained`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RetainedQuery {
+    /// Return only the message of this topic, with its payload.
+    pub topic: Option<String>,
+    /// List the messages that match this filter. The default is `#`, which excludes `$` topics.
+    pub filter: Option<String>,
+    /// The size of the page: 100 by default, at most 1,000.
+    pub limit: Option<usize>,
+    /// `next` of the previous page.
+    pub cursor: Option<String>,
+}
+
+/// The answer of `GET /api/v1/retained`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub enum RetainedAnswer {
+    /// The query names a `topic`.
+    One(Retained),
+    /// The query names none.
+    Many(Page<Retained>),
+}
+
+/// A query that names one topic.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+pub struct TopicQuery {
+    /// A topic name, without wildcards.
+    pub topic: String,
 }

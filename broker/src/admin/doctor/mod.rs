@@ -22,7 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use super::vitals::{epoch_ms, wall_ms};
 use super::{Context, nodes, queries, troubles};
-use crate::interface::nodes::{PageQuery, Verdict};
+use crate::interface::model::PageQuery;
+use crate::interface::nodes::Verdict;
 use crate::state::Shared;
 use judgement::Judgement;
 use members::ClockOffset;

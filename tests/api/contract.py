@@ -1,0 +1,189 @@
+"""Checks the admin API of three real nodes against its OpenAPI document. Usage: contract.py FLOTTE
+
+Schemathesis makes valid and invalid requests from the document. It cannot guess the id of a client, and must not stop nodes or
+make them dial random addresses. So a walk written by hand also gets a success from every operation, with lists that are not empty.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import traceback
+from pathlib import Path
+
+import requests
+import schemathesis
+from live_cluster import Failed, Processes, start_cluster, wait_for
+from openapi_spec_validator import OpenAPIV31SpecValidator
+from schemathesis.specs.openapi import checks
+
+BASE = "/api/v1"
+ANSWER_CHECKS = [checks.status_code_conformance, checks.content_type_conformance, checks.response_schema_conformance]
+GENERATED_CHECKS = [check.__name__ for check in ANSWER_CHECKS] + ["unsupported_method", "negative_data_rejection", "ignored_auth"]
+# These change the membership, stop a node or flood its log. Only the walk sends them.
+DANGEROUS = "^(join|leave|recover|drain|setLogLevel)$"
+EXAMPLES = 100 if os.environ.get("FLOTTE_LONG") == "1" else 5
+
+
+class Api:
+    """Sends requests to one node, and checks each answer against the document."""
+
+    def __init__(self, node, token, succeeded):
+        self.url, self.succeeded = f"http://{node['admin']}", succeeded
+        self.headers = {"Authorization": f"Bearer {token}"}
+        self.document = requests.get(f"{self.url}{BASE}/openapi.json", headers=self.headers, timeout=30).json()
+        self.schema = schemathesis.openapi.from_dict(closed(self.document))
+
+    def __call__(self, request, status=200, /, id=None, body=None, **query):
+        method, path = request.split()
+        operation = self.schema[BASE + path][method]
+        parts = {"query": query, "path_parameters": {} if id is None else {"id": id}}
+        if body is not None:
+            parts |= {"body": body, "media_type": "application/octet-stream" if isinstance(body, bytes) else "application/json"}
+        case = operation.Case(**parts)
+        response = case.call(base_url=self.url, headers=self.headers, timeout=60)
+        case.validate_response(response, checks=ANSWER_CHECKS)
+        if status not in (None, response.status_code):
+            raise Failed(f"{request}: {response.status_code}, not {status}: {response.text}")
+        if response.status_code < 300:
+            self.succeeded.add(operation.definition.raw["operationId"])
+        return response.json() if "application/json" in response.headers.get("content-type", []) else response.content
+
+    def items(self, request, **arguments):
+        """Waits until a list is not empty."""
+        wait_for(lambda: [] if self(request, **arguments)["items"] else [f"{request} has no items"])
+
+
+def closed(document):
+    """A copy in which an answer may have no field that the document lacks."""
+    document = json.loads(json.dumps(document))
+    for name, schema in document["components"]["schemas"].items():
+        if "properties" in schema and name != "Problem":
+            schema["additionalProperties"] = False
+    return document
+
+
+class Contract:
+    def __init__(self, processes, flotte):
+        self.processes, self.flotte, self.succeeded = processes, flotte, set()
+        self.token = processes.run(flotte, "token", "new", "tokens", "test", "--role=operator").strip()
+        tls = processes.run(flotte, "config", "dev-certs", ".").replace("127.0.0.1:8883", "127.0.0.1:0")
+        (processes.directory / "flotte.toml").write_text(f'{tls}\n[admin]\ntokens_file = "tokens"\n')
+        self.nodes = self.start("node", 3)
+        self.api = Api(self.nodes[0], self.token, self.succeeded)
+
+    def start(self, name, size):
+        nodes = list(start_cluster(self.processes, self.flotte, name, size).values())
+        wait_for(lambda: [f"{node} is not ready" for node in nodes if not requests.get(f"http://{node['admin']}/readyz", timeout=30).ok])
+        return nodes
+
+    def subscribe(self, client, *options):
+        host, port = self.nodes[1]["mqtt"].split(":")
+        self.processes.start(client, self.flotte, "sub", "-h", host, "-p", port, "-i", client, "-q", "1", *options)
+        self.api.items("GET /subscriptions", client=client)
+
+    def test_the_document_is_valid_openapi_3_1(self):
+        OpenAPIV31SpecValidator(self.api.document).validate()
+
+    def test_clients_and_messages(self):
+        api = self.api
+        self.subscribe("durable", "-c", "-t", "plant/#", "-t", "$share/group/plant/#")
+        self.subscribe("live", "-t", "plant/#")
+        trace = api("POST /traces", 201, body={"topic": "plant/#", "payloads": True})["id"]
+        api("POST /publish", body={"topic": "plant/pump", "payload": "on", "qos": 1, "retain": True})
+        api("POST /bans", 201, body={"kind": "user", "value": "gone", "duration_s": 600})
+        for name in "nodes groups listeners certificates doctor clients top sessions shares retained retained/levels bans traces".split():
+            api.items(f"GET /{name}")
+        for name in "status overview me rebalance openapi.json".split():
+            api(f"GET /{name}")
+        api.items("GET /receivers", topic="plant/pump")
+        api.items("GET /clients/{id}/events", id="live")
+        api.items("GET /traces/{id}/records", id=trace)
+        api("GET /traces/{id}", id=trace)
+        api("GET /clients/{id}", id="live")
+        api("GET /sessions/{id}", id="durable")
+        api("GET /retained", topic="plant/pump")
+        api("GET /routes", topic="plant/pump")
+        api("GET /why", client="live", topic="plant/pump")
+        api("GET /acl/test", client="live", action="publish", topic="plant/pump")
+        self.backup = api("GET /backup")
+        api("DELETE /traces/{id}", 204, id=trace)
+        api("DELETE /bans", 204, kind="user", value="gone")
+        api("DELETE /retained", 204, topic="plant/pump")
+        api("DELETE /clients/{id}", 204, id="live")
+        api("DELETE /sessions/{id}", 204, id="durable")
+
+    def test_errors_of_the_framework_are_problem_documents(self):
+        json_type = {"Content-Type": "application/json"}
+        for method, path, headers, body, status, named in [
+            ("GET", "/clients?limit=many", {}, None, 400, "limit"),
+            ("GET", "/why?client=a", {}, None, 400, "topic"),
+            ("GET", "/clients/%ff", {}, None, 400, "UTF-8"),
+            ("GET", "/nothing", {}, None, 404, "/api/v1/nothing"),
+            ("PUT", "/status", {}, None, 405, "Allow"),
+            ("POST", "/bans", {}, "{}", 415, "application/json"),
+            ("POST", "/bans", json_type, "{", 400, "line 1"),
+            ("POST", "/bans", json_type, '{"kind": "user"}', 422, "value"),
+        ]:
+            answer = requests.request(method, self.api.url + BASE + path, headers=self.api.headers | headers, data=body, timeout=30)
+            assert answer.headers["Content-Type"] == "application/problem+json", (path, answer.text)
+            assert answer.status_code == answer.json()["status"] == status and named in answer.json()["detail"], (path, answer.text)
+
+    def test_generated_requests(self):
+        directory = self.processes.directory
+        (directory / "openapi.json").write_text(json.dumps(closed(self.api.document)))
+        command = [Path(sys.executable).with_name("schemathesis"), "run", "openapi.json", f"--url={self.api.url}", "--no-color"]
+        command += [f"--header=Authorization: Bearer {self.token}", f"--exclude-operation-id-regex={DANGEROUS}", "--workers=2"]
+        command += [f"--checks=not_a_server_error,{','.join(GENERATED_CHECKS)}", "--phases=coverage,fuzzing"]
+        command += [f"--max-examples={EXAMPLES}", "--suppress-health-check=all", "--generation-deterministic"]
+        done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=900)
+        print(done.stdout[-(1_000 if done.returncode == 0 else 20_000) :], done.stderr)
+        assert done.returncode == 0
+
+    def test_operations_on_nodes(self):
+        api = self.api
+        api("POST /reload")
+        api("POST /log", body={"level": "info", "node": "node-1"})
+        api("POST /rebalance", 202)
+        api("POST /drain", 202, body={"node": "node-2"})
+        api("POST /drain", body={"node": "node-2", "undo": True})
+        api("POST /cluster/leave", body={"node": "node-2", "stay": True})
+        api("POST /recover", body={})
+        single = Api(self.start("single", 1)[0], self.token, self.succeeded)
+        single("DELETE /restore")
+        single("GET /restore")
+        single("POST /restore", body=self.backup)
+        single("POST /cluster/join", 202, body={"address": self.nodes[0]["cluster"], "force": True})
+
+    def test_answers_without_a_node(self):
+        self.processes.running["node-2"].send_signal(signal.SIGKILL)
+        for name in "status nodes groups overview listeners doctor clients top sessions subscriptions shares traces".split():
+            self.api(f"GET /{name}")
+
+    def test_every_operation_has_succeeded(self):
+        operations = {one["operationId"] for path in self.api.document["paths"].values() for one in path.values()}
+        # The WebSocket has its tests in tests/cluster.
+        assert operations - self.succeeded == {"watch"}, operations - self.succeeded
+
+
+def main():
+    failed = 0
+    tests = [name for name in vars(Contract) if name.startswith("test_")]
+    with tempfile.TemporaryDirectory(prefix="flotte-api.") as directory, Processes(directory) as processes:
+        contract = Contract(processes, sys.argv[1])
+        for name in tests:
+            try:
+                getattr(contract, name)()
+                print("ok  ", name)
+            # Schemathesis raises a group of failures that is no `Exception`.
+            except (Exception, BaseExceptionGroup):
+                failed += 1
+                print("FAIL", name, traceback.format_exc())
+    print(f"api: {len(tests) - failed} passed, {failed} failed")
+    return failed > 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
