@@ -295,11 +295,24 @@ fn an_invalid_ban_is_refused_with_the_name_of_its_field() {
     });
 }
 
+/// A node that leads neither the meta group nor the client's session group. The client can connect while that node is frozen.
+async fn follower_beside_the_session(cluster: &Cluster, id: &str) -> usize {
+    let _kept = Client::connect(cluster.mqtt(0), V5, durable(V5, id)).await;
+    let leader = until_blocking(START_LIMIT, "the group of the session", || {
+        let groups = admin::json(cluster.nodes[0].admin(), "/api/v1/groups")?;
+        let mut groups = groups["items"].as_array()?.iter();
+        Some(groups.find(|group| group["sessions"] == 1)?["leader"].clone())
+    });
+    let is_free = |at: &usize| *at != cluster.leader() && leader != cluster.nodes[*at].name();
+    (0..3).find(is_free).expect("one of three nodes")
+}
+
 #[test]
 fn a_ban_reaches_a_frozen_node_and_outlives_a_restart_and_a_recovery() {
     block_on(async {
         let mut cluster = Cluster::start_steady();
-        let (leader, late) = (cluster.leader(), cluster.follower());
+        let leader = cluster.leader();
+        let late = follower_beside_the_session(&cluster, "x").await;
         let (address, frozen) = (cluster.nodes[leader].admin(), &cluster.nodes[late]);
         let mut former = Client::connect(frozen.mqtt(), V5, connect("x")).await;
         frozen.pause();
