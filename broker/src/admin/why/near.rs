@@ -122,8 +122,10 @@ mod tests {
     use super::*;
 
     fn said(filters: &[&str], topic: &str) -> Vec<String> {
+        // All filters of a client begin with its mountpoint.
+        let mountpoint = Some("site/").filter(|mountpoint| filters[0].starts_with(mountpoint));
         let filters = filters.iter().map(|filter| (filter.to_string(), *filter));
-        nearest(filters, topic, Some("site/"))
+        nearest(filters, topic, mountpoint)
     }
 
     #[test]
