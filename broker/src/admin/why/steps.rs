@@ -207,7 +207,10 @@ impl<'a> Case<'a> {
                 .into_iter()
                 .for_each(|rivalry| found.warn(rivalry));
         } else if self.held.is_none() && self.stored.is_none() {
-            found.stop("the client is not connected");
+            match self.answers.missing.is_empty() {
+                true => found.stop("the client is not connected"),
+                false => found.stop("the client is not connected to a node that answers"),
+            }
         } else if let Some(since) = since_ms.map(rfc3339) {
             found.warn(format!(
                 "the client has been offline since {since}, and was last connected to {name}"
@@ -226,7 +229,9 @@ impl<'a> Case<'a> {
             .last_end()
             .filter(|_| self.connection().is_none())
         {
-            found.add(verdict, end);
+            // A durable session goes on queueing while its client is refused.
+            let is_queued = self.stored.is_some_and(|stored| stored.queue.is_some());
+            found.add(if is_queued { Verdict::Warn } else { verdict }, end);
         }
         if let Some(home) = home.filter(|home| !home.up) {
             let since = rfc3339(home.since_ms);
@@ -287,7 +292,7 @@ impl<'a> Case<'a> {
                 );
             }
         };
-        if self.connection().is_none() {
+        if self.is_offline() {
             match (self.qos(), limits.queues_qos0) {
                 (_, true) => found.ok("its messages are queued while it is offline"),
                 (Some(0), false) => found.stop(
@@ -335,7 +340,7 @@ impl<'a> Case<'a> {
             (false, true) => "refuses new messages",
         };
         // A connected client may make room at any moment.
-        let passes = limits.drops_old || self.connection().is_some();
+        let passes = limits.drops_old || !self.is_offline();
         let verdict = if passes { Verdict::Warn } else { Verdict::Stop };
         found.add(
             verdict,
@@ -350,7 +355,7 @@ impl<'a> Case<'a> {
         let (client, window) = (&held.client, held.client.inflight);
         match (client.waits_for, held.is_stuck) {
             (Some(WaitsFor::Socket), true) => found.stop(
-                "the client does not read from its socket, or its network is broken: it took nothing for a second",
+                "the client does not read, reads very slowly, or has lost its network: its socket has been full for a second",
             ),
             (Some(WaitsFor::Socket), false) => {
                 found.warn("its socket is full: the client reads more slowly than messages arrive");
@@ -362,7 +367,7 @@ impl<'a> Case<'a> {
             (Some(WaitsFor::Ack), false) => found.warn(format!(
                 "its window of {window} messages is full: the client acknowledges more slowly than messages arrive"
             )),
-            (None, true) => found.warn("the client has acknowledged nothing for a second; delivery stops when its window is full"),
+            (None, true) => found.warn("the oldest message has been unacknowledged for a second; delivery stops when its window is full"),
             (None, false) => found.ok("the connection has room for more messages"),
         }
         if client.inflight > 0 {
@@ -380,6 +385,16 @@ impl<'a> Case<'a> {
             "messages sent so far, of all topics: {}",
             client.sent
         ));
+    }
+
+    /// A client whose node does not answer may still be connected.
+    fn is_offline(&self) -> bool {
+        match self.held {
+            Some(_) => self.connection().is_none(),
+            None => self
+                .stored
+                .is_some_and(|one| one.offline_since_ms.is_some()),
+        }
     }
 
     /// Each node publishes `$SYS` topics to its own clients.

@@ -176,7 +176,7 @@ fn connections_that_take_nothing_are_explained() {
             asked,
             (&id, &id),
             "ok ok ok ok warn",
-            &["acknowledged nothing"],
+            &["unacknowledged for a second"],
         )
         .await;
         // Now the whole queue is in flight, and the window still has room.
