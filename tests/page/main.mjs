@@ -48,7 +48,8 @@ const worker = async () => {
     while (waiting.length) await run(waiting.shift());
 };
 await Promise.all([worker(), worker(), worker()]);
-for (const step of Object.entries({ ...(process.env.FLOTTE_LONG === "1" && crowd), ...failures })) await run(step);
+// The crowd comes last, because the cluster is busy for a while after it leaves.
+for (const step of Object.entries({ ...failures, ...(process.env.FLOTTE_LONG === "1" && crowd) })) await run(step);
 
 await browser.close();
 console.log(`page: ${results.passed} passed, ${results.failed} failed`);
