@@ -11,8 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
-/// How long a new connection waits for a place before it evicts another waiter.
-const AGAIN: Duration = Duration::from_millis(20);
+/// A waiter keeps its place for at least this long. Otherwise a burst of silent connections evicts it before the node has read
+/// a request that has already arrived.
+const GRACE: Duration = Duration::from_millis(5);
 
 /// A fixed number of places. When all are taken, a new connection gets the place of the longest waiter in the line. A connection
 /// that is not in the line keeps its place.
@@ -47,11 +48,11 @@ impl Places {
     /// Waits for a place. Dropping the permit frees the place. Calls `made_room` for each eviction.
     pub async fn take(&self, made_room: impl Fn()) -> Option<OwnedSemaphorePermit> {
         loop {
-            if self.free.available_permits() < self.ahead && self.line.make_room(Duration::ZERO) {
+            if self.free.available_permits() < self.ahead && self.line.make_room(GRACE) {
                 made_room();
             }
             let free = Arc::clone(&self.free).acquire_owned();
-            if let Ok(permit) = timeout(AGAIN, free).await {
+            if let Ok(permit) = timeout(GRACE, free).await {
                 return permit.ok();
             }
         }
@@ -190,10 +191,24 @@ mod tests {
         });
         let newcomer = places.take(|| ()).await;
         assert!(newcomer.is_some() && gone.await.is_ok());
-        let late = timeout(3 * AGAIN, places.take(|| ()));
+        let late = timeout(3 * GRACE, places.take(|| ()));
         assert!(late.await.is_err(), "both are busy");
         drop(busy);
         assert!(places.take(|| ()).await.is_some());
+    }
+
+    #[tokio::test]
+    async fn a_waiter_has_time_to_send_its_request() {
+        let places = Places::new(1);
+        let waiting = places.take(|| ()).await;
+        let (entered, mut place) = (Instant::now(), places.line().enter());
+        let evicted = async {
+            place.sent_away().await;
+            drop(waiting);
+            entered.elapsed()
+        };
+        let (_, after) = tokio::join!(places.take(|| ()), evicted);
+        assert!(after >= GRACE, "evicted after {after:?}");
     }
 
     #[tokio::test]

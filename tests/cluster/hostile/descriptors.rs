@@ -70,9 +70,11 @@ async fn fill_journal(client: &mut Client) {
     }
 }
 
+/// Asks up to three times, as a probe of Kubernetes does. On a busy machine this thread can stall between connecting and sending.
+/// The node then rightly takes its connection for a silent one.
 fn check_monitoring(node: &Broker) {
     for path in ["/healthz", "/metrics"] {
-        let answer = admin::get(node.admin(), path);
+        let answer = (0..3).find_map(|_| admin::get(node.admin(), path));
         let code = answer.map(|(code, _)| code);
         assert_eq!(code, Some(200), "{path}\n{}", node.log());
     }
