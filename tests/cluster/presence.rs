@@ -189,13 +189,25 @@ fn a_restart_of_a_single_node_gives_its_clients_time_to_return() {
 
 #[test]
 fn a_full_cluster_restart_publishes_no_wills_of_returning_clients() {
+    restart_all(Duration::ZERO);
+}
+
+/// The nodes without clients have drained before the last node is told to stop.
+#[test]
+fn a_full_cluster_restart_with_one_late_signal_publishes_no_wills() {
+    restart_all(Duration::from_millis(400));
+}
+
+fn restart_all(last_signal_after: Duration) {
     block_on(async {
         let mut cluster = Cluster::start_steady();
         let topic = fresh("d");
         let nodes = [0, 1, 2].map(|node| cluster.mqtt(node));
         // All clients use one node. The other nodes finish draining sooner, but are needed to commit these disconnects.
         let before = all_online(&nodes[..1], &topic).await;
-        cluster.nodes.iter().for_each(Broker::ask_to_end);
+        cluster.nodes[1..].iter().for_each(Broker::ask_to_end);
+        tokio::time::sleep(last_signal_after).await;
+        cluster.nodes[0].ask_to_end();
         for node in &mut cluster.nodes {
             assert_eq!(node.wait_end(STOP_LIMIT).code(), Some(0), "{}", node.log());
         }

@@ -15,6 +15,8 @@ use crate::state::Departure;
 const LEFT_LINGER: Duration = Duration::from_secs(1);
 /// Time for clients to receive their queued messages when no other node could accept them.
 const ALONE_MAX: Duration = Duration::from_secs(1);
+/// When all nodes are stopped together, each announces its drain within this time.
+const STOP_SPREAD: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Running {
@@ -119,10 +121,14 @@ impl Running {
     /// Waits for other draining nodes. If all nodes stop at once, the slower nodes need this node to commit their disconnects.
     /// Otherwise the next start would publish the wills of their clients.
     async fn stay_for_others(&self, until: Instant) {
+        let began = Instant::now();
         let others_are_done = async {
             loop {
-                let others = self.cluster.others_leaving().into_iter();
-                let loads = others.map(|id| self.cluster.load(id, None));
+                let others = match began.elapsed() < STOP_SPREAD {
+                    true => self.cluster.others_maybe_leaving(),
+                    false => self.cluster.others_leaving(),
+                };
+                let loads = others.into_iter().map(|id| self.cluster.load(id, None));
                 let loads = futures::future::join_all(loads).await;
                 // A node that does not respond is asked again until it disappears from the list.
                 let is_done =

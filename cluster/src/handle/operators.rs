@@ -8,7 +8,9 @@ use super::Cluster;
 use crate::group::Usage;
 use crate::id::{GroupId, NodeId};
 use crate::port::{Load, Shed, Unanswered};
-use crate::runtime::{ask_clients, kept_page, load, others_leaving, serving, usage};
+use crate::runtime::{
+    ask_clients, kept_page, load, others_leaving, others_maybe_leaving, serving, usage,
+};
 
 impl Cluster {
     /// The ids and names of the nodes that are Up and neither draining nor leaving, sorted by id.
@@ -19,6 +21,11 @@ impl Cluster {
     /// The other Up nodes that are draining or leaving.
     pub fn others_leaving(&self) -> Vec<NodeId> {
         others_leaving(&self.node)
+    }
+
+    /// All other Up nodes, if one of the others is already draining, leaving or Down. The whole cluster may be stopping then.
+    pub fn others_maybe_leaving(&self) -> Vec<NodeId> {
+        others_maybe_leaving(&self.node)
     }
 
     /// Returns the load of any node, or `None` if it does not answer. With `shed`, the node starts to disconnect clients.

@@ -36,7 +36,9 @@ pub use incarnation::ack_batching::Due;
 pub use incarnation::enqueuer::Message;
 pub use lifecycle::Runtime;
 pub use members::catching_up::caught_up;
-pub use members::draining::{drain, elsewhere, load, others_leaving, serving, undrain};
+pub use members::draining::{
+    drain, elsewhere, load, others_leaving, others_maybe_leaving, serving, undrain,
+};
 pub use members::leaving::LeaveError;
 pub use members::probes::Membership;
 pub use members::switch_cluster::{JoinError, JoinPlan};

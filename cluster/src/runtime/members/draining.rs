@@ -82,6 +82,15 @@ pub fn others_leaving(node: &Node) -> Vec<NodeId> {
     leaving.map(|(id, _)| *id).collect()
 }
 
+/// All other Up members, if one of the others is already draining, leaving or Down. The whole cluster may be stopping then.
+pub fn others_maybe_leaving(node: &Node) -> Vec<NodeId> {
+    let meta = node.meta.read();
+    let others = || meta.members().iter().filter(|(id, _)| **id != node.id);
+    let all_stay = others().all(|(_, member)| stays(member));
+    let up = others().filter(|(_, member)| member.up && !all_stay);
+    up.map(|(id, _)| *id).collect()
+}
+
 /// Returns the load of any node, or `None` if it does not answer. With `shed`, the node starts to disconnect clients.
 pub async fn load(node: &Node, peer: NodeId, shed: Option<Shed>) -> Option<Load> {
     if peer == node.id {
