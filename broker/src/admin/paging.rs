@@ -4,7 +4,10 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 use super::api::{LIMIT, LIMIT_MAX};
 use super::queries::{self, ANSWER_BYTES_MAX, Query};
@@ -13,6 +16,9 @@ use crate::state::Shared;
 
 /// How often the nodes are asked to fill one page. One answer may be too small for it.
 const ROUNDS_MAX: usize = 8;
+/// A longer key does not fit into a URL everywhere. Its cursor is its beginning, then [`CUT`], then its hash.
+const CURSOR_BYTES_MAX: usize = 1_024;
+const CUT: &str = "~sha256~";
 
 /// An item of such a list.
 pub(super) trait Listed: Serialize {
@@ -122,8 +128,58 @@ pub(super) fn fitting<T: Serialize>(mut all: impl Iterator<Item = T>) -> (Vec<T>
     )
 }
 
-/// Gets a page from all nodes, or from the node with the name `node`. `next` is a key.
+/// Gets a page from all nodes, or from the node with the name `node`. `next` is a key, shortened if it is long.
 pub(super) async fn page<T: Listed, Q: Query<Answer = Part<T>>>(
+    shared: &Shared,
+    node: Option<&str>,
+    mut window: Window,
+    query: impl Fn(Window) -> Q,
+) -> Page<T> {
+    if let Some(beginning) = beginning_of(&window.from) {
+        let cursor = window.from.trim_end_matches('\0');
+        // If the item is gone, the page repeats the items with the same beginning. It must not skip any.
+        let mut from = beginning.to_owned();
+        let mut search = Some(Window {
+            from: from.clone(),
+            limit: LIMIT,
+        });
+        while let Some(next) = search {
+            let found = gather(shared, node, next, &query).await;
+            let mut keys = found.items.iter().map(T::key);
+            if let Some(key) = keys.find(|key| shortened(key) == cursor) {
+                from = format!("{key}\0");
+                break;
+            }
+            let more = found
+                .next
+                .filter(|key| key.starts_with(beginning) && found.missing.is_empty());
+            search = more.map(|key| Window::after(Some(&key), None));
+        }
+        window.from = from;
+    }
+    let mut page = gather(shared, node, window, &query).await;
+    page.next = page.next.as_deref().map(shortened);
+    page
+}
+
+/// The beginning of the key, if this cursor is a shortened key.
+pub(super) fn beginning_of(cursor: &str) -> Option<&str> {
+    let (beginning, _hash) = cursor.rsplit_once(CUT)?;
+    (cursor.len() > CURSOR_BYTES_MAX).then_some(beginning)
+}
+
+fn shortened(key: &str) -> String {
+    if key.len() <= CURSOR_BYTES_MAX {
+        return key.to_owned();
+    }
+    let beginning = &key[..key.floor_char_boundary(CURSOR_BYTES_MAX)];
+    format!(
+        "{beginning}{CUT}{}",
+        URL_SAFE_NO_PAD.encode(Sha256::digest(key))
+    )
+}
+
+async fn gather<T: Listed, Q: Query<Answer = Part<T>>>(
     shared: &Shared,
     node: Option<&str>,
     mut window: Window,

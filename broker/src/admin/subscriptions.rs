@@ -82,7 +82,7 @@ fn window(cursor: Option<&str>, limit: Option<usize>) -> Window {
             .strip_prefix('~')
             .and_then(|rest| URL_SAFE_NO_PAD.decode(rest).ok());
         let key = decoded.and_then(|bytes| String::from_utf8(bytes).ok());
-        let key = key.filter(|key| key.contains(SEPARATOR));
+        let key = key.filter(|key| key.contains(SEPARATOR) || paging::beginning_of(key).is_some());
         key.unwrap_or_else(|| format!("{cursor}\u{1}"))
     });
     Window::after(key.as_deref(), limit)

@@ -271,6 +271,32 @@ fn a_large_page_is_filled_from_several_answers() {
 }
 
 #[test]
+fn pages_of_very_long_ids_and_filters_have_short_cursors() {
+    on_cluster(|cluster| async move {
+        let id = fresh("long");
+        let (mut clients, mut rows) = (Vec::new(), Vec::new());
+        for node in 0..3 {
+            let name = format!("{id}{}{node}", "i".repeat(40_000));
+            let mut client = Client::connect(cluster.mqtt(node), Version::V5, connect(&name)).await;
+            for last in ["a", "b"] {
+                let filter = format!("{id}/{}{last}", "f".repeat(30_000));
+                client.subscribe(&filter, 0).await;
+                rows.push([name.clone(), filter]);
+            }
+            clients.push(client);
+        }
+        let found = walk(
+            &cluster.nodes[0],
+            &format!("/subscriptions?limit=1&filter={id}"),
+        );
+        assert!(columns(&found, &["client_id", "filter"]) == json!(rows));
+        let found = walk(&cluster.nodes[1], &format!("/clients?limit=1&prefix={id}"));
+        let names: Vec<_> = rows.iter().step_by(2).map(|[name, _]| [name]).collect();
+        assert!(columns(&found, &["client_id"]) == json!(names));
+    });
+}
+
+#[test]
 fn shared_groups_show_their_members_and_lag() {
     on_cluster(|cluster| async move {
         let id = fresh("lag");
