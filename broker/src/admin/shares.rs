@@ -61,16 +61,6 @@ impl FindShares {
         let mut queues: BTreeMap<String, Share> = queues
             .map(|(_, queue, age_ms)| (queue.share.clone(), of_queue(queue, age_ms)))
             .collect();
-        for (filter, client_id) in shared.cluster().absent_members() {
-            if let Some(share) = queues.get_mut(&filter) {
-                share.members.push(Member {
-                    client_id,
-                    node: None,
-                    connected: false,
-                    backlog: 0,
-                });
-            }
-        }
         let local = shared.router.shared_filters();
         let filters = local
             .iter()
@@ -82,7 +72,16 @@ impl FindShares {
         }
         let ((filters, end), node) = (first.finish(), shared.cluster().node_name());
         let shares = filters.into_iter().map(|filter| {
-            let queue = queues.remove(&filter).unwrap_or_default();
+            let mut queue = queues.remove(&filter).unwrap_or_default();
+            let absent = shared.cluster().absent_members(&filter, MEMBERS_MAX);
+            queue
+                .members
+                .extend(absent.into_iter().map(|client_id| Member {
+                    client_id,
+                    node: None,
+                    connected: false,
+                    backlog: 0,
+                }));
             let mut share = of_members(shared, &node, filter);
             share.merge(queue);
             share

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use flotte_proto::{KeptQueue, QueueLimits};
 
 use super::Cluster;
-use crate::group::{Absent, Client, GroupState};
+use crate::group::{Client, GroupState};
 use crate::id::{GroupId, NodeId};
 
 /// How many clients are read under one lock. The replica cannot apply entries meanwhile.
@@ -68,16 +68,15 @@ impl Cluster {
         }
     }
 
-    /// The offline members of the shared queues in the local replicas, each as `$share/NAME/FILTER` and client id.
-    pub fn absent_members(&self) -> Vec<(String, String)> {
-        let mut all: Vec<Absent> = Vec::new();
+    /// The ids of up to `max` offline members of `$share/NAME/FILTER`, if a local replica has its queue.
+    pub fn absent_members(&self, share: &str, max: usize) -> Vec<String> {
+        let mut ids = Vec::new();
         for machine in self.node.machines() {
-            all.extend(machine.read().sessions().shares().absent());
+            let state = machine.read();
+            let absent = state.sessions().shares().absent_from(share).take(max);
+            ids.extend(absent.map(|id| String::from_utf8_lossy(id).into_owned()));
         }
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        all.iter()
-            .map(|one| (text(&one.share), text(&one.client)))
-            .collect()
+        ids
     }
 }
 

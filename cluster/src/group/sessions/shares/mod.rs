@@ -358,6 +358,14 @@ impl Shares {
         })
     }
 
+    /// The client ids of the members of one share that are not connected.
+    pub fn absent_from(&self, text: &str) -> impl Iterator<Item = &[u8]> {
+        let share = self.all.get(text).into_iter();
+        let members = share.flat_map(|share| share.members.iter());
+        let away = members.filter(|member| member.node.is_none());
+        away.map(|member| &*member.client)
+    }
+
     /// The messages that the group wants for a share, or `None` if the share does not exist.
     pub fn wanted(&self, text: &str) -> Option<GroupWants> {
         self.all.get(text).map(Share::wanted)
