@@ -29,7 +29,7 @@ pub(super) struct Reading {
     pub(super) counters: Counters,
     pub(super) waits_for: Option<WaitsFor>,
     /// The figures lack the part that the session group has. See [`complete`].
-    is_partial: bool,
+    pub(super) is_partial: bool,
 }
 
 /// Messages since the session came to this node.
@@ -133,6 +133,7 @@ pub(super) async fn complete(shared: &Shared, mut readings: Vec<&mut Reading>) {
         if let Some((overflowed, messages)) = replicas.max() {
             reading.queued = reading.queued.max(messages);
             reading.counters.dropped += overflowed;
+            reading.is_partial = false;
         }
     }
 }

@@ -88,8 +88,10 @@ impl queries::Query for Rank {
             Some(baseline) => baseline,
             None => {
                 let (at, readings) = read_all(&context.shared).await;
-                let baseline = Arc::new(Baseline::of(at, &readings));
-                drop(readings);
+                let make = move || Arc::new(Baseline::of(at, &readings));
+                let Ok(baseline) = tokio::task::spawn_blocking(make).await else {
+                    return Ranking::default();
+                };
                 context.baselines.keep(at, || Arc::clone(&baseline));
                 tokio::time::sleep(SPAN_MIN).await;
                 baseline
@@ -229,24 +231,32 @@ impl Baselines {
     }
 }
 
-/// The counters of the sessions at one moment. Sessions whose counters are 0 are left out.
+/// The counters of the sessions at one moment. Sessions whose counters are known to be 0 are left out.
 struct Baseline {
     at: Instant,
-    counters: HashMap<(usize, u64), Counters, RandomState>,
+    /// Each with [`Reading::is_partial`].
+    counters: HashMap<(usize, u64), (Counters, bool), RandomState>,
 }
 
 impl Baseline {
     fn of(at: Instant, readings: &[Reading]) -> Self {
         let used = readings
             .iter()
-            .filter(|one| one.counters != Counters::default());
-        let counters = used.map(|one| (Self::key(one), one.counters)).collect();
+            .filter(|one| one.is_partial || one.counters != Counters::default());
+        let counters = used
+            .map(|one| (Self::key(one), (one.counters, one.is_partial)))
+            .collect();
         Self { at, counters }
     }
 
     fn change_of(&self, reading: &Reading) -> Counters {
         let before = self.counters.get(&Self::key(reading));
-        let (before, now) = (before.copied().unwrap_or_default(), reading.counters);
+        let (mut before, was_partial) = before.copied().unwrap_or_default();
+        let now = reading.counters;
+        // Only the new reading has the drops of the session group, which may be old.
+        if was_partial && !reading.is_partial {
+            before.dropped = now.dropped;
+        }
         Counters {
             received: now.received.saturating_sub(before.received),
             sent: now.sent.saturating_sub(before.sent),
