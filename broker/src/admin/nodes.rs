@@ -12,11 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use super::api::{LIMIT, LIMIT_MAX, node_model, rfc3339};
 use super::problem::problem;
-use super::vitals::{epoch_ms, wall_ms};
+use super::vitals::epoch_ms;
 use super::{Context, queries};
 use crate::interface::model::Page;
 use crate::interface::model::PageQuery;
 use crate::interface::nodes::{Certificate, Listener, Member};
+use crate::session::wall_ms;
 
 /// Scripts poll the members while nodes fail, so the list does not wait long for any node.
 const ABOUT_MAX: Duration = Duration::from_millis(500);

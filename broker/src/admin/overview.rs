@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::samples::INTERVAL_MS;
-use super::vitals::wall_ms;
 use super::{Context, queries, troubles};
 use crate::interface::nodes::{NodeSamples, Overview, OverviewQuery, Sample, Trouble};
+use crate::session::wall_ms;
 
 /// Shorter than the interval, so that polls do not pile up behind a node that hangs.
 const ANSWER_MAX: Duration = Duration::from_millis(1_500);

@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Context;
-use super::vitals::wall_ms;
 use crate::interface::nodes::Sample;
 use crate::metrics::{self, Count, TAPPED, Timings};
+use crate::session::wall_ms;
 use crate::state::Shared;
 
 pub(super) const INTERVAL_MS: u64 = 2_000;

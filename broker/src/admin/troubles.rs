@@ -6,9 +6,9 @@ use flotte_cluster::handle::Status;
 use flotte_mqtt::session::DropReason;
 
 use super::samples::{INTERVAL_MS, LINK_FULL};
-use super::vitals::wall_ms;
 use super::{Context, doctor};
 use crate::interface::nodes::Sample;
+use crate::session::wall_ms;
 
 /// How long a drop is reported.
 const DROPS_FOR_S: u64 = 30;

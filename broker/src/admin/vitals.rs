@@ -7,6 +7,7 @@ use flotte_cluster::handle::Cluster;
 
 use super::doctor::Measurements;
 use super::samples::History;
+use crate::session::wall_ms;
 use crate::state::Shared;
 use crate::transport::{CertificateSummary, NodeTls, Tls};
 
@@ -48,11 +49,6 @@ impl Vitals {
             .filter_map(|(user, certificate)| Some((user.to_owned(), certificate?)))
             .collect()
     }
-}
-
-/// The wall clock, in ms since 1970.
-pub(super) fn wall_ms() -> u64 {
-    epoch_ms(SystemTime::now())
 }
 
 /// A time in ms since 1970.

@@ -20,10 +20,11 @@ use flotte_cluster::handle::{State as NodeState, Status};
 use flotte_cluster::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::vitals::{epoch_ms, wall_ms};
+use super::vitals::epoch_ms;
 use super::{Context, nodes, queries, troubles};
 use crate::interface::model::PageQuery;
 use crate::interface::nodes::Verdict;
+use crate::session::wall_ms;
 use crate::state::Shared;
 use judgement::Judgement;
 use members::ClockOffset;
