@@ -1,16 +1,20 @@
 //! Measures what lists of many clients cost a node and its publishers.
 
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use flotte_tests::{Broker, Client, Launch, Version, admin, block_on, connect, publish};
 use futures::StreamExt as _;
 use rustix::process::{Resource, getrlimit, setrlimit};
+use tokio::net::TcpSocket;
 
 use super::{PATIENCE, get, walk};
+use crate::common::durable;
 
-/// One address has about 28,000 ports. The cost of a page does not grow with the number of clients, so the list is read again.
-const CLIENTS: usize = 15_000;
+/// A process may be limited to 20,000 open files. So the other clients are offline, with a session.
+const CONNECTED: usize = 15_000;
+const CLIENTS: usize = 100_000;
 const PHASE: Duration = Duration::from_secs(2);
 const WATCHED: Duration = Duration::from_secs(20);
 
@@ -30,7 +34,19 @@ fn lists_of_many_clients_cost_little() {
             client.publish(publish("hello").qos1(1)).await;
             client
         };
-        let crowd = futures::stream::iter(0..CLIENTS).map(join);
+        let leave = |number| async move {
+            let packet = durable(Version::V5, &format!("device-{number}"));
+            // Spread the connections, because one address has only about 28,000 ports.
+            let from = SocketAddr::from(([127, 0, 1, 1 + (number % 16) as u8], 0));
+            let socket = TcpSocket::new_v4().expect("a socket");
+            socket.bind(from).expect("a free port");
+            let stream = socket.connect(address).await.expect("the node listens");
+            let client = Client::over(stream, Version::V5);
+            client.accepted(packet).await.leave().await;
+        };
+        let offline = futures::stream::iter(CONNECTED..CLIENTS);
+        offline.for_each_concurrent(50, leave).await;
+        let crowd = futures::stream::iter(0..CONNECTED).map(join);
         let _crowd: Vec<Client> = crowd.buffer_unordered(50).collect().await;
 
         let idle = share_of_a_core(&node, |_| {});
@@ -49,9 +65,8 @@ fn lists_of_many_clients_cost_little() {
             "% of a core: idle {idle:.2}, /top every 2 s {polled:.2}, two searches a second {typed:.2}"
         );
         let cpu_before = cpu_s(&node);
-        let count: usize = (0..7)
-            .map(|_| walk(&node, "/clients?limit=500").len())
-            .sum();
+        let count = walk(&node, "/clients?limit=500").len();
+        assert_eq!(count, CLIENTS);
         eprintln!(
             "{count} clients read with {:.2} s of CPU",
             cpu_s(&node) - cpu_before
