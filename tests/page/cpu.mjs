@@ -1,5 +1,6 @@
 // Measures the CPU time that an open page adds to each node, while 15,000 clients are connected.
 
+import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -39,7 +40,9 @@ let worst = 0;
 for (const [path, params] of VIEWS) {
     await tab.go(path, params);
     await tab.settled();
+    const requests = tab.requests.length;
     const added = (await watch()).map((percent, at) => percent - idle[at]);
+    assert(tab.requests.length > requests && !tab.complaints.length, `the view does not poll: ${tab.complaints}`);
     show(`+ ${path || "overview"}`, added);
     worst = Math.max(worst, ...added);
 }
