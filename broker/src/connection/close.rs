@@ -26,6 +26,9 @@ use crate::transport::LayerError;
 impl Connection {
     /// Closes the connection and releases everything that depends on it.
     pub(super) fn close(&mut self, mut end: End) {
+        // CONNACK or other answers may still wait for the end of a worker's turn.
+        let leased = self.worker.shared.cluster().lease().held();
+        self.session.output().lock().flush(now_ms(), leased);
         debug!(client = %self.session.client, ?end, "closed");
         counter!("flotte_disconnects_total", "reason" => end.label()).increment(1);
         if let Some(cause) = end.notice() {

@@ -67,7 +67,7 @@ impl Samples {
         self.delivery.set(Some((qos, since)));
     }
 
-    /// Completes the delivery sample. Call after the sessions were flushed at the end of a wake-up.
+    /// Completes the delivery sample. Call after the sessions were flushed at the end of a turn.
     pub fn flushed(&self) {
         if let Some((qos, since)) = self.delivery.take() {
             metrics::delivered(qos, since.elapsed());

@@ -57,6 +57,7 @@ use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::topic::Mountpoint;
 use flotte_mqtt::{PacketType, QoS, Version};
 use futures::future::{FutureExt, LocalBoxFuture};
+use smallvec::SmallVec;
 use tracing::{Span, debug};
 
 use crate::activity::Kind;
@@ -64,7 +65,7 @@ use crate::auth::acl::Rights;
 use crate::metrics::Count;
 use crate::notices::Cause;
 use crate::router::{MatchCache, Permit};
-use crate::session::{Session, Signal, Wake, flush_dirty, mark_dirty, now_ms};
+use crate::session::{Session, Signal, Wake, mark_dirty, now_ms};
 use crate::transport::Socket;
 use events::label_of;
 use throttle::Throttle;
@@ -430,16 +431,14 @@ impl Connection {
         }
     }
 
-    /// Sends acknowledgements, flushes all sessions that this wake-up touched, and sets the next deadline. If `step` failed,
-    /// closes the connection and returns `Break`. It flushes in that case too, because CONNACK may still be unsent.
+    /// Queues acknowledgements and sets the next deadline. If `step` failed, closes the connection and returns `Break`.
     fn finish_wake_up(&mut self, step: Result<(), End>) -> ControlFlow<()> {
         self.send_acks();
         self.worker.shared.router.feed(&self.session);
         if self.session.output().lock().needs_flush() {
             mark_dirty(&self.session);
         }
-        flush_dirty(self.worker.shared.cluster().lease());
-        self.worker.samples.flushed();
+        self.worker.flush_if_due();
         match step {
             Ok(()) => {
                 self.set_deadline();
@@ -455,7 +454,7 @@ impl Connection {
     fn send_acks(&mut self) {
         let leased = self.is_leased();
         let mut inbound = self.session.inbound().lock();
-        let mut acks = Vec::new();
+        let mut acks = SmallVec::<[_; 16]>::new();
         // Acknowledge nothing without the lease: another node may have taken over this node's work.
         if leased {
             acks.extend(std::iter::from_fn(|| inbound.poll_ack()));

@@ -281,7 +281,7 @@ impl Connection {
     /// Routes a message. Returns whether it matched any subscription.
     fn place(&mut self, mut message: Outgoing, ticket: Option<Ticket>) -> bool {
         let mut span = Span::detach(&mut message.content);
-        let router = Arc::clone(&self.worker.shared.router);
+        let router = &self.worker.shared.router;
         let matched = router.matched_cached(&mut self.matches, &message.topic, &message.publisher);
         // Local delivery is immediate. Only other nodes and session groups need tracking.
         let placing = ticket.filter(|_| matched.is_remote()).map(|ticket| {

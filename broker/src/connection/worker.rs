@@ -1,5 +1,7 @@
 //! Workers: one thread with a current-thread runtime for each core. A connection never moves to another worker.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -47,8 +49,14 @@ impl Workers {
                 .build()?;
             let thread = std::thread::Builder::new().name(format!("worker-{number}"));
             workers.threads.push(thread.spawn(move || {
-                let local = LocalSet::new();
-                local.block_on(&runtime, run(shared, accepted, shutdown));
+                let (local, worker) = (LocalSet::new(), Rc::new(Worker::new(shared)));
+                let mut tasks = pin!(local.run_until(run(Rc::clone(&worker), accepted, shutdown)));
+                // One poll is one turn: it runs a few dozen tasks at most.
+                runtime.block_on(poll_fn(|cx| {
+                    let turn = tasks.as_mut().poll(cx);
+                    worker.flush();
+                    turn
+                }));
             })?);
             workers.queues.push(queue);
         }
@@ -91,12 +99,12 @@ async fn tick(worker: Rc<Worker>) {
 }
 
 async fn run(
-    shared: Arc<Shared>,
+    worker: Rc<Worker>,
     mut accepted: mpsc::Receiver<Accepted>,
     shutdown: CancellationToken,
 ) {
-    let worker = Rc::new(Worker::new(shared));
     tokio::task::spawn_local(tick(Rc::clone(&worker)));
+    tokio::task::spawn_local(crate::allocator::keep_releasing());
     loop {
         let next = tokio::select! {
             next = accepted.recv() => next,

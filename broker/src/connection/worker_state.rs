@@ -17,11 +17,14 @@ use super::orphaned_publishes::OrphanUsage;
 use super::timers::Wheel;
 use super::unread_disconnect::UnreadInput;
 use crate::admission::Rejection;
+use crate::session::flush_dirty;
 use crate::state::{ListenerInfo, Shared};
 use crate::transport::{self, Socket};
 
 /// The space reserved in a worker's read buffer.
 const READ_BYTES: usize = 64 << 10;
+/// After this much input, a worker writes without waiting for the end of its turn. Otherwise the queues of subscribers would grow.
+const UNFLUSHED_BYTES_MAX: usize = 16 << 10;
 /// How long to wait for a client's DISCONNECT that crosses the broker's DISCONNECT.
 const DISCONNECT_WAIT: Duration = Duration::from_millis(500);
 /// How many ended connections per worker may wait for the peer to close its side. Further sockets are closed at once. Sockets are
@@ -52,6 +55,8 @@ pub struct Worker {
     pub samples: Samples,
     /// The read buffer of all connections. It is borrowed for one poll only.
     buffer: RefCell<BytesMut>,
+    /// The bytes that were read since the last flush.
+    unflushed: Cell<usize>,
     /// How many connections linger, at most [`LINGERING_MAX`].
     lingering: Cell<usize>,
     /// Counts disconnected clients whose publishes still wait.
@@ -65,6 +70,7 @@ impl Worker {
             wheel: Wheel::new(),
             samples: Samples::default(),
             buffer: RefCell::new(BytesMut::new()),
+            unflushed: Cell::new(0),
             lingering: Cell::new(0),
             orphans: Cell::default(),
         }
@@ -166,6 +172,23 @@ impl Worker {
 
     /// Takes all bytes out of the read buffer.
     pub fn take_read(&self) -> BytesMut {
-        self.buffer.borrow_mut().split()
+        let read = self.buffer.borrow_mut().split();
+        self.unflushed.update(|bytes| bytes + read.len());
+        read
+    }
+
+    /// Writes to all clients for which this worker has queued output. The worker calls this after each turn, so a client gets
+    /// one write for all messages of the turn.
+    pub(super) fn flush(&self) {
+        self.unflushed.set(0);
+        flush_dirty(self.shared.cluster().lease());
+        self.samples.flushed();
+    }
+
+    /// Flushes before the end of the turn if much was read.
+    pub(super) fn flush_if_due(&self) {
+        if self.unflushed.get() >= UNFLUSHED_BYTES_MAX {
+            self.flush();
+        }
     }
 }

@@ -49,17 +49,22 @@ impl Deref for Outgoing {
 
 impl Outgoing {
     /// A copy that pins no read buffer.
-    pub fn compact(mut self) -> Outgoing {
-        self.content.topic = self.topic.compact();
-        if self.payload.len() < COPY_BYTES_MAX {
-            self.content.payload = Bytes::copy_from_slice(&self.payload);
-        }
-        self.content.properties = self.properties.compact();
-        self
+    pub fn compact(&self) -> Outgoing {
+        let content = Message {
+            topic: self.topic.compact(),
+            payload: match self.payload.len() < COPY_BYTES_MAX {
+                true => Bytes::copy_from_slice(&self.payload),
+                false => self.payload.clone(),
+            },
+            properties: self.properties.compact(),
+            publisher: self.publisher.clone(),
+            ..self.content
+        };
+        Outgoing { content, ..*self }
     }
 
     pub(super) fn message(&self) -> Arc<Message> {
-        Arc::new(self.clone().compact().content)
+        Arc::new(self.compact().content)
     }
 
     /// Converts the message for another node. The expiry becomes relative to `now_ms`.

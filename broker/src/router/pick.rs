@@ -42,7 +42,7 @@ impl Pick {
         share: &Arc<Share>,
         placing: Option<&Arc<Placing>>,
     ) -> Arc<Self> {
-        let (message, share) = (message.clone().compact(), Arc::clone(share));
+        let (message, share) = (message.compact(), Arc::clone(share));
         let pick = Self::of(router, message, share, (None, false));
         if let Some(placing) = placing {
             pick.wait(placing);

@@ -84,7 +84,7 @@ impl Router {
             _ => &[],
         };
         if !matched.nodes.is_empty() || !qos0_nodes.is_empty() {
-            let forward = message.clone().compact().forward(now_ms());
+            let forward = message.compact().forward(now_ms());
             for node in matched.nodes.iter().chain(qos0_nodes) {
                 let waiter = placing.map(|placing| waiting(placing) as Arc<dyn Placement>);
                 outcome.note(self.push(*node, forward.clone(), waiter), *node);

@@ -1,5 +1,5 @@
-//! Tracks the sessions for which this thread has queued output since its last flush. A wake-up first routes everything it has
-//! read, then writes once to each affected subscriber.
+//! Tracks the sessions for which this thread has queued output since its last flush. A worker first routes everything it has
+//! read in one turn, then writes once to each affected subscriber.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use flotte_cluster::lease::Lease;
 use super::{Session, now_ms};
 
 thread_local! {
-    /// Emptied at the end of each wake-up. Bounded by the node's sessions, because a session is in at most one list.
+    /// Emptied at the end of each turn. Bounded by the node's sessions, because a session is in at most one list.
     static DIRTY: RefCell<Vec<Arc<Session>>> = const { RefCell::new(Vec::new()) };
 }
 

@@ -1,5 +1,5 @@
 //! The sessions of this node, shared between threads. The thread that routes a message puts it into the outbound half of the
-//! subscriber's session. The same thread writes it to the socket at the end of its wake-up.
+//! subscriber's session. The same thread writes it to the socket at the end of its turn.
 
 mod access;
 mod durable;

@@ -191,10 +191,8 @@ impl Http {
             Some(answer)
         };
         let seconds = |seconds: u32| Duration::from_secs(seconds.into());
-        if let Some(answer) = reuse(
-            self.cache.fresh(&key, seconds(config.http_cache_s)),
-            "fresh",
-        ) {
+        let fresh = self.cache.fresh(&key, seconds(config.http_cache_s));
+        if let Some(answer) = reuse(fresh, "fresh") {
             return Ok(answer);
         }
         let falls_back = config.http_when_away == WhenAway::Cached;
