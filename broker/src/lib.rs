@@ -4,6 +4,7 @@ pub mod activity;
 pub mod admin;
 pub mod admin_access;
 pub mod admission;
+mod allocator;
 pub mod auth;
 mod bans;
 pub mod cli;

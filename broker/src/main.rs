@@ -5,6 +5,9 @@ use std::process::ExitCode;
 use clap::Parser as _;
 use flotte::cli::Cli;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     Cli::parse().run().into()
 }

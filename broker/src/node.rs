@@ -218,6 +218,7 @@ async fn serve(
 
 /// Spawns the node's background tasks.
 fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
+    tokio::spawn(crate::allocator::keep_releasing());
     tokio::spawn(Arc::clone(&shared.admission).watch_memory());
     tokio::spawn(Arc::clone(&shared.router).follow_shares());
     let state = Arc::clone(shared);

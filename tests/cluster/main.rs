@@ -33,6 +33,7 @@ mod limits;
 mod links;
 mod many_retained;
 mod members;
+mod memory;
 mod messages;
 mod minority;
 mod mountpoint;

@@ -98,10 +98,7 @@ fn memory_of_deep_wildcard_filters_is_bounded_and_released() {
     let is_long = std::env::var("FLOTTE_LONG").is_ok_and(|long| long == "1");
     let count = if is_long { 10_000 } else { 2_000 };
     block_on(async {
-        // Measure the memory that the node frees, not glibc's cache. By default that cache grows with each large block.
-        let node = impatient()
-            .env("MALLOC_MMAP_THRESHOLD_", 128 * 1024)
-            .start();
+        let node = impatient().start();
         let watch = Watch::begin(&node).await;
         for round in 0..2 {
             let mut attacker = client_of(&node, Version::V5).await;

@@ -1,0 +1,15 @@
+//! Gives freed memory back to the operating system. mimalloc does that only while a thread allocates much, so a quiet node would
+//! keep what its last peak took.
+
+use std::time::Duration;
+
+/// Memory that is needed again must be mapped again. At this interval that costs nothing that can be measured.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// Releases the free memory of the calling thread, and the free memory that belongs to no thread. Never resolves.
+pub async fn keep_releasing() {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        mimalloc::collect(true);
+    }
+}
