@@ -1,4 +1,4 @@
-"""Starts and stops the brokers that are measured: one node, three nodes, or mosquitto."""
+"""Starts and stops the brokers that are measured: one node, three nodes, or a peer."""
 
 import contextlib
 import os
@@ -12,6 +12,9 @@ import time
 import urllib.request
 from pathlib import Path
 
+from client import Client
+from peers import peer_of
+
 START_S = 60
 STOP_S = 10
 
@@ -23,18 +26,20 @@ class CannotMeasure(Exception):
 class Broker:
     """A running broker of either kind, with one listener for clients on a free port of the loopback interface."""
 
-    def __init__(self, program, directory, listener="mqtt"):
+    def __init__(self, program, directory, listener="mqtt", cores=None):
         self.program = program
+        self.cores = cores
         self.directory = Path(directory)
         self.listener = listener
         self.log = self.directory / "log"
         self.process = None
         self.addr = None
+        self.login = ()
 
     def __enter__(self):
         try:
-            if is_mosquitto(self.program):
-                self.start_mosquitto()
+            if peer := peer_of(self.program):
+                self.start_peer(peer)
             else:
                 self.start_flotte()
         except BaseException:
@@ -49,16 +54,20 @@ class Broker:
     def pid(self):
         return self.process.pid
 
-    def start_mosquitto(self):
-        port = int(free_address().rpartition(":")[2])
-        config = self.directory / "mosquitto.conf"
-        config.write_text(
-            f"listener {port} 127.0.0.1\nallow_anonymous true\npersistence false\n"
-            "set_tcp_nodelay true\nmax_inflight_messages 1000\nlog_type error\n"
-        )
-        self.spawn([self.program, "-c", config])
-        self.addr = f"127.0.0.1:{port}"
-        self.wait_until(lambda: answers(port))
+    @property
+    def pids(self):
+        """The broker's process and its descendants. Some peers are started by a script."""
+        found = [self.pid]
+        for pid in found:
+            found += [int(child) for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
+        return found
+
+    def start_peer(self, peer):
+        addresses = free_addresses(4)
+        ports = (address.rpartition(":")[2] for address in addresses)
+        self.spawn(*peer.start(self.program, self.directory, lambda: next(ports)))
+        self.addr, self.login = addresses[0], peer.login
+        self.wait_until(lambda: accepts_clients(self.addr, self.login))
 
     def start_flotte(self):
         key = f"FLOTTE_LISTENER__{self.listener.upper()}__"
@@ -68,7 +77,7 @@ class Broker:
         self.spawn(
             [self.program, "serve", "--data-dir", self.directory / "data"]
             + ["--admin-bind", "127.0.0.1:0", "--cluster-bind", "127.0.0.1:0"],
-            {name: str(value) for name, value in settings.items()},
+            settings,
         )
         ready = self.wait_until(lambda: re.search(rf"\bready\b.*?\b{self.listener}=(\S+)", self.log.read_text()))
         self.addr = ready.group(1)
@@ -110,15 +119,18 @@ class Broker:
         self.spawn(self.process.args)
 
     def spawn(self, command, settings=None):
+        """The broker leads a process group of its own, so that `stop` reaches its children."""
+        if self.cores:
+            command = ["taskset", "--cpu-list", ",".join(map(str, sorted(os.sched_getaffinity(0))[:self.cores])), *command]
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
                 [str(part) for part in command], stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.directory,
-                env=os.environ | (settings or {}),
+                env=os.environ | {name: str(value) for name, value in (settings or {}).items()}, start_new_session=True,
             )
 
     def over(self):
-        """How flotte-load reaches the listener."""
-        return {"mqtt": [], "ws": ["--ws"], "mqtts": ["--tls", str(self.directory / "ca.pem")]}[self.listener]
+        """How `flotte bench` reaches the listener."""
+        return {"mqtt": [], "ws": ["--ws"], "mqtts": ["--cafile", str(self.directory / "ca.pem")]}[self.listener]
 
     def wait_until(self, condition):
         deadline = time.monotonic() + START_S
@@ -142,21 +154,20 @@ class Broker:
     def stop(self):
         if self.process is None:
             return
-        self.process.send_signal(signal.SIGTERM)
-        try:
-            self.process.wait(STOP_S)
-        except subprocess.TimeoutExpired:
-            self.kill()
+        if self.process.poll() is None:
+            self.process.send_signal(signal.SIGTERM)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.process.wait(STOP_S)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
+        self.process.wait()
 
 
 @contextlib.contextmanager
 def three(program, settings=None):
     """A cluster of three nodes, all of them ready."""
     with contextlib.ExitStack() as stack:
-        addresses = []
-        while len(addresses) < 9:
-            if (address := free_address()) not in addresses:
-                addresses.append(address)
+        addresses = free_addresses(9)
         members = []
         for place in range(3):
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="flotte-bench-"))
@@ -179,37 +190,27 @@ def three_with_tls(program):
             yield members
 
 
-def free_address():
-    """Picks a port below the ephemeral range, so that no outgoing connection takes it before the node listens."""
-    while True:
-        address = ("127.0.0.1", random.randrange(12_000, 32_000))
-        with contextlib.suppress(OSError), socket.create_server(address):
-            return f"{address[0]}:{address[1]}"
+def free_addresses(count):
+    """Picks ports below the ephemeral range, so that no outgoing connection takes one before the node listens."""
+    found = set()
+    while len(found) < count:
+        port = random.randrange(12_000, 32_000)
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            found.add(f"127.0.0.1:{port}")
+    return list(found)
 
 
-def is_mosquitto(program):
-    return Path(program).name.startswith("mosquitto")
-
-
-def answers(port):
-    try:
-        socket.create_connection(("127.0.0.1", port), timeout=1).close()
+def accepts_clients(address, login):
+    with contextlib.suppress(OSError), contextlib.closing(Client(address, "probe", durable=False, login=login)):
         return True
-    except OSError:
-        return False
+    return False
 
 
 @contextlib.contextmanager
-def fresh(program):
-    with tempfile.TemporaryDirectory(prefix="flotte-bench-") as directory, Broker(program, directory) as broker:
-        yield broker
-
-
-@contextlib.contextmanager
-def fresh_with(listener, program, load):
-    """Starts a node with only this listener. For TLS, `load` generates the certificates."""
+def fresh(program, listener="mqtt", cores=None):
+    """Starts a broker with only this listener, on this many cores. Peers have plain TCP only."""
     with tempfile.TemporaryDirectory(prefix="flotte-bench-") as directory:
         if listener == "mqtts":
-            subprocess.run([load, "certificates", directory], check=True)
-        with Broker(program, directory, listener) as broker:
+            subprocess.run([program, "config", "dev-certs", directory], check=True, capture_output=True)
+        with Broker(program, directory, listener, cores) as broker:
             yield broker

@@ -3,7 +3,10 @@
 import socket
 
 CONNECT, PUBLISH_QOS1, SUBSCRIBE = 0x10, 0x32, 0x82
+CLEAN_SESSION, USER_AND_PASSWORD = 0x02, 0xC0
 PATIENCE_S = 120
+# Not every peer allows 0.
+KEEP_ALIVE = (3600).to_bytes(2, "big")
 
 
 def text(value):
@@ -21,11 +24,12 @@ def packet(first, body):
 class Client:
     """The constructor connects. Each method raises OSError if the broker closes the connection."""
 
-    def __init__(self, address, name, *, durable):
+    def __init__(self, address, name, *, durable, login=()):
         host, _, port = address.rpartition(":")
         self.socket = socket.create_connection((host, int(port)), timeout=PATIENCE_S)
         self.input = self.socket.makefile("rb")
-        self.socket.sendall(packet(CONNECT, text("MQTT") + bytes([4, 0 if durable else 2, 0, 0]) + text(name)))
+        flags = (0 if durable else CLEAN_SESSION) | (USER_AND_PASSWORD if login else 0)
+        self.socket.sendall(packet(CONNECT, text("MQTT") + bytes([4, flags]) + KEEP_ALIVE + b"".join(map(text, [name, *login]))))
         if code := self.receive()[1]:
             raise ConnectionRefusedError(f"{name}: CONNACK {code}")
 

@@ -4,118 +4,108 @@ import contextlib
 import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple, Optional
 
 from brokers import fresh, three
 from client import Client
+from load import SETTLE_S, TOPIC, Figure, Side
 
 GROUPS = range(1, 9)
 LEADER = 3
 KILLS = 9
 
 
-class Figure(NamedTuple):
-    title: str
-    unit: str
-    value: float
-    most: Optional[float] = None
-    least: Optional[int] = None
-
-
-def load(bench, members, shape):
+def load(bench, members, options):
     """Publishers are at the first node, subscribers at the last."""
-    pids = ",".join(str(member.pid) for member in members)
-    return bench.run_load([*shape, "--addr", members[-1].addr, "--publish-addr", members[0].addr, "--pid", pids], members)[0]
+    return bench.load(options, Side(members, [members[-1]], [members[0]]))[0]["steps"]
 
 
 def pairs(bench, members, payload=256, window=16):
-    shape = f"pairs --pairs 50 --qos 1 --durable --payload {payload} --window {window} --seconds {bench.args.seconds}".split()
-    report = load(bench, members, shape)
-    bench.note(f"{len(members)} nodes", shape, report)
-    return report
+    """A second call uses the same sessions. Those of the first would otherwise queue its messages."""
+    return load(bench, members, f"durable -i pairs --payload {payload} --window {window} -d {bench.seconds}")["deliver"]
 
 
-def away(bench, members, options):
-    report = load(bench, members, ["away", *options.split()])
-    bench.faults += [f"{report[what]} {what}" for what in ("lost", "damaged") if report[what]]
-    return report
+def away(bench, members, clients, messages_each, options="", payload=256):
+    sizes = f"--clients {clients} --messages {clients * messages_each} --payload {payload}"
+    return load(bench, members, f"offline -i away {sizes} {options}")
 
 
 def one_node(bench):
-    with fresh(bench.args.broker) as node:
-        return [Figure("durable pairs, one node", "per s", pairs(bench, [node])["deliveries_per_s"], least=30_000)]
+    with fresh(bench.broker) as node:
+        return [Figure("durable pairs, one node", "per s", pairs(bench, [node])["per_s"], least=30_000)]
 
 
 def across(bench):
-    with three(bench.args.broker) as members:
-        report = pairs(bench, members)
-    return [Figure("durable pairs, across nodes", "per s", report["deliveries_per_s"], least=15_000),
-            Figure("  CPU of all nodes", "us each", report["cpu_us_per_delivery"], 100)]
+    with three(bench.broker) as members:
+        step = pairs(bench, members)
+    return [Figure("durable pairs, across nodes", "per s", step["per_s"], least=15_000, goal=30_000),
+            Figure("  CPU of all nodes", "us each", step["cpu_us_each"], 100, goal=60)]
 
 
 def puback(bench):
-    with three(bench.args.broker) as members:
-        queued = away(bench, members, "--rate 1000 --messages 200")["queued"]
+    with three(bench.broker) as members:
+        latency = away(bench, members, 50, bench.scaled(200), "--rate 1000")["publish"]["latency_us"]
         sync_ms = 1000 * members[0].metric("flotte_fsync_seconds_sum") / members[0].metric("flotte_fsync_seconds_count")
-    return [Figure("durable PUBACK at 1k/s, p50", "ms", queued["p50_us"] / 1000, 2 + 2 * sync_ms),
-            Figure("  p99", "ms", queued["p99_us"] / 1000, 10),
+    return [Figure("durable PUBACK at 1k/s, p50", "ms", latency["p50"] / 1000, 2 + 2 * sync_ms),
+            Figure("  p99", "ms", latency["p99"] / 1000, 10),
             Figure("  one sync, mean", "ms", sync_ms)]
 
 
 def offline(bench):
-    with three(bench.args.broker) as members:
-        report = away(bench, members, "--messages 8000")
-    return [Figure("queueing for 50 offline sessions", "per s", report["queued"]["per_s"], least=25_000),
-            Figure("  draining them", "per s", report["delivered"]["per_s"], least=70_000)]
+    with three(bench.broker) as members:
+        steps = away(bench, members, 50, bench.scaled(8000))
+    return [Figure("queueing for 50 offline sessions", "per s", steps["publish"]["per_s"], least=25_000),
+            Figure("  draining them", "per s", steps["deliver"]["per_s"], least=70_000)]
 
 
 def connect(bench):
-    with three(bench.args.broker) as members, ThreadPoolExecutor() as pool:
+    with three(bench.broker) as members, ThreadPoolExecutor() as pool:
         saturating = pool.submit(pairs, bench, members, window=1000)
         members[0].wait_until(lambda: members[0].metric("flotte_messages_received_total"))
-        shape = ["connect", "--durable", "--addr", members[0].addr, "--seconds", str(bench.args.seconds)]
-        report = bench.run_load(shape, members)[0]
+        steps = bench.load(f"churn --durable -d {bench.seconds}", Side(members, [members[0]]))[0]["steps"]
         saturating.result()
-    return [Figure("CONNECT beside saturated queues, p99", "ms", report["p99_us"] / 1000, 250)]
+    return [Figure("CONNECT beside saturated queues, p99", "ms", steps["connect"]["latency_us"]["p99"] / 1000, 250)]
 
 
 def disk(bench):
-    with three(bench.args.broker) as members:
-        count = away(bench, members, "--sessions 200 --messages 10000 --payload 64 --only fill")["queued"]["count"]
+    with three(bench.broker) as members:
+        count = away(bench, members, 200, bench.scaled(10_000), "--only fill", payload=64)["publish"]["count"]
         sizes = [sum(file.stat().st_blocks * 512 for file in (member.directory / "data").rglob("*")) for member in members]
     return [Figure("a queued message of 64 bytes on disk", "bytes", max(sizes) / count, 400)]
 
 
 def written(bench):
-    payload, passed = 4096, 0
-    with three(bench.args.broker) as members:
-        while passed < 10 << 30:
+    payload, passed, total = 4096, 0, bench.scaled(10 << 30)
+    with three(bench.broker) as members:
+        while passed < total:
             pairs(bench, members, payload)
             passed = members[0].metric("flotte_messages_received_total") * payload
         most = max(member.written_bytes() for member in members)
-    return [Figure("written by a node while 10 GiB pass", "per byte", most / passed, 4)]
+    return [Figure(f"written by a node while {total / 2**30:.3g} GiB pass", "per byte", most / passed, 4)]
 
 
 def backlog(bench):
-    shape = "--sessions 1000 --messages 1000 --payload 1024 --only"
-    with three(bench.args.broker) as members:
-        away(bench, members, f"{shape} fill")
+    each = bench.scaled(1000)
+    with three(bench.broker) as members:
+        away(bench, members, 1000, each, f"--only fill -d {SETTLE_S}", payload=1024)
         resident = max(member.resident_mib() for member in members)
-        away(bench, members, f"{shape} drain")
-    return [Figure("1,000,000 queued messages of 1 KiB", "MiB a node", resident, 600)]
+        away(bench, members, 1000, each, "--only drain", payload=1024)
+    return [Figure(f"{1000 * each:,} queued messages of 1 KiB", "MiB a node", resident, 600)]
 
 
 def sessions(bench):
-    with three(bench.args.broker) as members:
-        report = away(bench, members, "--sessions 100000 --lanes 400 --messages 0 --only fill")
-    grown = report["resident_kib_subscribed"] - report["resident_kib_before"]
-    return [Figure("100,000 durable sessions", "KiB a replica", grown / 300_000, 1.5)]
+    count = bench.scaled(100_000)
+    with three(bench.broker) as members:
+        before_mib = sum(member.resident_mib() for member in members)
+        steps = away(bench, members, count, 0, f"--only fill --publishers 1 --handshakes 400 -d {SETTLE_S}")
+    grown = steps["wait"]["resident_kib"] - 1024 * before_mib
+    return [Figure(f"{count:,} durable sessions", "KiB a replica", grown / (3 * count), 1.5)]
 
 
 def restart(bench):
     """From the start of the processes until all clients are connected and each has got a new message."""
-    with three(bench.args.broker) as members, ThreadPoolExecutor(1000) as pool:
-        away(bench, members, "--sessions 1000 --filters 1000 --messages 0 --only fill")
+    filters = 1000 * bench.scaled(1000)
+    with three(bench.broker) as members, ThreadPoolExecutor(1000) as pool:
+        away(bench, members, 1000, 0, f"--filters {filters} --only fill")
         for member in members:
             member.kill()
         began = time.monotonic()
@@ -126,8 +116,8 @@ def restart(bench):
         ready = time.monotonic()
 
         def come_back(number):
-            client = Client(members[number % 3].addr, f"away-{number}", durable=True)
-            client.publish(f"away/{number}/999/state", b"back")
+            client = Client(members[number % 3].addr, f"away-s{number}", durable=True)
+            client.publish(f"{TOPIC}/{number}/0/state", b"back")
             client.receive()
             return client
 
@@ -138,13 +128,13 @@ def restart(bench):
         for member in members:
             member.wait_until(lambda: not member.metric("flotte_proposer_commands"))
         closed = max(failed, 1000 - sum(member.metric("flotte_connections") for member in members))
-    return [Figure("1,000,000 subscriptions after restart", "s", seconds, 30),
+    return [Figure(f"{filters:,} subscriptions after restart", "s", seconds, 30),
             Figure("  until the nodes are ready", "s", ready - began), Figure("  clients closed", "", closed, 0)]
 
 
 def filters(bench):
     """100 clients send 8,000 new filters each without waiting. Every second client has a durable session."""
-    with three(bench.args.broker) as members, ThreadPoolExecutor(100) as pool:
+    with three(bench.broker) as members, ThreadPoolExecutor(100) as pool:
         clients = [Client(members[number % 3].addr, f"storm-{number}", durable=number % 2) for number in range(100)]
         began = time.monotonic()
         storm = [pool.submit(client.subscribe, [[f"storm/{number}/{a}/{b}" for b in range(500)] for a in range(16)])
@@ -155,7 +145,7 @@ def filters(bench):
 
 def replay(bench):
     """15,000 durable clients subscribe at once, and each gets four retained messages of 4 KiB."""
-    with three(bench.args.broker) as members, ThreadPoolExecutor(200) as pool:
+    with three(bench.broker) as members, ThreadPoolExecutor(200) as pool:
         clients = list(pool.map(lambda number: Client(members[number % 3].addr, f"r{number}", durable=True), range(15_000)))
         for number in range(4):
             clients[0].publish(f"config/{number}", bytes(4096), retain=True)
@@ -186,7 +176,7 @@ def kill(bench):
     """Kills each node in turn. One publisher for each session group is at the next node."""
     names = {1 + zlib.crc32(name.encode()) % len(GROUPS): name for name in (f"s{number}" for number in range(100))}
     waits = {True: [], False: []}
-    with three(bench.args.broker) as members, ThreadPoolExecutor(len(GROUPS)) as pool:
+    with three(bench.broker) as members, ThreadPoolExecutor(len(GROUPS)) as pool:
         for group, name in names.items():
             with contextlib.closing(Client(members[0].addr, name, durable=True)) as client:
                 client.subscribe([[f"group/{group}"]])
@@ -205,7 +195,7 @@ def kill(bench):
             Figure("  another node killed", "s", max(waits[False]), 1.5)]
 
 
-DURABLE = {"durable": one_node} | {
+MEASUREMENTS = {"durable": one_node} | {
     f"durable-{measure.__name__}": measure
     for measure in (across, puback, offline, connect, disk, written, backlog, sessions, restart, filters, replay, kill)
 }

@@ -9,6 +9,7 @@ mod authentication;
 mod backpressure;
 mod backup;
 mod barrier;
+mod bench;
 mod bootstrap;
 mod clocks;
 mod common;

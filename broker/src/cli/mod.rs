@@ -1,6 +1,7 @@
-//! The command line: `flotte serve | dev | pub | sub | verify | passwd | token | config | ctl`. Each command is a module that
-//! parses its arguments, does its work and ends with an [`Exit`].
+//! The command line: `flotte serve | dev | pub | sub | bench | verify | passwd | token | config | ctl`. Each command is a module
+//! that parses its arguments, does its work and ends with an [`Exit`].
 
+mod bench;
 mod client;
 mod config;
 mod ctl;
@@ -37,6 +38,8 @@ enum Command {
     Pub(client::PubArguments),
     /// Subscribe to topics and print the messages.
     Sub(client::SubArguments),
+    /// Measure a broker, this one or another: throughput, latency, CPU time and memory.
+    Bench(Box<bench::Arguments>),
     /// Find out what a broker loses while you kill its nodes.
     Verify(verify::Arguments),
     /// Add, change or delete a user of a password file.
@@ -67,6 +70,7 @@ impl Cli {
             Command::Dev(arguments) => reported(arguments.run()),
             Command::Pub(arguments) => reported(arguments.run()),
             Command::Sub(arguments) => reported(arguments.run()),
+            Command::Bench(arguments) => arguments.run(),
             Command::Verify(arguments) => reported(arguments.run()),
             Command::Passwd(arguments) => reported(arguments.run()),
             Command::Token(command) => reported(command.run()),
@@ -147,6 +151,7 @@ mod tests {
                 "dev",
                 "pub",
                 "sub",
+                "bench",
                 "verify",
                 "passwd",
                 "token",
@@ -167,6 +172,7 @@ mod tests {
             "flotte pub -t a",
             "flotte sub",
             "flotte dev --nodes 6",
+            "flotte bench",
             "flotte verify -q 0",
             "flotte verify --subscribers 0",
         ] {

@@ -5,7 +5,7 @@ pub(super) mod options;
 mod publish;
 mod source;
 mod subscribe;
-mod tls;
+pub(super) mod tls;
 
 use std::io;
 

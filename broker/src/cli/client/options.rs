@@ -134,7 +134,7 @@ impl ConnectOptions {
                 .as_deref()
                 .map(|name| text("the user name", name))
                 .transpose()?,
-            password: self.access.password(std::env::var_os(PASSWORD_VARIABLE))?,
+            password: self.access.given_password()?,
             properties,
         })
     }
@@ -165,6 +165,11 @@ impl Access {
             return Err(ClientError::Usage("-P and --pw-file need -u".to_owned()));
         }
         Ok(())
+    }
+
+    /// The password from the options or the environment. Reading the file blocks.
+    pub fn given_password(&self) -> Result<Option<Bytes>, ClientError> {
+        self.password(std::env::var_os(PASSWORD_VARIABLE))
     }
 
     /// The password from -P, from --pw-file or from `variable` (the environment), in this order. Reading the file blocks.

@@ -9,16 +9,33 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::{self, CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{
+    ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    SupportedProtocolVersion,
+};
 
 use super::ClientError;
-use super::options::ConnectOptions;
+use super::options::{Access, ConnectOptions};
 use crate::text_file;
 use crate::transport::{self, Session};
 
 /// Creates a TLS session, or returns `None` if the options do not ask for TLS.
 pub fn session(options: &ConnectOptions) -> Result<Option<Session>, ClientError> {
-    let access = &options.access;
+    let Some(config) = config(&options.access, rustls::DEFAULT_VERSIONS)? else {
+        return Ok(None);
+    };
+    let name = ServerName::try_from(options.host.clone())
+        .map_err(|_| ClientError::Usage(format!("invalid host name: {}", options.host)))?;
+    Session::client(config.into(), name)
+        .map(Some)
+        .map_err(setup)
+}
+
+/// The TLS configuration of a client, or `None` if the options do not ask for TLS.
+pub fn config(
+    access: &Access,
+    versions: &[&'static SupportedProtocolVersion],
+) -> Result<Option<ClientConfig>, ClientError> {
     if !access.is_tls() {
         return Ok(None);
     }
@@ -33,7 +50,7 @@ pub fn session(options: &ConnectOptions) -> Result<Option<Session>, ClientError>
         }
     };
     let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
+        .with_protocol_versions(versions)
         .map_err(setup)?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
@@ -48,11 +65,7 @@ pub fn session(options: &ConnectOptions) -> Result<Option<Session>, ClientError>
     } else {
         vec![b"mqtt".to_vec()]
     };
-    let name = ServerName::try_from(options.host.clone())
-        .map_err(|_| ClientError::Usage(format!("invalid host name: {}", options.host)))?;
-    Session::client(config.into(), name)
-        .map(Some)
-        .map_err(setup)
+    Ok(Some(config))
 }
 
 fn trusted(

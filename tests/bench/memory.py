@@ -1,0 +1,50 @@
+"""Resident memory of one node: fresh, with idle clients, and after a peak."""
+
+import time
+from functools import partial
+
+from brokers import fresh
+from load import SETTLE_S, Figure
+
+RETURN_S = 60
+
+
+def fresh_node(bench):
+    with fresh(bench.broker) as broker:
+        time.sleep(SETTLE_S)
+        return [Figure("fresh node", "MiB resident", broker.resident_mib(), 30, goal=16)]
+
+
+def idle(bench, title, listener, most, goal):
+    count = bench.scaled(15_000)
+
+    def kib_each(program):
+        with fresh(program, listener) as broker:
+            time.sleep(SETTLE_S)
+            report = bench.load(f"idle --clients {count} -d {SETTLE_S}", broker)[0]
+        return (report["steps"]["wait"]["resident_kib"] - report["resident_kib"]) / count
+
+    other = kib_each(bench.peer) if listener == "mqtt" else None
+    return [Figure(f"{count:,} idle clients{title}", "KiB each", kib_each(bench.broker), most, goal=goal, other=other)]
+
+
+def peak(bench):
+    count = bench.scaled(2_000_000)
+    with fresh(bench.broker) as broker:
+        time.sleep(SETTLE_S)
+        report = bench.load(f"offline --clients 200 --messages {count} --payload 256", broker)[0]
+        time.sleep(RETURN_S)
+        after = broker.resident_mib()
+    before, most = report["resident_kib"] / 1024, max(step["resident_kib"] for step in report["steps"].values()) / 1024
+    return [Figure(f"{count:,} queued messages of 256 bytes", "MiB resident", most),
+            Figure("  one minute after they were drained", "MiB resident", after),
+            Figure("  share of the growth that stays", "", (after - before) / (most - before), goal=0.1)]
+
+
+MEASUREMENTS = {
+    "fresh": fresh_node,
+    "idle": partial(idle, title="", listener="mqtt", most=3.0, goal=2.0),
+    "idle-ws": partial(idle, title=", WebSocket", listener="ws", most=3.0, goal=2.2),
+    "idle-tls": partial(idle, title=", TLS", listener="mqtts", most=14.0, goal=5.0),
+    "peak": peak,
+}
