@@ -281,6 +281,7 @@ impl Connection {
     /// Routes a message. Returns whether it matched any subscription.
     fn place(&mut self, mut message: Outgoing, ticket: Option<Ticket>) -> bool {
         let mut span = Span::detach(&mut message.content);
+        self.worker.count_routed(&message);
         let router = &self.worker.shared.router;
         let matched = router.matched_cached(&mut self.matches, &message.topic, &message.publisher);
         // Local delivery is immediate. Only other nodes and session groups need tracking.

@@ -1,6 +1,7 @@
 //! Workers: one thread with a current-thread runtime for each core. A connection never moves to another worker.
 
 use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -54,7 +55,8 @@ impl Workers {
                 // One poll is one turn: it runs a few dozen tasks at most.
                 runtime.block_on(poll_fn(|cx| {
                     let turn = tasks.as_mut().poll(cx);
-                    worker.flush();
+                    // The panic hook logs a panic. As in a task, it must not end the other connections.
+                    let _ = catch_unwind(AssertUnwindSafe(|| worker.flush()));
                     turn
                 }));
             })?);

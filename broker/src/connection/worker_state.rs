@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use flotte_cluster::wire::Close;
+use flotte_mqtt::session::Message;
 
 use super::guard::ConnectionGuard;
 use super::latency::Samples;
@@ -23,8 +24,8 @@ use crate::transport::{self, Socket};
 
 /// The space reserved in a worker's read buffer.
 const READ_BYTES: usize = 64 << 10;
-/// After this much input, a worker writes without waiting for the end of its turn. Otherwise the queues of subscribers would grow.
-const UNFLUSHED_BYTES_MAX: usize = 16 << 10;
+/// After it has routed this much, a worker writes without waiting for the end of its turn. Otherwise the queues of subscribers would grow.
+const UNFLUSHED_BYTES_MAX: usize = 32 << 10;
 /// How long to wait for a client's DISCONNECT that crosses the broker's DISCONNECT.
 const DISCONNECT_WAIT: Duration = Duration::from_millis(500);
 /// How many ended connections per worker may wait for the peer to close its side. Further sockets are closed at once. Sockets are
@@ -55,7 +56,7 @@ pub struct Worker {
     pub samples: Samples,
     /// The read buffer of all connections. It is borrowed for one poll only.
     buffer: RefCell<BytesMut>,
-    /// The bytes that were read since the last flush.
+    /// The size of the messages that were routed since the last flush.
     unflushed: Cell<usize>,
     /// How many connections linger, at most [`LINGERING_MAX`].
     lingering: Cell<usize>,
@@ -172,9 +173,12 @@ impl Worker {
 
     /// Takes all bytes out of the read buffer.
     pub fn take_read(&self) -> BytesMut {
-        let read = self.buffer.borrow_mut().split();
-        self.unflushed.update(|bytes| bytes + read.len());
-        read
+        self.buffer.borrow_mut().split()
+    }
+
+    /// Counts a message for [`Worker::flush_if_due`].
+    pub(super) fn count_routed(&self, message: &Message) {
+        self.unflushed.update(|bytes| bytes + message.held_bytes());
     }
 
     /// Writes to all clients for which this worker has queued output. The worker calls this after each turn, so a client gets
@@ -185,7 +189,7 @@ impl Worker {
         self.samples.flushed();
     }
 
-    /// Flushes before the end of the turn if much was read.
+    /// Flushes before the end of the turn if much was routed.
     pub(super) fn flush_if_due(&self) {
         if self.unflushed.get() >= UNFLUSHED_BYTES_MAX {
             self.flush();

@@ -2,15 +2,33 @@
 //! read in one turn, then writes once to each affected subscriber.
 
 use std::cell::RefCell;
+use std::num::NonZeroU8;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 
 use flotte_cluster::lease::Lease;
 
 use super::{Session, now_ms};
 
 thread_local! {
-    /// Emptied at the end of each turn. Bounded by the node's sessions, because a session is in at most one list.
+    /// Emptied at the end of each turn. Bounded by the copies that one turn routes.
     static DIRTY: RefCell<Vec<Arc<Session>>> = const { RefCell::new(Vec::new()) };
+    static HERE: Flusher = Flusher::next();
+}
+
+/// Identifies a thread. Two threads with the same number only delay a write, because each flushes its own list in any case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Flusher(NonZeroU8);
+
+impl Flusher {
+    pub(super) fn here() -> Self {
+        HERE.with(|here| *here)
+    }
+
+    fn next() -> Self {
+        static COUNT: AtomicU8 = AtomicU8::new(0);
+        Self(NonZeroU8::MIN.saturating_add(COUNT.fetch_add(1, Ordering::Relaxed)))
+    }
 }
 
 /// Marks a session for the next [`flush_dirty`] of this thread.

@@ -17,6 +17,7 @@ use flotte_mqtt::session::{
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_mqtt::{PacketType, Version};
 
+use super::flush::Flusher;
 use super::retained_dedup::RetainedDedup;
 use super::signal::{Signal, Wake};
 use crate::activity::Notes;
@@ -48,8 +49,8 @@ pub struct Output {
     link: Option<OutputLink>,
     /// Encoded bytes that are not written yet. The allocation is freed when it is empty.
     buffer: BytesMut,
-    /// The session is in a thread's flush list.
-    dirty: bool,
+    /// The thread that last put the session into its flush list, until the next flush.
+    dirty: Option<Flusher>,
     /// Writing is paused, for example because the socket is full. The connection's task resumes it.
     blocked: bool,
     /// Writing is paused because the node has no lease. None of the buffered bytes were written.
@@ -72,7 +73,7 @@ impl Output {
             outbound,
             link: None,
             buffer: BytesMut::new(),
-            dirty: false,
+            dirty: None,
             blocked: false,
             withheld: false,
             dedup: None,
@@ -326,17 +327,16 @@ impl Output {
         result
     }
 
-    /// Tells whether the caller's thread must flush this session. Only the first caller that queued output gets `true`.
+    /// Tells whether the caller's thread must flush this session. No thread relies on another, whose turn may be long.
     pub fn needs_flush(&mut self) -> bool {
-        let first = !self.dirty && !self.blocked && !self.buffer.is_empty() && self.link.is_some();
-        self.dirty |= first;
-        first
+        let can_write = !self.blocked && !self.buffer.is_empty() && self.link.is_some();
+        can_write && self.dirty.replace(Flusher::here()) != self.dirty
     }
 
     /// Writes the buffer and further queued copies until the socket is full. Writes nothing unless `leased`, because another node
     /// may serve the client by now.
     pub fn flush(&mut self, now_ms: u64, leased: bool) {
-        self.dirty = false;
+        self.dirty = None;
         if self.blocked {
             return;
         }

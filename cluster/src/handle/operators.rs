@@ -23,7 +23,7 @@ impl Cluster {
         others_leaving(&self.node)
     }
 
-    /// All other Up nodes, if one of the others is already draining, leaving or Down. The whole cluster may be stopping then.
+    /// All other Up nodes, unless there are several others and all of them stay. The whole cluster may be stopping.
     pub fn others_maybe_leaving(&self) -> Vec<NodeId> {
         others_maybe_leaving(&self.node)
     }

@@ -82,11 +82,11 @@ pub fn others_leaving(node: &Node) -> Vec<NodeId> {
     leaving.map(|(id, _)| *id).collect()
 }
 
-/// All other Up members, if one of the others is already draining, leaving or Down. The whole cluster may be stopping then.
+/// All other Up members, unless there are several others and all of them stay. The whole cluster may be stopping.
 pub fn others_maybe_leaving(node: &Node) -> Vec<NodeId> {
     let meta = node.meta.read();
     let others = || meta.members().iter().filter(|(id, _)| **id != node.id);
-    let all_stay = others().all(|(_, member)| stays(member));
+    let all_stay = others().count() > 1 && others().all(|(_, member)| stays(member));
     let up = others().filter(|(_, member)| member.up && !all_stay);
     up.map(|(id, _)| *id).collect()
 }
