@@ -22,6 +22,9 @@ use crate::state::Shared;
 
 /// Accepted sockets that wait for a worker.
 const QUEUE: usize = 1_024;
+/// How many handshakes begin in one turn. A turn must finish as much as it begins. Otherwise a storm of connects fills the
+/// queue of tasks, and the connected clients wait behind it.
+const HANDSHAKES_PER_TURN: usize = 4;
 
 /// All workers.
 pub struct Workers {
@@ -107,7 +110,13 @@ async fn run(
 ) {
     tokio::task::spawn_local(tick(Rc::clone(&worker)));
     tokio::task::spawn_local(crate::allocator::keep_releasing());
+    let mut begun = 0;
     loop {
+        if begun == HANDSHAKES_PER_TURN {
+            begun = 0;
+            tokio::task::yield_now().await;
+        }
+        begun += 1;
         let next = tokio::select! {
             next = accepted.recv() => next,
             () = shutdown.cancelled() => None,
