@@ -253,6 +253,11 @@ impl Cluster {
         Ok(index)
     }
 
+    /// Returns `false` only if no retained message matches a filter. It takes a single search.
+    pub fn may_have_retained(&self, filter: &TopicFilter) -> bool {
+        self.node.meta.read().retained().tree().may_match(filter)
+    }
+
     /// Visits up to `limit` unexpired retained messages that match a filter, in order, starting after the topic `after`. `visit`
     /// also gets the remaining lifetime in ms, or `None` for no expiry. Returns `after` for the next page.
     pub fn retained_page(

@@ -197,9 +197,8 @@ impl<'a> Search<'a> {
         self.check_client(&session.client)?;
         let matching: Vec<_> = {
             let held = session.subscriptions().lock();
-            let matching = held.iter().filter(|(filter, _)| self.matches(filter));
-            matching
-                .map(|(filter, options)| (filter.clone(), options))
+            held.iter()
+                .filter(|(filter, _)| self.matches(filter))
                 .collect()
         };
         for (filter, options) in matching {

@@ -183,7 +183,10 @@ impl Connection {
     }
 
     pub(super) fn note_subscribed(&self, filter: &SubscriptionFilter, qos: u8) {
-        let event = Event::subscribed(&filter.to_string(), qos);
+        let event = match filter.share {
+            None => Event::subscribed(filter.filter.as_str(), qos),
+            Some(_) => Event::subscribed(&filter.to_string(), qos),
+        };
         let client = self.session.client.as_str();
         self.worker.shared.record(client, &event);
     }

@@ -49,8 +49,8 @@ fn serve(shared: &Shared, session: &Arc<Session>, kept: Vec<KeptSubscription>) -
             filter,
             options,
             id,
-        } = subscription.clone();
-        session.subscriptions().lock().insert(subscription);
+        } = subscription;
+        session.subscriptions().lock().insert(&filter, options);
         replays.extend(one.replay.map(|replay| Replay {
             session: Arc::clone(session),
             epoch: session.epoch(),

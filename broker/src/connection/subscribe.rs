@@ -24,14 +24,11 @@ use super::events::label_of;
 use super::requests::Answer;
 use super::resuming::record_of;
 use super::{Connection, End, Worker};
-use crate::router::{Noted, Permit, Replay};
-use crate::session::{Durable, Session, Subscription, flush_dirty, mark_dirty};
+use crate::router::{Noted, Permit, Replay, Routing};
+use crate::session::{Durable, Session, flush_dirty, mark_dirty};
 
 /// How often an acknowledgement that waits for the lease checks it again.
 const LEASE_PAUSE: Duration = Duration::from_millis(20);
-
-/// Resolves to the meta index of a proposed route.
-type Route = BoxFuture<'static, Result<u64, Refused>>;
 
 impl Connection {
     /// Resumes the replays that a previous connection left unfinished.
@@ -67,8 +64,8 @@ impl Connection {
             ));
         }
         let filters = self.filters_of(subscribe)?;
-        let (mut reasons, mut routes, mut replays) = (Vec::new(), Vec::new(), Vec::new());
-        let mut durable = Vec::new();
+        let (mut reasons, mut durable, mut replays) = (Vec::new(), Vec::new(), Vec::new());
+        let mut routes = Routing::default();
         for (filter, options) in filters {
             if let Some(refusal) = self.refusal(&filter) {
                 self.note_refused_filter(&filter, label_of(refusal), refusal.name());
@@ -83,23 +80,25 @@ impl Connection {
             };
             reasons.push(ReasonCode::granted(options.qos));
             self.note_subscribed(&filter, options.qos as u8);
-            let known = self.remember(&filter, options, id, grant);
+            let known = self.remember(&filter, options, grant);
             let mut replay = self.replay_of(&filter, options, known, id);
             if let Some(replay) = &mut replay {
                 replay.since = self.session.output().lock().expect_replay();
             }
             let router = &self.worker.shared.router;
-            routes.push(router.subscribe(&self.session, &filter, options, id));
+            router.subscribe(&self.session, &filter, options, id, &mut routes);
             if self.session.is_ended() {
                 // The session ended concurrently, and its cleanup may have missed this subscription.
                 router.unsubscribe(&self.session, &filter);
                 return Err(End::TakenOver);
             }
-            let noted = replay.as_ref().and_then(|replay| replay.noted.as_ref());
-            durable.push(KeptSubscription {
-                replay: noted.map(|_| Default::default()),
-                ..record_of(&filter, options, id)
-            });
+            if self.session.kept().is_some() {
+                let noted = replay.as_ref().and_then(|replay| replay.noted.as_ref());
+                durable.push(KeptSubscription {
+                    replay: noted.map(|_| Default::default()),
+                    ..record_of(&filter, options, id)
+                });
+            }
             replays.extend(replay);
         }
         let kept = self.session.kept().filter(|_| !durable.is_empty());
@@ -117,6 +116,7 @@ impl Connection {
                 .filter_map(|replay| replay.noted.as_mut());
             noted.for_each(|noted| noted.since = since);
             serving.read_index(&mut replays).await?;
+            replays.retain(|replay| serving.worker.shared.router.is_worth_replaying(replay));
             serving.acknowledge(suback.into()).await?;
             Ok(replays)
         };
@@ -185,7 +185,7 @@ impl Connection {
         let serving = self.serving();
         let answer = async move {
             serving
-                .wait_for_routes(Vec::<Route>::new(), kept, None)
+                .wait_for_routes(Routing::default(), kept, None)
                 .await?;
             serving.acknowledge(unsuback.into()).await?;
             Ok(Vec::new())
@@ -304,22 +304,10 @@ impl Connection {
     }
 
     /// Stores the subscription in the session. Returns whether it already existed.
-    fn remember(
-        &self,
-        filter: &SubscriptionFilter,
-        options: SubscribeOptions,
-        id: u32,
-        grant: u32,
-    ) -> bool {
+    fn remember(&self, filter: &SubscriptionFilter, options: SubscribeOptions, grant: u32) -> bool {
         let mut subscriptions = self.session.subscriptions().lock();
         self.session.note_grant(&subscriptions, grant);
-        let subscription = Subscription {
-            // Copy the filter: a shared buffer costs more memory than it saves.
-            filter: filter.compact(),
-            options,
-            id,
-        };
-        subscriptions.insert(subscription)
+        subscriptions.insert(filter, options)
     }
 }
 
@@ -334,17 +322,14 @@ impl Serving {
     /// Waits until all nodes know the routes. Returns the index at which a durable session stored the change, or else 0.
     async fn wait_for_routes(
         &self,
-        routes: Vec<impl Future<Output = Result<u64, Refused>>>,
+        routes: Routing,
         kept: Option<BoxFuture<'static, Result<Subscribed, Refused>>>,
         turn: Option<Permit>,
     ) -> Result<u64, ReasonCode> {
         let limit = self.worker.shared.barrier_max();
         let cluster = self.worker.shared.cluster();
         let set = async {
-            let (mut last, mut since) = (None, 0);
-            for route in routes {
-                last = last.max(Some(route.await?));
-            }
+            let (mut last, mut since) = (routes.applied().await?, 0);
             if let Some(kept) = kept {
                 let subscribed = kept.await?;
                 (last, since) = (last.max(subscribed.routed), subscribed.index);

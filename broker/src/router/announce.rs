@@ -1,20 +1,18 @@
 //! Announces this node's routes to the cluster: runs the orders of [`announcements::Announcements`].
 
-use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
 
 use flotte_cluster::clients::announcements::{self, Committed};
 use flotte_cluster::handle::Refused;
 use flotte_mqtt::topic::SubscriptionFilter;
-use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::sync::oneshot;
 
 use super::Router;
+use super::routing::{RouteWaiter, Routing};
 use super::subscriptions::Change;
 
-type Core = announcements::Announcements<oneshot::Sender<Result<u64, Refused>>>;
+type Core = announcements::Announcements<RouteWaiter>;
 /// Resolves to the meta index of a route, once the route is applied on this node.
 type Applied = BoxFuture<'static, Result<u64, Refused>>;
 
@@ -24,7 +22,7 @@ pub struct Announcements {
     core: Core,
     /// Proposals in the order in which they are applied. One task awaits them in turn. With a task per proposal, each log entry
     /// would wake thousands of tasks, and a lagging replica would fall further behind.
-    proposals: VecDeque<(SubscriptionFilter, Applied)>,
+    proposals: Vec<(SubscriptionFilter, Applied)>,
     has_task: bool,
     /// Counts incarnations, so that replies to an earlier incarnation are ignored.
     resets: u64,
@@ -46,14 +44,13 @@ impl Router {
         self: &Arc<Self>,
         filter: &SubscriptionFilter,
         change: Change,
-    ) -> Applied {
-        let (waiter, answer) = oneshot::channel();
+        routing: &Routing,
+    ) {
         let known = self.step(&mut self.announcements.lock(), |core, committed| {
-            core.handle_wait(filter, change.wanted(), waiter, committed)
+            core.handle_wait(filter, change.wanted(), || routing.waiter(), committed)
         });
-        match known {
-            Some(result) => futures::future::ready(result).boxed(),
-            None => async move { answer.await.unwrap_or(Err(Refused::NotServing)) }.boxed(),
+        if let Some(result) = known {
+            routing.waiter().settle(result);
         }
     }
 
@@ -75,7 +72,7 @@ impl Router {
         let result = event(&mut state.core, &|filter| self.cluster().own_route(filter));
         for (filter, value) in state.core.orders.drain(..) {
             let applied = self.cluster().set_route(&filter, value);
-            state.proposals.push_back((filter, applied));
+            state.proposals.push((filter, applied));
             if !mem::replace(&mut state.has_task, true) {
                 tokio::spawn(Arc::clone(self).follow_proposals(state.resets));
             }
@@ -87,16 +84,16 @@ impl Router {
     async fn follow_proposals(self: Arc<Self>, resets: u64) -> Option<()> {
         let lock = || Some(self.announcements.lock()).filter(|state| state.resets == resets);
         loop {
-            let (filter, applied) = lock().and_then(|mut state| {
+            let proposals = lock().map(|mut state| {
                 state.has_task = !state.proposals.is_empty();
-                state.proposals.pop_front()
-            })?;
-            let result = applied.await;
-            let waiters = self.step(&mut *lock()?, |core, committed| {
-                core.handle_applied(&filter, result, committed)
+                mem::take(&mut state.proposals)
             });
-            for waiter in waiters {
-                let _ = waiter.send(result);
+            for (filter, applied) in proposals.filter(|all| !all.is_empty())? {
+                let result = applied.await;
+                let waiters = self.step(&mut *lock()?, |core, committed| {
+                    core.handle_applied(&filter, result, committed)
+                });
+                waiters.into_iter().for_each(|waiter| waiter.settle(result));
             }
         }
     }

@@ -15,6 +15,7 @@ mod pick;
 mod placing;
 mod publish;
 mod replay;
+mod routing;
 mod share;
 mod share_dedup;
 mod share_queue;
@@ -30,6 +31,7 @@ pub(crate) use outgoing::{encode_properties, properties_from, qos_from, topic_fr
 pub use placing::{Notify, Placing};
 pub use publish::{Full, PublishOutcome};
 pub use replay::{Noted, Replay};
+pub use routing::Routing;
 use share_dedup::SharedWills;
 use share_queue::Consumers;
 pub use subscribe_limit::{Permit, Permits};
@@ -174,29 +176,23 @@ impl Router {
         &self.permits
     }
 
-    /// Adds a subscription, which takes effect on this node at once. When its route is applied, the future resolves to the meta
-    /// index for the barrier.
+    /// Adds a subscription, which takes effect on this node at once. Its route is added to those that `routing` waits for.
     pub fn subscribe(
         self: &Arc<Self>,
         session: &Arc<Session>,
         filter: &SubscriptionFilter,
         options: SubscribeOptions,
         id: u32,
-    ) -> impl Future<Output = Result<u64, Refused>> + Send + 'static {
+        routing: &mut Routing,
+    ) {
         let mut subscriptions = self.subscriptions.write();
         let change = subscriptions.insert(session, filter, options, id);
         self.epochs.touch(&filter.filter);
         // Under the lock, so that changes of one filter are announced in the order in which they were made.
-        let announced = self.announce(filter, change);
+        self.announce(filter, change, routing);
         drop(subscriptions);
         let joined = self.join_share(session, filter, options, id);
-        async move {
-            let index = announced.await?;
-            match joined {
-                Some(joined) => Ok(joined.await?.unwrap_or(0).max(index)),
-                None => Ok(index),
-            }
-        }
+        routing.joins.extend(joined);
     }
 
     /// Restores a subscription of a durable session. Messages that bypass its queue arrive once other nodes know the route.
@@ -219,13 +215,16 @@ impl Router {
     pub async fn routed(self: &Arc<Self>, session: &Session) -> Result<(), Refused> {
         let filters: Vec<SubscriptionFilter> = {
             let held = session.subscriptions().lock();
-            held.iter().map(|(filter, _)| filter.clone()).collect()
+            held.iter().map(|(filter, _)| filter).collect()
         };
-        let mut last = 0;
+        let mut last = None;
+        // One route at a time: thousands of clients may return at once, and no permit limits them here.
         for filter in &filters {
-            last = last.max(self.announce(filter, subscriptions::Change::None).await?);
+            let routing = Routing::default();
+            self.announce(filter, Change::None, &routing);
+            last = last.max(routing.applied().await?);
         }
-        self.cluster().barrier(last).await
+        self.cluster().barrier(last.unwrap_or(0)).await
     }
 
     /// Removes a subscription. Returns whether it existed.
@@ -250,7 +249,7 @@ impl Router {
     /// Removes all subscriptions of a session that ended.
     pub fn forget(self: &Arc<Self>, session: &Arc<Session>) {
         let subscriptions = std::mem::take(&mut *session.subscriptions().lock());
-        for filter in subscriptions.into_filters() {
+        for (filter, _) in subscriptions.iter() {
             self.unsubscribe(session, &filter);
         }
     }

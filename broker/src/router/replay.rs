@@ -72,6 +72,14 @@ impl Noted {
 }
 
 impl Router {
+    /// Tells whether a replay must run. Call it once the replay's index is applied. Most filters match no retained message.
+    pub fn is_worth_replaying(&self, replay: &Replay) -> bool {
+        // The cluster waits for the end of a replay that it records.
+        replay.noted.is_some()
+            || super::is_sys_filter(&replay.filter)
+            || self.cluster().may_have_retained(&replay.filter)
+    }
+
     /// Sends all matching messages that were retained up to the replay's index. Later messages arrive live. Returns the replay if
     /// its end must be reported to the cluster.
     pub async fn replay(&self, mut replay: Replay) -> Result<Option<Replay>, Refused> {
@@ -246,13 +254,12 @@ impl Replay {
     /// Returns the session's other ordinary filters, which share one copy of a message. Returns `None` if there are too many.
     fn others(&self) -> Option<Vec<TopicFilter>> {
         let subscriptions = self.session.subscriptions().lock();
-        let plain = subscriptions
-            .iter()
-            .filter(|(filter, _)| filter.share.is_none());
-        let others = plain.filter(|(filter, _)| filter.filter != self.filter);
-        let others = others.map(|(filter, _)| filter.filter.clone());
-        let others: Vec<TopicFilter> = others.take(OTHERS_MAX + 1).collect();
-        (others.len() <= OTHERS_MAX).then_some(others)
+        // The replay's own filter is among the subscriptions.
+        if subscriptions.ordinary().nth(OTHERS_MAX + 1).is_some() {
+            return None;
+        }
+        let all = subscriptions.ordinary().map(|one| one.unpack().filter);
+        Some(all.filter(|filter| *filter != self.filter).collect())
     }
 }
 

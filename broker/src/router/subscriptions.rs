@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use flotte_cluster::meta::{NodeWants, ShareMembers};
 use flotte_mqtt::packet::SubscribeOptions;
-use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicTree};
+use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter, TopicTree};
 use flotte_mqtt::{ClientId, QoS};
 use smallvec::SmallVec;
 
@@ -26,9 +26,6 @@ pub struct Target {
     pub ids: SmallVec<[u32; 1]>,
 }
 
-/// Most filters have one subscriber, which is stored inline.
-type Subscribers = SmallVec<[Subscriber; 1]>;
-
 /// The effect of a subscription change on the routes to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
@@ -40,23 +37,26 @@ pub enum Change {
     Wants(NodeWants),
 }
 
+/// The subscriptions of a filter as the tree stores them. Most filters have one ordinary subscriber, which needs no allocation.
+#[derive(Debug)]
+enum Stored {
+    One(Subscriber),
+    Other(Box<FilterSubscribers>),
+}
+
+/// The subscriptions of a filter in their general form.
 #[derive(Debug, Default)]
 struct FilterSubscribers {
-    subscribers: Subscribers,
+    subscribers: SmallVec<[Subscriber; 1]>,
     /// How many subscribers need messages of every QoS routed to this node, because no session group delivers them.
     wanting_all: u32,
-    /// Boxed to save 16 bytes, because most filters have no shared subscriptions.
-    #[expect(
-        clippy::box_collection,
-        reason = "one pointer for each of many filters"
-    )]
-    shares: Option<Box<BTreeMap<ShareName, Members>>>,
+    shares: BTreeMap<ShareName, Members>,
 }
 
 /// All subscriptions of this node.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
-    tree: TopicTree<FilterSubscribers>,
+    tree: TopicTree<Stored>,
     count: usize,
     /// The number of ordinary `$SYS` subscriptions.
     sys: usize,
@@ -89,28 +89,23 @@ impl Subscriptions {
             options,
             id,
         };
-        let entry = self
-            .tree
-            .entry_or_insert_with(&filter.filter, FilterSubscribers::default);
-        let Some(name) = &filter.share else {
-            let before = entry.wants();
-            let new = usize::from(entry.put(subscriber));
-            self.count += new;
-            if new > 0 && super::is_sys_filter(&filter.filter) {
-                self.sys += 1;
-            }
-            return entry.change_since(before);
-        };
-        let share = entry
-            .shares
-            .get_or_insert_default()
-            .entry(name.clone())
-            .or_insert_with(|| {
+        change(&mut self.tree, &filter.filter, |entry| {
+            let Some(name) = &filter.share else {
+                let before = entry.wants();
+                let new = usize::from(entry.put(subscriber));
+                self.count += new;
+                if new > 0 && super::is_sys_filter(&filter.filter) {
+                    self.sys += 1;
+                }
+                return entry.change_since(before);
+            };
+            let share = entry.shares.entry(name.clone()).or_insert_with(|| {
                 self.shared.insert(filter.clone());
                 Members::new(filter)
             });
-        self.count += usize::from(share.insert(subscriber));
-        Change::Members(share.summary())
+            self.count += usize::from(share.insert(subscriber));
+            Change::Members(share.summary())
+        })
     }
 
     /// Removes a subscription. Returns `None` if it did not exist.
@@ -119,31 +114,21 @@ impl Subscriptions {
         session: &Arc<Session>,
         filter: &SubscriptionFilter,
     ) -> Option<Change> {
-        let entry = self.tree.get_mut(&filter.filter)?;
-        let change = match &filter.share {
-            None => {
+        let change = change(&mut self.tree, &filter.filter, |entry| {
+            let Some(name) = &filter.share else {
                 let before = entry.wants();
                 entry.take(session)?;
-                entry.change_since(before)
+                return Some(entry.change_since(before));
+            };
+            let share = entry.shares.get_mut(name)?;
+            share.remove(session).then_some(())?;
+            let left = share.summary();
+            if share.is_empty() {
+                entry.shares.remove(name);
+                self.shared.remove(filter);
             }
-            Some(name) => {
-                let shares = entry.shares.as_mut()?;
-                let share = shares.get_mut(name)?;
-                share.remove(session).then_some(())?;
-                let left = share.summary();
-                if share.is_empty() {
-                    shares.remove(name);
-                    self.shared.remove(filter);
-                }
-                if shares.is_empty() {
-                    entry.shares = None;
-                }
-                Change::Members(left)
-            }
-        };
-        if entry.subscribers.is_empty() && entry.shares.is_none() {
-            self.tree.remove(&filter.filter);
-        }
+            Some(Change::Members(left))
+        })?;
         self.count -= 1;
         if filter.share.is_none() && super::is_sys_filter(&filter.filter) {
             self.sys -= 1;
@@ -157,10 +142,10 @@ impl Subscriptions {
         let mut targets: Vec<Target> = Vec::new();
         let mut filters = 0;
         self.tree.for_each_match(topic, |entry| {
-            filters += usize::from(!entry.subscribers.is_empty());
+            filters += usize::from(!entry.subscribers().is_empty());
             targets.extend(
                 entry
-                    .subscribers
+                    .subscribers()
                     .iter()
                     .filter(|s| !is_own(s, publisher))
                     .map(Subscriber::target),
@@ -177,7 +162,7 @@ impl Subscriptions {
     pub fn is_own(&self, topic: &str, publisher: &ClientId) -> bool {
         let mut found = false;
         self.tree.for_each_match(topic, |entry| {
-            found |= entry.subscribers.iter().any(|s| is_own(s, publisher));
+            found |= entry.subscribers().iter().any(|s| is_own(s, publisher));
         });
         found
     }
@@ -185,7 +170,10 @@ impl Subscriptions {
     /// Returns the local members of a shared subscription. Returns `None` if there are none or the filter is not shared.
     pub fn members(&self, filter: &SubscriptionFilter) -> Option<&Members> {
         let name = filter.share.as_ref()?;
-        self.tree.get(&filter.filter)?.shares.as_ref()?.get(name)
+        match self.tree.get(&filter.filter)? {
+            Stored::One(_) => None,
+            Stored::Other(entry) => entry.shares.get(name),
+        }
     }
 
     /// The shared subscriptions that have members here.
@@ -200,15 +188,14 @@ impl Subscriptions {
         filter: &SubscriptionFilter,
         connected: bool,
     ) -> Change {
-        let members = filter.share.as_ref().and_then(|name| {
-            let entry = self.tree.get_mut(&filter.filter)?;
-            entry.shares.as_mut()?.get_mut(name)
-        });
-        let Some(members) = members else {
-            return Change::None;
-        };
-        members.set_connected(session, connected);
-        Change::Members(members.summary())
+        change(&mut self.tree, &filter.filter, |entry| {
+            let name = filter.share.as_ref();
+            let Some(members) = name.and_then(|name| entry.shares.get_mut(name)) else {
+                return Change::None;
+            };
+            members.set_connected(session, connected);
+            Change::Members(members.summary())
+        })
     }
 
     /// Number of subscriptions.
@@ -224,6 +211,16 @@ impl Subscriptions {
     /// Tells whether there are no subscriptions.
     pub fn is_empty(&self) -> bool {
         self.count == 0
+    }
+}
+
+impl Stored {
+    /// The ordinary subscribers.
+    fn subscribers(&self) -> &[Subscriber] {
+        match self {
+            Stored::One(one) => std::slice::from_ref(one),
+            Stored::Other(entry) => &entry.subscribers,
+        }
     }
 }
 
@@ -279,6 +276,29 @@ impl Subscriber {
     pub(super) fn ids(&self) -> SmallVec<[u32; 1]> {
         (self.id != 0).then_some(self.id).into_iter().collect()
     }
+}
+
+/// Lets `edit` change the subscriptions of a filter in their general form, and stores the result in the smallest form.
+fn change<R>(
+    tree: &mut TopicTree<Stored>,
+    filter: &TopicFilter,
+    edit: impl FnOnce(&mut FilterSubscribers) -> R,
+) -> R {
+    tree.update(filter, |stored| {
+        let (mut few, mut boxed) = (FilterSubscribers::default(), None);
+        match stored.take() {
+            Some(Stored::One(one)) => _ = few.put(one),
+            Some(Stored::Other(entry)) => boxed = Some(entry),
+            None => {}
+        }
+        let entry = boxed.as_deref_mut().unwrap_or(&mut few);
+        let result = edit(entry);
+        *stored = match entry.subscribers.len() <= 1 && entry.shares.is_empty() {
+            true => entry.subscribers.pop().map(Stored::One),
+            false => Some(Stored::Other(boxed.unwrap_or_else(|| Box::new(few)))),
+        };
+        result
+    })
 }
 
 fn is_own(subscriber: &Subscriber, publisher: &ClientId) -> bool {
@@ -362,6 +382,22 @@ mod tests {
             Some(Change::Wants(NodeWants::Nothing))
         );
         assert!(subscriptions.is_empty() && names(&subscriptions, "x/1").is_empty());
+    }
+
+    #[test]
+    fn a_short_filter_with_one_subscriber_takes_less_than_80_bytes() {
+        const FILTERS: usize = 5_000;
+        let (mut subscriptions, a, b) = (Subscriptions::default(), session("a"), session("b"));
+        for number in 0..FILTERS {
+            let f = filter(&format!("site/{number}/+/state"));
+            subscriptions.insert(&a, &f, options(QoS::AtMostOnce), 0);
+            subscriptions.insert(&b, &f, options(QoS::AtMostOnce), 0);
+            subscriptions.remove(&a, &f);
+        }
+        let tree = &subscriptions.tree;
+        assert!(tree.values().all(|entry| matches!(entry, Stored::One(_))));
+        assert!(tree.allocated_bytes() / FILTERS < 80);
+        assert_eq!(names(&subscriptions, "site/7/x/state"), ["b"]);
     }
 
     #[test]

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
     use crate::auth::acl::Acl;
     use crate::config::acl::Config;
-    use crate::session::{Limits, Subscription};
+    use crate::session::Limits;
 
     fn session() -> Session {
         let limits = Limits::default();
@@ -76,11 +76,8 @@ mod tests {
     fn subscribe(session: &Session, filter: &str, under: u32) {
         let mut subscriptions = session.subscriptions().lock();
         session.note_grant(&subscriptions, under);
-        subscriptions.insert(Subscription {
-            filter: filter.try_into().unwrap(),
-            options: SubscribeOptions::with_qos(QoS::AtMostOnce),
-            id: 0,
-        });
+        let options = SubscribeOptions::with_qos(QoS::AtMostOnce);
+        subscriptions.insert(&filter.try_into().unwrap(), options);
     }
 
     #[test]

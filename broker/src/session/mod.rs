@@ -30,7 +30,7 @@ use flotte_cluster::wire::{Origin, QueueLimits};
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::session::{Inbound, InboundConfig, Outbound, OutboundConfig, Ticket};
-use flotte_mqtt::topic::SubscriptionFilter;
+use flotte_mqtt::topic::{PackedFilter, SubscriptionFilter};
 use flotte_mqtt::{ClientId, PacketId, Version};
 use parking_lot::Mutex;
 
@@ -236,11 +236,7 @@ impl Session {
     /// The filters of its shared subscriptions.
     pub fn shares(&self) -> Vec<SubscriptionFilter> {
         let known = self.subscriptions.lock();
-        let filters = known.iter().map(|(filter, _)| filter);
-        filters
-            .filter(|filter| filter.share.is_some())
-            .cloned()
-            .collect()
+        known.shared().map(PackedFilter::unpack).collect()
     }
 
     /// The epoch of its latest Open.

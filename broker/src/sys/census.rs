@@ -40,12 +40,10 @@ impl Census {
                 census.nearly_full += u64::from(output.is_nearly_full());
             }
             drop(output);
-            for (filter, _) in session.subscriptions().lock().iter() {
-                match filter.share {
-                    None => census.subscriptions += 1,
-                    Some(_) => census.shared_subscriptions += 1,
-                }
-            }
+            let subscriptions = session.subscriptions().lock();
+            let in_shares = subscriptions.shared().count();
+            census.subscriptions += (subscriptions.len() - in_shares) as u64;
+            census.shared_subscriptions += in_shares as u64;
         }
         for led in shared.cluster().led_sessions() {
             census.sessions[1][0] += led.sums.away;

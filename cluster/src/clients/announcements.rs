@@ -6,12 +6,15 @@ use std::collections::VecDeque;
 use flotte_mqtt::topic::SubscriptionFilter;
 use foldhash::quality::RandomState;
 use hashbrown::HashMap;
+use smallvec::SmallVec;
 
 use crate::port::Refused;
 
 /// Background changes are deferred while this many proposals are in flight. Thousands of clients may reconnect at once, each with
 /// thousands of filters, and a SUBSCRIBE must not wait behind them.
 const IN_FLIGHT_MAX: usize = 1_024;
+/// Room for this many changes stays allocated while none is pending.
+const CAPACITY_KEPT: usize = 256;
 
 /// Looks up this incarnation's route in the local replica: its value (0 for none) and its meta index. `None` if the node is not Up.
 pub type Committed<'a> = &'a dyn Fn(&SubscriptionFilter) -> Option<(u32, u64)>;
@@ -33,7 +36,7 @@ struct Pending<T> {
     wanted: u32,
     proposed: Option<u32>,
     /// The callers that wait until `wanted` is committed.
-    waiters: Vec<T>,
+    waiters: SmallVec<[T; 1]>,
 }
 
 impl<T> Default for Announcements<T> {
@@ -49,12 +52,12 @@ impl<T> Default for Announcements<T> {
 
 impl<T> Announcements<T> {
     /// Handles a caller that needs a route. `wanted` is `None` if the value stays. Returns the route's meta index if the caller
-    /// need not wait.
+    /// need not wait. Otherwise it calls `waiter`.
     pub fn handle_wait(
         &mut self,
         filter: &SubscriptionFilter,
         wanted: Option<u32>,
-        waiter: T,
+        waiter: impl FnOnce() -> T,
         committed: Committed<'_>,
     ) -> Option<Result<u64, Refused>> {
         let wanted = match self.pending.get(filter) {
@@ -67,7 +70,7 @@ impl<T> Announcements<T> {
                 (Some(wanted), _) => wanted,
             },
         };
-        self.want(filter, wanted).waiters.push(waiter);
+        self.want(filter, wanted).waiters.push(waiter());
         self.propose(filter);
         None
     }
@@ -94,24 +97,29 @@ impl<T> Announcements<T> {
         filter: &SubscriptionFilter,
         result: Result<u64, Refused>,
         committed: Committed<'_>,
-    ) -> Vec<T> {
+    ) -> SmallVec<[T; 1]> {
         self.in_flight -= 1;
         // Do not retry after an error: the incarnation has ended, and the next one announces its own routes.
         let is_outdated = |one: &mut Pending<T>| one.proposed.take() != Some(one.wanted);
         if result.is_ok() && self.pending.get_mut(filter).is_some_and(is_outdated) {
             self.propose(filter);
-            return Vec::new();
+            return SmallVec::new();
         }
         let done = self.pending.remove(filter);
         self.propose_deferred(committed);
-        done.map_or(Vec::new(), |done| done.waiters)
+        // A burst, such as the end of a session with many filters, must not leave large tables behind.
+        if self.pending.is_empty() {
+            self.pending.shrink_to(CAPACITY_KEPT);
+            self.later.shrink_to(CAPACITY_KEPT);
+        }
+        done.map_or(SmallVec::new(), |done| done.waiters)
     }
 
     fn want(&mut self, filter: &SubscriptionFilter, wanted: u32) -> &mut Pending<T> {
         let pending = self.pending.entry(filter.clone()).or_insert(Pending {
             wanted,
             proposed: None,
-            waiters: Vec::new(),
+            waiters: SmallVec::new(),
         });
         pending.wanted = wanted;
         pending
@@ -138,5 +146,28 @@ impl<T> Announcements<T> {
             self.in_flight += 1;
             self.orders.push((filter.clone(), pending.wanted));
         }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_of_withdrawals_leaves_no_large_tables() {
+        let mut core = Announcements::<()>::default();
+        let committed: Committed<'_> = &|_| Some((1, 1));
+        for number in 0..4 * IN_FLIGHT_MAX {
+            let filter = SubscriptionFilter::try_from(&*format!("a/{number}")).unwrap();
+            core.handle_change(&filter, 0, committed);
+        }
+        let mut withdrawn = 0;
+        while let Some((filter, _)) = core.orders.pop() {
+            core.handle_applied(&filter, Ok(2), committed);
+            withdrawn += 1;
+        }
+        assert_eq!(withdrawn, 4 * IN_FLIGHT_MAX);
+        assert!(core.pending.capacity().max(core.later.capacity()) < 2 * CAPACITY_KEPT);
     }
 }

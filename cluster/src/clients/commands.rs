@@ -67,7 +67,7 @@ pub fn group_route(
 fn encode(filter: &SubscriptionFilter) -> (Option<Bytes>, Bytes) {
     let copy = |text: &str| Bytes::copy_from_slice(text.as_bytes());
     let share = filter.share.as_ref().map(|name| copy(name.as_str()));
-    (share, copy(filter.filter.as_str()))
+    (share, filter.filter.text().as_bytes().clone())
 }
 
 /// Moves the payload of a retained message into parts of `size` bytes. They must be committed before the message.

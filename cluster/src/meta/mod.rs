@@ -4,6 +4,7 @@ mod admission;
 mod ban;
 mod bans;
 mod commands;
+mod filter_routes;
 mod loading;
 mod machine;
 mod membership;

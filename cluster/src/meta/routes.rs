@@ -8,43 +8,10 @@ use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter, TopicTree};
 use flotte_proto::{GroupRouteRecord, GroupWants, NodeRouteRecord, RouteRecord, Wants};
 use smallvec::SmallVec;
 
+use super::filter_routes::{FilterRoutes, GroupRoute, NodeRoute, RouteLists};
 use super::node_wants::NodeWants;
 use super::shares::{ShareMembers, ShareTarget, Shares};
 use crate::id::{GroupId, NodeId, NodeRef};
-
-/// All routes of one filter.
-#[derive(Debug, Default, Clone)]
-pub struct FilterRoutes {
-    /// Nodes with subscriptions.
-    nodes: SmallVec<[NodeRoute; 1]>,
-    /// Boxed, because most filters have no shared subscription.
-    shares: Option<Box<Shares>>,
-    /// Session groups with subscribed durable sessions. Takes only one pointer if there are none.
-    groups: GroupRoutes,
-}
-
-/// Routes to session groups.
-type GroupRoutes = Option<Box<SmallVec<[GroupRoute; 1]>>>;
-
-/// A route to a session group whose durable sessions have subscribed to a filter.
-#[derive(Debug, Clone, Copy)]
-struct GroupRoute {
-    group: GroupId,
-    wants: Wants,
-    /// The group's log index at which `wants` changed.
-    version: u64,
-    /// The meta index that set the route.
-    index: u64,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct NodeRoute {
-    node: NodeRef,
-    /// The node's subscribers get QoS 1 and 2 from session groups.
-    qos0_only: bool,
-    /// The meta index that set the route.
-    index: u64,
-}
 
 /// The destinations of a message on a topic.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -74,29 +41,24 @@ pub struct Routes {
 impl Routes {
     /// Sets or withdraws a node's route for a filter.
     pub fn set_node(&mut self, filter: &TopicFilter, node: NodeRef, index: u64, wants: NodeWants) {
-        if wants != NodeWants::Nothing {
-            let routes = self
-                .tree
-                .entry_or_insert_with(filter, FilterRoutes::default);
-            let before = routes.nodes.len();
-            routes.nodes.retain(|route| route.node.node != node.node);
-            routes.nodes.push(NodeRoute {
-                node,
-                qos0_only: wants == NodeWants::Qos0,
-                index,
-            });
-            let added = routes.nodes.len() - before;
-            self.count_node += added;
-            *self.per_node.entry(node.node).or_default() += added;
-        } else if let Some(routes) = self.tree.get_mut(filter) {
-            let before = routes.nodes.len();
-            routes.nodes.retain(|route| route.node != node);
-            let removed = before - routes.nodes.len();
-            self.count_node -= removed;
-            if let Some(count) = self.per_node.get_mut(&node.node) {
-                *count -= removed;
+        let added = self.change(filter, |routes| {
+            let before = routes.nodes.len() as isize;
+            if wants == NodeWants::Nothing {
+                routes.nodes.retain(|route| route.node != node);
+            } else {
+                routes.nodes.retain(|route| route.node.node != node.node);
+                routes.nodes.push(NodeRoute {
+                    node,
+                    qos0_only: wants == NodeWants::Qos0,
+                    index,
+                });
             }
-            self.prune(filter);
+            routes.nodes.len() as isize - before
+        });
+        if added != 0 {
+            self.count_node = self.count_node.saturating_add_signed(added);
+            let count = self.per_node.entry(node.node).or_default();
+            *count = count.saturating_add_signed(added);
         }
     }
 
@@ -109,41 +71,42 @@ impl Routes {
         index: u64,
     ) -> bool {
         if wants == Wants::Nothing {
-            let Some(routes) = self.tree.get_mut(filter) else {
-                return false;
-            };
-            let removed = routes.remove_group(group, version);
-            self.count_group -= usize::from(removed);
-            self.prune(filter);
-            return removed;
+            let removed = self.change(filter, |RouteLists { groups, .. }| {
+                let before = groups.len();
+                groups.retain(|route| route.group != group || route.version > version);
+                before - groups.len()
+            });
+            self.count_group -= removed;
+            return removed > 0;
         }
-        let routes = self
-            .tree
-            .entry_or_insert_with(filter, FilterRoutes::default);
-        let groups = routes.groups.get_or_insert_default();
         let new = GroupRoute {
             group,
             wants,
             version,
             index,
         };
-        match groups.iter_mut().find(|route| route.group == group) {
-            // Several sessions may subscribe in one entry and share a version, so the higher `wants` wins a tie.
-            Some(known) if (known.version, known.wants as i32) >= (version, wants as i32) => {
-                return false;
+        let mut added = 0;
+        let is_changed = self.change(filter, |RouteLists { groups, .. }| {
+            match groups.iter_mut().find(|route| route.group == group) {
+                // Several sessions may subscribe in one entry and share a version, so the higher `wants` wins a tie.
+                Some(known) if (known.version, known.wants as i32) >= (version, wants as i32) => {
+                    return false;
+                }
+                Some(known) => *known = new,
+                None => {
+                    groups.push(new);
+                    added = 1;
+                }
             }
-            Some(known) => *known = new,
-            None => {
-                groups.push(new);
-                self.count_group += 1;
-            }
-        }
-        true
+            true
+        });
+        self.count_group += added;
+        is_changed
     }
 
     /// Returns a session group's route for a filter: (wants, version, meta index that set the route).
     pub fn group_route(&self, filter: &TopicFilter, group: GroupId) -> Option<(Wants, u64, u64)> {
-        let groups = self.tree.get(filter)?.groups.as_ref()?;
+        let groups = self.tree.get(filter)?.groups();
         let route = groups.iter().find(|route| route.group == group)?;
         Some((route.wants, route.version, route.index))
     }
@@ -168,9 +131,7 @@ impl Routes {
         mut visit: impl FnMut(&str, Wants),
     ) -> Option<usize> {
         self.tree.for_some(from, count, |filter, routes| {
-            let groups = routes.groups.iter().flat_map(|groups| groups.iter());
-            let mut of_group = groups.filter(|route| route.group == group);
-            if let Some(route) = of_group.next() {
+            if let Some(route) = routes.groups().iter().find(|route| route.group == group) {
                 visit(filter, route.wants);
             }
         })
@@ -186,23 +147,12 @@ impl Routes {
         index: u64,
     ) {
         if members.count > 0 {
-            let shares = self.shares_of(filter);
-            let is_new = shares.set(group, node, members, index);
+            let is_new = self.change_shares(filter, |all| all.set(group, node, members, index));
             self.count_share += usize::from(is_new);
-        } else if let Some(routes) = self.tree.get_mut(filter) {
-            self.count_share -=
-                usize::from(routes.change_shares(|shares| shares.remove(group, node.node)));
-            self.prune(filter);
+        } else {
+            let existed = self.change_shares(filter, |all| all.remove(group, node.node));
+            self.count_share -= usize::from(existed);
         }
-    }
-
-    fn shares_of(&mut self, filter: &TopicFilter) -> &mut Shares {
-        let routes = self
-            .tree
-            .entry_or_insert_with(filter, FilterRoutes::default);
-        routes
-            .shares
-            .get_or_insert_with(|| Box::new(Shares::new(filter)))
     }
 
     /// Sets or withdraws the route to a shared subscription's queue, unless that is outdated. Returns `true` if the route
@@ -214,14 +164,7 @@ impl Routes {
         what: (Wants, u64),
         index: u64,
     ) -> bool {
-        let shares = self.shares_of(filter);
-        let change = shares.set_keeper(name, group, what, index);
-        if shares.is_empty()
-            && let Some(routes) = self.tree.get_mut(filter)
-        {
-            routes.shares = None;
-            self.prune(filter);
-        }
+        let change = self.change_shares(filter, |all| all.set_keeper(name, group, what, index));
         self.count_group = self.count_group.saturating_add_signed(change.unwrap_or(0));
         change.is_some()
     }
@@ -232,16 +175,12 @@ impl Routes {
         name: &ShareName,
         filter: &TopicFilter,
     ) -> Option<(GroupId, Wants, u64, u64)> {
-        self.tree.get(filter)?.shares.as_ref()?.keeper(name)
+        self.tree.get(filter)?.shares()?.keeper(name)
     }
 
     /// Visits all shared subscriptions that have a queue in a session group.
     pub fn for_each_kept_share(&self, mut visit: impl FnMut(&ShareName, &str, GroupId)) {
-        for shares in self
-            .tree
-            .values()
-            .filter_map(|routes| routes.shares.as_ref())
-        {
+        for shares in self.tree.values().filter_map(FilterRoutes::shares) {
             shares
                 .kept()
                 .for_each(|(name, group)| visit(name, shares.filter.as_str(), group));
@@ -260,15 +199,16 @@ impl Routes {
             return;
         }
         let (mut nodes, mut shares) = (0, 0);
-        self.tree.retain(|_, routes| {
+        let mut remove = |routes: &mut RouteLists| {
             let before = routes.nodes.len();
             routes.nodes.retain(|route| {
                 route.node.node != node.node || route.node.incarnation > node.incarnation
             });
             nodes += before - routes.nodes.len();
-            shares += routes.change_shares(|shares| shares.remove_of(node));
-            !routes.is_empty()
-        });
+            shares += routes.shares.as_mut().map_or(0, |all| all.remove_of(node));
+        };
+        self.tree
+            .update_all(|routes| FilterRoutes::change(routes, &mut remove));
         self.count_node -= nodes;
         if let Some(count) = self.per_node.get_mut(&node.node) {
             *count -= nodes;
@@ -282,7 +222,7 @@ impl Routes {
             let routes = self.tree.get(&filter.filter)?;
             match &filter.share {
                 None => {
-                    let route = routes.nodes.iter().find(|route| route.node == node)?;
+                    let route = routes.nodes().iter().find(|route| route.node == node)?;
                     let wants = match route.qos0_only {
                         true => NodeWants::Qos0,
                         false => NodeWants::All,
@@ -290,7 +230,7 @@ impl Routes {
                     Some((wants.to_bits(), route.index))
                 }
                 Some(group) => {
-                    let (members, index) = routes.shares.as_ref()?.of_node(group, node)?;
+                    let (members, index) = routes.shares()?.of_node(group, node)?;
                     Some((members.to_bits(), index))
                 }
             }
@@ -329,10 +269,7 @@ impl Routes {
         group: &ShareName,
         filter: &TopicFilter,
     ) -> SmallVec<[(NodeRef, ShareMembers); 2]> {
-        let shares = self
-            .tree
-            .get(filter)
-            .and_then(|routes| routes.shares.as_ref());
+        let shares = self.tree.get(filter).and_then(FilterRoutes::shares);
         shares
             .map(|shares| shares.members(group))
             .unwrap_or_default()
@@ -387,79 +324,56 @@ impl Routes {
         Ok(())
     }
 
-    fn prune(&mut self, filter: &TopicFilter) {
-        if self.tree.get(filter).is_some_and(FilterRoutes::is_empty) {
-            self.tree.remove(filter);
-        }
+    fn change<R>(&mut self, filter: &TopicFilter, change: impl FnOnce(&mut RouteLists) -> R) -> R {
+        self.tree
+            .update(filter, |routes| FilterRoutes::change(routes, change))
+    }
+
+    fn change_shares<R>(
+        &mut self,
+        filter: &TopicFilter,
+        change: impl FnOnce(&mut Shares) -> R,
+    ) -> R {
+        let empty = || Box::new(Shares::new(filter));
+        self.change(filter, |routes| {
+            change(routes.shares.get_or_insert_with(empty))
+        })
     }
 }
 
 impl FilterRoutes {
-    fn is_empty(&self) -> bool {
-        self.nodes.is_empty() && self.shares.is_none() && self.groups.is_none()
-    }
-
-    /// Removes a group's route unless it is newer than `version`. Returns `true` if it was removed.
-    fn remove_group(&mut self, group: GroupId, version: u64) -> bool {
-        let Some(groups) = &mut self.groups else {
-            return false;
-        };
-        let before = groups.len();
-        groups.retain(|route| route.group != group || route.version > version);
-        let removed = groups.len() < before;
-        if groups.is_empty() {
-            self.groups = None;
-        }
-        removed
-    }
-
-    /// Changes the shared subscriptions, if there are any.
-    fn change_shares<R: Default>(&mut self, change: impl FnOnce(&mut Shares) -> R) -> R {
-        let Some(shares) = &mut self.shares else {
-            return R::default();
-        };
-        let result = change(shares);
-        if shares.is_empty() {
-            self.shares = None;
-        }
-        result
-    }
-
     fn add_to(&self, found: &mut Destinations) {
-        for route in &self.nodes {
+        for route in self.nodes() {
             match route.qos0_only {
                 true => found.qos0_nodes.push(route.node),
                 false => found.nodes.push(route.node),
             }
         }
-        for route in self.groups.iter().flat_map(|groups| groups.iter()) {
+        for route in self.groups() {
             let wants_all = route.wants == Wants::All;
             found.groups.push((route.group, wants_all));
         }
-        let shares = self.shares.iter().flat_map(|shares| shares.targets());
-        found.shares.extend(shares);
+        if let Some(shares) = self.shares() {
+            found.shares.extend(shares.targets());
+        }
     }
 
     fn record(&self, filter: &str) -> RouteRecord {
-        let nodes = self.nodes.iter().map(|route| NodeRouteRecord {
+        let nodes = self.nodes().iter().map(|route| NodeRouteRecord {
             node_id: route.node.node.0,
             incarnation: route.node.incarnation,
             index: route.index,
             qos0_only: route.qos0_only,
         });
-        let groups = self.groups.iter().flat_map(|groups| groups.iter());
-        let groups = groups.map(|route| GroupRouteRecord {
+        let groups = self.groups().iter().map(|route| GroupRouteRecord {
             group: route.group.0,
             share: None,
             wants: route.wants.into(),
             version: route.version,
             index: route.index,
         });
-        let keepers = self
-            .shares
-            .iter()
-            .flat_map(|shares| shares.keeper_records());
-        let shares = self.shares.iter().flat_map(|shares| shares.node_records());
+        let keepers = self.shares().into_iter().flat_map(Shares::keeper_records);
+        let shares = self.shares().into_iter().flat_map(Shares::node_records);
         RouteRecord {
             filter: Bytes::copy_from_slice(filter.as_bytes()),
             nodes: nodes.collect(),
@@ -479,4 +393,25 @@ pub(super) fn parse_filter(bytes: Bytes) -> Result<TopicFilter, String> {
 pub(super) fn parse_share_name(bytes: Bytes) -> Result<ShareName, String> {
     let text = ByteStr::try_from(bytes).map_err(|e| format!("share name: {e}"))?;
     ShareName::parse(text).map_err(|e| format!("share name: {e}"))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_route_of_a_short_filter_takes_less_than_100_bytes() {
+        const FILTERS: usize = 5_000;
+        let (mut routes, node) = (Routes::default(), NodeRef::new(1, 1));
+        for number in 0..FILTERS {
+            let filter = TopicFilter::try_from(&*format!("site/{number}/+/state")).unwrap();
+            routes.set_node(&filter, node, 1, NodeWants::All);
+        }
+        let full = routes.tree.allocated_bytes();
+        assert!(full / FILTERS < 100, "{full}");
+        routes.remove_node(node);
+        assert_eq!((routes.counts(), routes.tree.len()), ((0, 0), 0));
+        assert!(routes.tree.allocated_bytes() < full / 20);
+    }
 }

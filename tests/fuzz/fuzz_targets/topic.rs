@@ -81,12 +81,13 @@ impl World {
         match step {
             Step::Subscribe(Text(text)) => {
                 let Some(filter) = filter(&text) else { return };
-                self.filters.entry_or_insert_with(&filter, || text.clone());
+                self.filters
+                    .update(&filter, |value| *value = Some(text.clone()));
                 self.known.insert(text);
             }
             Step::Unsubscribe(Text(text)) => {
                 let Some(filter) = filter(&text) else { return };
-                let removed = self.filters.remove(&filter).is_some();
+                let removed = self.filters.update(&filter, Option::take).is_some();
                 assert_eq!(removed, self.known.remove(&text));
             }
             Step::Publish(Text(text)) => self.publish(&text),

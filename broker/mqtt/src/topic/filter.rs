@@ -24,14 +24,14 @@ impl TopicFilter {
         if text.is_empty() {
             return Err(TopicError::Empty);
         }
-        let mut levels = text.split('/').peekable();
+        let mut levels = text.as_bytes().split(|byte| *byte == b'/').peekable();
         while let Some(level) = levels.next() {
             // [MQTT-4.7.1-2]
-            if level.contains('#') && (level != "#" || levels.peek().is_some()) {
+            if level.contains(&b'#') && (level != b"#" || levels.peek().is_some()) {
                 return Err(TopicError::MisplacedHash);
             }
             // [MQTT-4.7.1-3]
-            if level.contains('+') && level != "+" {
+            if level.contains(&b'+') && level != b"+" {
                 return Err(TopicError::MisplacedPlus);
             }
         }

@@ -6,17 +6,20 @@ mod filter;
 mod mountpoint;
 mod name;
 mod names;
+mod nodes;
+mod packed;
 mod segment;
 mod share;
+mod slab;
 #[cfg(test)]
 mod strategies;
 mod tree;
-mod values;
 
 pub use filter::TopicFilter;
 pub use mountpoint::Mountpoint;
 pub use name::TopicName;
 pub use names::{NameTree, Named};
+pub use packed::PackedFilter;
 pub use share::{ShareName, SubscriptionFilter};
 pub use tree::TopicTree;
 

@@ -89,6 +89,15 @@ impl<V: Named> NameTree<V> {
         range.map(|item| &item.0)
     }
 
+    /// Returns `false` only if no name matches `filter`. It takes a single search, and checks only the levels before the first
+    /// wildcard.
+    pub fn may_match(&self, filter: &TopicFilter) -> bool {
+        let prefix = literal_prefix(filter);
+        let first = self.range(Bound::Included(&prefix)).next();
+        let rest = first.and_then(|Item(value)| value.name().strip_prefix(prefix));
+        rest.is_some_and(|rest| rest.is_empty() || filter.is_wildcard())
+    }
+
     /// Visits, in order, at most `limit` values whose names match `filter` and follow `after`. The name `after` need not exist
     /// any more. Returns the cursor to pass as `after` for the next page, or `None` at the end. The work per page is bounded, so
     /// even a short or empty page may have a next page.
@@ -105,7 +114,7 @@ impl<V: Named> NameTree<V> {
         let mut seek = Vec::new();
         let mut range = match after {
             Some(after) => self.range(Bound::Excluded(&after.as_bytes())),
-            None => self.set.range::<dyn Leveled, _>(..),
+            None => self.range(Bound::Included(&literal_prefix(filter))),
         };
         loop {
             let Item(value) = range.next()?;
@@ -135,6 +144,15 @@ impl<V: Named> NameTree<V> {
 impl<V: Named> Default for NameTree<V> {
     fn default() -> Self {
         Self::new()
+    }
+}
+
+/// The levels before the first wildcard. No name that the filter matches sorts before them.
+fn literal_prefix(filter: &TopicFilter) -> &[u8] {
+    let text = filter.as_str().as_bytes();
+    match text.iter().position(|byte| matches!(byte, b'+' | b'#')) {
+        Some(wildcard) => &text[..wildcard.saturating_sub(1)],
+        None => text,
     }
 }
 
@@ -411,6 +429,26 @@ mod tests {
     }
 
     #[test]
+    fn a_literal_prefix_is_found_with_one_search() {
+        // Searching level by level would take one step for each of these names, more than a page allows.
+        let names = (0..2 * STEPS_MIN).map(|depth| "b/".repeat(depth) + "a");
+        let mut tree = NameTree::new();
+        names.for_each(|text| drop(tree.insert(kept(&text, 0))));
+        let deepest = filter(&("b/".repeat(2 * STEPS_MIN - 1) + "+"));
+        let mut found = 0;
+        assert_eq!(tree.page(&deepest, None, 2, |_| found += 1), None);
+        assert_eq!(found, 1);
+    }
+
+    #[test]
+    fn filters_of_other_branches_are_ruled_out() {
+        let tree = tree(&["a/1/x", "c"]);
+        for text in ["a/1", "a/2/+", "b/#", "d"] {
+            assert!(!tree.may_match(&filter(text)), "{text}");
+        }
+    }
+
+    #[test]
     fn dollar_topics_are_hidden_from_first_level_wildcards() {
         let tree = tree(&["$SYS/a", "#nope".trim_start_matches('#'), "$", "%"]);
         assert_eq!(pages(&tree, &filter("#"), 1), ["%", "nope"]);
@@ -448,6 +486,7 @@ mod tests {
                     .map(|kept| kept.name.clone())
                     .filter(|text| filter.matches(&name(text)))
                     .collect();
+                prop_assert!(expected.is_empty() || tree.may_match(&filter), "{}", text);
                 prop_assert_eq!(pages(&tree, &filter, limit), expected, "{}", text);
             }
         }

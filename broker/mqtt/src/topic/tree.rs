@@ -1,147 +1,125 @@
 //! The matching tree: maps topic filters to values and finds the filters that match a topic. It is both the routing index and the
 //! replicated route state. It never recurses, and a walk allocates only if more than sixteen `+` branches are pending.
 
-use std::hash::{BuildHasher, Hasher};
-use std::mem;
-
-use foldhash::fast::RandomState;
-use hashbrown::HashTable;
 use smallvec::SmallVec;
 
-use super::segment::Segment;
-use super::values::{NO_VALUE, Values};
+use super::nodes::{Node, Nodes, ROOT, first_level, is_level_end};
 use super::{TopicFilter, is_hidden};
 
 /// A map from topic filters to `V`, matched by topic.
 ///
-/// All nodes are in one slab. A node is one filter level, and filters with a common prefix share nodes. One hash table for the
-/// whole tree, keyed by (parent, level), finds literal children; wildcard children are direct links. So a step down costs one
-/// probe and one node, whatever the number of filters. A filter with a shared prefix costs one node and a few bytes of table.
+/// A node exists only where a filter ends or where two filters part. Its label holds all levels since its parent, wildcards
+/// included. So a filter costs one node or two, however many levels it has. A step down reads one bucket and one node, whatever
+/// the number of filters. Every node has room for a value, so `V` should be small.
 ///
 /// Matches come in an order that depends on the content alone. [`TopicTree::for_each`] follows the
-/// slab, whose order depends on the history: replicas may see different orders.
+/// node ids, which depend on the history: replicas may see different orders.
 #[derive(Debug, Clone)]
 pub struct TopicTree<V> {
-    /// The root is node 0. Free nodes form a list through `plus`.
-    nodes: Vec<Node>,
-    /// One value per filter.
-    values: Values<V>,
-    /// Ids of all nodes reached by a literal level, under the hash of parent and level.
-    literals: HashTable<u32>,
-    hasher: RandomState,
-    free_head: u32,
-    free_count: usize,
+    nodes: Nodes<V>,
+    len: usize,
 }
 
-const ROOT: u32 = 0;
-/// No node.
-const NONE: u32 = u32::MAX;
-/// The `parent` value that marks a free node.
-const FREE: u32 = u32::MAX - 1;
-/// Slabs below this size are not worth compacting.
-const COMPACT_NODES_MIN: usize = 64;
-
-#[derive(Debug, Clone)]
-struct Node {
-    parent: u32,
-    /// The `+` below this node, or NONE.
-    plus: u32,
-    /// The `#` below this node, or NONE. It is a leaf and always has a value.
-    hash: u32,
-    /// How many literal levels are below this node.
-    literals: u32,
-    segment: Segment,
-    /// The index into `values`, or NO_VALUE.
-    value: u32,
+/// The position of a walk: a node whose label matched, and the levels of the topic that are left.
+struct Place<'a, V> {
+    id: u32,
+    node: &'a Node<V>,
+    /// An empty slice is one empty level.
+    levels: Option<&'a [u8]>,
 }
-
-/// The position of a walk: a node, and the offset of the topic's next level. An offset past the end means no level is left.
-type Place = (u32, usize);
 
 impl<V> TopicTree<V> {
     pub fn new() -> Self {
-        Self::with_hasher(RandomState::default())
-    }
-
-    /// Creates a tree with the caller's hash seed. Clients choose the levels, so they must not be able to know the seed.
-    pub fn with_hasher(hasher: RandomState) -> Self {
         Self {
-            nodes: vec![Node::new(NONE, "")],
-            values: Values::new(),
-            literals: HashTable::new(),
-            hasher,
-            free_head: NONE,
-            free_count: 0,
+            nodes: Nodes::new(),
+            len: 0,
         }
     }
 
     /// How many filters have a value.
     pub fn len(&self) -> usize {
-        self.values.len()
+        self.len
     }
 
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.len == 0
     }
 
-    /// Bytes allocated for the slabs and the table. Excludes the separate allocations of levels longer than 22 bytes.
+    /// The bytes that the tree has allocated, without the allocations of the values. Takes linear time.
     pub fn allocated_bytes(&self) -> usize {
-        self.nodes.capacity() * size_of::<Node>()
-            + self.values.allocated_bytes()
-            + self.literals.allocation_size()
+        self.nodes.allocated_bytes()
     }
 
     pub fn get(&self, filter: &TopicFilter) -> Option<&V> {
-        let id = self.find(filter)?;
-        self.value_of(id)
+        match self.descend(filter) {
+            (id, None) => self.nodes.slab[id].value.as_ref(),
+            _ => None,
+        }
     }
 
-    pub fn get_mut(&mut self, filter: &TopicFilter) -> Option<&mut V> {
-        let id = self.find(filter)?;
-        self.values.get_mut(self.nodes[id as usize].value)
-    }
-
-    /// Returns the value of a filter, inserting it first if needed.
-    pub fn entry_or_insert_with(
+    /// Lets `change` insert, modify or remove the value of a filter.
+    pub fn update<R>(
         &mut self,
         filter: &TopicFilter,
-        make: impl FnOnce() -> V,
-    ) -> &mut V {
-        let mut at = ROOT;
-        for level in filter.levels() {
-            at = match self.child(at, level) {
-                Some(child) => child,
-                None => self.add(at, level),
-            };
+        change: impl FnOnce(&mut Option<V>) -> R,
+    ) -> R {
+        let (id, missing) = self.descend(filter);
+        let Some(levels) = missing else {
+            let result = self.update_node(id, change);
+            self.nodes.compact_if_sparse();
+            return result;
+        };
+        let mut value = None;
+        let result = change(&mut value);
+        if value.is_some() {
+            let id = self.add(id, levels);
+            self.nodes.slab[id].value = value;
+            self.len += 1;
         }
-        let node = &mut self.nodes[at as usize];
-        if node.value == NO_VALUE {
-            node.value = self.values.insert(make());
-        }
-        self.values
-            .get_mut(node.value)
-            .expect("a node and its value have the same index")
+        result
     }
 
-    /// Removes a filter and the nodes that no other filter needs.
-    pub fn remove(&mut self, filter: &TopicFilter) -> Option<V> {
-        let id = self.find(filter)?;
-        let value = self.take_value(id)?;
-        self.prune(id);
-        self.compact_if_sparse();
-        Some(value)
+    /// Lets `change` modify or remove every value.
+    pub fn update_all(&mut self, mut change: impl FnMut(&mut Option<V>)) {
+        for id in 0..self.nodes.slab.end() as u32 {
+            if self.value(id).is_some() {
+                self.update_node(id, &mut change);
+            }
+        }
+        self.nodes.compact_if_sparse();
     }
 
-    /// Visits the value of every filter that matches a topic, each once.
+    /// Visits the value of every filter that matches a topic, each once. At each level, `#` comes before the literal, and `+`
+    /// comes last. Replicas of all versions rely on this order.
     pub fn for_each_match(&self, topic: &str, mut visit: impl FnMut(&V)) {
         // Pending `+` branches. Each step down adds at most one, so the topic's level count bounds this stack. The number of
         // nodes bounds the whole walk.
-        let mut branches: SmallVec<[Place; 16]> = SmallVec::new();
-        let mut next = Some((ROOT, 0));
-        while let Some(place) = next {
-            next = self.step(topic, place, &mut branches, &mut visit);
-            if next.is_none() {
-                next = branches.pop();
+        let mut branches: SmallVec<[Place<'_, V>; 16]> = SmallVec::new();
+        let mut next = Some(Place {
+            id: ROOT,
+            node: &self.nodes.slab[ROOT],
+            levels: Some(topic.as_bytes()),
+        });
+        while let Some(Place { id, node, levels }) = next.take().or_else(|| branches.pop()) {
+            // [MQTT-4.7.2-1]
+            let wildcards = id != ROOT || !is_hidden(topic);
+            // `#` matches any number of remaining levels, including zero.
+            if node.has_hash()
+                && wildcards
+                && let Some((_, hash)) = self.nodes.child(id, b"#")
+            {
+                hash.value.iter().for_each(&mut visit);
+            }
+            let Some(levels) = levels else {
+                node.value.iter().for_each(&mut visit);
+                continue;
+            };
+            let (level, rest) = levels.split_at(first_level(levels).len());
+            if node.has_plus() && wildcards {
+                branches.extend(self.enter(id, b"+", rest));
+            }
+            if node.has_literals() && !matches!(level, b"+" | b"#") {
+                next = self.enter(id, level, rest);
             }
         }
     }
@@ -159,272 +137,92 @@ impl<V> TopicTree<V> {
         count: usize,
         mut visit: impl FnMut(&str, &V),
     ) -> Option<usize> {
-        let mut text = String::new();
-        for (id, node) in self.nodes.iter().enumerate().skip(from).take(count) {
-            if let Some(value) = self.values.get(node.value) {
-                self.write_filter(id as u32, &mut text);
-                visit(&text, value);
+        let (next, end) = (from.saturating_add(count), self.nodes.slab.end());
+        let mut text = Vec::new();
+        for id in from..next.min(end) {
+            if let Some(value) = self.value(id as u32) {
+                visit(self.write_filter(id as u32, &mut text), value);
             }
         }
-        let next = from.saturating_add(count);
-        (next < self.nodes.len()).then_some(next)
+        (next < end).then_some(next)
     }
 
     /// All values, without the cost of building their filter strings.
     pub fn values(&self) -> impl Iterator<Item = &V> {
-        self.values.iter()
-    }
-
-    /// Keeps only the filters for which `keep` returns true.
-    pub fn retain(&mut self, mut keep: impl FnMut(&str, &mut V) -> bool) {
-        let mut text = String::new();
-        for id in 0..self.nodes.len() {
-            let number = self.nodes[id].value;
-            if number == NO_VALUE {
-                continue;
-            }
-            self.write_filter(id as u32, &mut text);
-            let value = self.values.get_mut(number);
-            if value.is_some_and(|value| keep(&text, value)) {
-                continue;
-            }
-            self.take_value(id as u32);
-            self.prune(id as u32);
-        }
-        self.compact_if_sparse();
+        self.nodes.slab.ids().filter_map(|id| self.value(id))
     }
 
     /// Asserts the invariants, in linear time. For tests.
     pub fn check_invariants(&self) {
-        let free = self.nodes.iter().filter(|node| node.parent == FREE).count();
-        assert_eq!(free, self.free_count);
-        let mut numbers: Vec<u32> = self.nodes.iter().map(|node| node.value).collect();
-        numbers.retain(|number| *number != NO_VALUE);
-        numbers.sort_unstable();
-        assert!(numbers.windows(2).all(|pair| pair[0] < pair[1]));
-        assert!(
-            numbers
-                .iter()
-                .all(|number| self.values.get(*number).is_some())
-        );
-        assert_eq!(numbers.len(), self.values.len());
-        let mut below = vec![0; self.nodes.len()];
-        for (id, node) in self
-            .nodes
-            .iter()
-            .enumerate()
-            .skip(1)
-            .filter(|(_, node)| node.parent != FREE)
-        {
-            assert!(!node.is_bare(), "unused nodes are removed");
-            let parent = &self.nodes[node.parent as usize];
-            let id = id as u32;
-            if parent.plus == id || parent.hash == id {
-                assert!(parent.plus == id || (node.value != NO_VALUE && node.literals == 0));
-                continue;
-            }
-            below[node.parent as usize] += 1;
-            assert_eq!(self.literal(node.parent, node.segment.as_bytes()), Some(id));
-        }
-        for (node, below) in self.nodes.iter().zip(&below) {
-            assert!(node.parent == FREE || node.literals == *below);
-        }
-        assert_eq!(
-            self.literals.len(),
-            below.iter().map(|below| *below as usize).sum::<usize>()
-        );
+        self.nodes.check_invariants();
+        assert_eq!(self.values().count(), self.len);
     }
 
-    /// Visits the filters that match at this position. Returns the position of the literal child, and pushes the `+` child onto
-    /// `branches`.
-    fn step(
-        &self,
-        topic: &str,
-        (at, start): Place,
-        branches: &mut SmallVec<[Place; 16]>,
-        visit: &mut impl FnMut(&V),
-    ) -> Option<Place> {
-        let node = &self.nodes[at as usize];
-        // [MQTT-4.7.2-1]
-        let wildcards = at != ROOT || !is_hidden(topic);
-        // `#` matches any number of remaining levels, including zero.
-        if node.hash != NONE
-            && wildcards
-            && let Some(value) = self.value_of(node.hash)
+    /// Steps down to the child that starts with `level`, if the rest of its label matches. `rest` follows the topic's level.
+    fn enter<'a>(&'a self, parent: u32, level: &[u8], rest: &'a [u8]) -> Option<Place<'a, V>> {
+        let (id, node) = self.nodes.child(parent, level)?;
+        let levels = match_label(&node.label()[level.len()..], rest)?.strip_prefix(b"/");
+        Some(Place { id, node, levels })
+    }
+
+    fn value(&self, id: u32) -> Option<&V> {
+        self.nodes.slab.get(id)?.value.as_ref()
+    }
+
+    /// Finds the deepest node on the path of a filter. Returns it with the levels that lie below it, if there are any.
+    fn descend<'a>(&self, filter: &'a TopicFilter) -> (u32, Option<&'a [u8]>) {
+        let (mut at, mut missing) = (ROOT, Some(filter.as_str().as_bytes()));
+        while let Some(levels) = missing
+            && let Some((id, node)) = self.nodes.child(at, first_level(levels))
+            && let Some(rest) = levels.strip_prefix(node.label())
+            && is_level_end(rest)
         {
-            visit(value);
+            (at, missing) = (id, rest.strip_prefix(b"/"));
         }
-        let Some(rest) = topic.as_bytes().get(start..) else {
-            if let Some(value) = self.values.get(node.value) {
-                visit(value);
-            }
-            return None;
+        (at, missing)
+    }
+
+    /// Adds the levels that [`TopicTree::descend`] found missing. Returns the node in which they end.
+    fn add(&mut self, parent: u32, levels: &[u8]) -> u32 {
+        let Some((id, node)) = self.nodes.child(parent, first_level(levels)) else {
+            return self.nodes.insert(parent, levels);
         };
-        let length = rest
-            .iter()
-            .position(|byte| *byte == b'/')
-            .unwrap_or(rest.len());
-        let next_start = start + length + 1;
-        if node.plus != NONE && wildcards {
-            branches.push((node.plus, next_start));
-        }
-        if node.literals == 0 {
-            return None;
-        }
-        let child = self.literal(at, &rest[..length])?;
-        Some((child, next_start))
-    }
-
-    fn value_of(&self, id: u32) -> Option<&V> {
-        self.values.get(self.nodes[id as usize].value)
-    }
-
-    fn take_value(&mut self, id: u32) -> Option<V> {
-        let number = mem::replace(&mut self.nodes[id as usize].value, NO_VALUE);
-        self.values.remove(number)
-    }
-
-    fn find(&self, filter: &TopicFilter) -> Option<u32> {
-        let mut levels = filter.levels();
-        levels.try_fold(ROOT, |at, level| self.child(at, level))
-    }
-
-    fn child(&self, at: u32, level: &str) -> Option<u32> {
-        let node = &self.nodes[at as usize];
-        match level {
-            "+" => Some(node.plus).filter(|id| *id != NONE),
-            "#" => Some(node.hash).filter(|id| *id != NONE),
-            _ => self.literal(at, level.as_bytes()),
+        let is_slash = |byte: &u8| *byte == b'/';
+        let pairs = node.label().split(is_slash).zip(levels.split(is_slash));
+        let common = pairs.take_while(|(known, new)| known == new);
+        let with_slashes: usize = common.map(|(level, _)| level.len() + 1).sum();
+        let upper = self.nodes.split(id, with_slashes - 1);
+        match levels.get(with_slashes..) {
+            Some(lower) => self.nodes.insert(upper, lower),
+            None => upper,
         }
     }
 
-    fn literal(&self, parent: u32, level: &[u8]) -> Option<u32> {
-        let hash = hash_of(&self.hasher, parent, level);
-        let found = self.literals.find(hash, |id| {
-            let node = &self.nodes[*id as usize];
-            node.parent == parent && node.segment.as_bytes() == level
-        });
-        found.copied()
+    fn update_node<R>(&mut self, id: u32, change: impl FnOnce(&mut Option<V>) -> R) -> R {
+        let value = &mut self.nodes.slab[id].value;
+        self.len -= usize::from(value.is_some());
+        let result = change(value);
+        match value {
+            Some(_) => self.len += 1,
+            None => self.nodes.prune(id),
+        }
+        result
     }
 
-    fn add(&mut self, parent: u32, level: &str) -> u32 {
-        let id = self.allocate(parent, level);
-        match level {
-            "+" => self.nodes[parent as usize].plus = id,
-            "#" => self.nodes[parent as usize].hash = id,
-            _ => {
-                self.nodes[parent as usize].literals += 1;
-                insert_literal(&mut self.literals, &self.nodes, &self.hasher, id);
-            }
-        }
-        id
-    }
-
-    fn allocate(&mut self, parent: u32, level: &str) -> u32 {
-        let node = Node::new(parent, level);
-        if self.free_head != NONE {
-            let id = self.free_head;
-            let slot = &mut self.nodes[id as usize];
-            self.free_head = slot.plus;
-            self.free_count -= 1;
-            *slot = node;
-            return id;
-        }
-        assert!(self.nodes.len() < FREE as usize, "node ids are 32 bits");
-        if self.nodes.len() == self.nodes.capacity() {
-            // Grow by an eighth: for large trees, memory matters more than a few extra reallocations.
-            self.nodes.reserve_exact((self.nodes.len() / 8).max(4));
-        }
-        self.nodes.push(node);
-        (self.nodes.len() - 1) as u32
-    }
-
-    /// Frees a node that no filter needs any more, and its ancestors likewise.
-    fn prune(&mut self, mut id: u32) {
-        while id != ROOT && self.nodes[id as usize].is_bare() {
-            let parent = self.nodes[id as usize].parent;
-            self.unlink(parent, id);
-            let node = &mut self.nodes[id as usize];
-            node.parent = FREE;
-            node.segment = Segment::new("");
-            node.plus = mem::replace(&mut self.free_head, id);
-            self.free_count += 1;
-            id = parent;
-        }
-    }
-
-    fn unlink(&mut self, parent: u32, id: u32) {
-        let above = &mut self.nodes[parent as usize];
-        if above.plus == id {
-            above.plus = NONE;
-        } else if above.hash == id {
-            above.hash = NONE;
-        } else {
-            above.literals -= 1;
-            let hash = hash_of(
-                &self.hasher,
-                parent,
-                self.nodes[id as usize].segment.as_bytes(),
-            );
-            if let Ok(entry) = self.literals.find_entry(hash, |other| *other == id) {
-                entry.remove();
-            }
-        }
-    }
-
-    /// Compacts the slab once three quarters of it are free. This threshold keeps the amortised cost of a removal constant.
-    fn compact_if_sparse(&mut self) {
-        let live = self.nodes.len() - self.free_count;
-        if self.nodes.len() < COMPACT_NODES_MIN || live > self.nodes.len() / 4 {
-            return;
-        }
-        let mut moved = vec![NONE; self.nodes.len()];
-        let mut nodes = Vec::with_capacity(live);
-        let mut values = Values::new();
-        let mut literals = HashTable::with_capacity(self.literals.len());
-        for (id, mut node) in mem::take(&mut self.nodes).into_iter().enumerate() {
-            if node.parent != FREE {
-                moved[id] = nodes.len() as u32;
-                if let Some(value) = self.values.remove(node.value) {
-                    node.value = values.insert(value);
-                }
-                nodes.push(node);
-            }
-        }
-        let target = |id: u32| if id == NONE { NONE } else { moved[id as usize] };
-        for node in &mut nodes {
-            node.parent = target(node.parent);
-            node.plus = target(node.plus);
-            node.hash = target(node.hash);
-        }
-        for id in 1..nodes.len() as u32 {
-            let above = &nodes[nodes[id as usize].parent as usize];
-            if above.plus != id && above.hash != id {
-                insert_literal(&mut literals, &nodes, &self.hasher, id);
-            }
-        }
-        self.nodes = nodes;
-        self.values = values;
-        self.literals = literals;
-        self.free_head = NONE;
-        self.free_count = 0;
-    }
-
-    fn write_filter(&self, id: u32, text: &mut String) {
-        let mut path: SmallVec<[u32; 16]> = SmallVec::new();
-        let mut at = id;
-        while at != ROOT {
-            path.push(at);
-            at = self.nodes[at as usize].parent;
+    fn write_filter<'a>(&self, mut id: u32, text: &'a mut Vec<u8>) -> &'a str {
+        let mut labels: SmallVec<[&[u8]; 16]> = SmallVec::new();
+        while id != ROOT {
+            let node = &self.nodes.slab[id];
+            labels.push(node.label());
+            id = node.parent();
         }
         text.clear();
-        for id in path.into_iter().rev() {
-            let node = &self.nodes[id as usize];
-            if node.parent != ROOT {
-                text.push('/');
-            }
-            text.push_str(node.segment.as_str());
+        for label in labels.into_iter().rev() {
+            text.extend_from_slice(label);
+            text.push(b'/');
         }
+        text.pop();
+        str::from_utf8(text).expect("labels are cut from filters at slashes")
     }
 }
 
@@ -434,36 +232,19 @@ impl<V> Default for TopicTree<V> {
     }
 }
 
-impl Node {
-    fn new(parent: u32, level: &str) -> Self {
-        Self {
-            parent,
-            plus: NONE,
-            hash: NONE,
-            literals: 0,
-            segment: Segment::new(level),
-            value: NO_VALUE,
-        }
+/// Matches a part of a label against a part of a topic. Both start at the end of a level. Returns what is left of the topic.
+fn match_label<'a>(label: &[u8], mut topic: &'a [u8]) -> Option<&'a [u8]> {
+    for (at, byte) in label.iter().enumerate() {
+        topic = match (byte, topic) {
+            (b'+', _) => &topic[first_level(topic).len()..],
+            (b'#', _) => &[],
+            (_, [first, rest @ ..]) if first == byte => rest,
+            // `a/#` also matches `a`.
+            (b'/', []) if label.get(at + 1) == Some(&b'#') => topic,
+            _ => return None,
+        };
     }
-
-    fn is_bare(&self) -> bool {
-        self.value == NO_VALUE && self.literals == 0 && self.plus == NONE && self.hash == NONE
-    }
-}
-
-fn insert_literal(literals: &mut HashTable<u32>, nodes: &[Node], hasher: &RandomState, id: u32) {
-    let hash = |id: &u32| {
-        let node = &nodes[*id as usize];
-        hash_of(hasher, node.parent, node.segment.as_bytes())
-    };
-    literals.insert_unique(hash(&id), id, hash);
-}
-
-fn hash_of(hasher: &RandomState, parent: u32, level: &[u8]) -> u64 {
-    let mut hasher = hasher.build_hasher();
-    hasher.write_u32(parent);
-    hasher.write(level);
-    hasher.finish()
+    is_level_end(topic).then_some(topic)
 }
 
 #[cfg(test)]
@@ -481,10 +262,18 @@ mod tests {
         TopicFilter::try_from(text).unwrap()
     }
 
+    fn insert<V>(tree: &mut TopicTree<V>, text: &str, value: V) -> Option<V> {
+        tree.update(&filter(text), |known| known.replace(value))
+    }
+
+    fn remove<V>(tree: &mut TopicTree<V>, text: &str) -> Option<V> {
+        tree.update(&filter(text), Option::take)
+    }
+
     fn tree(filters: &[&str]) -> TopicTree<String> {
         let mut tree = TopicTree::new();
         for text in filters {
-            tree.entry_or_insert_with(&filter(text), || (*text).to_owned());
+            insert(&mut tree, text, (*text).to_owned());
         }
         tree.check_invariants();
         tree
@@ -535,57 +324,81 @@ mod tests {
     fn get_and_remove_see_exactly_one_filter() {
         let mut tree = tree(&["a/b", "a/b/c", "a/+"]);
         assert!(tree.get(&filter("a")).is_none() && tree.get(&filter("a/#")).is_none());
-        tree.get_mut(&filter("a/+")).unwrap().push('!');
+        tree.update(&filter("a/+"), |value| value.as_mut().unwrap().push('!'));
         assert_eq!(tree.get(&filter("a/+")).unwrap(), "a/+!");
-        assert_eq!(tree.remove(&filter("a")), None);
-        assert_eq!(tree.remove(&filter("a/b")).as_deref(), Some("a/b"));
-        assert_eq!(tree.remove(&filter("a/b")), None);
+        assert_eq!(remove(&mut tree, "a"), None);
+        assert_eq!(remove(&mut tree, "a/b").as_deref(), Some("a/b"));
+        assert_eq!(remove(&mut tree, "a/b"), None);
         assert_eq!(tree.len(), 2);
         assert_eq!(matches(&tree, "a/b/c"), ["a/b/c"]);
         tree.check_invariants();
     }
 
     #[test]
-    fn removing_filters_frees_memory() {
+    fn removing_filters_frees_memory_even_if_scattered_ones_stay() {
         let mut tree = TopicTree::new();
         let empty = tree.allocated_bytes();
-        let filters: Vec<_> = (0..5_000).map(|i| filter(&format!("a/{i}/+/b"))).collect();
-        for each in &filters {
-            tree.entry_or_insert_with(each, || 0u64);
-        }
+        let text = |i: u64| format!("a/{}/+/{i}", i / 3);
+        (0..20_000).for_each(|i| assert_eq!(insert(&mut tree, &text(i), i), None));
+        tree.check_invariants();
         let full = tree.allocated_bytes();
-        for each in &filters[1..] {
-            tree.remove(each);
+        let (kept, gone): (Vec<u64>, Vec<u64>) = (0..20_000).partition(|i| i % 100 < 2);
+        for i in gone {
+            assert_eq!(remove(&mut tree, &text(i)), Some(i));
         }
         tree.check_invariants();
-        assert!(
-            tree.allocated_bytes() < full / 20,
-            "{} of {full}",
-            tree.allocated_bytes()
-        );
-        let mut found = 0;
-        tree.for_each_match("a/0/x/b", |_| found += 1);
-        assert_eq!(found, 1);
-        tree.remove(&filters[0]);
-        assert!(tree.is_empty() && tree.allocated_bytes() < empty + 8 * 1024);
+        let left = tree.allocated_bytes();
+        assert!(left < full / 5, "{left} of {full}");
+        for i in kept {
+            let mut found = Vec::new();
+            tree.for_each_match(&text(i).replace('+', "x"), |value| found.push(*value));
+            assert_eq!((found, remove(&mut tree, &text(i))), (vec![i], Some(i)));
+        }
+        assert!(tree.is_empty() && tree.allocated_bytes() < 4 * empty);
     }
 
     #[test]
-    fn a_filter_costs_less_than_200_bytes() {
-        const FILTERS: usize = 100_000;
-        let mut tree = TopicTree::<[u64; 2]>::new();
-        for i in 0..FILTERS {
-            let text = format!("site/{}/device-{i}/temperature", i % 100);
-            tree.entry_or_insert_with(&filter(&text), || [0; 2]);
+    fn filters_that_come_and_go_reuse_the_memory() {
+        let mut tree = TopicTree::new();
+        let text = |i: u32| format!("device/{i}/+");
+        (0..1_000).for_each(|i| assert_eq!(insert(&mut tree, &text(i), ()), None));
+        let before = tree.allocated_bytes();
+        for i in 0..10_000 {
+            insert(&mut tree, &text(i + 1_000), ());
+            insert(&mut tree, &format!("device/{i}/#"), ());
+            remove(&mut tree, &text(i)).unwrap();
+            remove(&mut tree, &format!("device/{i}/#")).unwrap();
         }
-        let each = tree.allocated_bytes() / FILTERS;
-        assert!(each <= 200, "{each} bytes with two levels of its own");
-        let mut tree = TopicTree::<[u64; 2]>::new();
-        for i in 0..FILTERS {
-            tree.entry_or_insert_with(&filter(&format!("bench/{i}")), || [0; 2]);
-        }
-        let each = tree.allocated_bytes() / FILTERS;
-        assert!(each <= 100, "{each} bytes with one level of its own");
+        assert_eq!(tree.allocated_bytes(), before);
+    }
+
+    #[test]
+    fn the_size_of_a_filter_does_not_depend_on_its_levels() {
+        let each = |text: fn(usize) -> String| {
+            const FILTERS: usize = 10_000;
+            let mut tree = TopicTree::new();
+            for i in 0..FILTERS {
+                insert(&mut tree, &text(i), i);
+            }
+            tree.allocated_bytes() / FILTERS
+        };
+        assert!(each(|i| format!("bench/{i}")) <= 72);
+        assert!(each(|i| format!("site/{}/d-{i}/+/state/#", i % 100)) <= 72);
+        assert!(each(|i| format!("{i:04}{}", "/+".repeat(127))) <= 72 + 258);
+    }
+
+    #[test]
+    fn wildcards_in_a_topic_match_no_filter_twice() {
+        let tree = tree(&["a/+", "a/#", "a/b"]);
+        assert_eq!(matches(&tree, "a/+"), ["a/#", "a/+"]);
+        assert_eq!(matches(&tree, "a/#"), ["a/#", "a/+"]);
+    }
+
+    #[test]
+    fn a_branch_at_each_of_many_levels_is_followed() {
+        let filters = Vec::from_iter((0..200).map(|depth| "a/".repeat(depth) + "+/#"));
+        let tree = tree(&Vec::from_iter(filters.iter().map(String::as_str)));
+        assert_eq!(matches(&tree, &"a/".repeat(127)).len(), 128);
     }
 
     #[test]
@@ -594,19 +407,18 @@ mod tests {
         let wild = format!("{}+", "+/".repeat(32_767));
         let mut tree = tree(&[&deep, &wild, "#", "+/#", "/+/#"]);
         assert_eq!(matches(&tree, &deep).len(), 5);
-        tree.retain(|_, _| false);
+        tree.update_all(|value| *value = None);
         tree.check_invariants();
-        assert_eq!((tree.len(), tree.nodes.len()), (0, 1));
+        assert_eq!((tree.len(), tree.nodes.slab.len()), (0, 1));
     }
 
     #[test]
-    fn retain_sees_each_filter_and_prunes_the_others() {
+    fn update_all_sees_each_value_once_and_prunes() {
         let mut tree = tree(&["a/+/#", "a", "b//c", "/", "#"]);
         let mut seen = Vec::new();
-        tree.retain(|text, value| {
-            assert_eq!(text, value);
-            seen.push(text.to_owned());
-            text.starts_with('a')
+        tree.update_all(|value| {
+            seen.extend(value.clone());
+            value.take_if(|text| !text.starts_with('a'));
         });
         tree.check_invariants();
         seen.sort();
@@ -620,16 +432,28 @@ mod tests {
         Insert(String),
         Remove(String),
         Match(String),
-        RetainShort,
+        RemoveNth(usize),
+        KeepEven,
     }
 
     fn op() -> impl Strategy<Value = Op> {
         prop_oneof![
             6 => filter_text().prop_map(Op::Insert),
-            4 => filter_text().prop_map(Op::Remove),
+            2 => filter_text().prop_map(Op::Remove),
+            2 => any::<usize>().prop_map(Op::RemoveNth),
             4 => name_text().prop_map(Op::Match),
-            1 => Just(Op::RetainShort),
+            1 => Just(Op::KeepEven),
         ]
+    }
+
+    /// Sorts the filters that match one topic into the documented order.
+    fn match_order(text: &str) -> Vec<u8> {
+        let ranks = text.split('/').map(|level| match level {
+            "#" => 0,
+            "+" => 3,
+            _ => 2,
+        });
+        ranks.chain([1]).collect()
     }
 
     proptest! {
@@ -640,25 +464,30 @@ mod tests {
             for (number, op) in ops.into_iter().enumerate() {
                 match op {
                     Op::Insert(text) => {
-                        let made = *tree.entry_or_insert_with(&filter(&text), || number);
-                        prop_assert_eq!(made, *model.entry(text).or_insert(number));
+                        prop_assert_eq!(tree.get(&filter(&text)), model.get(&text));
+                        prop_assert_eq!(insert(&mut tree, &text, number), model.insert(text, number));
                     }
                     Op::Remove(text) => {
-                        prop_assert_eq!(tree.remove(&filter(&text)), model.remove(&text));
+                        prop_assert_eq!(remove(&mut tree, &text), model.remove(&text));
                     }
                     Op::Match(topic) => {
                         let name = TopicName::try_from(topic.as_str()).unwrap();
                         let mut found = Vec::new();
                         tree.for_each_match(&topic, |value| found.push(*value));
                         let hits = model.iter().filter(|(text, _)| filter(text).matches(&name));
-                        let mut expected: Vec<_> = hits.map(|(_, value)| *value).collect();
-                        found.sort_unstable();
-                        expected.sort_unstable();
+                        let mut hits: Vec<_> = hits.collect();
+                        hits.sort_by_key(|(text, _)| match_order(text));
+                        let expected: Vec<_> = hits.iter().map(|(_, value)| **value).collect();
                         prop_assert_eq!(found, expected);
                     }
-                    Op::RetainShort => {
-                        tree.retain(|text, _| text.len() <= 4);
-                        model.retain(|text, _| text.len() <= 4);
+                    Op::RemoveNth(nth) => {
+                        if let Some(text) = model.keys().nth(nth % model.len().max(1)).cloned() {
+                            prop_assert_eq!(remove(&mut tree, &text), model.remove(&text));
+                        }
+                    }
+                    Op::KeepEven => {
+                        tree.update_all(|value| *value = value.filter(|value| value % 2 == 0));
+                        model.retain(|_, value| *value % 2 == 0);
                     }
                 }
                 tree.check_invariants();
@@ -668,11 +497,11 @@ mod tests {
             tree.for_each(|text, value| assert!(all.insert(text.to_owned(), *value).is_none()));
             prop_assert_eq!(&all, &model);
             for text in model.keys() {
-                tree.remove(&filter(text));
+                remove(&mut tree, text);
             }
             tree.check_invariants();
-            prop_assert!(tree.is_empty() && tree.literals.is_empty());
-            prop_assert_eq!(tree.nodes.len() - tree.free_count, 1, "only the root is left");
+            prop_assert!(tree.is_empty());
+            prop_assert_eq!(tree.nodes.slab.len(), 1, "only the root is left");
         }
     }
 }

@@ -195,12 +195,7 @@ async fn watch(shared: &Shared, session: &Arc<Session>) -> (Reading, bool) {
 
 fn held(shared: &Shared, reading: &Reading, topic: &TopicName) -> Held {
     let session = &reading.session;
-    let subscriptions: Subscriptions = {
-        let held = session.subscriptions().lock();
-        held.iter()
-            .map(|(filter, options)| (filter.clone(), options))
-            .collect()
-    };
+    let subscriptions: Subscriptions = session.subscriptions().lock().iter().collect();
     let listener = shared.listeners.0.get(session.listener());
     let mountpoint = listener.and_then(|listener| listener.config.mountpoint.as_ref());
     let mountpoint = mountpoint.map(ToString::to_string);

@@ -54,7 +54,7 @@ impl Wanted {
     };
 }
 
-/// Most filters have one subscriber. A filter with many subscribers uses a tree, so that a change does not scan them all.
+/// A filter with many subscribers uses a tree, so that a change does not scan them all.
 #[derive(Debug)]
 enum Subscribers {
     Few(SmallVec<[Subscriber; 1]>),
@@ -105,6 +105,7 @@ impl Subscribers {
     }
 }
 
+/// The subscribers of a filter in their general form.
 #[derive(Debug, Default)]
 struct Filter {
     subscribers: Subscribers,
@@ -115,6 +116,12 @@ struct Filter {
 }
 
 impl Filter {
+    fn of(one: Subscriber) -> Self {
+        let mut filter = Self::default();
+        filter.add(one);
+        filter
+    }
+
     fn wanted(&self) -> Wanted {
         let wants = match self.wanting {
             [_, 0, 0] => return Wanted::NOTHING,
@@ -146,48 +153,59 @@ impl Filter {
     }
 }
 
+/// The subscribers of a filter as the tree stores them. Most filters have one, which needs no allocation.
+#[derive(Debug)]
+enum Stored {
+    One(Subscriber),
+    Several(Box<Filter>),
+}
+
+impl Stored {
+    fn wanted(&self) -> Wanted {
+        match self {
+            Self::One(one) => Filter::of(*one).wanted(),
+            Self::Several(filter) => filter.wanted(),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Filters {
-    tree: TopicTree<Filter>,
+    tree: TopicTree<Stored>,
 }
 
 impl Filters {
     /// Adds or replaces a subscriber at log index `index`. Returns what the group now wants for the filter.
     pub fn insert(&mut self, filter: &TopicFilter, mut one: Subscriber, index: u64) -> Wanted {
-        let entry = self.tree.entry_or_insert_with(filter, Filter::default);
-        let before = entry.wanted();
-        entry.take(one.session);
-        let is_more = one.wants() as i32 > before.wants as i32;
-        one.version = if is_more { index } else { before.version };
-        entry.add(one);
-        entry.wanted()
+        self.change(filter, |entry| {
+            let before = entry.wanted();
+            entry.take(one.session);
+            let is_more = one.wants() as i32 > before.wants as i32;
+            one.version = if is_more { index } else { before.version };
+            entry.add(one);
+            entry.wanted()
+        })
     }
 
     /// Restores a subscriber from a snapshot.
     pub fn restore(&mut self, filter: &TopicFilter, one: Subscriber) {
-        self.tree
-            .entry_or_insert_with(filter, Filter::default)
-            .add(one);
+        self.change(filter, |entry| entry.add(one));
     }
 
     /// Removes a subscriber. Returns `true` if this ends the group's need for a route for the filter.
     pub fn remove(&mut self, filter: &TopicFilter, session: u32) -> bool {
-        let Some(entry) = self.tree.get_mut(filter) else {
-            return false;
-        };
-        let before = entry.wanted();
-        entry.take(session);
-        let after = entry.wanted();
-        if entry.subscribers.is_empty() {
-            self.tree.remove(filter);
-        }
-        before.wants != Wants::Nothing && after.wants == Wants::Nothing
+        self.change(filter, |entry| {
+            let before = entry.wanted();
+            entry.take(session);
+            before.wants != Wants::Nothing && entry.wanted().wants == Wants::Nothing
+        })
     }
 
     /// Visits all subscribers of a topic. A session is visited once per matching filter.
     pub fn for_each_match(&self, topic: &str, mut visit: impl FnMut(&Subscriber)) {
-        self.tree.for_each_match(topic, |filter| {
-            filter.subscribers.iter().for_each(&mut visit)
+        self.tree.for_each_match(topic, |stored| match stored {
+            Stored::One(one) => visit(one),
+            Stored::Several(filter) => filter.subscribers.iter().for_each(&mut visit),
         });
     }
 
@@ -210,6 +228,54 @@ impl Filters {
     pub fn wanted(&self, filter: &TopicFilter) -> Wanted {
         self.tree
             .get(filter)
-            .map_or(Wanted::NOTHING, Filter::wanted)
+            .map_or(Wanted::NOTHING, Stored::wanted)
+    }
+
+    /// Lets `change` edit the subscribers in their general form, and stores the result in the smallest form.
+    fn change<R>(&mut self, filter: &TopicFilter, change: impl FnOnce(&mut Filter) -> R) -> R {
+        self.tree.update(filter, |stored| {
+            let (mut few, mut boxed) = (Filter::default(), None);
+            match stored.take() {
+                Some(Stored::One(one)) => few.add(one),
+                Some(Stored::Several(entry)) => boxed = Some(entry),
+                None => {}
+            }
+            let entry = boxed.as_deref_mut().unwrap_or(&mut few);
+            let result = change(entry);
+            // A tree stays until it is empty. It orders later subscribers differently from a list, and all versions must agree.
+            *stored = match &entry.subscribers {
+                subscribers if subscribers.is_empty() => None,
+                Subscribers::Few(list) if list.len() == 1 => Some(Stored::One(list[0])),
+                _ => Some(Stored::Several(boxed.unwrap_or_else(|| Box::new(few)))),
+            };
+            result
+        })
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_subscriber_is_stored_inline_and_keeps_its_version() {
+        assert_eq!(size_of::<Option<Stored>>(), 24);
+        let subscriber = |session, queues_qos0| Subscriber {
+            session,
+            id: 0,
+            options: 1,
+            queues_qos0,
+            version: 0,
+        };
+        let wanted = |wants, version| Wanted { wants, version };
+        let (mut filters, filter) = (Filters::default(), TopicFilter::try_from("a/+").unwrap());
+        filters.insert(&filter, subscriber(1, false), 5);
+        filters.insert(&filter, subscriber(2, true), 9);
+        assert_eq!(filters.wanted(&filter), wanted(Wants::All, 9));
+        assert!(!filters.remove(&filter, 2));
+        assert!(matches!(filters.tree.get(&filter), Some(Stored::One(_))));
+        assert_eq!(filters.wanted(&filter), wanted(Wants::Reliable, 5));
+        assert!(filters.remove(&filter, 1) && filters.tree.is_empty());
     }
 }

@@ -313,7 +313,7 @@ impl Process {
     fn announce(&mut self, ctx: &mut Ctx, sub: PendingSub) {
         let (filter, wanted) = (subscription(sub.filter), Some(NodeWants::All.to_bits()));
         match self.step_routes(ctx, |core, known| {
-            core.handle_wait(&filter, wanted, sub, known)
+            core.handle_wait(&filter, wanted, || sub, known)
         }) {
             Some(index) => self.wait_for_barrier(ctx, index.expect("the route has a value"), sub),
             None => self.life().sessions.unrouted += 1,
