@@ -9,7 +9,7 @@ fail() {
     exit "${2:-1}"
 }
 
-# arch_of FILE: prints amd64 or arm64. Fails unless FILE is a static binary for one of them.
+# arch_of FILE: prints amd64, arm64 or armhf. Fails unless FILE is a static binary for one of them.
 arch_of() {
     local headers
     [[ -f "$1" ]] || fail "there is no file '$1'"
@@ -19,7 +19,8 @@ arch_of() {
     case "$headers" in
         *X86-64*) echo amd64 ;;
         *AArch64*) echo arm64 ;;
-        *) fail "'$1' is neither x86_64 nor aarch64" ;;
+        *Machine:*" ARM"*"hard-float ABI"*) echo armhf ;;
+        *) fail "'$1' is not for amd64, arm64 or armhf" ;;
     esac
 }
 
