@@ -36,9 +36,9 @@ impl Size {
         self.0
     }
 
-    /// The size in bytes, saturating at `usize::MAX`.
+    /// The size in bytes, saturating at `isize::MAX`. That leaves room to add a packet to it where `usize` has 32 bits.
     pub fn as_usize(self) -> usize {
-        usize::try_from(self.0).unwrap_or(usize::MAX)
+        self.0.min(isize::MAX as u64) as usize
     }
 }
 
@@ -385,6 +385,12 @@ mod tests {
         ] {
             assert_eq!(text.parse(), Ok(Size(bytes)), "{text}");
         }
+    }
+
+    #[test]
+    fn a_packet_can_be_added_to_the_largest_size() {
+        assert_eq!(Size(GIB).as_usize(), 1 << 30);
+        assert!(Size(u64::MAX).as_usize().checked_add(1 << 30).is_some());
     }
 
     #[test]

@@ -262,7 +262,7 @@ impl Members {
     /// Returns the member with the fewest messages in flight. Ties are broken round-robin.
     fn least(&self, turn: usize) -> usize {
         let count = self.connected.len();
-        let in_turn = (0..count).map(|step| (turn + step) % count);
+        let in_turn = (0..count).map(|step| (turn % count + step) % count);
         let least = in_turn.min_by_key(|at| self.connected[*at].load.load(Ordering::Relaxed));
         least.unwrap_or(0)
     }

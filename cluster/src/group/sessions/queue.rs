@@ -157,7 +157,7 @@ impl Queue {
     /// Returns the copy with this sequence number, if it is still in the queue.
     pub fn copy(&self, sequence: u64) -> Option<&Copy> {
         let at = sequence.checked_sub(self.first)?;
-        self.copies.get(at as usize)
+        self.copies.get(usize::try_from(at).ok()?)
     }
 
     /// Tells whether a copy at or after `from` may be a retained message of `topic` that arrived live. Copies that the client has
@@ -166,7 +166,10 @@ impl Queue {
         let updates =
             |message: &Arc<Stored>| message.retain_index() != 0 && message.topic() == topic;
         from.checked_sub(self.first).is_none_or(|at| {
-            let mut copies = self.copies.iter().skip(at as usize);
+            let mut copies = self
+                .copies
+                .iter()
+                .skip(usize::try_from(at).unwrap_or(usize::MAX));
             copies.any(|copy| copy.message.as_ref().is_none_or(updates))
         })
     }

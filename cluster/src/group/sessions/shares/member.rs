@@ -123,7 +123,7 @@ impl Member {
     /// Sets the state of a message. Returns the previous state, or `Done` if the number is no longer known.
     pub fn set(&mut self, number: u64, state: Given) -> Given {
         let at = number.checked_sub(self.first);
-        let Some(one) = at.and_then(|at| self.given.get_mut(at as usize)) else {
+        let Some(one) = at.and_then(|at| self.given.get_mut(usize::try_from(at).ok()?)) else {
             return Given::Done;
         };
         let former = match one {

@@ -373,7 +373,7 @@ impl Share {
         (count, bytes): (usize, u64),
     ) -> Vec<QueuedCopy> {
         let (first, mut taken) = (member.first(), 0);
-        let skipped = from.saturating_sub(first) as usize;
+        let skipped = usize::try_from(from.saturating_sub(first)).unwrap_or(usize::MAX);
         let numbered = (first..).zip(member.given()).skip(skipped);
         // To keep the order, later messages wait for a pending move.
         let numbered = numbered.take_while(|(_, given)| !matches!(given, Given::Moving(_)));
