@@ -19,6 +19,8 @@ use super::subscriptions::Target;
 /// The most topics and target sessions in a connection's cache. The cache is cleared when either limit is exceeded.
 const TOPICS_MAX: usize = 64;
 const TARGETS_MAX: usize = 8_192;
+/// If the cache fills up without a hit, the publisher does not repeat its topics soon. This many publishes then bypass the cache.
+const BYPASSES: u16 = 1_024;
 
 /// The receivers of a topic.
 #[derive(Debug)]
@@ -115,6 +117,10 @@ struct Topics {
     matches: HashMap<TopicName, (u64, u64, Arc<Matched>), RandomState>,
     /// The number of targets in all matches, including matches that were replaced.
     targets: usize,
+    /// Whether a match was used since the cache was last cleared.
+    had_hit: bool,
+    /// How many more publishes bypass the cache.
+    bypasses: u16,
 }
 
 impl Topics {
@@ -125,9 +131,16 @@ impl Topics {
             self.matches.remove(topic);
             return;
         }
+        if self.matches.len() >= TOPICS_MAX && !self.had_hit {
+            *self = Self {
+                bypasses: BYPASSES,
+                ..Self::default()
+            };
+            return;
+        }
         if self.matches.len() >= TOPICS_MAX || self.targets + targets > TARGETS_MAX {
             self.matches.clear();
-            self.targets = 0;
+            (self.targets, self.had_hit) = (0, false);
         }
         self.targets += targets;
         let kept = (epochs.0, epochs.1, Arc::clone(matched));
@@ -181,15 +194,20 @@ impl Router {
         topic: &TopicName,
         publisher: &ClientId,
     ) -> Arc<Matched> {
+        let topics = cache.topics.get_or_insert_default();
+        if topics.bypasses > 0 {
+            topics.bypasses -= 1;
+            return Arc::new(self.matched(topic, publisher));
+        }
         // Read the epochs before matching, so that a concurrent change invalidates the entry.
         let epochs = (
             self.epochs.of_topic(topic.as_str()),
             self.cluster.route_epoch(topic.as_str()),
         );
-        let topics = cache.topics.get_or_insert_default();
         if let Some((local, routes, matched)) = topics.matches.get(topic)
             && (*local, *routes) == epochs
         {
+            topics.had_hit = true;
             return Arc::clone(matched);
         }
         let matched = Arc::new(self.matched(topic, publisher));
@@ -228,6 +246,11 @@ mod tests {
     fn the_cache_is_bounded_by_topics_and_targets() {
         let topic = |number: usize| TopicName::try_from(format!("t/{number}").as_str()).unwrap();
         let mut topics = Topics::default();
+        for number in 0..=TOPICS_MAX {
+            topics.insert(&topic(number), (0, 0), &matched(1));
+        }
+        assert_eq!((topics.matches.len(), topics.bypasses), (0, BYPASSES));
+        topics.had_hit = true;
         for number in 0..=TOPICS_MAX {
             topics.insert(&topic(number), (0, 0), &matched(1));
         }
