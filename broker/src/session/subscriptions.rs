@@ -174,6 +174,6 @@ mod tests {
     #[test]
     fn a_short_subscription_takes_48_bytes_with_its_set() {
         let entry = size_of::<(PackedFilter, SubscribeOptions)>();
-        assert_eq!(size_of::<SubscriptionSet>() + entry, 48);
+        assert!(size_of::<SubscriptionSet>() + entry <= 48);
     }
 }

@@ -64,11 +64,19 @@ impl<T> Slab<T> {
 
     /// The ids in use, in ascending order.
     pub(super) fn ids(&self) -> impl Iterator<Item = u32> {
-        let chunks = self.used.iter().enumerate().filter(|(_, used)| **used != 0);
-        chunks.flat_map(|(number, used)| {
-            let slots = (0..CHUNK).filter(move |slot| used >> slot & 1 == 1);
-            slots.map(move |slot| (number * CHUNK + slot) as u32)
-        })
+        self.ids_from(0)
+    }
+
+    /// The ids in use from `first` on, in ascending order.
+    pub(super) fn ids_from(&self, first: usize) -> impl Iterator<Item = u32> {
+        let chunks = self.used.iter().enumerate().skip(first / CHUNK);
+        let ids = chunks
+            .filter(|(_, used)| **used != 0)
+            .flat_map(|(number, used)| {
+                let slots = (0..CHUNK).filter(move |slot| used >> slot & 1 == 1);
+                slots.map(move |slot| (number * CHUNK + slot) as u32)
+            });
+        ids.skip_while(move |id| (*id as usize) < first)
     }
 
     /// Returns the id of the item. It is never `u32::MAX`.

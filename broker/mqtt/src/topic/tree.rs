@@ -137,14 +137,13 @@ impl<V> TopicTree<V> {
         count: usize,
         mut visit: impl FnMut(&str, &V),
     ) -> Option<usize> {
-        let (next, end) = (from.saturating_add(count), self.nodes.slab.end());
-        let mut text = Vec::new();
-        for id in from..next.min(end) {
-            if let Some(value) = self.value(id as u32) {
-                visit(self.write_filter(id as u32, &mut text), value);
+        let (mut ids, mut text) = (self.nodes.slab.ids_from(from), Vec::new());
+        for id in ids.by_ref().take(count) {
+            if let Some(value) = self.value(id) {
+                visit(self.write_filter(id, &mut text), value);
             }
         }
-        (next < end).then_some(next)
+        ids.next().map(|id| id as usize)
     }
 
     /// All values, without the cost of building their filter strings.
@@ -311,6 +310,16 @@ mod tests {
             found.sort();
             assert_eq!(found, filters);
         }
+    }
+
+    #[test]
+    fn a_walk_in_steps_does_not_count_removed_filters() {
+        let mut tree = TopicTree::new();
+        (0..5_000).for_each(|number| _ = insert(&mut tree, &number.to_string(), ()));
+        (0..4_999).for_each(|number| _ = remove(&mut tree, &number.to_string()));
+        let mut found = Vec::new();
+        let next = tree.for_some(0, 10, |text, ()| found.push(text.to_owned()));
+        assert_eq!((next, found), (None, vec!["4999".to_owned()]));
     }
 
     #[test]
