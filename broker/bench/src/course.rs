@@ -32,11 +32,15 @@ pub fn run(load: &Load, engines: &mut [Engine<'_>]) -> Result<(), Error> {
             Course::Offline => offline(&mut engines[0]),
         };
         for engine in engines {
-            if let Err(error) = clean_up(engine, &result) {
+            let mut cleaned = clean_up(engine, &result);
+            if matches!(cleaned, Err(Error::Interrupted)) {
+                // Only the second Ctrl-C ends the clean-up.
+                result = result.and(cleaned);
+                engine.crowd.hang_up();
+                cleaned = clean_up(engine, &result);
+            }
+            if let Err(error) = cleaned {
                 engine.say(format_args!("cannot clean up: {error}"));
-                if matches!(error, Error::Interrupted) {
-                    result = result.and(Err(error));
-                }
             }
         }
         result?;
@@ -89,11 +93,11 @@ fn in_turns(load: &Load, engines: &mut [Engine<'_>]) -> Result<(), Error> {
 fn turn(engine: &mut Engine<'_>, schedule: &mut Schedule, length: Duration) -> Result<(), Error> {
     let (load, plan, extent) = (engine.load, engine.plan, Extent::Time(length));
     match (load.course, load.pace) {
-        (Course::Churn, _) => engine.request(schedule, extent, |crowd, number, due| {
+        (Course::Churn, _) => engine.request(schedule, extent, |crowd, _, due| {
             if crowd.busy() >= load.connections_max() {
                 return Ok(false);
             }
-            crowd.open(Who::Subscriber(number as u32), Purpose::HangUp, due)
+            crowd.open(Who::Subscriber(crowd.opened), Purpose::HangUp, due)
         }),
         (Course::Subscribe, _) => engine.request(schedule, extent, |crowd, number, due| {
             let filter = (number / u64::from(plan.subscribers)) as u32;
@@ -125,7 +129,8 @@ fn refill(crowd: &mut Crowd<'_>, stream: &mut u32, now: Duration) -> bool {
 
 fn connect_and_stay(engine: &mut Engine<'_>) -> Result<(), Error> {
     connect(engine, everyone(engine), engine.load.pace)?;
-    wait(engine)
+    wait(engine)?;
+    engine.ping()
 }
 
 /// The last step checks that every connection still works.

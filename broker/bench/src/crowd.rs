@@ -48,6 +48,8 @@ pub struct Crowd<'a> {
     busy: u64,
     /// Subscribers below this number may have a durable session.
     sessions: u32,
+    /// How many connections were opened. It wraps around.
+    pub opened: u32,
     /// Peers with new output.
     dirty: Vec<usize>,
     /// No peer has a timer before this time.
@@ -81,6 +83,7 @@ impl<'a> Crowd<'a> {
             tickets: HashMap::new(),
             busy: 0,
             sessions: 0,
+            opened: 0,
             dirty: Vec::new(),
             timer_at: Duration::MAX,
             epoch: Instant::now(),
@@ -135,6 +138,7 @@ impl<'a> Crowd<'a> {
         self.poll.add(&client.stream, key).map_err(Error::Setup)?;
         let peer = Peer::new(client, who, purpose, due, self.load);
         self.peers.insert(peer);
+        self.opened = self.opened.wrapping_add(1);
         self.busy += 1;
         self.dirty.push(key);
         match (who, purpose) {
@@ -188,6 +192,13 @@ impl<'a> Crowd<'a> {
         can_publish
     }
 
+    /// Every client sends PINGREQ.
+    pub fn ping(&mut self) {
+        for key in self.keys(|_| true) {
+            self.change(key, |peer, books| peer.ping(books));
+        }
+    }
+
     /// Every client sends DISCONNECT.
     pub fn leave(&mut self) {
         let now = self.now();
@@ -236,7 +247,11 @@ impl<'a> Crowd<'a> {
     fn listener(&self, who: Who) -> &Listener {
         let (listeners, number) = match who {
             Who::Subscriber(number) => (&self.subscribe_at, number),
-            Who::Publisher(number) => (&self.publish_to, number),
+            // Publishers skip a node in each round. Otherwise every pair would meet at one node.
+            Who::Publisher(number) => (
+                &self.publish_to,
+                number + number / self.publish_to.len() as u32,
+            ),
         };
         &listeners[number as usize % listeners.len()]
     }
@@ -296,7 +311,7 @@ impl<'a> Crowd<'a> {
     fn run_timers(&mut self) {
         let soon = self.polled_at + Duration::from_millis(200);
         for key in self.keys(|peer| peer.timer_at <= soon) {
-            self.change(key, |peer, _| peer.handle_timer(soon));
+            self.change(key, |peer, books| peer.handle_timer(soon, books));
         }
         let timers = self.peers.iter().map(|(_, peer)| peer.timer_at);
         self.timer_at = timers.min().unwrap_or(Duration::MAX);

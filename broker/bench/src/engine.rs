@@ -117,7 +117,13 @@ impl<'a> Engine<'a> {
                 self.await_deliveries()?;
                 self.await_acknowledgements()?;
             }
-            Err(Error::Silent(_)) => self.given_up = self.crowd.books.tally.missing(),
+            Err(Error::Silent(_)) => {
+                self.given_up = self.crowd.books.tally.missing();
+                // Lost messages have filled the windows. That is a failed check if the broker still answers.
+                if self.given_up > 0 && self.ping().is_ok() {
+                    return Err(Error::Check);
+                }
+            }
             Err(_) => {}
         }
         result
@@ -187,6 +193,12 @@ impl<'a> Engine<'a> {
             self.turn(end)?;
         }
         Ok(())
+    }
+
+    /// Checks that the broker still answers every client.
+    pub fn ping(&mut self) -> Result<(), Error> {
+        self.crowd.ping();
+        self.wait_until(|crowd| crowd.books.pings == 0)
     }
 
     /// Disconnects all clients. Duplicates that are still on their way are counted.

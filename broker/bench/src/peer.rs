@@ -1,6 +1,6 @@
 //! The MQTT side of one client: what it sends, and how it answers the broker. It reads no clock and touches no socket.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -62,10 +62,12 @@ pub struct Books<'a> {
     pub meters: Meters,
     /// Publishes at QoS 1 and 2 whose handshake has not ended.
     pub unacknowledged: u64,
+    /// PINGREQs without a PINGRESP.
+    pub pings: u64,
     /// Connections that resumed a TLS session.
     pub resumed: u64,
     pub was_accepted: bool,
-    /// When the broker last made progress. A PINGRESP does not count.
+    /// When the broker last made progress. A PINGRESP does not count, nor does a message that nobody waits for.
     pub heard_at: Duration,
 }
 
@@ -77,6 +79,7 @@ impl<'a> Books<'a> {
             tally: Tally::new(plan, load.qos, load.payload_bytes),
             meters: Meters::default(),
             unacknowledged: 0,
+            pings: 0,
             resumed: 0,
             was_accepted: false,
             heard_at: Duration::ZERO,
@@ -99,6 +102,8 @@ pub struct Peer {
     last_id: u16,
     /// The packet ids and due times of the publishes under way, oldest first. `quota` bounds it.
     publishes: VecDeque<(u16, Duration)>,
+    /// The ids of QoS 2 messages that wait for PUBREL. The broker may send them again [MQTT-4.3.3-10].
+    received: BTreeSet<u16>,
 }
 
 impl Peer {
@@ -124,6 +129,7 @@ impl Peer {
             quota: 0,
             last_id: 0,
             publishes: VecDeque::new(),
+            received: BTreeSet::new(),
         }
     }
 
@@ -192,11 +198,16 @@ impl Peer {
         }
     }
 
-    pub fn handle_timer(&mut self, now: Duration) {
+    pub fn ping(&mut self, books: &mut Books<'_>) {
+        self.client.output.extend_from_slice(&wire::PINGREQ);
+        books.pings += 1;
+    }
+
+    pub fn handle_timer(&mut self, now: Duration, books: &mut Books<'_>) {
         if self.is_leaving() {
             self.state = State::Done;
         } else {
-            self.client.output.extend_from_slice(&wire::PINGREQ);
+            self.ping(books);
         }
         self.timer_at = now.saturating_add(self.ping_interval);
     }
@@ -242,7 +253,7 @@ impl Peer {
         let mut used = 0;
         while let Some((packet, length)) = wire::decode(&input[used..], books.load.login.version)? {
             used += length;
-            if packet != Packet::PingResp {
+            if !matches!(packet, Packet::PingResp | Packet::Publish(_)) {
                 books.heard_at = now;
             }
             self.handle_packet(packet, now, books)?;
@@ -263,14 +274,19 @@ impl Peer {
                     QoS::One => self.acknowledge(Ack::Puback, publish.id),
                     QoS::Two => self.acknowledge(Ack::Pubrec, publish.id),
                 }
-                if let Some(due) = books.tally.deliver(subscriber, &publish) {
+                let is_new = publish.qos != QoS::Two || self.received.insert(publish.id);
+                if is_new && let Some(due) = books.tally.deliver(subscriber, &publish) {
+                    books.heard_at = now;
                     let latency = now.saturating_sub(due.max(self.asked_at));
                     books.meters.record(Operation::Deliver, 1, latency);
                 }
             }
+            (Packet::PingResp, _) => books.pings = books.pings.saturating_sub(1),
+            (Packet::Ack(Ack::Pubrel, id, _), _) => {
+                self.received.remove(&id);
+                self.acknowledge(Ack::Pubcomp, id);
+            }
             _ if self.is_leaving() => {}
-            (Packet::PingResp, _) => {}
-            (Packet::Ack(Ack::Pubrel, id, _), _) => self.acknowledge(Ack::Pubcomp, id),
             (Packet::Ack(ack, id, reason), _) => self.handle_ack(ack, id, reason, now, books)?,
             (Packet::ConnAck(reason, _), _) if reason.code != 0 => {
                 return Err(reason.error("refused the connection"));

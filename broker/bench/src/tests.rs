@@ -57,6 +57,8 @@ enum Fault {
     Interrupt,
     /// Not a fault of a message: the broker refuses every CONNECT.
     Refuse,
+    /// Not a fault of a message: the broker answers no PINGREQ.
+    Freeze,
 }
 
 const STALL: Duration = Duration::from_millis(100);
@@ -93,6 +95,8 @@ impl Broker {
                     let fault = Some(self.fault).filter(|_| published == 10);
                     self.forward(packet, fault.unwrap_or(Fault::None), &mut held)?;
                 }
+                0xC0 if self.fault == Fault::Freeze => {}
+                0xC0 => stream.write_all(&[0xD0, 0]).ok()?,
                 _ => return stream.shutdown(Shutdown::Both).ok(),
             }
         }
@@ -103,7 +107,7 @@ impl Broker {
         let mut subscriber = subscribers.get(&packet[4..4 + usize::from(packet[3])])?;
         packet.append(held);
         match fault {
-            Fault::None | Fault::Refuse => {}
+            Fault::None | Fault::Refuse | Fault::Freeze => {}
             Fault::Lose => packet.clear(),
             Fault::Double => packet.extend_from_within(..),
             Fault::Swap => held.append(&mut packet),
@@ -121,6 +125,10 @@ impl Broker {
 
 /// Runs one pair against a broker with this fault. Returns the JSON and the failure.
 fn run(fault: Fault, options: &str) -> (Value, Option<Error>) {
+    run_scenario(fault, "pairs", &format!("--pairs 1 --warmup 0 {options}"))
+}
+
+fn run_scenario(fault: Fault, scenario: &str, options: &str) -> (Value, Option<Error>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let watch = Watch::default();
@@ -135,7 +143,7 @@ fn run(fault: Fault, options: &str) -> (Value, Option<Error>) {
             thread::spawn(move || broker.serve(stream));
         }
     });
-    let load = load(&format!("pairs {address} --pairs 1 --warmup 0 {options}"));
+    let load = load(&format!("{scenario} {address} {options}"));
     let (report, failure) = crate::measure(&load, crate::engines(&load, &watch).unwrap());
     (serde_json::from_str(&report.json()).unwrap(), failure)
 }
@@ -191,6 +199,19 @@ fn a_closed_connection_ends_the_run_with_its_figures() {
     assert_eq!(failure.unwrap().cause(), Cause::Unreachable);
     let counts = &json["brokers"][0]["messages"];
     assert_eq!([&counts["delivered"], &counts["under_way"]], [9, 1]);
+}
+
+#[test]
+fn a_loss_that_fills_the_window_is_a_failed_check() {
+    let (json, failure) = run(Fault::Lose, "--window 1 -d 3600 --patience 3");
+    assert!(matches!(failure, Some(Error::Check)), "{failure:?}");
+    assert_eq!(json["brokers"][0]["messages"]["lost"], 1);
+}
+
+#[test]
+fn a_broker_that_freezes_after_its_connacks_fails() {
+    let (_, failure) = run_scenario(Fault::Freeze, "connect", "--clients 2 -d 0.01 --patience 1");
+    assert!(matches!(failure, Some(Error::Silent(_))), "{failure:?}");
 }
 
 #[test]
