@@ -145,9 +145,9 @@ class Broker:
     def log_tail(self):
         return "".join(self.log.read_text(errors="replace").splitlines(keepends=True)[-20:])
 
-    def resident_mib(self):
+    def resident_mib(self, field="VmRSS"):
         for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
-            if line.startswith("VmRSS:"):
+            if line.startswith(f"{field}:"):
                 return int(line.split()[1]) / 1024
         raise CannotMeasure(f"{self.program} is gone:\n{self.log_tail()}")
 

@@ -12,7 +12,8 @@ RETURN_S = 60
 def fresh_node(bench):
     with fresh(bench.broker) as broker:
         time.sleep(SETTLE_S)
-        return [Figure("fresh node", "MiB resident", broker.resident_mib(), 30, goal=16)]
+        return [Figure("fresh node", "MiB resident", broker.resident_mib(), 30, goal=16),
+                Figure("  without the mapped program files", "MiB resident", broker.resident_mib("RssAnon"), 8)]
 
 
 def idle(bench, title, listener, most, goal):
