@@ -52,8 +52,6 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
         rejection,
     } = accepted;
     let forwarded = proxied::forwarded_for(&listener.config, peer);
-    // Allocate the socket here, not before this task is spawned. Otherwise long-lived connection state would take the memory that
-    // the previous handshake task freed, and every task would need new memory.
     let socket = match listener.layering.accept(stream, forwarded.clone()) {
         Ok(socket) => socket,
         Err(error) => return debug!(%error, "socket not usable"),
@@ -132,7 +130,8 @@ impl Arrival {
             self.refuse_for(version, refusal, None);
             return None;
         }
-        let admitted = self.admit_present(connect, &mut buffer, &mut pending);
+        // The later steps are boxed, so that a connection that sends no CONNECT stays small.
+        let admitted = Box::pin(self.admit_present(connect, &mut buffer, &mut pending));
         let admitted = match admitted.await? {
             Ok(admitted) => admitted,
             Err(Denied::Because(reason)) => {
@@ -145,8 +144,8 @@ impl Arrival {
             }
         };
         Span::current().record("client", admitted.client.as_str());
-        let opened = self.commit(&admitted, &mut buffer, &mut pending).await?;
-        self.open(admitted, opened, decoder, buffer).await
+        let opened = Box::pin(self.commit(&admitted, &mut buffer, &mut pending)).await?;
+        Box::pin(self.open(admitted, opened, decoder, buffer)).await
     }
 
     /// Reads the CONNECT. Returns `None` if the socket must be closed without a further reply.
