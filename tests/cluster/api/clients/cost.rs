@@ -54,7 +54,7 @@ fn lists_of_many_clients_cost_little() {
         );
         add_offline_clients(address).await;
         let cpu_before = cpu_s(&node);
-        let count = walk(&node, "/clients?limit=500").len();
+        let count = read_all(&node);
         assert_eq!(count, CLIENTS);
         eprintln!(
             "{count} clients read with {:.2} s of CPU",
@@ -83,6 +83,12 @@ async fn add_offline_clients(address: SocketAddr) {
     };
     let offline = futures::stream::iter(CONNECTED..CLIENTS);
     offline.for_each_concurrent(50, leave).await;
+}
+
+/// Reads all clients page by page, and returns their number.
+fn read_all(node: &Broker) -> usize {
+    let read = |state| walk(node, &format!("/clients?limit=500&state={state}")).len();
+    read("connected") + read("offline")
 }
 
 fn cpu_s(node: &Broker) -> f64 {
@@ -119,7 +125,7 @@ async fn round_trips(node: &Broker) -> ([Duration; 2], [Duration; 2]) {
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 while is_reading.load(Ordering::Relaxed) {
-                    read.fetch_add(walk(node, "/clients?limit=500").len(), Ordering::Relaxed);
+                    read.fetch_add(read_all(node), Ordering::Relaxed);
                 }
             });
             tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(timed));
