@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-/// Memory that is needed again must be mapped again. At this interval that costs nothing that can be measured.
+/// Memory that is needed again must be mapped again, so the interval is long.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Releases the free memory of the calling thread, and the free memory that belongs to no thread. Never resolves.

@@ -24,7 +24,7 @@ use crate::transport::{self, Socket};
 
 /// The space reserved in a worker's read buffer.
 const READ_BYTES: usize = 64 << 10;
-/// After it has routed this much, a worker writes without waiting for the end of its turn. Otherwise the queues of subscribers would grow.
+/// After it has routed this much, a worker writes before the end of its turn. Otherwise the queues of subscribers would grow.
 const UNFLUSHED_BYTES_MAX: usize = 32 << 10;
 /// How long to wait for a client's DISCONNECT that crosses the broker's DISCONNECT.
 const DISCONNECT_WAIT: Duration = Duration::from_millis(500);
