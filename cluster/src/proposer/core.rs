@@ -17,8 +17,13 @@ const BATCH_COMMANDS_MAX: usize = 1_024;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Batches of messages are smaller, so that groups take turns in the node's budget.
 const MESSAGE_BATCH_BYTES_MAX: usize = 128 << 10;
-/// Fewer message batches are in flight. Each entry costs work on every replica, and waiting messages share the next entry.
-const MESSAGE_WINDOW: usize = 2;
+/// The window for messages and for small batches. Each entry costs work on every replica, and what waits shares the next entry.
+const SMALL_WINDOW: usize = 2;
+/// A batch with this many commands, or this many bytes, is worth an entry of its own.
+const LARGE: Pending = Pending {
+    commands: 256,
+    bytes: 64 << 10,
+};
 
 /// A command with the ticket of its caller.
 #[derive(Debug)]
@@ -69,13 +74,15 @@ pub enum Refusal {
 pub struct Core<T> {
     node: NodeRef,
     line: Line,
+    /// The size from which a batch may use the whole window.
+    large: Pending,
     /// Not yet in a batch; the owner bounds it.
     queue: VecDeque<Waiting<T>>,
     /// Sent or to be sent, in order of sequence; at most [`WINDOW`].
     in_flight: VecDeque<Flight<T>>,
     next_sequence: u64,
     is_paused: bool,
-    /// Totals of `queue` and `under_way`.
+    /// Totals of `queue` and `in_flight`.
     pending: Pending,
 }
 
@@ -95,12 +102,20 @@ impl<T> Core<T> {
         Core {
             node,
             line,
+            large: LARGE,
             queue: VecDeque::new(),
             in_flight: VecDeque::new(),
             next_sequence: 1,
             is_paused: false,
             pending: Pending::default(),
         }
+    }
+
+    /// Lets the few commands of a simulation fill the whole window.
+    #[cfg(test)]
+    pub fn with_large_from(mut self, commands: usize) -> Self {
+        self.large.commands = commands;
+        self
     }
 
     /// Queues a command. Commands keep their order.
@@ -178,10 +193,15 @@ impl<T> Core<T> {
             .front()
             .map_or(self.next_sequence, |flight| flight.sequence);
         let window = match self.line {
-            Line::Usual => WINDOW,
-            Line::Messages => MESSAGE_WINDOW,
+            Line::Usual if self.is_next_large() => WINDOW,
+            Line::Usual | Line::Messages => SMALL_WINDOW,
         };
         self.next_sequence - oldest >= window as u64
+    }
+
+    fn is_next_large(&self) -> bool {
+        let sent: usize = self.in_flight.iter().map(|flight| flight.bytes).sum();
+        self.queue.len() >= self.large.commands || self.pending.bytes - sent >= self.large.bytes
     }
 
     fn gather(&mut self) -> Flight<T> {
@@ -270,7 +290,7 @@ mod tests {
     };
 
     fn core() -> Core<u32> {
-        Core::new(ME, Line::Usual)
+        Core::new(ME, Line::Usual).with_large_from(1)
     }
 
     fn push(core: &mut Core<u32>, ticket: u32) {
@@ -339,6 +359,25 @@ mod tests {
         assert_eq!(core.in_flight.len(), WINDOW);
         let (commands, bytes) = (20, 10 + 10 * 2);
         assert_eq!(core.pending(), Pending { commands, bytes });
+    }
+
+    #[test]
+    fn a_third_batch_waits_until_it_is_large_or_the_first_is_answered() {
+        let mut core = Core::new(ME, Line::Usual);
+        let mut sent = Vec::new();
+        for ticket in 0..LARGE.commands as u32 + 3 {
+            push(&mut core, ticket);
+            sent.extend(core.poll_send());
+        }
+        let sizes = Vec::from_iter(sent.iter().map(|batch| batch.commands.len()));
+        assert_eq!(sizes, [1, 1, LARGE.commands]);
+        core.handle_reply(1, applied(&sent[0]));
+        assert!(core.poll_send().is_none());
+        core.handle_reply(2, applied(&sent[1]));
+        assert_eq!(core.poll_send().unwrap().commands.len(), 1);
+        let command = vec![0; LARGE.bytes].into();
+        core.push(Waiting { command, ticket: 0 });
+        assert!(core.poll_send().is_some());
     }
 
     #[test]

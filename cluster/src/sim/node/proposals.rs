@@ -55,7 +55,8 @@ impl Process {
     ) -> u64 {
         let Incarnation { me, proposers, .. } = self.life();
         let proposer = proposers.entry((group, line)).or_insert_with(|| Proposer {
-            core: Core::new(*me, line),
+            // With 1, every batch is large. With more, small batches wait.
+            core: Core::new(*me, line).with_large_from(1 + usize::from(group.0 % 2 == 1) * 2),
             target: Target::default(),
         });
         let ordinal = ctx.oracle.pushed((group, line, *me), command.clone());
