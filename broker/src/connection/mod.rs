@@ -18,6 +18,7 @@ mod handshake;
 mod latency;
 mod opening;
 mod orphaned_publishes;
+mod pace;
 mod packets;
 mod proxied;
 mod publish;
@@ -452,6 +453,10 @@ impl Connection {
     }
 
     fn send_acks(&mut self) {
+        if self.waiting.is_empty() && self.session.inbound().lock().is_settled() {
+            self.unplaced_since = Since::NEVER;
+            return;
+        }
         let leased = self.is_leased();
         let mut inbound = self.session.inbound().lock();
         let mut acks = SmallVec::<[_; 16]>::new();

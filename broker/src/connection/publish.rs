@@ -13,6 +13,7 @@ use tracing::debug;
 
 use super::events::{DISK_FULL, DOLLAR_TOPIC, NOT_RETAINED, NOT_TEXT};
 use super::retain::{refusal_of_retain, retain_command};
+use super::timers::Since;
 use super::wait_queue::{Settled, Waiting};
 use super::{Connection, End};
 use crate::metrics::Count;
@@ -144,8 +145,9 @@ impl Connection {
             return Ok(None);
         }
         drop(inbound);
-        let now = self.worker.wheel.now_ms();
-        self.unplaced_since.set_first(now);
+        if !self.unplaced_since.is_set() {
+            self.unplaced_since = Since::at(self.worker.wheel.now_ms());
+        }
         Ok(Some(ticket))
     }
 

@@ -22,9 +22,6 @@ use crate::state::Shared;
 
 /// Accepted sockets that wait for a worker.
 const QUEUE: usize = 1_024;
-/// How many handshakes begin in one turn. A turn must finish as much as it begins. Otherwise a storm of connects fills the
-/// queue of tasks, and the connected clients wait behind it.
-const HANDSHAKES_PER_TURN: usize = 4;
 
 /// All workers.
 pub struct Workers {
@@ -54,14 +51,20 @@ impl Workers {
             let thread = std::thread::Builder::new().name(format!("worker-{number}"));
             workers.threads.push(thread.spawn(move || {
                 let (local, worker) = (LocalSet::new(), Rc::new(Worker::new(shared)));
-                let mut tasks = pin!(local.run_until(run(Rc::clone(&worker), accepted, shutdown)));
+                // A task, because the future of `run_until` is polled in every turn.
+                let intake = local.spawn_local(run(Rc::clone(&worker), accepted, shutdown));
+                let mut tasks = pin!(local.run_until(intake));
                 // One poll is one turn: it runs a few dozen tasks at most.
-                runtime.block_on(poll_fn(|cx| {
+                let ended = runtime.block_on(poll_fn(|cx| {
                     let turn = tasks.as_mut().poll(cx);
                     // The panic hook logs a panic. As in a task, it must not end the other connections.
                     let _ = catch_unwind(AssertUnwindSafe(|| worker.flush()));
+                    worker.handshakes.refill();
                     turn
                 }));
+                if let Err(error) = ended {
+                    tracing::error!(%error, "a worker has failed");
+                }
             })?);
             workers.queues.push(queue);
         }
@@ -110,18 +113,13 @@ async fn run(
 ) {
     tokio::task::spawn_local(tick(Rc::clone(&worker)));
     tokio::task::spawn_local(crate::allocator::keep_releasing());
-    let mut begun = 0;
     loop {
-        if begun == HANDSHAKES_PER_TURN {
-            begun = 0;
-            tokio::task::yield_now().await;
-        }
-        begun += 1;
         let next = tokio::select! {
             next = accepted.recv() => next,
             () = shutdown.cancelled() => None,
         };
         let Some(accepted) = next else { return };
+        worker.handshakes.step().await;
         // Behind a proxy, the handshake records the address once it knows the client's.
         let peer = (!accepted.listener.config.is_behind_proxy()).then_some(accepted.peer);
         let span = debug_span!(

@@ -15,6 +15,7 @@ use flotte_mqtt::session::Message;
 use super::guard::ConnectionGuard;
 use super::latency::Samples;
 use super::orphaned_publishes::OrphanUsage;
+use super::pace::Pace;
 use super::timers::Wheel;
 use super::unread_disconnect::UnreadInput;
 use crate::admission::Rejection;
@@ -54,6 +55,8 @@ pub struct Worker {
     pub wheel: Rc<Wheel>,
     /// Latency samples of publishes.
     pub samples: Samples,
+    /// Limits the steps of handshakes in one turn.
+    pub(super) handshakes: Pace,
     /// The read buffer of all connections. It is borrowed for one poll only.
     buffer: RefCell<BytesMut>,
     /// The size of the messages that were routed since the last flush.
@@ -70,6 +73,7 @@ impl Worker {
             shared,
             wheel: Wheel::new(),
             samples: Samples::default(),
+            handshakes: Pace::default(),
             buffer: RefCell::new(BytesMut::new()),
             unflushed: Cell::new(0),
             lingering: Cell::new(0),

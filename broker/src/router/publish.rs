@@ -1,5 +1,6 @@
 //! Routes one publish to local sessions, other nodes, session groups and shared subscriptions.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -155,7 +156,7 @@ impl Router {
 
     /// Puts a message into the queues of sessions here.
     fn deliver_here(&self, message: &Outgoing, targets: &[Target]) {
-        let now = now_ms();
+        let now = LazyCell::new(now_ms);
         let (mut frames, mut framed) = (Frames::default(), 0);
         let mut shared: Option<Arc<Message>> = None;
         // The node's own `$SYS` messages never go through a session group.
@@ -201,7 +202,7 @@ impl Router {
                 continue;
             }
             let delivery = self.tracer.deliver(delivery, &target.session.client);
-            let dirty = output.enqueue(delivery, now);
+            let dirty = output.enqueue(delivery, *now);
             drop(output);
             if dirty {
                 mark_dirty(&target.session);

@@ -68,9 +68,9 @@ impl BranchEpochs {
     }
 
     fn slot(&self, name: &str) -> usize {
-        let first = name.split('/').next().unwrap_or(name);
+        let mut levels = name.as_bytes().split(|byte| *byte == b'/');
         let mut hasher = self.hasher.build_hasher();
-        hasher.write(first.as_bytes());
+        hasher.write(levels.next().unwrap_or_default());
         usize::try_from(hasher.finish() % BRANCHES as u64).unwrap_or(0)
     }
 }
