@@ -65,7 +65,7 @@ impl Link {
     /// Consumes `data` if the layers are ready, and appends the bytes for the socket to `sealed`.
     pub fn seal(&mut self, data: &mut Vec<u8>, sealed: &mut Vec<u8>) -> Result<(), Error> {
         let data = match &mut self.ws {
-            Some(ws) => ws.frame(data),
+            Some(ws) => ws.frame(data)?,
             None => data,
         };
         let Some(tls) = &mut self.tls else {

@@ -1,143 +1,127 @@
-//! The client's side of a WebSocket (RFC 6455). It does no IO, and keeps no buffer for a payload.
+//! The client's side of a WebSocket: tungstenite over buffers, without IO.
+
+use std::io::{self, Read, Write};
+
+use tungstenite::Message;
+use tungstenite::handshake::client::{Response, generate_key};
+use tungstenite::handshake::machine::TryParse as _;
+use tungstenite::http::StatusCode;
+use tungstenite::protocol::{Role, WebSocketConfig, WebSocketContext};
 
 use crate::address::Address;
 use crate::error::Error;
 
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
-/// The bit that marks the last frame of a message.
-const FINAL: u8 = 0x80;
-const CONTINUATION: u8 = 0;
-const BINARY: u8 = 2;
-const CLOSE: u8 = 8;
-const PING: u8 = 9;
-const PONG: u8 = 10;
-
-#[derive(PartialEq, Eq)]
-enum State {
-    Upgrading,
-    Open,
-    Closed,
-}
+/// The default of 128 KiB is too much for thousands of clients.
+const READ_BYTES: usize = 1 << 10;
 
 pub struct WebSocket {
-    state: State,
-    /// An incomplete HTTP response, frame header or control frame.
-    head: Vec<u8>,
-    /// Payload bytes of the current data frame that have not arrived yet.
-    left: usize,
+    /// The start of the HTTP response. `None` after the upgrade.
+    response: Option<Vec<u8>>,
+    frames: WebSocketContext,
     /// The upgrade request and frames, until the caller has taken them.
     output: Vec<u8>,
 }
 
+/// What tungstenite reads from and writes to.
+struct Pipe<'a> {
+    input: &'a [u8],
+    output: &'a mut Vec<u8>,
+}
+
 impl WebSocket {
     pub fn new(to: &Address) -> Self {
-        // The key guards against caches, and its answer is not checked. So it can be the same each time.
         let request = format!(
             "GET /mqtt HTTP/1.1\r\nHost: {to}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
-             Sec-WebSocket-Key: ZmxvdHRlIGJlbmNoIGtleQ==\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Protocol: mqtt\r\n\r\n"
+             Sec-WebSocket-Key: {}\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Protocol: mqtt\r\n\r\n",
+            generate_key()
         );
+        let config = WebSocketConfig::default()
+            .read_buffer_size(READ_BYTES)
+            .max_frame_size(None)
+            .max_message_size(None);
         Self {
-            state: State::Upgrading,
-            head: Vec::new(),
-            left: 0,
+            response: Some(Vec::new()),
+            frames: WebSocketContext::new(Role::Client, Some(config)),
             output: request.into_bytes(),
         }
     }
 
     pub fn is_closed(&self) -> bool {
-        self.state == State::Closed
+        !self.frames.can_write()
     }
 
     /// Consumes `data` once the upgrade is done. Returns the bytes to send, which the caller must remove.
-    pub fn frame(&mut self, data: &mut Vec<u8>) -> &mut Vec<u8> {
-        if self.state == State::Open && !data.is_empty() {
-            write_frame(&mut self.output, BINARY, data);
-            data.clear();
+    pub fn frame(&mut self, data: &mut Vec<u8>) -> Result<&mut Vec<u8>, Error> {
+        if self.response.is_none() && !self.is_closed() && !data.is_empty() {
+            let (input, output) = (&[][..], &mut self.output);
+            let mut pipe = Pipe { input, output };
+            let message = Message::binary(std::mem::take(data));
+            self.frames.write(&mut pipe, message).map_err(broken)?;
+            self.frames.flush(&mut pipe).map_err(broken)?;
         }
-        &mut self.output
+        Ok(&mut self.output)
     }
 
     /// Appends the payloads in `bytes` to `data`.
-    pub fn take(&mut self, mut bytes: &[u8], data: &mut Vec<u8>) -> Result<(), Error> {
-        while let Some((&byte, rest)) = bytes.split_first() {
-            if self.left > 0 {
-                let (payload, rest) = bytes.split_at(self.left.min(bytes.len()));
-                data.extend_from_slice(payload);
-                self.left -= payload.len();
-                bytes = rest;
-                continue;
+    pub fn take(&mut self, bytes: &[u8], data: &mut Vec<u8>) -> Result<(), Error> {
+        let Some(mut response) = self.response.take() else {
+            return self.take_frames(bytes, data);
+        };
+        response.extend_from_slice(bytes);
+        let reason = match Response::try_parse(&response) {
+            Ok(Some((length, head))) if head.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                return self.take_frames(&response[length..], data);
             }
-            self.head.push(byte);
-            bytes = rest;
-            match self.state {
-                State::Upgrading => self.take_response()?,
-                State::Open => self.take_header()?,
-                State::Closed => break,
-            }
-        }
-        Ok(())
-    }
-
-    fn take_response(&mut self) -> Result<(), Error> {
-        if !self.head.ends_with(b"\r\n\r\n") && self.head.len() < RESPONSE_BYTES_MAX {
-            return Ok(());
-        }
-        let response = std::mem::take(&mut self.head);
-        if !response.starts_with(b"HTTP/1.1 101") {
-            let response = String::from_utf8_lossy(&response);
-            return Err(Error::Refused {
-                what: "refused the WebSocket",
-                reason: response.lines().next().unwrap_or_default().to_owned(),
-            });
-        }
-        self.state = State::Open;
-        Ok(())
-    }
-
-    fn take_header(&mut self) -> Result<(), Error> {
-        match (self.head[0] & !FINAL, &self.head[1..]) {
-            (BINARY | CONTINUATION, &[short @ 0..=125]) => self.left = short.into(),
-            (BINARY | CONTINUATION, &[126, high, low]) => {
-                self.left = u16::from_be_bytes([high, low]).into();
-            }
-            (BINARY | CONTINUATION, &[127, _, _, _, _, a, b, c, d]) => {
-                self.left = u32::from_be_bytes([a, b, c, d]) as usize;
-            }
-            (_, []) | (BINARY | CONTINUATION, [126 | 127, ..]) => return Ok(()),
-            (PING | PONG, [length @ 0..=125, payload @ ..]) if payload.len() < (*length).into() => {
+            Ok(None) if response.len() < RESPONSE_BYTES_MAX => {
+                self.response = Some(response);
                 return Ok(());
             }
-            (PING, [0..=125, payload @ ..]) => write_frame(&mut self.output, PONG, payload),
-            (PONG, [0..=125, ..]) => {}
-            (CLOSE, _) => self.state = State::Closed,
-            _ => {
-                let what = format!("a WebSocket frame begins with {:02x?}", self.head);
-                return Err(Error::Protocol(what));
+            Ok(None) => "the response is too long".to_owned(),
+            Ok(Some((_, head))) => head.status().to_string(),
+            Err(error) => error.to_string(),
+        };
+        let what = "refused the WebSocket";
+        Err(Error::Refused { what, reason })
+    }
+
+    fn take_frames(&mut self, input: &[u8], data: &mut Vec<u8>) -> Result<(), Error> {
+        let output = &mut self.output;
+        let mut pipe = Pipe { input, output };
+        while self.frames.can_write() {
+            match self.frames.read(&mut pipe) {
+                Ok(Message::Binary(payload)) => data.extend_from_slice(&payload),
+                Ok(Message::Text(_)) => return Err(broken("a text frame")),
+                Ok(_) => {}
+                Err(tungstenite::Error::Io(e)) if e.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => return Err(broken(error)),
             }
         }
-        self.head.clear();
         Ok(())
     }
 }
 
-fn write_frame(into: &mut Vec<u8>, opcode: u8, payload: &[u8]) {
-    const MASKED: u8 = 0x80;
-    into.push(FINAL | opcode);
-    match payload.len() {
-        short @ 0..=125 => into.push(MASKED | short as u8),
-        medium @ 126..=0xFFFF => {
-            into.push(MASKED | 126);
-            into.extend_from_slice(&(medium as u16).to_be_bytes());
-        }
-        long => {
-            into.push(MASKED | 127);
-            into.extend_from_slice(&(long as u64).to_be_bytes());
+fn broken(why: impl std::fmt::Display) -> Error {
+    Error::Protocol(format!("WebSocket: {why}"))
+}
+
+impl Read for Pipe<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        match self.input.is_empty() {
+            true => Err(io::ErrorKind::WouldBlock.into()),
+            false => self.input.read(into),
         }
     }
-    let mask = rand::random::<u32>().to_be_bytes();
-    into.extend_from_slice(&mask);
-    let masked = payload.iter().zip(mask.iter().cycle());
-    into.extend(masked.map(|(byte, mask)| byte ^ mask));
+}
+
+impl Write for Pipe<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.output.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -161,11 +145,14 @@ mod tests {
     #[test]
     fn data_waits_for_the_upgrade() {
         let (mut ws, mut data) = (websocket(), b"ab".to_vec());
-        let request = std::mem::take(ws.frame(&mut data));
+        let request = std::mem::take(ws.frame(&mut data).unwrap());
         assert!(request.starts_with(b"GET /mqtt HTTP/1.1\r\nHost: n1:80\r\n"));
         assert_eq!(data, b"ab");
         ws.take(UPGRADED, &mut Vec::new()).unwrap();
-        assert_eq!(unmasked(ws.frame(&mut data)), (0x82, b"ab".to_vec()));
+        assert_eq!(
+            unmasked(ws.frame(&mut data).unwrap()),
+            (0x82, b"ab".to_vec())
+        );
         assert!(data.is_empty());
     }
 

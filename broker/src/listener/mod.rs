@@ -17,8 +17,10 @@ use std::time::Duration;
 use flotte_cluster::descriptors::are_awaited;
 use metrics::gauge;
 use rustix::io::Errno;
+use rustix::net::{SocketFlags, acceptfrom_with};
 use socket2::Socket;
-use tokio::net::{TcpListener, UnixListener};
+use tokio::io::Interest;
+use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
@@ -158,18 +160,17 @@ impl Listener {
     }
 }
 
-/// The two kinds of sockets that clients are accepted from.
-enum Acceptor {
-    Tcp(TcpListener),
-    Unix(UnixListener),
-}
+/// A listening socket. Tokio's listeners would register each client's socket with this thread, only for a worker to take it away.
+/// So the socket is wrapped as a stream, which is tokio's safe way to wait until a socket is readable.
+struct Acceptor(UnixStream);
 
 impl Acceptor {
     fn new(socket: Bound) -> io::Result<Acceptor> {
-        Ok(match socket {
-            Bound::Tcp(port) => Acceptor::Tcp(TcpListener::from_std(port.into_socket().into())?),
-            Bound::Unix(socket) => Acceptor::Unix(UnixListener::from_std(socket.into())?),
-        })
+        let socket = match socket {
+            Bound::Tcp(port) => port.into_socket(),
+            Bound::Unix(socket) => socket,
+        };
+        UnixStream::from_std(socket.into()).map(Acceptor)
     }
 
     async fn accept(&self) -> io::Result<(transport::Accepted, SocketAddr)> {
@@ -177,18 +178,17 @@ impl Acceptor {
         while are_awaited() {
             tokio::time::sleep(PAUSE).await;
         }
-        match self {
-            Acceptor::Tcp(listener) => {
-                let (stream, peer) = listener.accept().await?;
-                Ok((transport::Accepted::Tcp(stream.into_std()?), peer))
-            }
-            Acceptor::Unix(listener) => {
-                let (stream, _) = listener.accept().await?;
-                // The peer of a Unix socket is on this machine.
+        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+        let accept = || Ok(acceptfrom_with(&self.0, flags)?);
+        let (socket, peer) = self.0.async_io(Interest::READABLE, accept).await?;
+        Ok(match peer.map(SocketAddr::try_from) {
+            Some(Ok(peer)) => (transport::Accepted::Tcp(socket.into()), peer),
+            // The peer of a Unix socket is on this machine.
+            _ => {
                 let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-                Ok((transport::Accepted::Unix(stream.into_std()?), peer))
+                (transport::Accepted::Unix(socket.into()), peer)
             }
-        }
+        })
     }
 }
 
