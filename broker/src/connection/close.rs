@@ -10,9 +10,10 @@ use flotte_mqtt::packet::Disconnect;
 use flotte_mqtt::property::Property;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::{PacketType, Version};
+use futures::FutureExt as _;
 use metrics::counter;
 use tokio::task::JoinHandle;
-use tracing::debug;
+use tracing::{Instrument as _, debug};
 
 use super::guard::ConnectionGuard;
 use super::{Connection, End};
@@ -20,12 +21,31 @@ use crate::activity::Direction;
 use crate::drain;
 use crate::metrics::Count;
 use crate::notices::Cause;
-use crate::session::now_ms;
+use crate::session::{Wake, now_ms};
 use crate::transport::LayerError;
 
 impl Connection {
-    /// Closes the connection and releases everything that depends on it.
-    pub(super) fn close(&mut self, mut end: End) {
+    /// Closes the connection. If thousands of clients have gone at once, their closes are spread over the worker's turns.
+    pub(super) fn close_in_turn(mut self, end: End) {
+        let has_left = end == End::Disconnected { expiry_s: None };
+        let is_lost = matches!(end, End::Lost | End::Refused(ReasonCode::KeepAliveTimeout));
+        if !(has_left || is_lost) || self.worker.pace.try_step() {
+            return self.close(end);
+        }
+        let later = async move {
+            self.worker.pace.step().await;
+            let end = match self.signal.wait().now_or_never() {
+                Some(wake) if wake.has(Wake::RESET) => End::Reset,
+                Some(wake) if wake.has(Wake::TAKEN_OVER) && is_lost => End::TakenOver,
+                _ => end,
+            };
+            self.close(end);
+        };
+        tokio::task::spawn_local(later.in_current_span());
+    }
+
+    /// Releases everything that depends on the connection.
+    fn close(&mut self, mut end: End) {
         // CONNACK or other answers may still wait for the end of a worker's turn.
         let leased = self.worker.shared.cluster().lease().held();
         self.session.output().lock().flush(now_ms(), leased);

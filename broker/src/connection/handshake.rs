@@ -145,7 +145,7 @@ impl Arrival {
         };
         Span::current().record("client", admitted.client.as_str());
         let opened = Box::pin(self.commit(&admitted, &mut buffer, &mut pending)).await?;
-        self.worker.handshakes.step().await;
+        self.worker.pace.step().await;
         Box::pin(self.open(admitted, opened, decoder, buffer)).await
     }
 

@@ -44,11 +44,9 @@ pub use worker_state::{Accepted, Worker};
 
 use std::future::poll_fn;
 use std::io;
-use std::ops::ControlFlow;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::BytesMut;
 use flotte_cluster::handle::Refused;
@@ -89,7 +87,7 @@ enum Event {
     Room,
 }
 
-/// A client after its CONNECT was accepted: the future of its task.
+/// A client after its CONNECT was accepted.
 ///
 /// Thousands of connections are idle most of the time. So rarely used state is boxed, and freed after use.
 pub struct Connection {
@@ -142,39 +140,49 @@ const LARGE_BYTES: usize = 64 << 10;
 /// After a read of this size, the socket probably has more data.
 const MUCH_BYTES: usize = 16 << 10;
 
-impl Future for Connection {
-    type Output = ();
-
-    /// Serves the client until the connection ends.
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let connection = self.get_mut();
-        let span = connection.span.as_deref().cloned();
-        let _entered = span.as_ref().map(Span::enter);
-        loop {
-            let Poll::Ready(event) = connection.poll_event(cx) else {
-                return Poll::Pending;
-            };
-            let read_much = matches!(event, Event::Read(Ok(bytes)) if bytes >= MUCH_BYTES);
-            let wrote = matches!(event, Event::Writable);
-            let step = connection.handle(event);
-            if connection.finish_wake_up(step).is_break() {
-                return Poll::Ready(());
-            }
-            if read_much || wrote && connection.blocked {
-                // Yield, so that the other connections of this worker can run.
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
-            }
-        }
-    }
-}
-
 impl Connection {
     /// Handles the packets that directly followed CONNECT, sends CONNACK and spawns the connection's task.
     fn start(mut self) {
         let step = self.process();
-        if self.finish_wake_up(step).is_continue() {
-            tokio::task::spawn_local(self);
+        match self.finish_wake_up(step) {
+            Ok(()) => drop(tokio::task::spawn_local(self.into_task())),
+            Err(end) => self.close_in_turn(end),
+        }
+    }
+
+    /// An `async` block would add its own state to the task.
+    fn into_task(self) -> impl Future<Output = ()> {
+        let mut served = Some(self);
+        poll_fn(move |cx| {
+            let span = served.as_ref().and_then(|one| one.span.as_deref().cloned());
+            let _entered = span.as_ref().map(Span::enter);
+            let end = ready!(
+                served
+                    .as_mut()
+                    .map_or(Poll::Pending, |one| one.poll_end(cx))
+            );
+            if let Some(connection) = served.take() {
+                connection.close_in_turn(end);
+            }
+            Poll::Ready(())
+        })
+    }
+
+    /// Serves the client until the connection ends.
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<End> {
+        loop {
+            let event = ready!(self.poll_event(cx));
+            let read_much = matches!(event, Event::Read(Ok(bytes)) if bytes >= MUCH_BYTES);
+            let wrote = matches!(event, Event::Writable);
+            let step = self.handle(event);
+            if let Err(end) = self.finish_wake_up(step) {
+                return Poll::Ready(end);
+            }
+            if read_much || wrote && self.blocked {
+                // Yield, so that the other connections of this worker can run.
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
         }
     }
 
@@ -432,24 +440,15 @@ impl Connection {
         }
     }
 
-    /// Queues acknowledgements and sets the next deadline. If `step` failed, closes the connection and returns `Break`.
-    fn finish_wake_up(&mut self, step: Result<(), End>) -> ControlFlow<()> {
+    /// Queues acknowledgements and sets the next deadline unless `step` failed. Returns `step`.
+    fn finish_wake_up(&mut self, step: Result<(), End>) -> Result<(), End> {
         self.send_acks();
         self.worker.shared.router.feed(&self.session);
         if self.session.output().lock().needs_flush() {
             mark_dirty(&self.session);
         }
         self.worker.flush_if_due();
-        match step {
-            Ok(()) => {
-                self.set_deadline();
-                ControlFlow::Continue(())
-            }
-            Err(end) => {
-                self.close(end);
-                ControlFlow::Break(())
-            }
-        }
+        step.inspect(|()| self.set_deadline())
     }
 
     fn send_acks(&mut self) {
@@ -497,7 +496,7 @@ mod tests {
     #[test]
     fn an_idle_connection_is_small() {
         // With tokio's overhead, the task takes 384 bytes. The next allocation size is 512.
-        let bytes = size_of::<Connection>();
+        let bytes = size_of::<Option<Connection>>();
         assert!(bytes <= 280, "{bytes} bytes");
     }
 }

@@ -1,5 +1,5 @@
-//! Spreads a storm of handshakes over the turns of a worker. Sockets and committed CONNECTs both arrive by the thousand. Without a
-//! limit they would fill the worker's queue of tasks, and connected clients would wait behind them.
+//! Spreads a storm over the turns of a worker. New sockets, committed CONNECTs and lost connections all come by the thousand.
+//! Without a limit, connected clients would wait behind them in the worker's queue of tasks.
 
 use tokio::sync::Semaphore;
 
@@ -25,6 +25,11 @@ impl Pace {
         }
     }
 
+    /// Takes a step if this turn has one left. Then nobody waits.
+    pub(super) fn try_step(&self) -> bool {
+        self.0.try_acquire().map(|step| step.forget()).is_ok()
+    }
+
     /// Call this after each turn. It wakes the next callers that wait.
     pub(super) fn refill(&self) {
         self.0
@@ -48,6 +53,7 @@ mod tests {
             waiting.retain_mut(|(_, step)| step.now_or_never().is_none());
             let left = Vec::from_iter(waiting.iter().map(|(n, _)| *n));
             assert_eq!(left, Vec::from_iter(passed..20));
+            assert_eq!(pace.try_step(), left.is_empty());
             pace.refill();
         }
     }

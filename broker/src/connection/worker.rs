@@ -59,7 +59,7 @@ impl Workers {
                     let turn = tasks.as_mut().poll(cx);
                     // The panic hook logs a panic. As in a task, it must not end the other connections.
                     let _ = catch_unwind(AssertUnwindSafe(|| worker.flush()));
-                    worker.handshakes.refill();
+                    worker.pace.refill();
                     turn
                 }));
                 if let Err(error) = ended {
@@ -119,7 +119,7 @@ async fn run(
             () = shutdown.cancelled() => None,
         };
         let Some(accepted) = next else { return };
-        worker.handshakes.step().await;
+        worker.pace.step().await;
         // Behind a proxy, the handshake records the address once it knows the client's.
         let peer = (!accepted.listener.config.is_behind_proxy()).then_some(accepted.peer);
         let span = debug_span!(

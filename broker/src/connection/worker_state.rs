@@ -55,8 +55,8 @@ pub struct Worker {
     pub wheel: Rc<Wheel>,
     /// Latency samples of publishes.
     pub samples: Samples,
-    /// Limits the steps of handshakes in one turn.
-    pub(super) handshakes: Pace,
+    /// Limits the handshakes and closes of one turn.
+    pub(super) pace: Pace,
     /// The read buffer of all connections. It is borrowed for one poll only.
     buffer: RefCell<BytesMut>,
     /// The size of the messages that were routed since the last flush.
@@ -73,7 +73,7 @@ impl Worker {
             shared,
             wheel: Wheel::new(),
             samples: Samples::default(),
-            handshakes: Pace::default(),
+            pace: Pace::default(),
             buffer: RefCell::new(BytesMut::new()),
             unflushed: Cell::new(0),
             lingering: Cell::new(0),
