@@ -386,8 +386,18 @@ fn records_after(
     from: usize,
     seed: u32,
 ) -> impl Iterator<Item = (usize, RecordHeader)> {
-    let offsets = (from..bytes.len().saturating_sub(RECORD_HEADER - 1)).step_by(8);
+    // No header consists of zeroes only.
+    let offsets = (from..without_zeroes(bytes).len()).step_by(8);
     offsets.filter_map(move |at| Some((at, format::decode_header(&bytes[at..], seed)?)))
+}
+
+/// Cuts off the zeroes at the end. They are most of a young segment, so whole blocks are compared first.
+fn without_zeroes(mut bytes: &[u8]) -> &[u8] {
+    while let Some(rest) = bytes.strip_suffix(&[0; 4096]) {
+        bytes = rest;
+    }
+    let last = bytes.iter().rposition(|byte| *byte != 0);
+    &bytes[..last.map_or(0, |last| last + 1)]
 }
 
 /// Returns how many bytes torn records extend past the last valid record. In a recycled file, only their headers can be
@@ -404,10 +414,7 @@ fn torn_bytes(bytes: &[u8], end: usize, header: &SegmentHeader) -> u64 {
         }
     }
     if header.zeroed {
-        let garbage = bytes[from.min(bytes.len())..]
-            .iter()
-            .rposition(|byte| *byte != 0);
-        torn = torn.max(garbage.map_or(0, |at| from + at + 1));
+        torn = torn.max(without_zeroes(bytes).len());
     }
     (torn - from) as u64
 }
