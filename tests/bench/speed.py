@@ -28,6 +28,8 @@ CONNECTS = {
     "connect-tls12-resumed": ("TLS 1.2, resumed", "mqtts", "--tls12 --resume"),
 }
 CHURN_WINDOW = 8
+# With this many at once, connects share their commits.
+CROWD_WINDOW = 64
 
 
 def in_turns(bench, options, other=None):
@@ -64,10 +66,11 @@ def retained(bench):
     return [bench.against_peer(cpu_ratio(f"retained replay of {count:,}", reports, goal=0.12))]
 
 
-def connect(bench):
-    reports = in_turns(bench, f"churn --window {CHURN_WINDOW} -d {bench.seconds}")
+def connect(bench, window):
+    reports = in_turns(bench, f"churn --window {window} -d {bench.seconds}")
     own, other = (report["steps"]["connect"]["per_s"] for report in reports)
-    return [bench.against_peer(cpu_ratio("connects, TCP", reports, "connect", goal=1.5)), Figure("  rate", "per s", own, other=other)]
+    return [bench.against_peer(cpu_ratio(f"connects, TCP, {window} at once", reports, "connect", goal=1.5)),
+            Figure("  rate", "per s", own, other=other)]
 
 
 def connect_over(bench, title, listener, options):
@@ -107,7 +110,8 @@ MEASUREMENTS = {
     "filters-growth": partial(many_filters, title="filters", count=200_000, options="", most=1.3),
     "filters-wildcards": partial(many_filters, title="filters, + and #", count=1_000_000, options="--wildcards", most=None),
     "retained": retained,
-    "connect": connect,
+    "connect": partial(connect, window=CHURN_WINDOW),
+    "connect-crowd": partial(connect, window=CROWD_WINDOW),
     **{name: partial(connect_over, title=title, listener=listener, options=options) for name, (title, listener, options) in CONNECTS.items()},
     "latency": latency,
     "one-core": one_core,

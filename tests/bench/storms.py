@@ -28,7 +28,7 @@ def storm(bench, title, listener):
                Figure("  longest wait for CONNACK", "s", step["latency_us"]["max"] / 1e6, goal=TIMEOUT_S),
                cpu_ratio("  against the floor", [report, calm], "return", goal=1.25),
                Figure("  latency of other clients, p99", "ms", beside["p99"] / 1000),
-               Figure("  their longest", "ms", beside["max"] / 1000, goal=1000)]
+               Figure("  their longest", "ms", beside["max"] / 1000, 500)]
     if listener == "mqtts":
         figures.append(Figure("  TLS sessions not resumed", "", count - report["tls_resumed"], goal=0))
     return figures
