@@ -49,6 +49,21 @@ fn three_nodes_lose_nothing_when_each_is_killed_in_turn() {
     all_is_kept(verify);
 }
 
+/// The last tick of each publisher coincides with the end of the run. Several runs cover both orders.
+#[test]
+fn nothing_is_published_after_the_end_of_the_load() {
+    let node = Launch::new("ticking").start();
+    let second = ["--duration", "1", "--rate", "1"];
+    for verify in [(); 10].map(|()| Verify::start(&[node.mqtt()], &second)) {
+        let (code, result) = verify.result();
+        assert_eq!(
+            (code, count(&result["under_way"])),
+            (Some(0), 0),
+            "{result}"
+        );
+    }
+}
+
 #[test]
 fn a_restart_with_an_empty_disk_is_detected() {
     let mut node = Launch::new("forgetful").start();

@@ -122,7 +122,7 @@ async fn run(seed: u64, length: Length, old: Option<&Path>) {
     if let Some((code, result)) = &verified {
         println!("seed {seed}, durable sessions: {result}");
         let all_arrived = result["under_way"] == 0;
-        assert!(*code == Some(0) && all_arrived, "{result:#}");
+        assert!(*code == Some(0) && all_arrived, "verify failed: {result}");
     }
     assert!(violations.is_empty(), "{}", explain(&violations, &events));
 }

@@ -113,6 +113,10 @@ impl<'w> Publisher<'w> {
     }
 
     fn publish(&mut self, connection: &mut Connection) -> Result<(), ClientError> {
+        // The load may have ended during the wait for the tick. Nobody would wait for this message's acknowledgement.
+        if !self.roamer.world.is(Phase::Load) {
+            return Ok(());
+        }
         let series = self.sent % self.series.len();
         self.sent += 1;
         let mut history = self.roamer.world.history.borrow_mut();
