@@ -70,7 +70,8 @@ fn clients_are_spread_evenly_when_an_operator_says_so() {
     block_on(async {
         let cluster = Cluster::start_steady();
         let wills = fresh("will");
-        let mut watcher = cluster.client(1, Version::V5).await;
+        // A second pass may take a client from this node. It prefers 5.0 clients, so the watcher stays.
+        let mut watcher = cluster.client(1, Version::V311).await;
         watcher.subscribe(&wills, 1).await;
         let mut moving = JoinSet::new();
         let moved = Arc::new(Notify::new());
