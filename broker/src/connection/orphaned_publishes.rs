@@ -64,10 +64,15 @@ impl Worker {
         }
         self.orphans.update(|orphans| orphans.with(bytes));
         self.shared.closing.fetch_add(1, Ordering::AcqRel);
-        let worker = Rc::clone(self);
+        let (worker, me) = (Rc::clone(self), self.shared.cluster().me());
         Some(tokio::task::spawn_local(async move {
             while !line.is_empty() {
                 poll_fn(|cx| line.poll_placeable(cx)).await;
+                // The end of an incarnation drops its proposals. These publishes would overtake the dropped ones.
+                if me.is_none() || worker.shared.cluster().me() != me {
+                    counter!("flotte_publishes_abandoned_total").increment(line.len() as u64);
+                    break;
+                }
                 worker.place_first(&mut line, version);
             }
             worker.orphans.update(|orphans| orphans.without(bytes));
