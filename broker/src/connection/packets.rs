@@ -10,7 +10,6 @@ use super::{Connection, End};
 use crate::activity::Direction;
 use crate::metrics::Count;
 use crate::otlp::Span;
-use crate::session::now_ms;
 
 /// The time until the next check of a connection that has no timeout running.
 const IDLE_MS: u64 = 3_600_000;
@@ -74,15 +73,17 @@ impl Connection {
             &mut bytes::BytesMut,
         ) -> Result<flotte_mqtt::session::Acked, SessionError>,
     ) -> Result<(), End> {
-        let now = now_ms();
         let mut output = self.session.output().lock();
-        let result = output.acknowledge(|outbound, buffer| match handle(outbound, now, buffer) {
-            Ok(acked) => {
-                Span::handle_acked(&acked);
-                (Ok(acked.delivery), acked.tally)
-            }
-            Err(e) => (Err(e), Default::default()),
-        });
+        let result =
+            output.acknowledge(
+                |outbound, now, buffer| match handle(outbound, now, buffer) {
+                    Ok(acked) => {
+                        Span::handle_acked(&acked);
+                        (Ok(acked.delivery), acked.tally)
+                    }
+                    Err(e) => (Err(e), Default::default()),
+                },
+            );
         if let (Some(notes), Ok(Some(copy))) = (output.traced(), &result) {
             notes.acknowledged(copy);
         }

@@ -31,6 +31,7 @@ impl Router {
         while is_readable && output.wants_stored() && !session.is_ended() {
             let page = kept.session().page(output.next_stored());
             if page.is_empty() {
+                output.handle_stored_empty(|next| kept.session().has_had_all(next));
                 break;
             }
             let mut put = |copy| self.put((kept, session), copy, rules.as_deref(), &mut output);

@@ -11,7 +11,7 @@ use flotte_cluster::link::{Lane, Pushed};
 use flotte_cluster::wire::{Forward, Origin};
 use flotte_mqtt::codec;
 use flotte_mqtt::packet::PublishParts;
-use flotte_mqtt::session::{Delivery, Message, TAIL_BYTES};
+use flotte_mqtt::session::{Borrowed, Delivery, Message, TAIL_BYTES};
 use flotte_mqtt::{QoS, Version};
 
 use super::matched::Matched;
@@ -162,6 +162,8 @@ impl Router {
         // The node's own `$SYS` messages never go through a session group.
         let is_of_client = message.origin.is_some() || message.dedup_key.is_some();
         let keeps_qos0 = self.queue.qos0 && is_of_client;
+        let is_plain = Frames::suit(message);
+        let is_fan_out = is_plain && targets.len() > 1;
         for target in targets {
             let qos = message.qos.min(target.qos);
             if (qos > QoS::AtMostOnce || keeps_qos0) && target.session.kept().is_some() {
@@ -177,9 +179,9 @@ impl Router {
             {
                 continue;
             }
-            if qos == QoS::AtMostOnce
+            if is_fan_out
+                && qos == QoS::AtMostOnce
                 && target.ids.is_empty()
-                && Frames::suit(message)
                 && let Some(version) = output.version()
                 && let Some(dirty) = output.enqueue_frame(frames.of(message, version, retain))
             {
@@ -190,19 +192,28 @@ impl Router {
                 }
                 continue;
             }
-            let kept = shared.get_or_insert_with(|| message.message());
-            let delivery = Delivery {
-                message: Arc::clone(kept),
-                qos,
-                retain,
-                subscription_ids: target.ids.clone(),
-                share: None,
-            };
             if target.session.is_ended() {
                 continue;
             }
-            let delivery = self.tracer.deliver(delivery, &target.session.client);
-            let dirty = output.enqueue(delivery, *now);
+            let copy = Borrowed {
+                message,
+                qos,
+                retain,
+                subscription_ids: &target.ids,
+            };
+            // Only a durable session resends.
+            let is_final = is_plain && (qos == QoS::AtMostOnce || !target.session.is_durable());
+            let sent = is_final.then(|| output.send_unheld(copy)).flatten();
+            let dirty = sent.unwrap_or_else(|| {
+                let delivery = Delivery {
+                    message: Arc::clone(shared.get_or_insert_with(|| message.message())),
+                    qos,
+                    retain,
+                    subscription_ids: target.ids.clone(),
+                    share: None,
+                };
+                output.enqueue(self.tracer.deliver(delivery, &target.session.client), *now)
+            });
             drop(output);
             if dirty {
                 mark_dirty(&target.session);

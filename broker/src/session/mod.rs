@@ -204,8 +204,9 @@ impl Session {
         follower: Arc<dyn QueueWatcher>,
     ) -> Session {
         let begun = kept.begun().iter().copied().filter_map(PacketId::new);
+        let outbound = Outbound::stored(Arc::clone(&limits.outbound), kept.waited_end());
         Session {
-            output: Mutex::new(Output::new(Outbound::stored(Arc::clone(&limits.outbound)))),
+            output: Mutex::new(Output::new(outbound)),
             inbound: Mutex::new(Inbound::resumed(limits.inbound, begun)),
             kept: Some(Box::new(Durable::new(kept, follower))),
             ..Session::new(client, limits)
@@ -381,8 +382,8 @@ mod size {
     use super::*;
     #[test]
     fn an_idle_session_is_small() {
-        // The 16 bytes are the reference counts of the `Arc`.
-        assert!(size_of::<Session>() + 16 <= 400, "{}", size_of::<Session>());
+        // The 16 bytes are the reference counts of the `Arc`. The next allocation size is 448.
+        assert!(size_of::<Session>() + 16 <= 384, "{}", size_of::<Session>());
         assert!(size_of::<Attached>() <= 56, "{}", size_of::<Attached>());
     }
 }

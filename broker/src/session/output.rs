@@ -1,5 +1,6 @@
 //! The outbound half of a session together with the socket it is written to.
 
+mod direct;
 mod noting;
 mod replaying;
 mod traffic;
@@ -18,6 +19,7 @@ use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_mqtt::{PacketType, Version};
 
 use super::flush::Flusher;
+use super::now_ms;
 use super::retained_dedup::RetainedDedup;
 use super::signal::{Signal, Wake};
 use crate::activity::Notes;
@@ -244,6 +246,13 @@ impl Output {
             .enqueue_stored(sequence, stage, void, delivery);
     }
 
+    /// Call when the durable queue has no copy to read. `is_at_end` tells whether nothing is missing from before the connection.
+    pub fn handle_stored_empty(&mut self, is_at_end: impl FnOnce(u64) -> bool) {
+        if self.outbound.may_resend_stored() && is_at_end(self.next_stored()) {
+            self.outbound.handle_caught_up();
+        }
+    }
+
     /// Takes the outcomes of copies from the durable queue.
     pub fn take_settled(&mut self) -> Vec<(u64, Settled)> {
         let settled = self.outbound.take_settled();
@@ -280,17 +289,6 @@ impl Output {
         self.needs_flush()
     }
 
-    /// Queues an encoded QoS 0 copy if it can be sent unchanged. On `None`, use [`Output::enqueue`].
-    pub fn enqueue_frame(&mut self, frame: &[u8]) -> Option<bool> {
-        if self.traced().is_some() {
-            // A trace needs the message, not its bytes.
-            return None;
-        }
-        let tally = self.outbound.enqueue_frame(frame, &mut self.buffer)?;
-        self.count(&tally);
-        Some(self.needs_flush())
-    }
-
     /// Queues a packet other than PUBLISH. Fails if the client does not read its answers, or if the packet exceeds the client's
     /// maximum size. An error ends the connection.
     pub fn send(&mut self, packet: &Packet) -> Result<(), ReasonCode> {
@@ -320,9 +318,11 @@ impl Output {
     /// Passes an acknowledgement to the outbound half, which then encodes the copies that fit into the window.
     pub fn acknowledge<T>(
         &mut self,
-        handle: impl FnOnce(&mut Outbound, &mut BytesMut) -> (T, Tally),
+        handle: impl FnOnce(&mut Outbound, u64, &mut BytesMut) -> (T, Tally),
     ) -> T {
-        let (result, tally) = handle(&mut self.outbound, &mut self.buffer);
+        // Only waiting copies need the time, and the clock costs as much as the rest.
+        let now_ms = self.outbound.has_waiting().then(now_ms).unwrap_or_default();
+        let (result, tally) = handle(&mut self.outbound, now_ms, &mut self.buffer);
         self.count(&tally);
         result
     }

@@ -22,7 +22,7 @@ impl Outbound {
         let Some((window, sequence)) = self.flight.locate(id) else {
             return Ok(Acked::unknown());
         };
-        if !matches!(window.slot(sequence), Slot::Published(copy) if copy.qos == QoS::AtLeastOnce) {
+        if window.slot(sequence).unanswered() != Some(QoS::AtLeastOnce) {
             return Err(SessionError::UnexpectedAck(id));
         }
         let (delivery, done) = (window.complete(sequence), (window.range(), sequence));
@@ -40,12 +40,13 @@ impl Outbound {
     ) -> Result<Acked, SessionError> {
         let Some((window, sequence)) = self.flight.locate(id) else {
             let mut unknown = Acked::unknown();
-            if !reason.is_error() {
+            // A PUBREL would free the id at the client, and the resent PUBLISH would then look like a new message.
+            if !reason.is_error() && !self.may_resend_stored() {
                 unknown.tally = self.write_pubrel(id, ReasonCode::PacketIdentifierNotFound, dst);
             }
             return Ok(unknown);
         };
-        if matches!(window.slot(sequence), Slot::Published(copy) if copy.qos != QoS::ExactlyOnce) {
+        if window.slot(sequence).unanswered() == Some(QoS::AtLeastOnce) {
             return Err(SessionError::UnexpectedAck(id));
         }
         if reason.is_error() {
@@ -63,7 +64,6 @@ impl Outbound {
         };
         // [MQTT-4.3.3-4], [MQTT-4.3.3-6]
         let delivery = window.release(sequence);
-        self.flight.release_bytes(delivery.as_ref());
         let tally = self.write_pubrel(id, ReasonCode::Success, dst);
         Ok(Acked {
             outcome: AckOutcome::Released,
@@ -99,7 +99,6 @@ impl Outbound {
         now_ms: u64,
         dst: &mut BytesMut,
     ) -> Acked {
-        self.flight.release_bytes(delivery.as_ref());
         let outcome = match reason.is_error() {
             true => AckOutcome::Refused(reason),
             false => AckOutcome::Completed,

@@ -48,6 +48,7 @@ impl AliasTable {
 
     /// Records that a free alias was sent with its topic.
     pub(super) fn assign(&mut self, topic: &TopicName, alias: u16) {
-        self.aliases.insert(topic.clone(), alias);
+        // Copy the name: it may pin a whole read buffer.
+        self.aliases.insert(topic.compact(), alias);
     }
 }

@@ -2,7 +2,6 @@
 //! packet id ranges. Together they stay within the client's window.
 
 use super::message::Delivery;
-use super::queue::{Waiting, held_bytes};
 use super::window::{IdRange, Slot, Window};
 use crate::packet::{PacketId, QoS};
 
@@ -11,8 +10,6 @@ pub(super) struct Flight {
     ordinary: Window,
     /// The window of the `Aside` range, created on first use.
     shared: Option<Box<Window>>,
-    /// Total size of the copies whose message is still held.
-    bytes: usize,
 }
 
 impl Flight {
@@ -20,7 +17,6 @@ impl Flight {
         Self {
             ordinary: Window::new(IdRange::Ordinary),
             shared: None,
-            bytes: 0,
         }
     }
 
@@ -39,8 +35,9 @@ impl Flight {
         self.ordinary.receive(sequence)
     }
 
+    /// The total size of the unanswered copies.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.ordinary.bytes() + self.shared.as_ref().map_or(0, |window| window.bytes())
     }
 
     /// How much of the client's window is used on this connection.
@@ -49,11 +46,11 @@ impl Flight {
     }
 
     /// What `span` would be just before this copy is sent for the first time.
-    pub(super) fn span_before(&self, waiting: &Waiting) -> u64 {
-        if waiting.range == IdRange::Aside {
+    pub(super) fn span_before(&self, range: IdRange, sequence: u64) -> u64 {
+        if range == IdRange::Aside {
             return self.span();
         }
-        self.ordinary.span_before(waiting.sequence) + self.shared_span()
+        self.ordinary.span_before(sequence) + self.shared_span()
     }
 
     pub(super) fn has_resends(&self) -> bool {
@@ -80,19 +77,16 @@ impl Flight {
     }
 
     /// Returns the sequence and packet id for the first send of a copy.
-    pub(super) fn place(&mut self, waiting: &Waiting) -> (u64, PacketId) {
-        if waiting.range == IdRange::Aside {
+    pub(super) fn place(&mut self, range: IdRange, sequence: u64) -> (u64, PacketId) {
+        if range == IdRange::Aside {
             let shared = self.shared();
             return (shared.end(), shared.packet_id(shared.end()));
         }
-        (waiting.sequence, self.ordinary.packet_id(waiting.sequence))
+        (sequence, self.ordinary.packet_id(sequence))
     }
 
     /// Records a copy that was sent for the first time.
     pub(super) fn push(&mut self, range: IdRange, sequence: u64, slot: Slot) {
-        if let Slot::Published(delivery) = &slot {
-            self.bytes += delivery.message.held_bytes();
-        }
         match range {
             IdRange::Aside => self.shared().push(sequence, slot),
             IdRange::Ordinary => self.ordinary.push(sequence, slot),
@@ -114,11 +108,6 @@ impl Flight {
         Some((shared, sequence))
     }
 
-    /// Subtracts a copy that a window returned from the byte count.
-    pub(super) fn release_bytes(&mut self, delivery: Option<&Delivery>) {
-        self.bytes -= held_bytes(delivery);
-    }
-
     /// Removes the unacknowledged shared QoS 1 copies that match `is_wanted`, in order. They may go to another member.
     pub(super) fn take_shared_qos1(
         &mut self,
@@ -134,9 +123,7 @@ impl Flight {
         let copies = sequences
             .into_iter()
             .filter_map(|sequence| window.complete(sequence));
-        let taken: Vec<Delivery> = copies.collect();
-        self.bytes -= held_bytes(&taken);
-        taken
+        copies.collect()
     }
 
     /// Completes and returns the copies that match `is_unwanted` and whose message is still held. Call it only while the client
@@ -152,7 +139,6 @@ impl Flight {
                 .filter_map(|sequence| window.complete(sequence));
             taken.extend(copies);
         }
-        self.bytes -= held_bytes(&taken);
         taken
     }
 
@@ -183,15 +169,10 @@ impl Flight {
 
     /// Asserts the invariants, in linear time. For tests.
     pub(super) fn check_invariants(&self) {
-        let mut bytes = 0;
-        for window in [Some(&self.ordinary), self.shared.as_deref()]
-            .into_iter()
-            .flatten()
-        {
-            window.check_invariants();
-            bytes += held_bytes(window.published().map(|(_, copy)| copy));
+        self.ordinary.check_invariants();
+        if let Some(shared) = &self.shared {
+            shared.check_invariants();
         }
-        assert_eq!(self.bytes, bytes);
     }
 
     fn shared(&mut self) -> &mut Window {

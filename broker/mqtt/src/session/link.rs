@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::alias::{Alias, AliasTable};
 use super::config::OutboundConfig;
-use super::message::Delivery;
+use super::message::Borrowed;
 use super::tally::DropReason;
 use super::window::WINDOW_MAX;
 use crate::codec;
@@ -122,13 +122,13 @@ impl Link {
     /// Writes a PUBLISH. If the copy can never be sent to this client, writes nothing and returns the reason.
     pub(super) fn write(
         &mut self,
-        delivery: &Delivery,
+        delivery: Borrowed<'_>,
         packet_id: Option<PacketId>,
         dup: Dup,
         now_ms: u64,
         dst: &mut BytesMut,
     ) -> Result<(), DropReason> {
-        let message = &delivery.message;
+        let message = delivery.message;
         let (topic, mut alias) = self.called(&message.topic)?;
         let mut parts = PublishParts {
             // [MQTT-3.3.1-2], [MQTT-3.3.1-3]
@@ -138,7 +138,7 @@ impl Link {
             topic,
             packet_id,
             properties: &message.properties,
-            subscription_ids: &delivery.subscription_ids,
+            subscription_ids: delivery.subscription_ids,
             topic_alias: None,
             message_expiry_s: message.expiry_left_s(now_ms),
             payload: &message.payload,

@@ -62,7 +62,25 @@ pub struct Delivery {
     pub share: Option<Arc<dyn SharedCopy>>,
 }
 
+/// A copy whose message belongs to the caller. The fields are those of [`Delivery`].
+#[derive(Debug, Clone, Copy)]
+pub struct Borrowed<'a> {
+    pub message: &'a Message,
+    pub qos: QoS,
+    pub retain: bool,
+    pub subscription_ids: &'a [u32],
+}
+
 impl Delivery {
+    pub(super) fn borrowed(&self) -> Borrowed<'_> {
+        Borrowed {
+            message: &self.message,
+            qos: self.qos,
+            retain: self.retain,
+            subscription_ids: &self.subscription_ids,
+        }
+    }
+
     /// A placeholder copy with an empty message, for cases where the message is not needed.
     pub fn of_nothing() -> Self {
         let nothing = || Message {

@@ -54,13 +54,14 @@ mod queue;
 mod shared;
 mod stored;
 mod tally;
+mod unheld;
 mod window;
 mod withdraw;
 
 pub use config::{InboundConfig, OutboundConfig, Overflow};
 pub use inbound::{AckKind, AckOut, Begin, Inbound, Ticket};
 pub use link::{Peer, TAIL_BYTES, Tail};
-pub use message::{Delivery, Keeper, Message, Readiness, SharedCopy};
+pub use message::{Borrowed, Delivery, Keeper, Message, Readiness, SharedCopy};
 pub use outbound::Outbound;
 pub use outcome::{AckOutcome, Acked, Enqueued, Outcome, Settled, Stage};
 pub use tally::{DropReason, Tally};

@@ -13,14 +13,14 @@ use super::outcome::{Enqueued, Outcome, Stage};
 use super::queue::{Queue, Waiting};
 use super::stored::StoredHalf;
 use super::tally::{DropReason, Tally};
-use super::window::Slot;
+use super::window::{IdRange, Slot};
 use crate::packet::{PacketId, QoS, Version};
 use crate::reason::ReasonCode;
 
 /// The copies that are queued or in flight to a client.
 ///
 /// - Input: `handle_*`, [`connect`](Self::connect), [`disconnect`](Self::disconnect).
-/// - Commands: [`enqueue`](Self::enqueue), [`enqueue_frame`](Self::enqueue_frame),
+/// - Commands: [`enqueue`](Self::enqueue), [`enqueue_frame`](Self::enqueue_frame), [`send_unheld`](Self::send_unheld),
 ///   [`expire`](Self::expire), [`end`](Self::end),
 ///   [`take_undelivered_shared`](Self::take_undelivered_shared),
 ///   [`take_unsent_shared`](Self::take_unsent_shared).
@@ -74,6 +74,11 @@ impl Outbound {
         self.queued() == 0
     }
 
+    /// Whether any copy waits to be sent or resent.
+    pub fn has_waiting(&self) -> bool {
+        self.queue.len() > 0 || self.flight.has_resends()
+    }
+
     /// The client's version while it is connected.
     pub fn version(&self) -> Option<Version> {
         self.link.as_ref().map(|link| link.version)
@@ -91,11 +96,7 @@ impl Outbound {
             return false;
         };
         let resends = self.flight.has_resends() && self.flight.span() < link.window();
-        let first = self
-            .queue
-            .front()
-            .is_some_and(|first| self.window_allows(first));
-        resends || first || self.queue.has_qos0()
+        resends || self.may_send_front() || self.queue.has_qos0()
     }
 
     /// Starts a connection, replacing any previous connection. Resends all copies in flight in order, as PUBLISH with DUP or as
@@ -253,7 +254,7 @@ impl Outbound {
         let range = self.range_of(&delivery);
         let mut waiting = self.queue.number(range, delivery);
         waiting.stage = stage;
-        let is_next = self.queue.front().is_none() && self.window_allows(&waiting);
+        let is_next = self.queue.front().is_none() && self.window_allows(range, waiting.sequence);
         if is_next && self.has_room(dst) {
             return self.send_first(waiting, now_ms, dst, tally);
         }
@@ -274,12 +275,14 @@ impl Outbound {
         };
         let written = match slot {
             Slot::Published(copy) => {
+                let copy = copy.borrowed();
                 let written = link.write(copy, Some(id), Dup::Repeated, now_ms, dst);
                 if written.is_ok() {
                     tally.publish_one(copy);
                 }
                 written
             }
+            Slot::Unheld { .. } => Err(DropReason::SessionEnd),
             Slot::Released => {
                 link.write_pubrel(id, ReasonCode::Success, dst);
                 tally.released += 1;
@@ -291,19 +294,14 @@ impl Outbound {
             window.advance();
             return true;
         };
-        // This connection has a lower limit than the connection that first sent the copy.
-        let delivery = window.complete(sequence);
-        self.flight.release_bytes(delivery.as_ref());
+        // For example, this connection has a lower limit than the connection that first sent the copy.
+        window.complete(sequence);
         tally.drop_one(reason);
         true
     }
 
     fn send_next_reliable(&mut self, now_ms: u64, dst: &mut BytesMut, tally: &mut Tally) -> bool {
-        if !self
-            .queue
-            .front()
-            .is_some_and(|first| self.window_allows(first))
-        {
+        if !self.may_send_front() {
             return false;
         }
         let Some(waiting) = self.queue.pop() else {
@@ -346,29 +344,34 @@ impl Outbound {
             .link
             .as_mut()
             .expect("an open window implies a connection");
-        let (sequence, id) = self.flight.place(&waiting);
+        let (sequence, id) = self.flight.place(waiting.range, waiting.sequence);
         let delivery = waiting.delivery;
         let dup = match waiting.stage {
             Stage::New => Dup::First,
             Stage::Repeated | Stage::Received => Dup::Repeated,
         };
         // [MQTT-4.3.2-2], [MQTT-4.3.3-2]
-        if let Err(reason) = link.write(&delivery, Some(id), dup, now_ms, dst) {
+        if let Err(reason) = link.write(delivery.borrowed(), Some(id), dup, now_ms, dst) {
             return Outcome::Dropped(reason);
         }
-        tally.publish_one(&delivery);
+        tally.publish_one(delivery.borrowed());
         self.flight
             .push(waiting.range, sequence, Slot::Published(delivery));
         Outcome::Sent
     }
 
-    /// Whether a copy may be sent for the first time [MQTT-4.9.0-2]. Pending resends must go first.
-    fn window_allows(&self, waiting: &Waiting) -> bool {
-        let window = self.link.as_ref().map_or(0, Link::window);
-        self.flight.span_before(waiting) < window && !self.flight.has_resends()
+    fn may_send_front(&self) -> bool {
+        let front = self.queue.front();
+        front.is_some_and(|first| self.window_allows(first.range, first.sequence))
     }
 
-    fn has_room(&self, dst: &BytesMut) -> bool {
+    /// Whether a copy may be sent for the first time [MQTT-4.9.0-2]. Pending resends must go first.
+    pub(super) fn window_allows(&self, range: IdRange, sequence: u64) -> bool {
+        let window = self.link.as_ref().map_or(0, Link::window);
+        self.flight.span_before(range, sequence) < window && !self.flight.has_resends()
+    }
+
+    pub(super) fn has_room(&self, dst: &BytesMut) -> bool {
         self.link.as_ref().is_some_and(Link::is_open) && dst.len() < self.config.dst_bytes_max
     }
 
@@ -394,6 +397,7 @@ fn send_qos0(
     dst: &mut BytesMut,
     tally: &mut Tally,
 ) -> Outcome {
+    let delivery = delivery.borrowed();
     if let Err(reason) = link.write(delivery, None, Dup::First, now_ms, dst) {
         return Outcome::Dropped(reason);
     }
@@ -619,6 +623,19 @@ mod tests {
         assert_eq!(acked.delivery.unwrap().message.payload, "x");
         assert!(bench.outbound.is_empty());
         assert_eq!(bench.puback(1).outcome, AckOutcome::Unknown);
+    }
+
+    #[test]
+    fn an_unheld_copy_uses_the_window_until_its_acknowledgement() {
+        let mut bench = Bench::connected(OutboundConfig::default(), small_window(1));
+        let copy = copy("x", 1);
+        let send = |bench: &mut Bench| bench.outbound.send_unheld(copy.borrowed(), &mut bench.dst);
+        assert!(send(&mut bench).is_some() && send(&mut bench).is_none());
+        assert_eq!(Arc::strong_count(&copy.message), 1);
+        assert_eq!(bench.outbound.bytes(), copy.message.held_bytes());
+        assert_eq!(bench.puback(1).tally.delivered, 1);
+        assert!(send(&mut bench).is_some());
+        assert_eq!(bench.written(), ["x/1", "x/2"]);
     }
 
     #[test]

@@ -121,6 +121,11 @@ impl Queue {
         reliable.filter(|one| one.range == IdRange::Aside).count()
     }
 
+    /// Uses up the next sequence number for an ordinary copy that bypasses the queue.
+    pub(super) fn skip_sequence(&mut self) {
+        self.next_sequence += 1;
+    }
+
     /// Gives an ordinary copy its sequence number.
     pub(super) fn number(&mut self, range: IdRange, delivery: Delivery) -> Waiting {
         let sequence = self.next_sequence;
@@ -265,7 +270,7 @@ impl Queue {
     }
 }
 
-pub(super) fn held_bytes<'a>(copies: impl IntoIterator<Item = &'a Delivery>) -> usize {
+fn held_bytes<'a>(copies: impl IntoIterator<Item = &'a Delivery>) -> usize {
     copies
         .into_iter()
         .map(|copy| copy.message.held_bytes())

@@ -26,15 +26,21 @@ pub(super) struct StoredHalf {
     pub(super) waiting: usize,
     /// One past the last sequence enqueued.
     next: u64,
+    /// One past the last sequence that a previous connection may have sent.
+    inherited_end: u64,
     /// Sending has stopped, and `end_stored` has reported how far it got.
     is_ended: bool,
 }
 
 impl Outbound {
-    /// Creates the outbound half of a session whose queue is stored in the cluster.
-    pub fn stored(config: std::sync::Arc<super::OutboundConfig>) -> Self {
+    /// Creates the outbound half of a session whose queue is stored in the cluster. `queue_end` is one past the last sequence
+    /// that was ever queued.
+    pub fn stored(config: std::sync::Arc<super::OutboundConfig>, queue_end: u64) -> Self {
         let mut outbound = Self::new(config);
-        outbound.stored = Some(Box::default());
+        outbound.stored = Some(Box::new(StoredHalf {
+            inherited_end: queue_end,
+            ..StoredHalf::default()
+        }));
         outbound.queue = Queue::stored();
         outbound
     }
@@ -64,6 +70,19 @@ impl Outbound {
     fn stored_sent_end(&self) -> u64 {
         let first = self.queue.first_ordinary();
         first.unwrap_or_else(|| self.next_stored())
+    }
+
+    /// Whether copies that a previous connection may have sent are still to be sent on this connection.
+    pub fn may_resend_stored(&self) -> bool {
+        let stored = self.stored.as_ref();
+        stored.is_some_and(|stored| self.stored_sent_end() < stored.inherited_end)
+    }
+
+    /// All copies that the queue held at the start of this connection were enqueued.
+    pub fn handle_caught_up(&mut self) {
+        if let Some(stored) = &mut self.stored {
+            stored.inherited_end = stored.inherited_end.min(stored.next);
+        }
     }
 
     /// The sequence before which the client has acknowledged all stored copies.
@@ -97,6 +116,9 @@ impl Outbound {
         };
         stored.waiting += 1;
         stored.next = sequence + 1;
+        if stage == Stage::New {
+            stored.inherited_end = stored.inherited_end.min(sequence);
+        }
         self.queue.push(Waiting {
             sequence,
             range: IdRange::Ordinary,
@@ -165,7 +187,6 @@ impl Outbound {
     /// Handles PUBREC for a stored copy. PUBREL waits until the cluster has recorded the PUBREC.
     pub(super) fn receive(&mut self, sequence: u64) -> Acked {
         let delivery = self.flight.receive(sequence);
-        self.flight.release_bytes(delivery.as_ref());
         if delivery.is_some() {
             self.settle(sequence, Settled::Received);
         }
@@ -187,7 +208,7 @@ impl Outbound {
         let (sequence, stage, qos) = (waiting.sequence, waiting.stage, waiting.delivery.qos);
         let is_begun = stage == Stage::Repeated && qos == QoS::ExactlyOnce;
         if stage == Stage::Received {
-            let (_, id) = self.flight.place(&waiting);
+            let (_, id) = self.flight.place(IdRange::Ordinary, sequence);
             *tally += self.write_pubrel(id, ReasonCode::Success, dst);
             self.flight
                 .push(IdRange::Ordinary, sequence, Slot::Released);
@@ -201,9 +222,10 @@ impl Outbound {
             self.settle(sequence, Settled::Delivered);
         } else if qos == QoS::AtMostOnce {
             let Some(link) = &mut self.link else { return };
-            let settled = match link.write(&waiting.delivery, None, Dup::First, now_ms, dst) {
+            let copy = waiting.delivery.borrowed();
+            let settled = match link.write(copy, None, Dup::First, now_ms, dst) {
                 Ok(()) => {
-                    tally.publish_one(&waiting.delivery);
+                    tally.publish_one(copy);
                     Settled::Delivered
                 }
                 Err(reason) => Settled::Dropped(reason),
@@ -248,7 +270,11 @@ mod tests {
 
     impl Bench {
         fn new(receive_maximum: u16) -> Bench {
-            let mut outbound = Outbound::stored(Arc::new(OutboundConfig::default()));
+            Bench::resumed(receive_maximum, 0)
+        }
+
+        fn resumed(receive_maximum: u16, queue_end: u64) -> Bench {
+            let mut outbound = Outbound::stored(Arc::new(OutboundConfig::default()), queue_end);
             let mut dst = BytesMut::new();
             let peer = Peer {
                 receive_maximum,
@@ -358,6 +384,31 @@ mod tests {
         }
         let delivered = [(0, Settled::Delivered), (1, Settled::Delivered)];
         assert_eq!(bench.0.take_settled(), delivered);
+    }
+
+    #[test]
+    fn an_early_pubrec_gets_no_pubrel_while_its_publish_may_be_resent() {
+        let mut bench = Bench::resumed(1, 2);
+        bench.pubrec(2);
+        bench.put(0, Stage::Repeated, copy("a", 1));
+        bench.put(1, Stage::Repeated, copy("b", 2));
+        bench.pubrec(2);
+        assert_eq!(bench.written(), ["a/1*"]);
+        bench.puback(1);
+        bench.pubrec(9);
+        assert_eq!(bench.written(), ["b/2*", "rel 9"]);
+    }
+
+    #[test]
+    fn an_unknown_pubrec_gets_its_pubrel_once_nothing_is_left_to_resend() {
+        let mut drained = Bench::resumed(1, 5);
+        drained.0.handle_caught_up();
+        drained.pubrec(9);
+        assert_eq!(drained.written(), ["rel 9"]);
+        let mut unsent = Bench::resumed(1, 5);
+        unsent.put(0, Stage::New, copy("a", 1));
+        unsent.pubrec(9);
+        assert_eq!(unsent.written(), ["a/1", "rel 9"]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use std::ops::AddAssign;
 
-use super::message::Delivery;
+use super::message::Borrowed;
 
 /// Why a copy was dropped; a metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -119,9 +119,9 @@ impl Tally {
         }
     }
 
-    pub(super) fn publish_one(&mut self, delivery: &Delivery) {
-        self.published[delivery.qos as usize] += 1;
-        self.payload_bytes += delivery.message.payload.len() as u64;
+    pub(super) fn publish_one(&mut self, copy: Borrowed<'_>) {
+        self.published[copy.qos as usize] += 1;
+        self.payload_bytes += copy.message.payload.len() as u64;
     }
 
     pub(super) fn expired(count: usize) -> Self {

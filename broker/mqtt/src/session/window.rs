@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use super::lazy_box::LazyBox;
 use super::message::Delivery;
-use crate::packet::PacketId;
+use crate::packet::{PacketId, QoS};
 
 /// The number of packet ids per range: `Ordinary` uses 1..=32,767, `Aside` uses 32,768..=65,534.
 const PACKET_IDS: u64 = 32_767;
@@ -28,12 +28,32 @@ pub(super) enum IdRange {
 pub(super) enum Slot {
     /// PUBLISH was sent.
     Published(Delivery),
+    /// PUBLISH was sent and will never be resent, so the message is not held. Its size still counts against the queue's limit.
+    Unheld { qos: QoS, bytes: usize },
     /// QoS 2: PUBREC was received. PUBREL waits until the cluster has recorded this.
     Received,
     /// QoS 2: PUBREC came and PUBREL was sent; the message itself is no longer needed.
     Released,
     /// Finished or never sent. The slot stays until all earlier slots are done.
     Done,
+}
+
+impl Slot {
+    /// The QoS of a PUBLISH that waits for its PUBACK or PUBREC.
+    pub(super) fn unanswered(&self) -> Option<QoS> {
+        match self {
+            Self::Published(Delivery { qos, .. }) | Self::Unheld { qos, .. } => Some(*qos),
+            Self::Received | Self::Released | Self::Done => None,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Published(copy) => copy.message.held_bytes(),
+            Self::Unheld { bytes, .. } => *bytes,
+            Self::Received | Self::Released | Self::Done => 0,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -43,8 +63,10 @@ pub(super) struct Window {
     undone: u16,
     /// The sequence of the first slot, which is never `Done`. An empty window keeps its last position.
     first: u64,
-    /// The next sequence to resend on this connection. Equals `end()` when no resends are left.
-    cursor: u64,
+    /// The number of slots that were sent on this connection. The others wait to be resent.
+    span: u16,
+    /// The total size of the unanswered copies.
+    bytes: usize,
     slots: LazyBox<VecDeque<Slot>>,
 }
 
@@ -54,7 +76,8 @@ impl Window {
             range,
             undone: 0,
             first: 0,
-            cursor: 0,
+            span: 0,
+            bytes: 0,
             slots: LazyBox::new(),
         }
     }
@@ -66,6 +89,10 @@ impl Window {
     /// The number of copies in flight.
     pub(super) fn undone(&self) -> u16 {
         self.undone
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// The first sequence in flight.
@@ -81,7 +108,7 @@ impl Window {
     /// How much of the client's window is used on this connection: the distance from the first unfinished sequence to the next
     /// sequence to send.
     pub(super) fn span(&self) -> u64 {
-        self.cursor - self.first
+        self.span.into()
     }
 
     /// What `span` would be just before `sequence` is sent for the first time.
@@ -94,23 +121,24 @@ impl Window {
 
     /// Marks all copies for resending on a new connection.
     pub(super) fn rewind(&mut self) {
-        self.cursor = self.first;
+        self.span = 0;
     }
 
     /// The next sequence to resend, with its packet id and state. `Done` slots are returned too: they also use window space, so
     /// the caller must advance past them.
     pub(super) fn next_resend(&self) -> Option<(u64, PacketId, &Slot)> {
-        let slot = self.slots.get()?.get((self.cursor - self.first) as usize)?;
-        Some((self.cursor, self.packet_id(self.cursor), slot))
+        let slot = self.slots.get()?.get(usize::from(self.span))?;
+        let sequence = self.first + self.span();
+        Some((sequence, self.packet_id(sequence), slot))
     }
 
     pub(super) fn has_resends(&self) -> bool {
-        self.cursor < self.end()
+        usize::from(self.span) < self.len()
     }
 
     /// Moves past the slot that `next_resend` returned.
     pub(super) fn advance(&mut self) {
-        self.cursor += 1;
+        self.span += 1;
     }
 
     /// Records a copy that was sent for the first time. Sequences must increase; skipped sequences count as done.
@@ -125,9 +153,10 @@ impl Window {
         }
         let place = (sequence - self.first) as usize;
         slots.resize_with(place, || Slot::Done);
+        self.bytes += slot.bytes();
         slots.push_back(slot);
+        self.span = u16::try_from(slots.len()).expect("the copy was within the window");
         self.undone += 1;
-        self.cursor = self.end();
     }
 
     pub(super) fn packet_id(&self, sequence: u64) -> PacketId {
@@ -184,8 +213,8 @@ impl Window {
         while matches!(slots.front(), Some(Slot::Done)) {
             slots.pop_front();
             self.first += 1;
+            self.span = self.span.saturating_sub(1);
         }
-        self.cursor = self.cursor.max(self.first);
         if slots.is_empty() && slots.capacity() > IDLE_SLOTS {
             self.slots.clear();
         }
@@ -198,7 +227,7 @@ impl Window {
             .zip(self.slots.get().into_iter().flatten())
             .filter_map(|(sequence, slot)| match slot {
                 Slot::Published(delivery) => Some((sequence, delivery)),
-                Slot::Received | Slot::Released | Slot::Done => None,
+                _ => None,
             })
     }
 
@@ -206,8 +235,9 @@ impl Window {
         let slots = || self.slots.get().into_iter().flatten();
         let undone = slots().filter(|slot| !matches!(slot, Slot::Done)).count();
         assert_eq!(usize::from(self.undone), undone);
+        assert_eq!(self.bytes, slots().map(Slot::bytes).sum::<usize>());
         assert!(!matches!(slots().next(), Some(Slot::Done)));
-        assert!(self.first <= self.cursor && self.cursor <= self.end());
+        assert!(usize::from(self.span) <= self.len());
         assert!(self.len() <= usize::from(WINDOW_MAX));
     }
 
@@ -215,16 +245,19 @@ impl Window {
         self.slots.get().map_or(0, VecDeque::len)
     }
 
+    /// `slot` must be an answered one.
     fn replace(&mut self, sequence: u64, slot: Slot) -> Slot {
         let at = (sequence - self.first) as usize;
-        std::mem::replace(&mut self.slots.made()[at], slot)
+        let previous = std::mem::replace(&mut self.slots.made()[at], slot);
+        self.bytes -= previous.bytes();
+        previous
     }
 }
 
 fn held(slot: Slot) -> Option<Delivery> {
     match slot {
         Slot::Published(delivery) => Some(delivery),
-        Slot::Received | Slot::Released | Slot::Done => None,
+        _ => None,
     }
 }
 

@@ -222,6 +222,7 @@ struct World {
     client: Client,
     is_connected: bool,
     is_congested: bool,
+    tries_unheld: bool,
     dst: BytesMut,
     now_ms: u64,
     enqueued: u64,
@@ -236,6 +237,7 @@ impl World {
             client: Client::new(),
             is_connected: false,
             is_congested: false,
+            tries_unheld: false,
             dst: BytesMut::new(),
             now_ms: 1_000,
             enqueued: 0,
@@ -271,6 +273,12 @@ impl World {
                 lifetime_ms,
             } => {
                 let copy = self.copy(qos, topic, share, padding, lifetime_ms);
+                if self.tries_unheld
+                    && !share
+                    && let Some(tally) = self.outbound.send_unheld(copy.borrowed(), &mut self.dst)
+                {
+                    return tally;
+                }
                 self.outbound
                     .enqueue(copy, self.now_ms, &mut self.dst)
                     .tally
@@ -411,5 +419,24 @@ proptest! {
         prop_assert!(world.client.received.len() as u64 + gone >= world.enqueued);
         prop_assert_eq!(u64::from(world.total.accepted), world.enqueued);
         prop_assert!(world.client.known.is_empty() || world.total.dropped(DropReason::TooLarge) > 0);
+    }
+
+    #[test]
+    fn unheld_copies_behave_like_held_ones_within_a_connection(
+        config in config(),
+        peer in peer(),
+        mut ops in prop::collection::vec(op(), 1..200),
+    ) {
+        ops.retain(|op| !matches!(op, Op::Connect(_) | Op::Disconnect | Op::Leave));
+        let (mut held, mut unheld) = (World::new(config.clone()), World::new(config));
+        unheld.tries_unheld = true;
+        for op in std::iter::once(Op::Connect(peer)).chain(ops) {
+            held.step(op.clone());
+            unheld.step(op);
+            prop_assert_eq!(&held.client.known, &unheld.client.known);
+            prop_assert_eq!(&held.client.received, &unheld.client.received);
+            prop_assert_eq!(held.total, unheld.total);
+            prop_assert_eq!(held.outbound.bytes(), unheld.outbound.bytes());
+        }
     }
 }
