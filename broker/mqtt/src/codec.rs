@@ -15,7 +15,7 @@ pub struct Decoder {
     /// `None` until CONNECT is received.
     version: Option<Version>,
     /// In bytes, including the header.
-    max_packet_size: usize,
+    max_packet_size: u32,
     sender: Sender,
 }
 
@@ -34,14 +34,14 @@ impl Decoder {
     pub const fn new(max_packet_size: usize) -> Self {
         Self {
             version: None,
-            max_packet_size,
+            max_packet_size: narrowed(max_packet_size),
             sender: Sender::Client,
         }
     }
 
     /// Sets the size limit for the following packets, in bytes.
     pub const fn set_max_packet_size(&mut self, max_packet_size: usize) {
-        self.max_packet_size = max_packet_size;
+        self.max_packet_size = narrowed(max_packet_size);
     }
 
     /// Switches to the client role: the decoder then reads a server's packets in the version that the client requested.
@@ -118,10 +118,11 @@ impl Decoder {
         let Some(size) = FrameSize::peek(after_first)? else {
             return Ok(None);
         };
-        if size.total() > self.max_packet_size {
+        let max = self.max_packet_size as usize;
+        if size.total() > max {
             return Err(DecodeError::PacketTooLarge {
                 size: size.total(),
-                max: self.max_packet_size,
+                max,
             });
         }
         if let Some(version) = self.version {
@@ -145,6 +146,14 @@ impl Decoder {
             }
             (_, Some(_)) => Ok(()),
         }
+    }
+}
+
+/// No packet has 4 GiB, so a higher limit means the same.
+const fn narrowed(bytes_max: usize) -> u32 {
+    match bytes_max > u32::MAX as usize {
+        true => u32::MAX,
+        false => bytes_max as u32,
     }
 }
 

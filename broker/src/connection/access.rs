@@ -24,14 +24,14 @@ impl Connection {
         if !acl.is_on() {
             return true;
         }
-        let rights = match &mut self.rights {
+        let rights = match &mut self.rare.get_or_insert_default().rights {
             Some(rights) => rights,
-            None => {
+            none => {
                 // A session always has a subject while the ACL is on.
                 let Some(subject) = self.session.subject() else {
                     return false;
                 };
-                self.rights.insert(Box::new(Rights::new(subject)))
+                none.insert(Box::new(Rights::new(subject)))
             }
         };
         let allowed = rights.may_publish(acl, topic, publish.qos, publish.retain);
@@ -47,8 +47,8 @@ impl Connection {
 
     /// The time until the client's login expires, if it does.
     pub(super) fn login_left_ms(&self) -> Option<u64> {
-        let ends_at_ms = self.rights.as_ref()?.subject().ends_at_ms?;
-        Some(ends_at_ms.saturating_sub(wall_ms()))
+        let rights = self.rare.as_ref()?.rights.as_ref()?;
+        Some(rights.subject().ends_at_ms?.saturating_sub(wall_ms()))
     }
 
     fn log_denied(

@@ -64,7 +64,7 @@ impl Connection {
         let will = posted_from(message);
         let post = kept.session().post(id.value(), will, Arc::clone(&progress));
         if let Some(room) = kept.session().room() {
-            self.full = Some(room);
+            self.wait_for_room(room);
         }
         let cluster = self.worker.shared.cluster().clone();
         let posting = finish(cluster, post, retain, progress).boxed();

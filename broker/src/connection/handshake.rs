@@ -22,10 +22,11 @@ use tracing::{Span, debug};
 
 use super::admit::{Admitted, Denied};
 use super::arrival::Arrival;
+use super::input::Input;
 use super::timers::Since;
 use super::wait_queue::WaitQueue;
 use super::worker_state::Accepted;
-use super::{Connection, Worker, access, proxied, read_some, resuming};
+use super::{Connection, Rare, Worker, access, proxied, read_some, resuming};
 use crate::activity::Direction;
 use crate::admission::Refusal;
 use crate::auth::acl::Rights;
@@ -389,10 +390,12 @@ impl Arrival {
             self.signal.raise(Wake::UNAUTHORIZED);
         }
         shared.router.refresh_shares(&session);
-        let (now, span) = (self.worker.wheel.now_ms(), Span::current());
         let expiring = admitted.subject.ends_at_ms.is_some();
+        let rights = expiring.then(|| Rights::new(admitted.subject));
+        let mut input = Input::default();
+        input.push(rest);
         Connection {
-            last_read_ms: now,
+            last_read_ms: self.worker.wheel.now_ms(),
             worker: self.worker,
             socket: self.socket,
             session,
@@ -406,17 +409,12 @@ impl Arrival {
             // [MQTT-3.1.2-22]
             keep_alive_ms: u32::from(admitted.keep_alive_s) * 1_500,
             unleased_since: Since::NEVER,
-            partial: rest,
-            partial_is_own: true,
+            input,
             matches: Default::default(),
-            mountpoint: listener.mountpoint.clone(),
-            rights: expiring.then(|| Box::new(Rights::new(admitted.subject))),
+            rare: Rare::new(listener.mountpoint.clone(), rights, Span::current()),
             waiting: Default::default(),
             unplaced_since: Since::NEVER,
             requests: Default::default(),
-            throttle: None,
-            full: None,
-            span: (!span.is_disabled()).then(|| Box::new(span)),
             blocked: false,
         }
     }

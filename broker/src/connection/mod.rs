@@ -15,6 +15,7 @@ mod end;
 mod events;
 mod guard;
 mod handshake;
+mod input;
 mod latency;
 mod opening;
 mod orphaned_publishes;
@@ -48,7 +49,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::BytesMut;
 use flotte_cluster::handle::Refused;
 use flotte_mqtt::codec::Decoder;
 use flotte_mqtt::packet::Subscribe;
@@ -67,6 +67,7 @@ use crate::router::{MatchCache, Permit};
 use crate::session::{Session, Signal, Wake, mark_dirty, now_ms};
 use crate::transport::Socket;
 use events::label_of;
+use input::Input;
 use throttle::Throttle;
 use timers::Since;
 use wait_queue::WaitQueue;
@@ -89,7 +90,7 @@ enum Event {
 
 /// A client after its CONNECT was accepted.
 ///
-/// Thousands of connections are idle most of the time. So rarely used state is boxed, and freed after use.
+/// Thousands of connections are idle most of the time. So rarely used state is boxed.
 pub struct Connection {
     worker: Rc<Worker>,
     socket: Arc<Socket>,
@@ -106,37 +107,57 @@ pub struct Connection {
     unleased_since: Since,
     /// When the timeout for unplaced publishes started. Progress restarts it.
     unplaced_since: Since,
-    /// Bytes not decoded yet: the start of a packet, or packets that wait while input is paused.
-    partial: BytesMut,
+    input: Input,
     matches: MatchCache,
-    /// The prefix of all topics of this client.
-    mountpoint: Option<Mountpoint>,
-    /// The client's publish permissions. `None` without ACL rules, or before the first publish unless the login expires.
-    rights: Option<Box<Rights>>,
     /// Publishes that wait behind a retained message. Bounded, because reading pauses when the queue is long.
     waiting: WaitQueue,
     /// Pending SUBSCRIBE and UNSUBSCRIBE requests. Allocated only while there are any.
     requests: Option<Box<requests::Requests>>,
+    rare: Option<Box<Rare>>,
+    /// The keep-alive timeout; 0 disables it.
+    keep_alive_ms: u32,
+    version: Version,
+    max_qos: QoS,
+    /// The socket was full at the last write.
+    blocked: bool,
+}
+
+/// State that most connections do not need.
+#[derive(Default)]
+struct Rare {
+    /// The prefix of all topics of this client.
+    mountpoint: Option<Mountpoint>,
+    /// The client's publish permissions. `None` without ACL rules, or before the first publish unless the login expires.
+    rights: Option<Box<Rights>>,
     /// Set when a publish finds a link or session group full. Resolves when there is room again.
     full: Option<LocalBoxFuture<'static, ()>>,
     /// The state of the publish rate limits. `None` without limits.
     throttle: Option<Box<Throttle>>,
     /// The tracing span, or `None` if it is disabled.
     span: Option<Box<Span>>,
-    /// The keep-alive timeout; 0 disables it.
-    keep_alive_ms: u32,
-    version: Version,
-    max_qos: QoS,
-    /// `partial` has its own allocation and is not a slice of the worker's read buffer.
-    partial_is_own: bool,
-    /// The socket was full at the last write.
-    blocked: bool,
+}
+
+impl Rare {
+    /// Returns `None` if there is nothing to keep.
+    fn new(
+        mountpoint: Option<Mountpoint>,
+        rights: Option<Rights>,
+        span: Span,
+    ) -> Option<Box<Rare>> {
+        let is_needed = mountpoint.is_some() || rights.is_some() || !span.is_disabled();
+        is_needed.then(|| {
+            Box::new(Rare {
+                mountpoint,
+                rights: rights.map(Box::new),
+                span: (!span.is_disabled()).then(|| Box::new(span)),
+                ..Rare::default()
+            })
+        })
+    }
 }
 
 /// This many bytes of an incomplete packet count as activity for keep-alive.
 const ALIVE_BYTES: usize = 1 << 10;
-/// After a packet of this size, the remaining bytes move to a new buffer.
-const LARGE_BYTES: usize = 64 << 10;
 /// After a read of this size, the socket probably has more data.
 const MUCH_BYTES: usize = 16 << 10;
 
@@ -154,7 +175,9 @@ impl Connection {
     fn into_task(self) -> impl Future<Output = ()> {
         let mut served = Some(self);
         poll_fn(move |cx| {
-            let span = served.as_ref().and_then(|one| one.span.as_deref().cloned());
+            let span = served
+                .as_ref()
+                .and_then(|one| one.rare.as_ref()?.span.as_deref().cloned());
             let _entered = span.as_ref().map(Span::enter);
             let end = ready!(
                 served
@@ -207,8 +230,11 @@ impl Connection {
         {
             return Poll::Ready(Event::Permit(due));
         }
-        if let Some(full) = &mut self.full
-            && full.poll_unpin(cx).is_ready()
+        if let Some(rare) = &mut self.rare
+            && rare
+                .full
+                .take_if(|full| full.poll_unpin(cx).is_ready())
+                .is_some()
         {
             return Poll::Ready(Event::Room);
         }
@@ -229,7 +255,7 @@ impl Connection {
     }
 
     fn may_read(&self) -> bool {
-        !(self.full.is_some()
+        !(self.rare.as_ref().is_some_and(|rare| rare.full.is_some())
             || self.is_held()
             || self.waiting.is_long()
             || self.is_behind_publishes()
@@ -248,14 +274,21 @@ impl Connection {
             PacketType::Unsubscribe,
             PacketType::PingReq,
         ];
-        let waits = |first: &u8| WAIT.iter().any(|kind| first >> 4 == *kind as u8);
-        !self.waiting.is_empty() && self.partial.first().is_some_and(waits)
+        !self.waiting.is_empty() && WAIT.iter().any(|kind| self.input.begins_with(*kind))
     }
 
     /// Tells whether the next packet is a PUBLISH that would overtake the will of a previous connection.
     fn is_behind_wills(&self) -> bool {
-        let is_publish = |first: &u8| first >> 4 == PacketType::Publish as u8;
-        self.waiting.is_behind_wills() && self.partial.first().is_some_and(is_publish)
+        self.waiting.is_behind_wills() && self.input.begins_with(PacketType::Publish)
+    }
+
+    /// Stops reading until `room` resolves.
+    fn wait_for_room(&mut self, room: LocalBoxFuture<'static, ()>) {
+        self.rare.get_or_insert_default().full = Some(room);
+    }
+
+    fn mountpoint(&self) -> Option<&Mountpoint> {
+        self.rare.as_ref()?.mountpoint.as_ref()
     }
 
     fn handle(&mut self, event: Event) -> Result<(), End> {
@@ -263,18 +296,12 @@ impl Connection {
             Event::Read(Ok(0)) => Err(End::Lost),
             Event::Read(Ok(bytes)) => {
                 Count::BYTES_IN.add(bytes as u64);
-                let (now, had) = (self.worker.wheel.now_ms(), self.partial.len());
-                let chunk = self.worker.take_read();
-                if self.partial.is_empty() {
-                    self.partial = chunk;
-                    self.partial_is_own = false;
-                } else {
-                    self.partial.extend_from_slice(&chunk);
-                }
-                let has = self.partial.len();
+                let (now, had) = (self.worker.wheel.now_ms(), self.input.len());
+                self.input.push(self.worker.take_read());
+                let has = self.input.len();
                 self.process()?;
                 // [MQTT-3.1.2-22]: only a whole packet or a part of a large packet resets keep-alive, not every byte.
-                if self.partial.len() < has || had / ALIVE_BYTES < has / ALIVE_BYTES {
+                if self.input.len() < has || had / ALIVE_BYTES < has / ALIVE_BYTES {
                     self.last_read_ms = now;
                 }
                 Ok(())
@@ -315,10 +342,7 @@ impl Connection {
                 self.subscribe(&subscribe, turn)?;
                 self.process()
             }
-            Event::Room => {
-                self.full = None;
-                self.process()
-            }
+            Event::Room => self.process(),
         }
     }
 
@@ -388,7 +412,7 @@ impl Connection {
 
     /// Decodes and handles buffered packets until none is left or input must pause.
     fn process(&mut self) -> Result<(), End> {
-        if self.partial.is_empty() {
+        if self.input.is_empty() {
             return Ok(());
         }
         if self.session.epoch() != self.epoch {
@@ -396,14 +420,9 @@ impl Connection {
         }
         // Check the lease after every read and never cache the result: the process can be paused at any point.
         self.is_leased();
-        while !self.partial.is_empty() && self.may_read() {
-            let before = self.partial.len();
-            match self.decoder.decode(&mut self.partial) {
-                Ok(Some(packet)) => {
-                    // The remaining bytes must not pin the buffer of a large packet.
-                    self.partial_is_own &= before - self.partial.len() < LARGE_BYTES;
-                    self.handle_packet(packet)?;
-                }
+        while !self.input.is_empty() && self.may_read() {
+            match self.input.decode(&mut self.decoder) {
+                Ok(Some(packet)) => self.handle_packet(packet)?,
                 Ok(None) => break,
                 Err(e) => {
                     let client = self.session.client.as_str();
@@ -414,30 +433,8 @@ impl Connection {
                 }
             }
         }
-        self.keep_partial();
+        self.input.detach(&self.decoder);
         Ok(())
-    }
-
-    /// Copies the undecoded bytes into their own buffer, so that they do not pin the worker's read buffer.
-    fn keep_partial(&mut self) {
-        if self.partial.is_empty() {
-            self.partial = BytesMut::new();
-            return;
-        }
-        // Do not trust the declared packet size: reserve memory in steps.
-        let missing = self
-            .decoder
-            .missing(&self.partial)
-            .unwrap_or(0)
-            .min(64 << 10);
-        if self.partial_is_own {
-            self.partial.reserve(missing);
-        } else {
-            let mut own = BytesMut::with_capacity(self.partial.len() + missing);
-            own.extend_from_slice(&self.partial);
-            self.partial = own;
-            self.partial_is_own = true;
-        }
     }
 
     /// Queues acknowledgements and sets the next deadline unless `step` failed. Returns `step`.
@@ -495,8 +492,8 @@ mod tests {
 
     #[test]
     fn an_idle_connection_is_small() {
-        // With tokio's overhead, the task takes 384 bytes. The next allocation size is 512.
+        // With tokio's overhead, the task takes 256 bytes. The next allocation size is 384.
         let bytes = size_of::<Option<Connection>>();
-        assert!(bytes <= 280, "{bytes} bytes");
+        assert!(bytes <= 152, "{bytes} bytes");
     }
 }

@@ -40,12 +40,12 @@ pub(super) fn ack_packet(ack: AckOut) -> Packet {
 }
 
 impl Connection {
-    pub(super) fn handle_publish(&mut self, publish: Publish) -> Result<(), End> {
+    pub(super) fn handle_publish(&mut self, mut publish: Publish) -> Result<(), End> {
         Count::received(publish.qos).add(1);
         self.session.count_received();
         Count::PAYLOAD_IN.add(publish.payload.len() as u64);
         self.limit_rate(publish.payload.len());
-        let topic = self.topic_of(&publish)?;
+        let topic = self.take_topic(&mut publish)?;
         self.check_capabilities(&publish, &topic)?;
         let samples = &self.worker.samples;
         let timed = samples.arrived(&self.session, publish.qos, publish.packet_id);
@@ -82,19 +82,21 @@ impl Connection {
             self.complete(ticket, ReasonCode::PayloadFormatInvalid);
             return Ok(());
         }
-        let mut message = self.outgoing(&publish, topic);
+        let id = publish.packet_id;
+        let mut message = self.outgoing(publish, topic);
+        let qos = message.qos;
         span.attach(&mut message.content);
         if let Some(ticket) = ticket.filter(|_| self.lacks_room(&message)) {
             self.note_refused_publish(&message.topic, "disk_full", || DISK_FULL.into());
             span.end(Outcome::QuotaExceeded);
             return self.refuse_without_room(ticket);
         }
-        if publish.retain || publish.qos == QoS::ExactlyOnce && self.session.kept().is_some() {
-            self.commit(message, publish.packet_id, ticket);
+        if message.retain || qos == QoS::ExactlyOnce && self.session.kept().is_some() {
+            self.commit(message, id, ticket);
         } else if self.waiting.is_empty() {
             let matched = self.place(message, ticket);
             if let (Some(arrived), true) = (timed, matched) {
-                self.worker.samples.routed(publish.qos, arrived);
+                self.worker.samples.routed(qos, arrived);
             }
         } else {
             self.waiting.push(Waiting {
@@ -151,13 +153,10 @@ impl Connection {
         Ok(Some(ticket))
     }
 
-    fn topic_of(&self, publish: &Publish) -> Result<TopicName, End> {
-        let named = if publish.topic.is_empty() {
-            None
-        } else {
-            Some(&publish.topic)
-        };
-        let parsed = named.map(|text| TopicName::parse(text.clone())).transpose();
+    /// Moves the topic out of the packet, or resolves its alias.
+    fn take_topic(&self, publish: &mut Publish) -> Result<TopicName, End> {
+        let named = Some(std::mem::take(&mut publish.topic)).filter(|text| !text.is_empty());
+        let parsed = named.map(TopicName::parse).transpose();
         let parsed = parsed.map_err(|e| {
             debug!(error = %e, "topic of a PUBLISH");
             End::Refused(e.reason())
@@ -174,7 +173,7 @@ impl Connection {
 
     /// Prefixes the topic with the mountpoint, if there is one.
     fn whole_name(&self, topic: TopicName) -> Result<TopicName, End> {
-        match &self.mountpoint {
+        match self.mountpoint() {
             None => Ok(topic),
             Some(mountpoint) => mountpoint.name(&topic).map_err(|error| {
                 debug!(%error, "topic of a PUBLISH");
@@ -193,7 +192,9 @@ impl Connection {
             // [MQTT-3.2.2-14]
             return Err(End::Refused(ReasonCode::RetainNotSupported));
         }
-        if topic.level_count() > usize::from(config.max_topic_levels) {
+        let levels_max = usize::from(config.max_topic_levels);
+        // A shorter topic cannot have that many slashes.
+        if topic.as_str().len() >= levels_max && topic.level_count() > levels_max {
             return Err(End::Refused(ReasonCode::TopicNameInvalid));
         }
         Ok(())
@@ -205,13 +206,13 @@ impl Connection {
             && is_no_text(publish.properties.payload_format(), &publish.payload)
     }
 
-    fn outgoing(&self, publish: &Publish, topic: TopicName) -> Outgoing {
+    fn outgoing(&self, publish: Publish, topic: TopicName) -> Outgoing {
         let expiry = publish.properties.message_expiry();
         Outgoing {
             content: Message {
                 topic,
-                payload: publish.payload.clone(),
-                properties: without_expiry(publish),
+                properties: without_expiry(&publish),
+                payload: publish.payload,
                 qos: publish.qos,
                 retain: publish.retain,
                 publisher: self.session.client.clone(),
@@ -294,7 +295,7 @@ impl Connection {
         let outcome = router.route(&message, &matched, placing.as_ref());
         if let Some(full) = outcome.full {
             let cluster = self.worker.shared.cluster().clone();
-            self.full = Some(Box::pin(async move {
+            self.wait_for_room(Box::pin(async move {
                 match full {
                     Full::Link(link, lane) => cluster.link_room(link, lane).await,
                     Full::Group(group, lane) => cluster.group_room(group, lane).await,

@@ -212,7 +212,7 @@ impl Connection {
     /// Parses a filter and adds the mountpoint, if there is one.
     fn parse(&self, text: &ByteStr) -> Result<SubscriptionFilter, End> {
         let theirs = SubscriptionFilter::parse(text.clone().compact());
-        let whole = theirs.and_then(|filter| match &self.mountpoint {
+        let whole = theirs.and_then(|filter| match self.mountpoint() {
             None => Ok(filter),
             Some(mountpoint) => mountpoint.filter(&filter),
         });

@@ -25,13 +25,16 @@ impl Connection {
     pub(super) fn limit_rate(&mut self, bytes: usize) {
         let admission = &self.worker.shared.admission;
         if !admission.throttles() {
-            self.throttle = None;
+            if let Some(rare) = &mut self.rare {
+                rare.throttle = None;
+            }
             return;
         }
         let (messages_rate, bytes_rate) = admission.publish_rates();
         let short_of_memory = admission.is_short_of_memory();
         let now_ms = self.worker.wheel.now_ms();
-        let throttle = self.throttle.get_or_insert_default();
+        let rare = self.rare.get_or_insert_default();
+        let throttle = rare.throttle.get_or_insert_default();
         let now_us = now_ms * 1_000;
         let over_us = throttle
             .messages
@@ -54,12 +57,12 @@ impl Connection {
     }
 
     pub(super) fn held_until_ms(&self) -> Option<u64> {
-        self.throttle.as_ref()?.held_until_ms
+        self.rare.as_ref()?.throttle.as_ref()?.held_until_ms
     }
 
     /// Ends the pause if its time is over.
     pub(super) fn release(&mut self, now_ms: u64) {
-        if let Some(throttle) = &mut self.throttle {
+        if let Some(throttle) = self.rare.as_mut().and_then(|rare| rare.throttle.as_mut()) {
             throttle.held_until_ms.take_if(|until| *until <= now_ms);
         }
     }

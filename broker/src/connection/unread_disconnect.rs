@@ -1,12 +1,12 @@
 //! Looks for a DISCONNECT in the input of a connection that is no longer served. A client that has sent one must not have its will
 //! published [MQTT-3.14.4-3], even if the broker ended the connection before it read the packet.
 
-use bytes::BytesMut;
 use flotte_mqtt::codec::Decoder;
 use flotte_mqtt::packet::Packet;
 use flotte_mqtt::reason::ReasonCode;
 use futures::FutureExt;
 
+use super::input::Input;
 use super::{Connection, Worker, read_some};
 use crate::transport::Socket;
 
@@ -23,7 +23,7 @@ impl Connection {
     pub(super) fn take_unread(&mut self) -> UnreadInput {
         UnreadInput {
             decoder: self.decoder.clone(),
-            partial: std::mem::take(&mut self.partial),
+            input: std::mem::take(&mut self.input),
         }
     }
 }
@@ -31,23 +31,22 @@ impl Connection {
 /// The input that a connection has not handled.
 pub(super) struct UnreadInput {
     decoder: Decoder,
-    /// Bytes that were read but not decoded.
-    partial: BytesMut,
+    input: Input,
 }
 
 impl UnreadInput {
     /// Skips packets up to a DISCONNECT. Returns true if that packet discards the will, and false if the input ends before.
     pub(super) async fn find_disconnect(&mut self, socket: &Socket, worker: &Worker) -> bool {
         loop {
-            match self.decoder.decode(&mut self.partial) {
+            match self.input.decode(&mut self.decoder) {
                 Ok(Some(Packet::Disconnect(last))) => return last.reason == ReasonCode::Success,
                 Ok(Some(_)) => continue,
-                Ok(None) => {}
+                Ok(None) => self.input.detach(&self.decoder),
                 Err(_) => return false,
             }
             match read_some(socket, worker).await {
                 Ok(0) | Err(_) => return false,
-                Ok(_) => self.partial.extend_from_slice(&worker.take_read()),
+                Ok(_) => self.input.push(worker.take_read()),
             }
         }
     }

@@ -59,15 +59,16 @@ impl Client {
 /// Maps client ids to clients.
 #[derive(Debug, Default)]
 pub struct Clients {
-    /// The ids are copied, because a slice would keep the whole command in memory.
-    all: BTreeMap<Box<[u8]>, Client>,
+    /// The ids are copied, because a slice would keep the whole command in memory. The records are boxed, because the nodes of
+    /// the tree are often half empty.
+    all: BTreeMap<Box<[u8]>, Box<Client>>,
     bytes: u64,
     users: Arc<Users>,
 }
 
 impl Clients {
     pub fn get(&self, id: &[u8]) -> Option<&Client> {
-        self.all.get(id)
+        self.all.get(id).map(Box::as_ref)
     }
 
     pub fn insert(&mut self, id: &[u8], mut client: Client) {
@@ -75,11 +76,11 @@ impl Clients {
         self.bytes += bytes_of(id, client.will.as_deref());
         let usage = usage_of(id, &client);
         client.user = self.users.add(client.user.take(), usage);
-        self.all.insert(id.into(), client);
+        self.all.insert(id.into(), Box::new(client));
     }
 
     pub fn remove(&mut self, id: &[u8]) -> Option<Client> {
-        let client = self.all.remove(id)?;
+        let client = *self.all.remove(id)?;
         self.bytes -= bytes_of(id, client.will.as_deref());
         self.users
             .remove(client.user.as_deref(), usage_of(id, &client));
@@ -87,21 +88,21 @@ impl Clients {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &Client)> {
-        self.all.iter().map(|(id, client)| (&**id, client))
+        self.all.iter().map(|(id, client)| (&**id, &**client))
     }
 
     /// Iterates in order over the clients whose ids sort after `id`.
     pub fn after(&self, id: &[u8]) -> impl Iterator<Item = (&[u8], &Client)> {
         let behind = (Bound::Excluded(id), Bound::Unbounded);
         let all = self.all.range::<[u8], _>(behind);
-        all.map(|(id, client)| (&**id, client))
+        all.map(|(id, client)| (&**id, &**client))
     }
 
     /// Like [`Clients::after`], but includes `id`.
     pub fn starting_at(&self, id: &[u8]) -> impl Iterator<Item = (&[u8], &Client)> {
         let from = (Bound::Included(id), Bound::Unbounded);
         let all = self.all.range::<[u8], _>(from);
-        all.map(|(id, client)| (&**id, client))
+        all.map(|(id, client)| (&**id, &**client))
     }
 
     #[cfg(test)]

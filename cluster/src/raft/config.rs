@@ -89,6 +89,8 @@ impl GroupConfig {
             // The watcher also purges the log, because the library knows neither entry sizes nor the rest of the journal.
             max_in_snapshot_log_to_keep: u64::MAX,
             api_channel_size: Some(self.queue_max),
+            // The library records the times of recent entries for statistics that nobody reads.
+            log_stage_capacity: Some(1),
             backoff: BACKOFF.to_owned(),
             ..openraft::Config::default()
         }

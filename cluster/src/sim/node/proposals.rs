@@ -55,8 +55,8 @@ impl Process {
     ) -> u64 {
         let Incarnation { me, proposers, .. } = self.life();
         let proposer = proposers.entry((group, line)).or_insert_with(|| Proposer {
-            // With 1, every batch is large. With more, small batches wait.
-            core: Core::new(*me, line).with_large_from(1 + usize::from(group.0 % 2 == 1) * 2),
+            // With 1, every batch is large. With 3, small batches wait.
+            core: Core::new(*me, line).with_large_from(if group.0 % 2 == 0 { 1 } else { 3 }),
             target: Target::default(),
         });
         let ordinal = ctx.oracle.pushed((group, line, *me), command.clone());
