@@ -52,10 +52,7 @@ fn everything_survives_reopening() {
     truncate(&journal, ONE, Some(7)).unwrap();
     purge(&journal, ONE, 2).unwrap();
     vote(&journal, ONE, b"vote").unwrap();
-    for journal in [journal.clone(), {
-        drop(journal);
-        open(&dir, JournalConfig::default())
-    }] {
+    let check_and_close = |journal: Journal| {
         assert_eq!(journal.groups(), [ONE, GroupId(7)]);
         assert_eq!(journal.first_index(ONE), Some(3));
         assert_eq!(journal.last(ONE), Some((7, 1)));
@@ -72,7 +69,9 @@ fn everything_survives_reopening() {
             records(6, 1, 5)
         );
         assert_eq!(journal.vote(GroupId(7)), None);
-    }
+    };
+    check_and_close(journal);
+    check_and_close(open(&dir, JournalConfig::default()));
 }
 
 #[test]
