@@ -8,6 +8,7 @@ mod reserve;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -27,6 +28,8 @@ const WRITE_BYTES: u64 = 2 << 20;
 const FORMAT: &[u8] = b"flotte-data 1\n";
 /// The file in which sled stores all data.
 const DB: &str = "state/db";
+/// How long to wait for sled's lock on that file.
+const SLED_LOCK_WAIT: Duration = Duration::from_secs(5);
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -125,6 +128,7 @@ impl Store {
         }
         // sled would create this directory world-readable.
         dirs::create(&dir.join("state")).map_err(failed)?;
+        wait_for_sled(dir);
         let db = config.open().map_err(|e| sled_error(dir, e))?;
         // sled does not sync the directory entries of its files.
         dirs::sync(&dir.join("state")).map_err(failed)?;
@@ -389,6 +393,21 @@ fn has_journal(dir: &Path) -> io::Result<bool> {
     }
 }
 
+/// A thread of sled may hold its lock for a moment after the previous store was dropped. After the wait, sled reports the lock.
+fn wait_for_sled(dir: &Path) {
+    let Ok(db) = File::open(dir.join(DB)) else {
+        return;
+    };
+    let begin = Instant::now();
+    while flock(&db, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK)
+        && begin.elapsed() < SLED_LOCK_WAIT
+    {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    // Closing is not enough: a child process that is being started may share the descriptor.
+    let _ = flock(&db, FlockOperation::Unlock);
+}
+
 /// The error for a journal without a node id. With a new id the node would never serve, because its groups wait for the old id.
 fn lost(dir: &Path) -> StoreError {
     let why = format!(
@@ -559,5 +578,20 @@ mod tests {
             Store::open(dir.path()),
             Err(StoreError::Foreign(..))
         ));
+    }
+
+    #[test]
+    fn opening_waits_for_a_late_thread_of_sled() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(Store::open(dir.path()).unwrap());
+        let late = File::open(dir.path().join(DB)).unwrap();
+        late.lock().unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                std::thread::sleep(Duration::from_millis(200));
+                drop(late);
+            });
+            Store::open(dir.path()).unwrap();
+        });
     }
 }

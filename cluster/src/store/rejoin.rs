@@ -154,9 +154,6 @@ mod tests {
                 _ => {}
             }
             drop(store);
-            // A thread of sled may still hold its lock.
-            let db = std::fs::File::open(dir.path().join("state/db"));
-            db.unwrap().lock().unwrap();
             store = Store::open_or_renew(dir.path()).unwrap();
             let found = (store.node_id().unwrap() != id, left(dir.path()).len());
             assert_eq!(found, (is_new, kept), "{fate}");
