@@ -129,9 +129,9 @@ impl Group {
         }
     }
 
-    /// Drops the oldest cached data that is on disk, down to `target` bytes or as far as possible.
-    fn evict(&mut self, target: usize) {
-        while self.cached_bytes > target {
+    /// Drops the oldest cached data that is on disk, while `is_too_much` says so.
+    fn evict(&mut self, is_too_much: impl Fn(&Group) -> bool) {
+        while !self.cached.is_empty() && is_too_much(self) {
             let oldest = self.slots.len() - self.cached.len();
             if matches!(self.slots[oldest].place, Place::Queued { .. }) {
                 break;
@@ -300,6 +300,16 @@ impl Index {
         }
     }
 
+    /// Drops the cached data of the written entries before `end`.
+    pub(super) fn evict_before(&mut self, id: GroupId, end: u64) {
+        let Some(group) = self.groups.get_mut(&id) else {
+            return;
+        };
+        let before = group.cached_bytes;
+        group.evict(|group| group.first + ((group.slots.len() - group.cached.len()) as u64) < end);
+        self.cached_bytes -= before - group.cached_bytes;
+    }
+
     /// Shrinks the cache to below its limit. Evicts from the group with the most cached bytes first.
     pub(super) fn evict(&mut self) {
         if self.cached_bytes <= self.cache_max {
@@ -316,7 +326,8 @@ impl Index {
                 return;
             };
             let before = group.cached_bytes;
-            group.evict(before.saturating_sub(self.cached_bytes - target));
+            let keep = before.saturating_sub(self.cached_bytes - target);
+            group.evict(|group| group.cached_bytes > keep);
             self.cached_bytes -= before - group.cached_bytes;
             if self.cached_bytes <= target || before == group.cached_bytes {
                 return;

@@ -301,6 +301,11 @@ impl Journal {
         read::read(&self.inner.shared, group, &range, max_bytes)
     }
 
+    /// Frees the cache of the entries before `end`, as far as they are written. They can still be read from the disk.
+    pub fn evict_before(&self, group: GroupId, end: u64) {
+        self.inner.shared.evict_before(group, end);
+    }
+
     /// Index of the first entry in the log.
     pub fn first_index(&self, group: GroupId) -> Option<u64> {
         self.inner.shared.with_index(|index| index.first(group))

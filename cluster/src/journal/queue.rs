@@ -201,6 +201,10 @@ impl Shared {
         inspect(&self.state.lock().index)
     }
 
+    pub(super) fn evict_before(&self, group: GroupId, end: u64) {
+        self.state.lock().index.evict_before(group, end);
+    }
+
     /// As `with_index`, with the open segments, and fails when the journal is dead.
     pub(super) fn lookup<T>(
         &self,

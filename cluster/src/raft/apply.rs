@@ -27,7 +27,8 @@ const REPORT_EVERY: u64 = 256;
 /// Waiters are also notified after this much time.
 const REPORT_AFTER: Duration = Duration::from_millis(20);
 
-type LibrarySnapshot = Snapshot<CommittedLeaderId, NodeId, NodeInfo, SnapshotFile>;
+/// The file is boxed, because a snapshot is the largest of the library's commands. Each group has room for 4,096 of them.
+pub type LibrarySnapshot = Snapshot<CommittedLeaderId, NodeId, NodeInfo, Box<SnapshotFile>>;
 
 /// The progress of a replica, shared with the tasks that wait for it.
 #[derive(Debug)]
@@ -150,7 +151,7 @@ impl Applier {
 }
 
 impl RaftStateMachine<Types> for Applier {
-    type SnapshotData = SnapshotFile;
+    type SnapshotData = Box<SnapshotFile>;
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
@@ -207,7 +208,7 @@ impl RaftStateMachine<Types> for Applier {
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
-        snapshot: SnapshotFile,
+        snapshot: Box<SnapshotFile>,
     ) -> io::Result<()> {
         let index = meta.last_log_id.map_or(0, |id| id.index);
         let machine = Arc::clone(&self.machine);
@@ -252,7 +253,7 @@ pub struct Builder {
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
-    type SnapshotData = SnapshotFile;
+    type SnapshotData = Box<SnapshotFile>;
 
     async fn build_snapshot(&mut self) -> io::Result<LibrarySnapshot> {
         let state = self.state.lock().take();
@@ -291,10 +292,10 @@ fn older_one(snapshots: &GroupSnapshots, error: SnapshotError) -> io::Result<Sto
     }
 }
 
-fn library_snapshot(stored: Stored) -> LibrarySnapshot {
+pub fn library_snapshot(stored: Stored) -> LibrarySnapshot {
     Snapshot {
         meta: stored.meta,
-        snapshot: stored.file,
+        snapshot: Box::new(stored.file),
     }
 }
 

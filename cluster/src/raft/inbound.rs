@@ -12,13 +12,13 @@ use flotte_proto::raft_request::Request;
 use flotte_proto::raft_response::Response;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use openraft::EntryPayload;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::VoteRequest;
-use openraft::{EntryPayload, Snapshot};
 use tokio::sync::Mutex;
 use tokio::task::coop::unconstrained;
 
-use super::apply::{Raft, blocking};
+use super::apply::{Raft, blocking, library_snapshot};
 use super::codec::{self, Malformed};
 use super::host::Host;
 use super::snapshot::{GroupSnapshots, Staged};
@@ -237,10 +237,7 @@ impl Inbound {
         let stored = blocking(move || Ok(snapshots.check(staged)?))
             .await
             .map_err(text)?;
-        let snapshot = Snapshot {
-            meta: stored.meta,
-            snapshot: stored.file,
-        };
+        let snapshot = library_snapshot(stored);
         let installed = self.raft.install_full_snapshot(vote, snapshot).await;
         Ok(installed.map_err(text)?.vote)
     }

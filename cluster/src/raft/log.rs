@@ -135,6 +135,8 @@ impl RaftLogReader<Types> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
+        // The library streams entries only to apply them. Replication has nearly always read the earlier ones by now.
+        self.journal.evict_before(self.group, bounds(&range).start);
         // Read in chunks, because the range can be very long.
         let state = (self.clone(), bounds(&range), VecDeque::new());
         futures::stream::unfold(state, |(log, mut rest, mut piece)| async move {

@@ -20,12 +20,12 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2, Snapshot, StorageError};
+use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2, StorageError};
 
-use super::apply::blocking;
+use super::apply::{LibrarySnapshot, blocking};
 use super::codec::{self, Malformed};
 use super::snapshot::SnapshotFile;
-use super::types::{CommittedLeaderId, NodeInfo, Types, Vote};
+use super::types::{NodeInfo, Types, Vote};
 use crate::journal::GroupId;
 use crate::net::{CallError, Network, NodeId, Priority};
 
@@ -38,7 +38,6 @@ const BULK_TIMEOUT: Duration = Duration::from_secs(10);
 /// A transfer fails if the receiver makes no progress for more than this many chunks.
 const CHUNK_STALLS_MAX: u32 = 8;
 
-type LibrarySnapshot = Snapshot<CommittedLeaderId, NodeId, NodeInfo, SnapshotFile>;
 type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
 /// A queued append request. The future resolves to its response.
 type Queued = Result<BoxFuture<'static, AppendResult>, RPCError<Types>>;
@@ -255,7 +254,7 @@ fn source_of(error: &std::io::Error) -> <Types as openraft::RaftTypeConfig>::Err
 }
 
 impl RaftNetworkV2<Types> for Client {
-    type SnapshotData = SnapshotFile;
+    type SnapshotData = Box<SnapshotFile>;
 
     async fn append_entries(
         &mut self,

@@ -287,6 +287,13 @@ fn cache_keeps_its_limit_and_recent_entries_need_no_disk() {
         records(1, 200, 936)
     );
     assert!(journal.stats().disk_reads > 150);
+    journal.evict_before(ONE, 200);
+    journal.evict_before(GroupId(2), u64::MAX);
+    assert_eq!(journal.stats().cached_bytes, 1_000, "the last entry of ONE");
+    assert_eq!(
+        journal.read(ONE, 195..201, usize::MAX).unwrap(),
+        records(195, 6, 936)
+    );
 }
 
 #[test]
