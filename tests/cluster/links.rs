@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use flotte_tests::cluster::steady;
 use flotte_tests::packets::Packet as _;
 use flotte_tests::{Cluster, Version, admin, fresh, publish};
 
@@ -48,4 +49,27 @@ async fn a_publisher_that_filled_a_link_with_qos_0_resumes_when_the_link_drains(
         }
     }
     panic!("the link was never full");
+}
+
+/// The link's task acknowledges such publishes itself. The connection must notice that, or it would report a timeout.
+#[tokio::test(flavor = "multi_thread")]
+async fn publishes_one_by_one_outlast_the_timeout_for_a_single_publish() {
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    let cluster = Cluster::start_with(|launch| {
+        steady(launch).env("FLOTTE_MQTT__PUBLISH_TIMEOUT_MS", TIMEOUT.as_millis())
+    });
+    let topic = fresh("single");
+    let mut reader = cluster.client(1, Version::V5).await;
+    reader.subscribe(&topic, 1).await;
+    let mut publisher = cluster.client(0, Version::V5).await;
+    let began = Instant::now();
+    while began.elapsed() < TIMEOUT * 3 / 2 {
+        publisher
+            .publish(publish(&topic).qos1(1).payload("x"))
+            .await;
+        reader.take("x").await;
+        publisher.expect_silence(TIMEOUT / 20).await;
+    }
+    publisher.expect_silence(TIMEOUT * 3 / 2).await;
+    publisher.fence().await;
 }

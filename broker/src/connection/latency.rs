@@ -74,13 +74,17 @@ impl Samples {
         }
     }
 
+    /// Tells whether the acknowledgement sample waits for this publish.
+    pub fn awaits(&self, session: &Arc<Session>, id: PacketId) -> bool {
+        let awaited = self.acknowledgement.get();
+        awaited.is_some_and(|awaited| awaited.id == id && awaited.session == address(session))
+    }
+
     /// Completes the acknowledgement sample if this acknowledgement belongs to it.
     pub fn acknowledged(&self, session: &Arc<Session>, id: PacketId) {
-        let Some(awaited) = self.acknowledgement.get() else {
-            return;
-        };
-        if awaited.id == id && awaited.session == address(session) {
-            self.acknowledgement.set(None);
+        if self.awaits(session, id)
+            && let Some(awaited) = self.acknowledgement.take()
+        {
             metrics::acknowledged(awaited.qos, awaited.since.elapsed());
         }
     }

@@ -5,6 +5,7 @@
 //! The future is implemented by hand, so the task of an idle client holds only the fields of [`Connection`].
 
 mod access;
+mod acks;
 mod admit;
 mod arrival;
 mod auth_wait;
@@ -56,7 +57,6 @@ use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::topic::Mountpoint;
 use flotte_mqtt::{PacketType, QoS, Version};
 use futures::future::{FutureExt, LocalBoxFuture};
-use smallvec::SmallVec;
 use tracing::{Span, debug};
 
 use crate::activity::Kind;
@@ -292,6 +292,9 @@ impl Connection {
     }
 
     fn handle(&mut self, event: Event) -> Result<(), End> {
+        if self.unplaced_since.is_set() {
+            self.note_if_settled();
+        }
         match event {
             Event::Read(Ok(0)) => Err(End::Lost),
             Event::Read(Ok(bytes)) => {
@@ -446,38 +449,6 @@ impl Connection {
         }
         self.worker.flush_if_due();
         step.inspect(|()| self.set_deadline())
-    }
-
-    fn send_acks(&mut self) {
-        if self.waiting.is_empty() && self.session.inbound().lock().is_settled() {
-            self.unplaced_since = Since::NEVER;
-            return;
-        }
-        let leased = self.is_leased();
-        let mut inbound = self.session.inbound().lock();
-        let mut acks = SmallVec::<[_; 16]>::new();
-        // Acknowledge nothing without the lease: another node may have taken over this node's work.
-        if leased {
-            acks.extend(std::iter::from_fn(|| inbound.poll_ack()));
-        }
-        let settled = inbound.is_settled();
-        drop(inbound);
-        if settled && self.waiting.is_empty() {
-            self.unplaced_since = Since::NEVER;
-        } else if !acks.is_empty() {
-            self.unplaced_since = Since::at(self.worker.wheel.now_ms());
-        }
-        if !acks.is_empty() {
-            let mut output = self.session.output().lock();
-            let sent = acks.into_iter().try_for_each(|ack| {
-                self.worker.samples.acknowledged(&self.session, ack.id);
-                output.send(&publish::ack_packet(ack))
-            });
-            if sent.is_err() {
-                // The acknowledgements cannot be sent. Disconnect, so that the client reconnects and resends its publishes.
-                self.signal.raise(Wake::BROKEN);
-            }
-        }
     }
 }
 

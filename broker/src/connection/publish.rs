@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use flotte_cluster::handle::Progress;
-use flotte_mqtt::packet::{Packet, PubAck, PubRec, Publish};
+use flotte_mqtt::packet::Publish;
 use flotte_mqtt::reason::ReasonCode;
-use flotte_mqtt::session::{AckKind, AckOut, Begin, Message, Ticket};
+use flotte_mqtt::session::{Begin, Message, Ticket};
 use flotte_mqtt::topic::TopicName;
 use flotte_mqtt::{PacketId, QoS, Version};
 use tokio::task::JoinHandle;
@@ -20,24 +20,6 @@ use crate::metrics::Count;
 use crate::otlp::{Outcome, Span, Store, Tracer};
 use crate::router::{Full, Notify, Outgoing, Placing};
 use crate::session::now_ms;
-
-/// Builds the PUBACK or PUBREC packet.
-pub(super) fn ack_packet(ack: AckOut) -> Packet {
-    match ack.kind {
-        AckKind::PubAck => PubAck {
-            packet_id: ack.id,
-            reason: ack.reason,
-            properties: Default::default(),
-        }
-        .into(),
-        AckKind::PubRec => PubRec {
-            packet_id: ack.id,
-            reason: ack.reason,
-            properties: Default::default(),
-        }
-        .into(),
-    }
-}
 
 impl Connection {
     pub(super) fn handle_publish(&mut self, mut publish: Publish) -> Result<(), End> {
@@ -139,6 +121,10 @@ impl Connection {
     /// Registers the packet id. Returns `None` for a duplicate, which is acknowledged again but not routed.
     fn begin(&mut self, id: PacketId, qos: QoS) -> Result<Option<Ticket>, End> {
         let mut inbound = self.session.inbound().lock();
+        if inbound.is_settled() && self.waiting.is_empty() {
+            // Another thread may have sent the last acknowledgement.
+            self.unplaced_since = Since::NEVER;
+        }
         let (ticket, begin) = inbound
             .start(id, qos)
             .map_err(|e| End::Refused(e.reason()))?;
@@ -289,7 +275,11 @@ impl Connection {
         let matched = router.matched_cached(&mut self.matches, &message.topic, &message.publisher);
         // Local delivery is immediate. Only other nodes and session groups need tracking.
         let placing = ticket.filter(|_| matched.is_remote()).map(|ticket| {
-            let publisher = Notify::Session(Arc::clone(&self.session), ticket);
+            let session = Arc::clone(&self.session);
+            let publisher = match self.worker.samples.awaits(&session, ticket.packet_id()) {
+                true => Notify::Sampled(session, ticket),
+                false => Notify::Session(session, ticket),
+            };
             Placing::of(publisher, message.dedup_key, std::mem::take(&mut span))
         });
         let outcome = router.route(&message, &matched, placing.as_ref());

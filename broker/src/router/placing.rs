@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use flotte_cluster::handle::{Placement, Progress};
 use flotte_cluster::id::NodeRef;
+use flotte_cluster::lease::Lease;
 use flotte_cluster::link::Placed;
 use flotte_cluster::wire::{EnqueueReply, WillKey};
 use flotte_mqtt::Version;
@@ -22,6 +23,8 @@ use crate::session::Session;
 pub enum Notify {
     /// The publisher's session; its ticket is completed.
     Session(Arc<Session>, Ticket),
+    /// The same, but only the connection's task may acknowledge, because it measures the latency of this publish.
+    Sampled(Arc<Session>, Ticket),
     /// A task, for example one that publishes a will. It gets the reason code that an MQTT 5 publisher would get.
     Task(Mutex<Option<oneshot::Sender<ReasonCode>>>),
 }
@@ -93,6 +96,11 @@ impl Placing {
 
     /// Marks one destination as done. Returns whether it was the last.
     pub fn done(&self) -> bool {
+        self.finish(None)
+    }
+
+    /// With a lease, this thread may write the acknowledgement itself.
+    fn finish(&self, lease: Option<&Lease>) -> bool {
         if self.left.fetch_sub(1, Ordering::AcqRel) != 1 {
             return false;
         }
@@ -100,11 +108,14 @@ impl Placing {
             true => Outcome::QuotaExceeded,
             false => Outcome::Placed,
         });
-        match &self.notify {
-            Notify::Session(session, ticket) => {
+        match (&self.notify, lease) {
+            (Notify::Session(session, ticket), Some(lease)) if self.key.is_none() => {
+                session.acknowledge(*ticket, self.reason(session), lease);
+            }
+            (Notify::Session(session, ticket) | Notify::Sampled(session, ticket), _) => {
                 session.complete_kept(self.key.as_ref(), *ticket, self.reason(session));
             }
-            Notify::Task(task) => {
+            (Notify::Task(task), _) => {
                 if let Some(task) = task.lock().take() {
                     let _ = task.send(match self.refused.load(Ordering::Relaxed) {
                         true => ReasonCode::QuotaExceeded,
@@ -123,6 +134,10 @@ impl Placement for Placing {
         self.done();
     }
 
+    fn placed_by_reply(&self, _node: NodeRef, _placed: Placed, lease: &Lease) {
+        self.finish(Some(lease));
+    }
+
     fn progressed(&self) {
         Progress::progressed(self);
     }
@@ -130,7 +145,7 @@ impl Placement for Placing {
 
 impl Progress for Placing {
     fn progressed(&self) {
-        if let Notify::Session(session, _) = &self.notify {
+        if let Notify::Session(session, _) | Notify::Sampled(session, _) = &self.notify {
             session.progressed();
         }
     }

@@ -2,6 +2,7 @@
 //! subscriber's session. The same thread writes it to the socket at the end of its turn.
 
 mod access;
+mod acks;
 mod durable;
 mod flush;
 mod output;
@@ -10,6 +11,7 @@ mod retained_dedup;
 mod signal;
 mod subscriptions;
 
+pub use acks::ack_packet;
 pub use durable::{Durable, ShareMember};
 pub use flush::{flush_dirty, mark_dirty};
 pub use output::{Output, OutputLink};
@@ -28,8 +30,7 @@ use flotte_cluster::handle::{DurableSession, Progress, QueueWatcher};
 use flotte_cluster::lease::boot_ns;
 use flotte_cluster::wire::{Origin, QueueLimits};
 use flotte_mqtt::packet::SubscribeOptions;
-use flotte_mqtt::reason::ReasonCode;
-use flotte_mqtt::session::{Inbound, InboundConfig, Outbound, OutboundConfig, Ticket};
+use flotte_mqtt::session::{Inbound, InboundConfig, Outbound, OutboundConfig};
 use flotte_mqtt::topic::{PackedFilter, SubscriptionFilter};
 use flotte_mqtt::{ClientId, PacketId, Version};
 use parking_lot::Mutex;
@@ -265,7 +266,7 @@ impl Session {
         &self.output
     }
 
-    /// The inbound half.
+    /// The inbound half. Lock it before the output.
     pub fn inbound(&self) -> &Mutex<Inbound> {
         &self.inbound
     }
@@ -366,14 +367,6 @@ impl Session {
     /// Tells whether the client can resume the session, on this node or another.
     pub fn is_resumable(&self) -> bool {
         self.is_durable() && !self.doomed.load(Ordering::Acquire)
-    }
-
-    /// Marks a publish of the client as placed or rejected. Its acknowledgement is then sent in order.
-    pub fn complete(&self, ticket: Ticket, reason: ReasonCode) {
-        self.inbound.lock().complete(ticket, reason);
-        if let Some(signal) = self.output.lock().signal() {
-            signal.raise(Wake::ACKS);
-        }
     }
 }
 

@@ -15,6 +15,7 @@ use super::frames::Affected;
 use super::meter::Meter;
 use super::table::LinkTable;
 use crate::id::{NodeId, NodeRef};
+use crate::lease::Lease;
 use crate::log_limit::LogLimit;
 use crate::meta::MetaMachine;
 use crate::net::{Network, OutboundLink};
@@ -42,6 +43,10 @@ pub trait Placement: Send + Sync {
     /// Called once for each target node. For a share pick it is called again, with [`Placed::Lost`], if the node fails before the
     /// member acknowledges the message. Must not block.
     fn placed(&self, node: NodeRef, placed: Placed);
+    /// Called instead of [`Placement::placed`] by the link's own task. It may write to a client while `lease` is held.
+    fn placed_by_reply(&self, node: NodeRef, placed: Placed, _lease: &Lease) {
+        self.placed(node, placed);
+    }
     /// Called when more of a large message has arrived at the target node. Must not block.
     fn progressed(&self) {}
 }
@@ -50,6 +55,7 @@ pub trait Placement: Send + Sync {
 pub struct Links {
     network: Network,
     meta: Arc<MetaMachine>,
+    lease: Arc<Lease>,
     /// Lock it after the meta state.
     peers: RwLock<LinkTable<Arc<Peer>>>,
     /// Worker threads push messages, but the link tasks run on the cluster's runtime.
@@ -62,6 +68,7 @@ type Waiter = Arc<dyn Placement>;
 
 struct Peer {
     node: NodeRef,
+    lease: Arc<Lease>,
     sender: Mutex<Sender<Waiter>>,
     meter: Meter,
     /// Signals that there is something to send.
@@ -74,10 +81,16 @@ struct Peer {
 }
 
 impl Links {
-    pub fn new(network: Network, meta: Arc<MetaMachine>, shutdown: CancellationToken) -> Self {
+    pub fn new(
+        network: Network,
+        meta: Arc<MetaMachine>,
+        lease: Arc<Lease>,
+        shutdown: CancellationToken,
+    ) -> Self {
         Links {
             network,
             meta,
+            lease,
             peers: RwLock::new(LinkTable::new()),
             runtime: tokio::runtime::Handle::current(),
             shutdown,
@@ -147,7 +160,12 @@ impl Links {
         }
         let meta = self.meta.read();
         let older = self.peers.write().open(to, &meta, || {
-            let peer = Peer::new(to, LIMITS, self.shutdown.child_token());
+            let peer = Peer::new(
+                to,
+                LIMITS,
+                Arc::clone(&self.lease),
+                self.shutdown.child_token(),
+            );
             let task = run(Arc::clone(&peer), self.network.clone());
             let span = info_span!("link", to = meta.name_of(to.node));
             self.runtime.spawn(task.instrument(span));
@@ -160,9 +178,15 @@ impl Links {
 }
 
 impl Peer {
-    fn new(node: NodeRef, limits: LinkLimits, ended: CancellationToken) -> Arc<Peer> {
+    fn new(
+        node: NodeRef,
+        limits: LinkLimits,
+        lease: Arc<Lease>,
+        ended: CancellationToken,
+    ) -> Arc<Peer> {
         Arc::new(Peer {
             node,
+            lease,
             sender: Mutex::new(Sender::new(limits)),
             meter: Meter::new(node.node),
             work: Notify::new(),
@@ -228,7 +252,7 @@ impl Peer {
             counter!("flotte_share_unkept_total").increment(unkept);
         }
         for (waiter, placed) in placed {
-            waiter.placed(self.node, placed);
+            waiter.placed_by_reply(self.node, placed, &self.lease);
         }
         if has_room {
             self.room.notify_waiters();
@@ -368,7 +392,12 @@ mod tests {
     async fn a_waiter_continues_once_sent_qos_0_has_freed_capacity() {
         let shutdown = CancellationToken::new();
         let meta = Arc::new(a_founded_machine(2));
-        let links = Links::new(network(&shutdown).await, meta, shutdown.clone());
+        let links = Links::new(
+            network(&shutdown).await,
+            meta,
+            Arc::default(),
+            shutdown.clone(),
+        );
         let to = NodeRef {
             node: NodeId(3),
             incarnation: 0,
@@ -377,7 +406,7 @@ mod tests {
             messages: 8,
             ..LIMITS
         };
-        let peer = Peer::new(to, limits, CancellationToken::new());
+        let peer = Peer::new(to, limits, Arc::default(), CancellationToken::new());
         links
             .peers
             .write()
@@ -402,7 +431,12 @@ mod tests {
         let shutdown = CancellationToken::new();
         // Node 2 is a member that will never be Up with incarnation 0. Node 3 is not known yet, so it is not gone.
         let meta = Arc::new(a_founded_machine(2));
-        let links = Links::new(network(&shutdown).await, meta, shutdown.clone());
+        let links = Links::new(
+            network(&shutdown).await,
+            meta,
+            Arc::default(),
+            shutdown.clone(),
+        );
         let (gone, on_its_way) = (NodeId(2), NodeId(3));
         for node in [gone, on_its_way] {
             let to = NodeRef {

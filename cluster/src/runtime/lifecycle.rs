@@ -250,7 +250,7 @@ impl Runtime {
         Ok(Incarnation {
             me,
             up_index,
-            links: Links::new(network(), meta(), end),
+            links: Links::new(network(), meta(), Arc::clone(&node.lease), end),
             barrier: Barriers::start(me, meta(), network(), &tasks),
             reads: Reads::start(node.id, network(), node.meta_group.clone(), &tasks),
             kicks: Arc::new(Kicker {

@@ -349,7 +349,7 @@ impl Inbound {
     }
 
     /// Publishes of this connection that are not acknowledged.
-    fn waiting(&self) -> usize {
+    pub fn waiting(&self) -> usize {
         self.acks.get().map_or(0, VecDeque::len)
     }
 
