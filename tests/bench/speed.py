@@ -30,6 +30,7 @@ CONNECTS = {
 CHURN_WINDOW = 8
 # With this many at once, connects share their commits.
 CROWD_WINDOW = 64
+STORM_WINDOW = 1_024
 
 
 def in_turns(bench, options, other=None):
@@ -73,6 +74,11 @@ def connect(bench, window):
             Figure("  rate", "per s", own, other=other)]
 
 
+def connect_and_stay(bench, window):
+    reports = in_turns(bench, f"connect --clients {bench.scaled(15_000)} --window {window} -d 0")
+    return [bench.against_peer(cpu_ratio(f"connects that stay, {window:,} at once", reports, "connect", goal=1.5))]
+
+
 def connect_over(bench, title, listener, options):
     with fresh(bench.broker, listener) as broker:
         time.sleep(SETTLE_S)
@@ -112,6 +118,8 @@ MEASUREMENTS = {
     "retained": retained,
     "connect": partial(connect, window=CHURN_WINDOW),
     "connect-crowd": partial(connect, window=CROWD_WINDOW),
+    "connect-stay": partial(connect_and_stay, window=CROWD_WINDOW),
+    "connect-stay-storm": partial(connect_and_stay, window=STORM_WINDOW),
     **{name: partial(connect_over, title=title, listener=listener, options=options) for name, (title, listener, options) in CONNECTS.items()},
     "latency": latency,
     "one-core": one_core,
