@@ -24,7 +24,7 @@ def idle(bench, title, listener, most, goal):
     def kib_each(program):
         with fresh(program, listener) as broker:
             time.sleep(SETTLE_S)
-            report = bench.load(f"idle --clients {count} -d {SETTLE_S}", broker)[0]
+            report = bench.load(f"idle --clients {count} -d {RELEASE_S}", broker)[0]
         return (report["steps"]["wait"]["resident_kib"] - report["resident_kib"]) / count
 
     other = kib_each(bench.peer) if listener == "mqtt" else None

@@ -109,7 +109,10 @@ impl Links {
             if !peer.ended.is_cancelled() {
                 let pushed = sender.push(message, waiter);
                 drop(sender);
-                peer.work.notify_one();
+                // A reply wakes the link's task anyway. The task then sends all that has collected, in one frame.
+                if !peer.meter.expects_reply(Instant::now()) {
+                    peer.work.notify_one();
+                }
                 return pushed;
             }
         }
