@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use flotte_tests::wire::prop;
 use flotte_tests::{
-    Client, Cluster, Received, Version, admin, connect, fresh, pubcomp, publish, until,
+    Client, Cluster, Received, Version, admin, connect, fresh, props, pubcomp, publish, until,
 };
 use tokio::time::timeout;
 
-use crate::common::{durable, numbers, on_shared, reconnect};
+use crate::common::{durable, numbers, on_shared, reconnect, take};
 
 /// Publishes `count` retained numbers, one window at a time, each to its own topic below `topic`.
 async fn retain(cluster: &Cluster, topic: &str, qos: u8, count: u16) {
@@ -223,5 +224,41 @@ fn a_replayed_message_does_not_come_behind_a_later_one_of_its_topic() {
         client.take("new").await;
         client.acknowledge(&first).await;
         client.take("last").await;
+    });
+}
+
+/// Most clients subscribe again after each connect. The replay has only the last message of a topic.
+#[test]
+fn subscribing_again_does_not_replace_the_queued_messages_of_a_retained_topic() {
+    const COUNT: u64 = 400;
+    on_shared(|cluster| async move {
+        let (id, topic) = (fresh("again"), fresh("again"));
+        let mut client = come(cluster, 0, &id).await;
+        client.subscribe(&topic, 1).await;
+        client.leave().await;
+        let mut publisher = reconnect(cluster.mqtt(0), Version::V5, connect(fresh("p"))).await;
+        for number in 1..=COUNT {
+            let packet = publish(&topic).qos1(number as u16).retain();
+            publisher.send(packet.payload(number.to_string())).await;
+        }
+        for number in 1..=COUNT {
+            publisher.recv_ack(4, number as u16).await;
+        }
+        // With this window, most of the queue is not read before the SUBACK.
+        let narrow = props()
+            .u32(prop::SESSION_EXPIRY, 300)
+            .u16(prop::RECEIVE_MAXIMUM, 1);
+        let mut client = reconnect(
+            cluster.mqtt(1),
+            Version::V5,
+            connect(&id).resume().props(narrow),
+        )
+        .await;
+        let first = client.recv_publish().await;
+        client.subscribe(&topic, 1).await;
+        client.acknowledge(&first).await;
+        let rest = take(&mut client, COUNT as usize - 1).await;
+        assert_eq!(numbers(&rest), Vec::from_iter(2..=COUNT));
+        publisher.publish(publish(&topic).qos1(1).retain()).await;
     });
 }

@@ -59,6 +59,7 @@ fn serve(shared: &Shared, session: &Arc<Session>, kept: Vec<KeptSubscription>) -
             id,
             since: session.output().lock().expect_replay(),
             upto: 0,
+            is_renewal: false,
             noted: Some(Noted::new(
                 replay.since,
                 String::from_utf8_lossy(&replay.after).into_owned(),

@@ -257,6 +257,7 @@ impl Connection {
             id,
             since: 0,
             upto: 0,
+            is_renewal: known && self.session.kept().is_some(),
             // A replay at QoS 0 may be lost with the connection, so the cluster does not track it.
             noted: (self.session.kept().is_some() && options.qos > QoS::AtMostOnce)
                 .then(Noted::default),

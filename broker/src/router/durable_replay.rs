@@ -24,16 +24,9 @@ const PAUSE: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(160);
 
 impl Router {
-    /// Prepares a replay that a new connection resumes. Waits for the client's backlog first, because older messages of a topic
-    /// must not follow its retained message. Returns `false` if the replay is cancelled.
+    /// Prepares a replay that a new connection resumes. Returns `false` if the replay is cancelled.
     pub(super) async fn resume(&self, replay: &mut Replay) -> Result<bool, Refused> {
-        let has_waited = |session: &Session| {
-            let next = session.output().lock().next_stored();
-            session
-                .kept()
-                .is_none_or(|kept| kept.session().has_had_all(next))
-        };
-        if !until(replay, has_waited).await {
+        if !replay.wait_for_backlog().await {
             return Ok(false);
         }
         if let Some(noted) = &mut replay.noted {
@@ -143,6 +136,12 @@ impl Router {
 }
 
 impl Replay {
+    /// Waits for what was queued before the connection, because older messages of a topic must not follow its retained message.
+    /// Returns `false` if the replay is cancelled.
+    pub(super) async fn wait_for_backlog(&self) -> bool {
+        until(self, Session::has_read_backlog).await
+    }
+
     /// Resolves when the client has acknowledged all replayed messages.
     pub fn acknowledged(&self) -> impl Future<Output = ()> + use<> {
         let session = Arc::clone(&self.session);

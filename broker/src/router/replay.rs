@@ -43,6 +43,8 @@ pub struct Replay {
     /// The last meta index to replay: a ReadIndex taken between the subscription's barrier and its SUBACK. It is 0 at first in a
     /// replay that a new connection resumes.
     pub upto: u64,
+    /// A durable session has subscribed to this filter again. Its queue may hold older messages that it must still get.
+    pub is_renewal: bool,
     /// The progress that the cluster records. `None` if the replay ends with the connection.
     pub noted: Option<Noted>,
 }
@@ -84,6 +86,9 @@ impl Router {
     /// its end must be reported to the cluster.
     pub async fn replay(&self, mut replay: Replay) -> Result<Option<Replay>, Refused> {
         if replay.upto == 0 && !self.resume(&mut replay).await? {
+            return Ok(None);
+        }
+        if replay.is_renewal && !replay.wait_for_backlog().await {
             return Ok(None);
         }
         let after = replay.noted.as_ref().map(|noted| noted.after.clone());
@@ -201,7 +206,8 @@ impl Router {
             let replayed = Replayed {
                 index,
                 upto: replay.upto,
-                is_alone: Replayed::is_recent(index, replay.upto)
+                is_alone: !replay.is_renewal
+                    && Replayed::is_recent(index, replay.upto)
                     && is_alone(others.as_deref(), &message.topic),
             };
             let qos = message.qos.min(allowed);

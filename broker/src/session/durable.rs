@@ -142,6 +142,13 @@ impl ShareMember {
 }
 
 impl Session {
+    /// Tells whether all messages that waited in the durable queue before this connection were read from it.
+    pub fn has_read_backlog(&self) -> bool {
+        let next = self.output().lock().next_stored();
+        self.kept()
+            .is_none_or(|kept| kept.session().has_had_all(next))
+    }
+
     /// Adds the drops of the durable queue to the notes. The replica reports none of them, so their time is that of this call.
     pub fn note_overflows(&self) {
         if let Some(count @ 1..) = self.kept().map(Durable::take_overflows) {
