@@ -1,6 +1,7 @@
 // All views, and their places in the navigation.
 
 import { bans } from "./views/bans.js";
+import { bridges } from "./views/bridges.js";
 import { client } from "./views/client.js";
 import { clients } from "./views/clients.js";
 import { listeners } from "./views/listeners.js";
@@ -46,7 +47,14 @@ export const SECTIONS = [
     ],
   },
   { title: "Shared groups", short: "Shared", icon: "shares", views: [{ path: "shares", view: shares }] },
-  { title: "Listeners", icon: "listeners", views: [{ path: "listeners", view: listeners }] },
+  {
+    title: "Listeners",
+    icon: "listeners",
+    views: [
+      { path: "listeners", view: listeners, tab: "Listeners" },
+      { path: "bridges", view: bridges, tab: "Bridges" },
+    ],
+  },
   { title: "Nodes", icon: "nodes", views: [{ path: "nodes", view: nodes }] },
 ];
 
@@ -55,7 +63,7 @@ const notFound = () => () => heading("No such view", "This address leads nowhere
 export function findView(path) {
   for (const section of SECTIONS) {
     const found = section.views.find((view) => view.path === path);
-    if (found) return { ...found, section, title: found.tab ? `${found.tab} · ${section.title}` : section.title };
+    if (found) return { ...found, section, title: [...new Set([found.tab ?? section.title, section.title])].join(" · ") };
   }
   return { view: notFound, title: "No such view" };
 }

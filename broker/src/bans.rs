@@ -34,7 +34,10 @@ pub(crate) async fn close_banned(shared: Arc<Shared>, client: Option<String>) {
             Some(client) => Vec::from_iter(shared.registry.find(&client)),
             None => shared.registry.all(),
         };
-        let banned = sessions.iter().filter(|one| is_banned(&shared, one));
+        let clients = sessions
+            .iter()
+            .filter(|one| !shared.bridges.own(&one.client));
+        let banned = clients.filter(|one| is_banned(&shared, one));
         banned.map(|session| close(session)).collect::<Vec<_>>()
     });
     let closed = futures::future::join_all(search.await.unwrap_or_default());

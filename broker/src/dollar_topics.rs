@@ -58,7 +58,7 @@ impl DollarWarnings {
             DollarTopics::Allow => warn!(
                 client,
                 topic,
-                "this client's publishes to `$SYS` or `$share` are dropped, regardless of `mqtt.dollar_topics`"
+                "this client's publishes to the broker's own `$` topics are dropped, regardless of `mqtt.dollar_topics`"
             ),
         }
         true

@@ -66,7 +66,7 @@ pub fn reference(shared: &Shared, listener: &Listener, reason: ReasonCode) -> Op
 /// Drains all clients and waits until they are gone. At `until`, or on `hurry`, the rest are closed at once.
 pub async fn send_away(shared: &Arc<Shared>, until: Instant, hurry: &CancellationToken) {
     let time = until.saturating_duration_since(Instant::now());
-    let mut round = Round::new(time, connected(shared));
+    let mut round = Round::new(time, shared.movable_clients());
     shared.departures.too_early.store(0, Ordering::Relaxed);
     let clients = round.waiting.len();
     if clients > 0 {
@@ -87,10 +87,10 @@ pub async fn send_away(shared: &Arc<Shared>, until: Instant, hurry: &Cancellatio
                 finish.await;
             }
         }
-        // Wait for the final packets and for the clients' earlier publishes, which are still in flight.
+        // Wait for the bridges, for the final packets and for the clients' earlier publishes, which are still in flight.
         let left =
             || shared.closing.load(Ordering::Acquire) + shared.lingering.load(Ordering::Acquire);
-        while left() > 0 {
+        while shared.bridges.held() + left() > 0 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
@@ -118,12 +118,6 @@ pub async fn send_some_away(sessions: Vec<Arc<Session>>, time: Duration) {
         round.hurries |= Instant::now() >= until;
         round.advance();
     }
-}
-
-fn connected(shared: &Shared) -> Vec<Arc<Session>> {
-    let mut all = shared.registry.all();
-    all.retain(|session| session.is_connected());
-    all
 }
 
 /// One pass of a drain over a set of clients.
@@ -224,7 +218,7 @@ impl Round {
             if left > 0 || shared.registry.is_opening() {
                 continue;
             }
-            self.waiting = connected(shared);
+            self.waiting = shared.movable_clients();
             if self.waiting.is_empty() {
                 return;
             }

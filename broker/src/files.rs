@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::admin_access::{AdminAccess, TokensError, TokensFile};
 use crate::auth::acl::{Acl, AclFileError};
 use crate::auth::{AuthFileError, Authenticator, SetupError};
+use crate::bridge::Credentials;
 use crate::config::{Config, admin};
 use crate::otlp::Collector;
 use crate::transport::{Layering, NodeTls, Tls, TlsError};
@@ -38,16 +39,17 @@ pub enum FileError {
     #[error(transparent)]
     Tokens(#[from] TokensError),
     #[error(transparent)]
-    Collector(#[from] SetupError),
+    Setup(#[from] SetupError),
     #[error("node.data_dir = {data_dir:?}: {file:?} is a file and has to be a directory")]
     DataDirectory { data_dir: PathBuf, file: PathBuf },
 }
 
 impl Files {
     /// Whether the rules name users although no client can authenticate as a user.
-    pub fn rules_name_nobody(&self) -> bool {
+    pub fn rules_name_nobody(&self, config: &Config) -> bool {
         let rules = self.acl.rules();
-        !self.auth.proves_users() && rules.is_some_and(|rules| rules.name_users())
+        let has_sn_users = config.listeners.iter().any(|one| !one.sn_users.is_empty());
+        !self.auth.proves_users() && !has_sn_users && rules.is_some_and(|rules| rules.name_users())
     }
 
     /// Reads all files; blocks. Returns every error, not only the first.
@@ -60,7 +62,10 @@ impl Files {
             true => Acl::always_on(&config.acl),
             false => Acl::new(&config.acl),
         };
-        let acl = or_record(acl, &mut errors);
+        let mut acl = or_record(acl, &mut errors);
+        if let Some(acl) = acl.as_mut().filter(|_| config.sparkplug.aware) {
+            acl.map_certificates();
+        }
         let packet_bytes_max = config.mqtt.max_packet_size.value();
         let layerings = config.listeners.iter().filter_map(|listener| {
             let layering = Layering::new(listener, &config.auth, packet_bytes_max);
@@ -74,6 +79,9 @@ impl Files {
         let node_tls = node_tls.and_then(|read| or_record(read, &mut errors));
         let admin = admin_access(&config.admin, &mut errors);
         let collector = or_record(Collector::new(&config.otlp), &mut errors).flatten();
+        for bridge in &config.bridges {
+            or_record(Credentials::read(bridge), &mut errors);
+        }
         or_record(data_directory(&config.node.data_dir), &mut errors);
         match (auth, acl) {
             (Some(auth), Some(acl)) if errors.is_empty() => Ok(Files {

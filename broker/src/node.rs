@@ -31,7 +31,7 @@ use crate::local::LocalClients;
 use crate::notices::Notices;
 use crate::reload::{self, Reloader};
 use crate::router::Router;
-use crate::state::{Listeners, PendingConnects, Shared};
+use crate::state::{Bridges, Listeners, PendingConnects, Shared};
 use crate::sys::{Sys, publish_client_events};
 use crate::{legacy_sessions, log, metrics, ports};
 
@@ -116,7 +116,7 @@ fn files(config: &Config) -> Result<Files, Exit> {
         }
         Exit::BadConfiguration
     })?;
-    if files.rules_name_nobody() {
+    if files.rules_name_nobody(config) {
         warn!("{NOBODY}");
     }
     Ok(files)
@@ -271,6 +271,7 @@ fn share(
         events,
         presence: config.sys.client_events.then(Presence::default),
         listeners: Listeners(listeners.iter().map(Listener::info).cloned().collect()),
+        bridges: Bridges::new(&config.bridges),
         connections: Default::default(),
         connections_most: Default::default(),
         pending: PendingConnects::new(config.mqtt.pending_connect_bytes.as_usize()),
@@ -359,6 +360,10 @@ impl Running {
             Exit::Unreachable
         })?;
         let workers = Arc::new(workers);
+        crate::bridge::start(&self.shared, &workers, self.stop_listeners.clone()).map_err(|e| {
+            error!(error = %e, "cannot start the thread of the bridges");
+            Exit::Unreachable
+        })?;
         let clients_max = self.shared.config.limits.max_connections;
         self.shared.admission.descriptors.begin(clients_max);
         let mut ready = String::from("ready");

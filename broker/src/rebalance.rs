@@ -59,8 +59,7 @@ pub fn is_even(counts: &[u64]) -> bool {
 
 /// Returns this node's load. With `shed`, also starts shedding clients, unless the node already sheds or drains.
 pub fn handle_load(shared: &Arc<Shared>, shed: Option<Shed>) -> Load {
-    let mut sessions = shared.registry.all();
-    sessions.retain(|session| session.is_connected());
+    let sessions = shared.movable_clients();
     let clients = sessions.len() as u64;
     if let Some(shed) = shed
         && shared.departures.reason().is_none()

@@ -28,7 +28,7 @@ pub(crate) async fn publish(
     wanted: Wanted,
 ) -> Option<WillPlaced> {
     let author = fired.will.author.clone();
-    let Some(message) = will_message(fired, key) else {
+    let Some(mut message) = will_message(fired, key) else {
         warn!("cannot decode a will");
         return Some(done());
     };
@@ -39,6 +39,14 @@ pub(crate) async fn publish(
             note(&shared, &message, "rule", "is not allowed by the rules");
             return Some(done());
         }
+    }
+    if shared.config.sparkplug.aware {
+        // The client may have connected before the cluster was aware.
+        if shared.config.sparkplug.reserves(&message.topic) {
+            note(&shared, &message, "rule", "is reserved for the broker");
+            return Some(done());
+        }
+        crate::sparkplug::store(&shared, &mut message).await.ok()?;
     }
     route(shared, message, wanted).await
 }

@@ -116,6 +116,11 @@ impl Cluster {
         self.node.id
     }
 
+    /// The id of the cluster; 0 until this node is a member of one.
+    pub fn cluster_id(&self) -> u64 {
+        self.node.identity.cluster_id()
+    }
+
     /// Changes whenever a route that this topic might match changes. Read it before [`Cluster::destinations`].
     pub fn route_epoch(&self, topic: &str) -> u64 {
         self.node.meta.epochs().of_topic(topic)

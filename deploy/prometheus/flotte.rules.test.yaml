@@ -580,3 +580,32 @@ tests:
               summary: "The Flotte cluster mqtt refuses admin requests: bad_token"
               description: "At least ten were refused in 15 minutes. A program has lost its access, or somebody is guessing. The audit log names the caller."
               runbook_url: deploy/docs/monitoring.md#flotteadminrequestsrefused
+
+  - name: a bridge is down only if no node has it up, and behind only while it is up
+    interval: 1m
+    input_series:
+      - series: flotte_bridge_up{job="mqtt", instance="a", bridge="cloud"}
+        values: 1x9 0x30
+      - series: flotte_bridge_up{job="mqtt", instance="b", bridge="cloud"}
+        values: 0x21 1x18
+      - series: flotte_bridge_lag_seconds{job="mqtt", instance="a", bridge="cloud"}
+        values: 0x9 400x30
+    alert_rule_test:
+      - {eval_time: 9m, alertname: FlotteBridgeDown, exp_alerts: []}
+      - eval_time: 16m
+        alertname: FlotteBridgeDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, bridge: cloud}
+            exp_annotations:
+              summary: "The bridge cloud of the Flotte cluster mqtt is down"
+              description: "Messages wait in its queue until that is full. `flotte ctl bridges` gives the reason."
+              runbook_url: deploy/docs/monitoring.md#flottebridgedown
+      - {eval_time: 21m, alertname: FlotteBridgeBehind, exp_alerts: []}
+      - eval_time: 35m
+        alertname: FlotteBridgeBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, bridge: cloud}
+            exp_annotations:
+              summary: "The bridge cloud of the Flotte cluster mqtt is more than five minutes behind"
+              description: "It connects, but the line or the remote broker takes messages too slowly or not at all."
+              runbook_url: deploy/docs/monitoring.md#flottebridgebehind

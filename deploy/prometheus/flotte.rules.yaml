@@ -295,3 +295,23 @@ groups:
           summary: "The Flotte cluster {{ $labels.job }} refuses admin requests: {{ $labels.reason }}"
           description: "At least ten were refused in 15 minutes. A program has lost its access, or somebody is guessing. The audit log names the caller."
           runbook_url: deploy/docs/monitoring.md#flotteadminrequestsrefused
+
+      - alert: FlotteBridgeDown
+        expr: max by (namespace, job, bridge) (flotte_bridge_up) == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The bridge {{ $labels.bridge }} of the Flotte cluster {{ $labels.job }} is down"
+          description: "Messages wait in its queue until that is full. `flotte ctl bridges` gives the reason."
+          runbook_url: deploy/docs/monitoring.md#flottebridgedown
+
+      - alert: FlotteBridgeBehind
+        expr: max by (namespace, job, bridge) (flotte_bridge_lag_seconds) > 300 and on (namespace, job, bridge) max_over_time(flotte_bridge_up[5m]) == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The bridge {{ $labels.bridge }} of the Flotte cluster {{ $labels.job }} is more than five minutes behind"
+          description: "It connects, but the line or the remote broker takes messages too slowly or not at all."
+          runbook_url: deploy/docs/monitoring.md#flottebridgebehind

@@ -70,7 +70,7 @@ class Contract:
         self.processes, self.flotte, self.succeeded = processes, flotte, set()
         self.token = processes.run(flotte, "token", "new", "tokens", "test", "--role=operator").strip()
         tls = processes.run(flotte, "config", "dev-certs", ".").replace("127.0.0.1:8883", "127.0.0.1:0")
-        (processes.directory / "flotte.toml").write_text(f'{tls}\n[admin]\ntokens_file = "tokens"\n')
+        (processes.directory / "flotte.toml").write_text(f'{tls}\n[admin]\ntokens_file = "tokens"\n[sparkplug]\naware = true\n')
         self.nodes = self.start("node", 3)
         self.api = Api(self.nodes[0], self.token, self.succeeded)
 
@@ -94,10 +94,13 @@ class Contract:
         trace = api("POST /traces", 201, body={"topic": "plant/#", "payloads": True})["id"]
         api("POST /publish", body={"topic": "plant/pump", "payload": "on", "qos": 1, "retain": True})
         api("POST /bans", 201, body={"kind": "user", "value": "gone", "duration_s": 600})
-        for name in "nodes groups listeners certificates doctor clients top sessions shares retained retained/levels bans traces".split():
+        for name in "nodes groups listeners bridges certificates doctor clients top sessions shares retained retained/levels bans traces".split():
             api.items(f"GET /{name}")
         for name in "status overview me rebalance openapi.json".split():
             api(f"GET /{name}")
+        for rest in ("NBIRTH/edge", "DBIRTH/edge/pump", "DDEATH/edge/pump"):
+            api("POST /publish", body={"topic": f"spBv1.0/plant/{rest}", "payload_base64": "CAE="})
+        api.items("GET /sparkplug", group="plant")
         api.items("GET /receivers", topic="plant/pump")
         api.items("GET /clients/{id}/events", id="live")
         api.items("GET /traces/{id}/records", id=trace)

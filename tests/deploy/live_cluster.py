@@ -109,6 +109,13 @@ jwt.jwks_url = "http://127.0.0.1:{services.server_port}/keys"
 jwt.issuer = "test"
 jwt.audience = "flotte"
 password-file.file = "passwords"
+
+# The service on the other side is no broker, so this bridge stays down.
+[[bridge]]
+name = "cloud"
+address = "127.0.0.1:{services.server_port}"
+direction = "in"
+topics = ["commands/#"]
 """)
 
 

@@ -1,13 +1,14 @@
 //! Fault tests. A seeded schedule kills, pauses, restarts and partitions real nodes under client load. Then the cluster is healed
 //! and the recorded history is checked. A failure prints the seed, the steps so far, violations with their events, and the path
 //! of the history. `flotte verify` runs in parallel; its clients have durable sessions and change nodes. A second kind of run, in
-//! `durable`, breaks several nodes at once and checks durable sessions.
+//! `durable`, breaks several nodes at once and checks durable sessions. A third, in `bridge`, breaks a bridge.
 //!
 //! `FLOTTE_FAULTS_SEED` sets the first seed. `FLOTTE_FAULTS_MINUTES` sets the duration of the ignored long test, which also
 //! changes the membership. `FLOTTE_FAULTS_RUN` restricts that test to one kind of run.
 
 mod actor;
 mod arena;
+mod bridge;
 mod checker;
 mod durable;
 mod history;
@@ -44,7 +45,7 @@ const SHOWN_OF_EACH: usize = 3;
 /// The first feature level at which durable sessions outlive their nodes.
 const KEPT_SESSIONS: u64 = 4;
 /// The kinds of long runs. The seed selects one.
-const RUNS: [&str; 5] = ["durable", "live", "single", "mixed", "upgraded"];
+const RUNS: [&str; 6] = ["durable", "live", "single", "mixed", "upgraded", "bridge"];
 
 /// Prints what is needed to understand a failed run, however it failed.
 struct Report {
@@ -255,6 +256,11 @@ fn durable_sessions_outlive_faults_of_a_cluster_of_one() {
     block_on(durable::run(first_seed(), Length::Short, Setting::Single));
 }
 
+#[test]
+fn a_bridge_loses_nothing_on_a_line_that_breaks() {
+    block_on(bridge::run(first_seed(), 1));
+}
+
 /// Runs consecutive seeds until the time is up.
 #[test]
 #[ignore = "tests/run --long --minutes N runs it"]
@@ -275,6 +281,7 @@ fn promises_hold_through_the_faults_of_many_seeds() {
             ("live", _) => block_on(run(seed, Length::Long, None)),
             // A short run changes no members. Removing the old node would raise the feature level.
             ("mixed", old) => block_on(run(seed, Length::Short, old)),
+            ("bridge", _) => block_on(bridge::run(seed, 6)),
             ("single", _) => durable(Setting::Single),
             ("upgraded", Some(old)) => durable(Setting::UpgradedFrom(old)),
             ("durable" | "upgraded", _) => durable(Setting::Three),

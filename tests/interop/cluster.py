@@ -190,6 +190,7 @@ class Cluster:
             f'[cluster]\nbind = "127.0.0.1:{node.cluster}"\njoin = {json.dumps(peers)}\nbootstrap_expect = {NODES}'
             f"\nnode_down_after_ms = {DOWN_AFTER_MS}",
             f'[admin]\nbind = "127.0.0.1:{node.admin}"',
+            "[sparkplug]\naware = true\nreplace_death_timestamp = true",
             *(self._listener(node, transport) for transport in self.transports),
         ]
         if "tls" in self.transports:

@@ -10,6 +10,7 @@ import sys
 import bridges
 import cli_steps
 import failover
+import sparkplug
 from clients.paho_client import PahoClient
 from cluster import Cluster
 from families import TRANSPORTS, Families
@@ -54,6 +55,8 @@ def run(table, cluster, rows, only):
         for row in taken:
             row.result()
     failover.run(table, cluster, rows, other)
+    if only in "pysparkplug":
+        sparkplug.run_steps(table, cluster)
 
 
 def take_row(table, scene):

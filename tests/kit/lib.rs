@@ -4,10 +4,12 @@
 //! sides of a comparison.
 
 pub mod admin;
+pub mod bridge;
 pub mod broker;
 pub mod client;
 pub mod cluster;
 pub mod dns;
+pub mod line;
 pub mod log;
 pub mod netns;
 pub mod packets;
@@ -28,6 +30,7 @@ pub mod wire;
 pub use broker::{Broker, Launch};
 pub use client::Client;
 pub use cluster::Cluster;
+pub use line::Line;
 pub use packets::*;
 pub use received::{Received, Value};
 pub use run::{block_on, fresh, until};

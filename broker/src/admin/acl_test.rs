@@ -104,8 +104,11 @@ fn decide(shared: &Shared, who: &Subject, ask: &AclTest) -> Result<AclDecision, 
     } else {
         let topic =
             TopicName::try_from(ask.topic.as_str()).map_err(|error| format!("topic: {error}"))?;
-        if shared.config.mqtt.refuses_topic(&topic) {
-            let rule = "`mqtt.dollar_topics`".into();
+        if shared.config.refuses_topic(&topic) {
+            let rule = match shared.config.sparkplug.reserves(&topic) {
+                true => "`sparkplug.aware`".into(),
+                false => "`mqtt.dollar_topics`".into(),
+            };
             return Ok(AclDecision {
                 allowed: false,
                 rule,

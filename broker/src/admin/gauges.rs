@@ -12,6 +12,7 @@ use crate::sys::Census;
 /// Sets the gauges that are not updated anywhere else.
 pub(super) fn record(shared: &Shared) {
     sessions(shared);
+    super::bridges::record(shared);
     let kept = shared.cluster().usage();
     gauge!("flotte_kept_sessions").set(kept.sessions as f64);
     gauge!("flotte_kept_wills_bytes").set(kept.bytes as f64);

@@ -7,6 +7,7 @@ mod api;
 mod audit;
 mod backup;
 mod bans;
+mod bridges;
 mod clients;
 mod doctor;
 mod escape;
@@ -40,6 +41,7 @@ mod samples;
 mod server;
 mod sessions;
 mod shares;
+mod sparkplug;
 mod subscriptions;
 mod top;
 mod topics;
@@ -220,6 +222,8 @@ fn routes() -> Router<Context> {
         .merge(sessions::routes())
         .merge(groups::routes())
         .merge(shares::routes())
+        .merge(sparkplug::routes())
+        .merge(bridges::routes())
         .merge(subscriptions::routes())
         .merge(top::routes())
         .merge(why::routes())

@@ -69,6 +69,7 @@ static FILES: LazyLock<Vec<File>> = files![
     "vendor/uplot-1.6.32/uPlot.min.css",
     "views.css",
     "views/bans.js",
+    "views/bridges.js",
     "views/client.js",
     "views/clients.js",
     "views/listeners.js",

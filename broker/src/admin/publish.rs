@@ -155,6 +155,10 @@ async fn place(shared: &Shared, mut message: Outgoing) -> Result<bool, Failure> 
         let detail = "the disk of this node is full, so nothing was published: ask another node";
         return Err(Failure::NoRoom(detail));
     }
+    if shared.config.sparkplug.aware {
+        let stored = crate::sparkplug::store(shared, &mut message).await;
+        stored.map_err(|_| Failure::Interrupted)?;
+    }
     if message.retain {
         message.retain_index = retain(shared, &message).await?;
     }

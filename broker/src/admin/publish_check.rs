@@ -84,6 +84,8 @@ fn topic(text: &str, config: &Config) -> Result<TopicName, Invalid> {
     let topic = TopicName::try_from(text).map_err(|why| Invalid::field("topic", why))?;
     let why = if topic.level_count() > usize::from(config.mqtt.max_topic_levels) {
         "it has more levels than `mqtt.max_topic_levels`"
+    } else if config.sparkplug.reserves(&topic) {
+        "only the broker writes to `$sparkplug/`: see `sparkplug.aware`"
     } else if config.mqtt.refuses_topic(&topic) {
         "topics that begin with `$` are reserved: see `mqtt.dollar_topics`"
     } else {

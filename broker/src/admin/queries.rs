@@ -102,6 +102,7 @@ pub(crate) async fn answer(context: Context, query: AdminQuery) -> Option<Bytes>
     }
     one_of! {
         super::bans::CloseBanned,
+        super::bridges::FindBridges,
         super::clients::FindClients,
         super::events::EventsOf,
         super::live::PollLive,

@@ -44,6 +44,7 @@ pub(super) fn of_operation(context: &Context, status: &Status) -> Vec<String> {
     let mut problems = status.problems.clone();
     problems.extend(context.reloader.problems());
     problems.extend(shared.auth.outages());
+    problems.extend(super::bridges::problems(shared));
     problems.extend(shared.router.tracer().outage());
     if shared.cluster().is_restoring() {
         problems.push(backup::Error::Unfinished.to_string());

@@ -4,6 +4,7 @@
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use flotte_cluster::descriptors::{limit, reserve};
 use rustix::io::fcntl_dupfd_cloexec;
@@ -21,6 +22,8 @@ const AHEAD_MAX: usize = 64;
 pub struct Descriptors {
     /// The lowest number of the range. Set once the node has opened its own files.
     first: OnceLock<RawFd>,
+    /// The clients that need no descriptor: those of MQTT-SN.
+    pub exempt: AtomicUsize,
 }
 
 impl Descriptors {
@@ -53,6 +56,7 @@ impl Descriptors {
     /// Whether this many clients nearly exhaust the range.
     pub fn are_short(&self, clients: usize) -> bool {
         let max = self.clients_max();
+        let clients = clients.saturating_sub(self.exempt.load(Ordering::Relaxed));
         clients + (max / 16).clamp(1, AHEAD_MAX) >= max
     }
 
@@ -61,10 +65,11 @@ impl Descriptors {
         let (is_apart, moved) = match &socket {
             Accepted::Tcp(stream) => self.above(stream),
             Accepted::Unix(stream) => self.above(stream),
+            Accepted::Pipe(_) => return Ok(socket),
         };
         match (moved, &socket) {
             (Some(moved), Accepted::Tcp(_)) => Ok(Accepted::Tcp(moved.into())),
-            (Some(moved), Accepted::Unix(_)) => Ok(Accepted::Unix(moved.into())),
+            (Some(moved), _) => Ok(Accepted::Unix(moved.into())),
             (None, _) if is_apart => Ok(socket),
             (None, _) => Err(socket),
         }
@@ -90,7 +95,17 @@ mod tests {
         match socket {
             Accepted::Tcp(stream) => stream.as_raw_fd(),
             Accepted::Unix(stream) => stream.as_raw_fd(),
+            Accepted::Pipe(_) => panic!("a pipe has no descriptor"),
         }
+    }
+
+    #[test]
+    fn exempt_clients_cause_no_shortage() {
+        let descriptors = Descriptors::default();
+        let max = descriptors.clients_max();
+        assert!(descriptors.are_short(max));
+        descriptors.exempt.store(max, Ordering::Relaxed);
+        assert!(!descriptors.are_short(max));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 use flotte_mqtt::reason::ReasonCode;
 use tokio::time::{Instant, sleep_until};
 
+use super::acl::Glob;
 use super::http::is_outage;
 use super::login::Verdict;
 use super::{Attempt, AuthError, Authenticator, Identity, Passwords, Proof, shown_name};
@@ -24,6 +25,7 @@ impl Authenticator {
             verdict = Err(error);
         }
         let (method, result) = match &verdict {
+            Ok(identity) if identity.proof == Proof::Address => ("address", "ok"),
             Ok(identity) => (
                 identity.proof.method().map_or("anonymous", Method::as_str),
                 "ok",
@@ -40,6 +42,9 @@ impl Authenticator {
     }
 
     async fn decide(&self, attempt: &Attempt<'_>) -> Result<Identity, AuthError> {
+        if attempt.listener.is_sn() {
+            return self.decide_by_address(attempt);
+        }
         // The password file ignores a client without a user name.
         let file = self.passwords.as_ref().zip(attempt.name());
         let mut parts = self.chain.splitn(2, |method| {
@@ -163,6 +168,19 @@ impl Authenticator {
             }
         }
         false
+    }
+
+    /// An MQTT-SN client has no credentials that a method could check.
+    fn decide_by_address(&self, attempt: &Attempt<'_>) -> Result<Identity, AuthError> {
+        let users = attempt.listener.sn_users.iter();
+        let mut near = users.filter(|user| user.network.contains(attempt.peer.ip()));
+        match near.find(|user| Glob::new(&user.client).matches(attempt.client)) {
+            Some(user) => Ok(Identity::new(
+                Some(user.name.as_str().into()),
+                Proof::Address,
+            )),
+            None => self.unclaimed(attempt),
+        }
     }
 
     /// Decides about a client that no method has claimed.

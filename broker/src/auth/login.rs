@@ -56,6 +56,8 @@ pub enum Proof {
     Certificate,
     Jwt,
     Http,
+    /// `sn.users` names the user of the client's address and identifier.
+    Address,
 }
 
 /// The answer of a method: yes, "not mine" (`Ok(None)`), or no.
@@ -131,7 +133,7 @@ impl Proof {
     /// The method that accepted the client.
     pub(super) fn method(self) -> Option<Method> {
         match self {
-            Proof::Anonymous => None,
+            Proof::Anonymous | Proof::Address => None,
             Proof::PasswordFile => Some(Method::PasswordFile),
             Proof::Certificate => Some(Method::Certificate),
             Proof::Jwt => Some(Method::Jwt),

@@ -31,7 +31,7 @@ pub use hash::{Hash, HashError, hash_new};
 pub use login::{Attempt, AuthError, Identity, Proof, SetupError, shown_name};
 pub use password_file::{FILE_BYTES_MAX, PasswordFileError, PasswordTable, ProblemKind, is_blank};
 pub use problem::Problem;
-pub(crate) use service::{Connector, read_headers, root_cause};
+pub(crate) use service::{Connector, read_headers, root_cause, trusted_roots};
 
 use http::Http;
 use jwt::Jwt;

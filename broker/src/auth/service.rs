@@ -18,7 +18,7 @@ use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 use tracing::{info, warn};
 
-pub(crate) use self::connector::Connector;
+pub(crate) use self::connector::{Connector, trusted_roots};
 pub(crate) use self::headers::read_headers;
 use super::login::SetupError;
 use crate::config::{Size, Url};

@@ -1,14 +1,16 @@
-//! `flotte config check | show | default | reference | dev-certs`: checks or prints a configuration without starting a node.
+//! `flotte config check | show | default | reference | dev-certs | import-mosquitto`: checks or prints a configuration without
+//! starting a node.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use clap::Subcommand;
 
 use super::serve::{a_file, refused};
-use super::{dev_certs, written};
+use super::{dev_certs, import_mosquitto, written};
 use crate::config::{Config, FILE_VARIABLE, Sources, default_file, effective_values, reference};
 use crate::files::{Files, NOBODY};
 use crate::interface::output::{note, print};
@@ -50,6 +52,15 @@ pub enum Command {
         #[arg(long, default_value_t = dev_certs::VALID_DAYS, value_parser = clap::value_parser!(u16).range(1..))]
         days: u16,
     },
+    /// Convert a mosquitto.conf, and name each line that has no equal.
+    ///
+    /// A listener or bridge with a restriction that Flotte cannot express is written as a comment, and the exit code is 1.
+    ImportMosquitto {
+        /// The mosquitto.conf. The files of its `include_dir` are read, too.
+        file: PathBuf,
+        /// The file to create. Default: stdout.
+        output: Option<PathBuf>,
+    },
 }
 
 impl Command {
@@ -59,8 +70,11 @@ impl Command {
             Self::Check { file, no_files } => check(file, no_files),
             Self::Show { file } => show(file),
             Self::Default { file: None } => written(print(&default_file())),
-            Self::Default { file: Some(path) } => make_default_file(&path),
+            Self::Default { file: Some(path) } => create_file(&path, &default_file(), 0o666),
             Self::DevCerts { dir, hosts, days } => make_dev_certs(dir, &hosts, days),
+            Self::ImportMosquitto { file, output } => {
+                import_mosquitto::run(&file, output.as_deref())
+            }
             Self::Reference => written(print(&reference())),
         }
     }
@@ -90,7 +104,7 @@ fn check(file: Option<PathBuf>, no_files: bool) -> Exit {
                     note(format_args!("warning: {warning}"));
                 }
             }
-            if files.rules_name_nobody() {
+            if files.rules_name_nobody(&loaded.config) {
                 note(format_args!("warning: {NOBODY}"));
             }
             for warning in files.acl.rules().iter().flat_map(|rules| rules.warnings()) {
@@ -123,9 +137,11 @@ fn make_dev_certs(dir: PathBuf, hosts: &[String], days: u16) -> Exit {
     written(print(&dev_certs::configuration(&dir, "127.0.0.1:8883")))
 }
 
-fn make_default_file(path: &Path) -> Exit {
-    let made = OpenOptions::new().write(true).create_new(true).open(path);
-    match made.and_then(|mut file| file.write_all(default_file().as_bytes())) {
+/// Writes a new file with the permissions `mode`, less the umask.
+pub(super) fn create_file(path: &Path, text: &str, mode: u32) -> Exit {
+    let mut options = OpenOptions::new();
+    let made = options.write(true).create_new(true).mode(mode).open(path);
+    match made.and_then(|mut file| file.write_all(text.as_bytes())) {
         Ok(()) => Exit::Done,
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
             note(format_args!(

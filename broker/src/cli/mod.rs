@@ -8,6 +8,7 @@ mod ctl;
 mod dev;
 mod dev_certs;
 mod edited_file;
+mod import_mosquitto;
 mod kubernetes;
 mod passwd;
 mod serve;

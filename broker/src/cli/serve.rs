@@ -36,6 +36,9 @@ pub struct Arguments {
     /// The address of the listener `ws`.
     #[arg(long, value_name = "ADDR:PORT")]
     pub ws_bind: Option<String>,
+    /// The UDP address of the listener `mqtt-sn`.
+    #[arg(long, value_name = "ADDR:PORT")]
+    pub sn_bind: Option<String>,
     /// The address for other nodes.
     #[arg(long, value_name = "ADDR:PORT")]
     pub cluster_bind: Option<String>,
@@ -122,6 +125,7 @@ impl Arguments {
             word("--data-dir", "node.data_dir", self.data_dir),
             word("--mqtt-bind", "listener.mqtt.bind", self.mqtt_bind),
             word("--ws-bind", "listener.ws.bind", self.ws_bind),
+            word("--sn-bind", "listener.mqtt-sn.bind", self.sn_bind),
             word("--cluster-bind", "cluster.bind", self.cluster_bind),
             word(
                 "--cluster-advertise",

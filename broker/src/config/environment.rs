@@ -1,6 +1,7 @@
 //! Maps environment variable names to configuration keys, and suggests the right name for a misspelled variable. Values are read
 //! only to recognise the variables that Kubernetes sets.
 
+use super::layer::split_repeated;
 use super::{known_keys, nearest};
 
 const PREFIX: &str = "FLOTTE_";
@@ -19,7 +20,7 @@ const OTHERS: [&str; 7] = [
 /// The meaning of an environment variable for the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Variable {
-    /// The variable sets this key. Listener keys have the form `listener.NAME.KEY`.
+    /// The variable sets this key. In a repeated section it has the form `SECTION.NAME.KEY`.
     Of(String),
     /// An error: the name differs from a known name only in case or underscores, or has the form `FLOTTE_SECTION__KEY` with an
     /// unknown key. Holds the nearest known name, if any.
@@ -61,16 +62,24 @@ impl Variable {
     }
 }
 
-/// The environment variable of a key. For listener keys, NAME is a placeholder for the listener's name.
+/// The environment variable of a key. In a repeated section, NAME is a placeholder for the table's name.
 pub fn variable_of_key(key: &str) -> String {
-    match key.strip_prefix("listener.") {
-        Some(rest) => variable_of_listener("NAME", rest),
+    match split_repeated(key) {
+        Some((section, rest)) => variable_of_table(section, "NAME", rest),
         None => format!("{PREFIX}{}", written(key)),
     }
 }
 
-fn variable_of_listener(name: &str, key: &str) -> String {
-    format!("{PREFIX}LISTENER__{name}__{}", written(key))
+fn variable_of_table(section: &str, name: &str, key: &str) -> String {
+    format!("{PREFIX}{}__{name}__{}", written(section), written(key))
+}
+
+/// The keys of a repeated section, without the section. `section` may have any case.
+fn keys_of(section: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
+    let keys = known_keys()
+        .iter()
+        .filter_map(|known| split_repeated(known));
+    keys.filter(move |(of, _)| of.eq_ignore_ascii_case(section))
 }
 
 fn written(key: &str) -> String {
@@ -79,30 +88,23 @@ fn written(key: &str) -> String {
         .to_ascii_uppercase()
 }
 
-/// Returns the key that a variable names, ignoring case after the prefix, and the correct spelling of the variable. A listener's
+/// Returns the key that a variable names, ignoring case after the prefix, and the correct spelling of the variable. A table's
 /// name is accepted in upper or lower case.
 fn key_of(name: &str) -> Option<(String, String)> {
-    const LISTENER: &str = "FLOTTE_LISTENER__";
-    if !name.starts_with(PREFIX) {
-        return None;
-    }
     let name = name.replace('-', "_");
-    let capitals = name.to_ascii_uppercase();
-    let listener = capitals
-        .strip_prefix(LISTENER)
-        .and_then(|rest| rest.split_once("__"))
-        .filter(|(listener, _)| !listener.is_empty());
-    if let Some((listener, path)) = listener {
-        let keys = known_keys().iter();
-        let mut keys = keys.filter_map(|known| known.strip_prefix("listener."));
-        let key = keys.find(|key| written(key) == path)?;
-        let given = name.get(LISTENER.len()..LISTENER.len() + listener.len())?;
-        let full = format!("listener.{}.{key}", listener.to_ascii_lowercase());
-        return Some((full, variable_of_listener(given, key)));
+    let parts = Vec::from_iter(name.strip_prefix(PREFIX)?.splitn(3, "__"));
+    if let [section, table, path] = parts[..]
+        && !table.is_empty()
+        && let Some((section, key)) =
+            keys_of(section).find(|(_, key)| written(key).eq_ignore_ascii_case(path))
+    {
+        let full = format!("{section}.{}.{key}", table.to_ascii_lowercase());
+        return Some((full, variable_of_table(section, table, key)));
     }
+    let capitals = name.to_ascii_uppercase();
     let mut keys = known_keys().iter();
     let key =
-        keys.find(|known| !known.starts_with("listener.") && variable_of_key(known) == capitals)?;
+        keys.find(|known| split_repeated(known).is_none() && variable_of_key(known) == capitals)?;
     Some((key.clone(), capitals))
 }
 
@@ -115,29 +117,26 @@ fn meant_by(name: &str) -> Option<String> {
     let keys = known_keys().iter().map(|key| variable_of_key(key));
     let mut all = keys.chain(OTHERS.map(str::to_owned));
     all.find(|known| self::letters(known) == letters)
-        .or_else(|| listener_meant_by(name))
+        .or_else(|| table_meant_by(name))
 }
 
-/// Like `meant_by`, for listener variables. The listener can have any name.
-fn listener_meant_by(name: &str) -> Option<String> {
+/// Like `meant_by`, for the variables of a repeated section. The table can have any name.
+fn table_meant_by(name: &str) -> Option<String> {
     let name = name.to_ascii_uppercase().replace('-', "_");
     let words: Vec<&str> = name.split('_').filter(|word| !word.is_empty()).collect();
-    let ["FLOTTE", "LISTENER", words @ ..] = words.as_slice() else {
+    let ["FLOTTE", section, words @ ..] = words.as_slice() else {
         return None;
     };
-    // Try the shortest listener name first, to get the longest key: MQTT_TLS_CERT is `tls.cert` of `mqtt`.
+    // Try the shortest name first, to get the longest key: MQTT_TLS_CERT is `tls.cert` of `mqtt`.
     (0..words.len()).find_map(|at| {
-        let (listener, path) = words.split_at(at);
+        let (table, path) = words.split_at(at);
         let path = letters(&path.concat());
-        let mut keys = known_keys()
-            .iter()
-            .filter_map(|known| known.strip_prefix("listener."));
-        let key = keys.find(|key| letters(key) == path)?;
-        let listener = match listener {
+        let (section, key) = keys_of(section).find(|(_, key)| letters(key) == path)?;
+        let table = match table {
             [] => "NAME".to_owned(),
             words => words.join("_"),
         };
-        Some(variable_of_listener(&listener, key))
+        Some(variable_of_table(section, &table, key))
     })
 }
 
@@ -186,8 +185,8 @@ mod tests {
     #[test]
     fn the_variable_of_every_key_sets_it() {
         for key in known_keys() {
-            let expected = match key.strip_prefix("listener.") {
-                Some(key) => format!("listener.name.{key}"),
+            let expected = match split_repeated(key) {
+                Some((section, key)) => format!("{section}.name.{key}"),
                 None => key.clone(),
             };
             assert_eq!(named(&variable_of_key(key)), Variable::Of(expected));

@@ -79,7 +79,9 @@ pub enum ConfigError {
 /// Explains which brackets the table `key` needs.
 fn brackets(key: &str) -> String {
     match key {
-        "listener" => "written `[[listener]]`, with two brackets: there can be several".to_owned(),
+        key if super::REPEATED.contains(&key) => {
+            format!("written `[[{key}]]`, with two brackets: there can be several")
+        }
         key => format!("a table, written `[{key}]` with one bracket: there is only one"),
     }
 }

@@ -10,7 +10,7 @@ use super::environment::Variable;
 use super::error::{ConfigError, Origin};
 use super::section::Given;
 use super::value::Raw;
-use super::{known_keys, listener, nearest};
+use super::{REPEATED, known_keys, listener, nearest};
 use crate::{text_file, toml_hints};
 
 /// The size limit of the file. All keys with their comments need less than a fiftieth of it.
@@ -75,19 +75,21 @@ pub const FILE_VARIABLE: &str = "FLOTTE_CONFIG";
 pub struct Layers {
     /// By full key.
     pub keys: BTreeMap<String, Given>,
-    pub listeners: Vec<GivenListener>,
+    /// The tables of the repeated sections.
+    pub tables: Vec<GivenTable>,
     pub errors: Vec<ConfigError>,
     pub warnings: Vec<String>,
     /// Tables without keys.
     empty_tables: Vec<(String, Origin)>,
 }
 
-/// One `[[listener]]`.
+/// One table of a repeated section, such as `[[listener]]`.
 #[derive(Debug)]
-pub struct GivenListener {
-    /// The listener's name, not validated yet.
+pub struct GivenTable {
+    pub section: &'static str,
+    /// The table's name, not validated yet.
     pub name: String,
-    /// By `listener.KEY`.
+    /// By `SECTION.KEY`.
     pub keys: BTreeMap<String, Given>,
 }
 
@@ -118,6 +120,14 @@ impl Layers {
         layers
     }
 
+    /// Reads only `text`. Errors call it `name`.
+    pub fn of_text(name: &Path, text: &str) -> Self {
+        let mut layers = Self::default();
+        layers.add_file(name, text);
+        layers.refuse_unknown_tables();
+        layers
+    }
+
     fn add_file(&mut self, path: &Path, text: &str) {
         let line_of = |at: usize| text_file::line_of(text, at);
         let (document, errors) = DeTable::parse_recoverable(text);
@@ -138,17 +148,21 @@ impl Layers {
             line: line_of(at),
         };
         for (key, value) in document.get_ref() {
-            match (key.get_ref().as_ref(), value.get_ref()) {
-                ("listener", DeValue::Array(items)) => {
+            let name: &str = key.get_ref().as_ref();
+            match (
+                REPEATED.into_iter().find(|section| *section == name),
+                value.get_ref(),
+            ) {
+                (Some(section), DeValue::Array(items)) => {
                     for item in items.iter() {
-                        self.add_listener(item.get_ref(), &origin, origin(item.span().start));
+                        self.add_table(section, item.get_ref(), &origin, origin(item.span().start));
                     }
                 }
-                ("listener", _) => self.errors.push(ConfigError::NotATable {
+                (Some(section), _) => self.errors.push(ConfigError::NotATable {
                     origin: origin(key.span().start),
-                    key: "listener".into(),
+                    key: section.into(),
                 }),
-                (name, value) => {
+                (None, value) => {
                     let given = |at| origin(at);
                     flatten(
                         name,
@@ -163,17 +177,18 @@ impl Layers {
         }
     }
 
-    fn add_listener(
+    fn add_table(
         &mut self,
+        section: &'static str,
         item: &DeValue<'_>,
         origin_of: &dyn Fn(usize) -> Origin,
         origin: Origin,
     ) {
         let DeValue::Table(table) = item else {
-            let allowed = "expected tables, written [[listener]]".to_owned();
+            let allowed = format!("expected tables, written [[{section}]]");
             self.errors.push(ConfigError::BadValue {
                 origin,
-                key: "listener".into(),
+                key: section.into(),
                 value: raw(item).to_string(),
                 allowed,
             });
@@ -181,7 +196,7 @@ impl Layers {
         };
         let mut keys = BTreeMap::new();
         for (key, value) in table {
-            let path = format!("listener.{}", key.get_ref());
+            let path = format!("{section}.{}", key.get_ref());
             flatten(
                 &path,
                 value.get_ref(),
@@ -192,15 +207,26 @@ impl Layers {
             );
         }
         let text = |key: &str| keys.get(key).and_then(|given| given.raw.text());
-        let name = text("listener.name").map(str::to_owned);
-        let protocol = || text("listener.protocol").unwrap_or("mqtt");
-        let name = name.unwrap_or_else(|| protocol().trim().to_ascii_lowercase());
-        // The name of a listener defaults to its protocol.
-        keys.entry("listener.name".to_owned()).or_insert(Given {
-            raw: Raw::Text(name.clone()),
-            origin: Origin::Default,
+        let name = match (text(&format!("{section}.name")), section) {
+            (Some(name), _) => name.to_owned(),
+            // The name of a listener defaults to its protocol.
+            (None, "listener") => text("listener.protocol")
+                .unwrap_or("mqtt")
+                .trim()
+                .to_ascii_lowercase(),
+            (None, _) => String::new(),
+        };
+        if section == "listener" {
+            keys.entry("listener.name".to_owned()).or_insert(Given {
+                raw: Raw::Text(name.clone()),
+                origin: Origin::Default,
+            });
+        }
+        self.tables.push(GivenTable {
+            section,
+            name,
+            keys,
         });
-        self.listeners.push(GivenListener { name, keys });
     }
 
     fn add_environment(&mut self, environment: &[(String, String)]) {
@@ -240,26 +266,22 @@ impl Layers {
         }
     }
 
-    /// Sets a key and overrides its previous value. Creates the key's listener if needed.
+    /// Sets a key and overrides its previous value. Creates the table of a repeated section if needed.
     fn insert(&mut self, key: &str, given: Given) {
-        let Some((name, rest)) = key
-            .strip_prefix("listener.")
-            .and_then(|rest| rest.split_once('.'))
-        else {
+        let named =
+            split_repeated(key).and_then(|(section, rest)| Some((section, rest.split_once('.')?)));
+        let Some((section, (name, rest))) = named else {
             self.keys.insert(key.to_owned(), given);
             return;
         };
-        let at = self
-            .listeners
-            .iter()
-            .position(|listener| same_word(&listener.name, name))
-            .unwrap_or_else(|| {
-                self.listeners.push(made_listener(name, &given.origin));
-                self.listeners.len() - 1
-            });
-        self.listeners[at]
+        let is_it = |table: &GivenTable| table.section == section && same_word(&table.name, name);
+        let at = self.tables.iter().position(is_it).unwrap_or_else(|| {
+            self.tables.push(made_table(section, name, &given.origin));
+            self.tables.len() - 1
+        });
+        self.tables[at]
             .keys
-            .insert(format!("listener.{rest}"), given);
+            .insert(format!("{section}.{rest}"), given);
     }
 
     fn refuse_unknown_tables(&mut self) {
@@ -291,18 +313,35 @@ impl Layers {
     }
 }
 
-/// Creates a listener that only a variable or flag names. If the name is a protocol, the listener uses that protocol.
-fn made_listener(name: &str, origin: &Origin) -> GivenListener {
+/// Splits a key of a repeated section into the section and the rest.
+pub fn split_repeated(key: &str) -> Option<(&'static str, &str)> {
+    let (first, rest) = key.split_once('.')?;
+    Some((
+        REPEATED.into_iter().find(|section| *section == first)?,
+        rest,
+    ))
+}
+
+/// Creates a table that only a variable or flag names. If a listener's name is a protocol, it uses that protocol.
+fn made_table(section: &'static str, name: &str, origin: &Origin) -> GivenTable {
     let word = |text: &str| Given {
         raw: Raw::Word(text.to_owned()),
         origin: origin.clone(),
     };
-    let name = name.to_ascii_lowercase();
-    let mut keys = BTreeMap::from([("listener.name".to_owned(), word(&name))]);
-    if ["mqtts", "ws", "wss", "unix"].contains(&name.as_str()) {
+    let name = match section == "listener" && same_word(name, "mqtt-sn") {
+        // The name of a variable cannot have a `-`.
+        true => "mqtt-sn".to_owned(),
+        false => name.to_ascii_lowercase(),
+    };
+    let mut keys = BTreeMap::from([(format!("{section}.name"), word(&name))]);
+    if section == "listener" && ["mqtts", "ws", "wss", "unix", "mqtt-sn"].contains(&name.as_str()) {
         keys.insert("listener.protocol".to_owned(), word(&name));
     }
-    GivenListener { name, keys }
+    GivenTable {
+        section,
+        name,
+        keys,
+    }
 }
 
 /// Compares two names, ignoring case and treating `-` as `_`.
@@ -376,8 +415,9 @@ fn raw(value: &DeValue<'_>) -> Raw {
 }
 
 /// The listener to use if none is configured.
-pub fn default_listener() -> GivenListener {
-    GivenListener {
+pub fn default_listener() -> GivenTable {
+    GivenTable {
+        section: "listener",
         name: listener::Config::default().name.to_string(),
         keys: BTreeMap::new(),
     }

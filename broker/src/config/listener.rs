@@ -11,7 +11,8 @@ use flotte_mqtt::{QoS, Version};
 
 use super::address::Address;
 use super::section::section;
-use super::types::{HostPort, ListenerName, ShortText};
+use super::sn;
+use super::types::{HostPort, ListenerName, ShortText, Size};
 use super::value::{Raw, Refusal, Setting, TextSetting, choice, quoted};
 use crate::network::Network;
 
@@ -28,6 +29,8 @@ choice! {
         Wss = "wss",
         /// MQTT over a unix socket.
         Unix = "unix",
+        /// MQTT-SN 1.2 over UDP.
+        MqttSn = "mqtt-sn",
     }
 }
 
@@ -72,6 +75,7 @@ impl Protocol {
             Protocol::Mqtts => 8883,
             Protocol::Ws => 8083,
             Protocol::Wss => 8084,
+            Protocol::MqttSn => 1884,
         }
     }
 
@@ -89,7 +93,7 @@ impl Protocol {
 /// Where a listener listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Bind {
-    /// An address and a port.
+    /// An address and a port. For MQTT-SN it is a UDP port.
     Tcp(Address),
     /// The file of a unix socket.
     Unix(PathBuf),
@@ -189,6 +193,11 @@ impl Config {
         Address::loopback(self.protocol.default_port()).into()
     }
 
+    /// Whether this is an MQTT-SN gateway, on a UDP port.
+    pub fn is_sn(&self) -> bool {
+        self.protocol == Protocol::MqttSn
+    }
+
     /// Whether clients come through a proxy.
     pub fn is_behind_proxy(&self) -> bool {
         !self.proxies.is_empty()
@@ -211,11 +220,11 @@ section! {
     "listener" {
         /// The name in metrics, in the ready line and in variables (FLOTTE_LISTENER__NAME__KEY). Unset: the protocol's name.
         name: ListenerName = ListenerName::mqtt();
-        /// The protocol: "mqtt", "mqtts" (over TLS), "ws" (over WebSocket), "wss" (both) or "unix".
+        /// The protocol: "mqtt", "mqtts" (over TLS), "ws" (over WebSocket), "wss" (both), "unix" or "mqtt-sn" (over UDP).
         protocol: Protocol = Protocol::Mqtt;
         /// An address or name of this machine, and a port; port 0 selects a free port. For "unix", the path of the socket. Unset:
-        /// 127.0.0.1 and the protocol's port (1883, 8883, 8083 or 8084). `0.0.0.0` means all IPv4 addresses. `[::]` means all
-        /// IPv4 and IPv6 addresses, or only IPv6 if this node also binds the same port on an IPv4 address.
+        /// 127.0.0.1 and the protocol's port (1883, 8883, 8083, 8084 or 1884). `0.0.0.0` means all IPv4 addresses. `[::]` means
+        /// all IPv4 and IPv6 addresses, or only IPv6 if this node also binds the same port on an IPv4 address.
         bind: Bind = DEFAULT_BIND;
         /// The maximum number of clients on this listener. Unset: only `limits.max_connections` applies.
         max_connections: Option<u32> = None, in 1..=100_000_000;
@@ -271,6 +280,30 @@ section! {
         /// Whether the client certificate that the proxy has verified counts as the client's certificate. The user name is the
         /// common name in the PROXY version 2 header. It needs `proxy_protocol`, and "certificate" in `auth.chain`.
         proxy_identity: bool = false;
+        /// The users of MQTT-SN clients, which have no passwords: `[{ network = "10.1.0.0/16", client = "meter-*", user =
+        /// "meters" }]`. The first entry that matches address and client identifier counts. Other clients are anonymous.
+        sn_users ["sn.users"]: Vec<sn::User> = Vec::new();
+        /// The predefined topic ids of MQTT-SN: `[{ id = 1, topic = "site/time" }]`.
+        sn_topics ["sn.topics"]: Vec<sn::Topic> = Vec::new();
+        /// The addresses or networks that may publish at QoS -1, without connecting. Users and rules apply to them, too.
+        sn_qos_minus_one ["sn.qos_minus_one"]: Vec<Network> = Vec::new();
+        /// The number of this gateway in ADVERTISE and GWINFO. Give each node of one network its own.
+        sn_gateway_id ["sn.gateway_id"]: u8 = 1;
+        /// Where ADVERTISE is sent: a broadcast or multicast address, and the port of the clients. Unset: nothing is broadcast.
+        sn_broadcast ["sn.broadcast"]: Option<SocketAddr> = None;
+        /// The time between two ADVERTISE messages.
+        sn_advertise_interval_s ["sn.advertise_interval_s"]: u16 = 900, in 1..=65_535;
+        /// How long the gateway waits for the answer of an MQTT-SN client before it sends a message again.
+        sn_retry_interval_ms ["sn.retry_interval_ms"]: u32 = 10_000, in 10..=3_600_000;
+        /// How often a message is sent again before its MQTT-SN client counts as lost.
+        sn_retries ["sn.retries"]: u8 = 3;
+        /// How many topic ids an MQTT-SN client may ask for. The gateway keeps as many again for messages to the client.
+        sn_max_topics ["sn.max_topics"]: u16 = 128, in 1..=4_096;
+        /// How many MQTT-SN clients may be connecting, silent since their CONNACK, or senders of QoS -1. Above this, a new one
+        /// takes the place of one that is older than `mqtt.connect_timeout_s`, or is refused.
+        sn_max_pending ["sn.max_pending"]: u32 = 1_024, in 1..=1_000_000;
+        /// The largest message to an MQTT-SN client, as an MQTT 5 packet with its topic and properties. Larger ones are dropped.
+        sn_max_packet_size ["sn.max_packet_size"]: Size = Size::kib(60), in 128..=sn::DATAGRAM_BYTES_MAX as u64;
     }
 }
 

@@ -8,6 +8,7 @@ pub mod acl;
 mod address;
 pub mod admin;
 pub mod auth;
+pub mod bridge;
 pub mod cluster;
 mod discover;
 pub mod durability;
@@ -27,6 +28,8 @@ pub mod retained;
 mod section;
 pub mod session;
 pub mod shared;
+pub mod sn;
+pub mod sparkplug;
 pub mod sys;
 mod types;
 mod url;
@@ -34,6 +37,7 @@ mod validate;
 mod value;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::OnceLock;
 
 pub use address::Address;
@@ -47,8 +51,11 @@ pub use types::{HostPort, ListenerName, NoHostPort, NoSize, NodeName, Size};
 pub use url::Url;
 pub use value::{Raw, quoted};
 
-use layer::{GivenListener, Layers, default_listener};
+use layer::{GivenTable, Layers, default_listener};
 use section::{Availability, Given, Key, Reader, Section};
+
+/// The sections that may occur several times. Each of their tables has a name, and its keys have the form `SECTION.NAME.KEY`.
+const REPEATED: [&str; 2] = [listener::Config::NAME, bridge::Config::NAME];
 
 macro_rules! config {
     ($($(#[$doc:meta])* $section:ident),+ $(,)?) => {
@@ -57,32 +64,36 @@ macro_rules! config {
         pub struct Config {
             /// Where clients connect; at least one, with different names.
             pub listeners: Vec<listener::Config>,
+            /// The connections to other brokers, with different names.
+            pub bridges: Vec<bridge::Config>,
             $($(#[$doc])* pub $section: $section::Config,)+
         }
 
         impl Default for Config {
             fn default() -> Self {
-                Self { listeners: vec![listener::Config::default()], $($section: Default::default()),+ }
+                Self { listeners: vec![listener::Config::default()], bridges: Vec::new(), $($section: Default::default()),+ }
             }
         }
 
-        /// The names of all sections but `listener`.
+        /// The names of all sections but [`REPEATED`].
         const SECTIONS: &[&str] = &[$(<$section::Config as Section>::NAME),+];
 
-        /// Every section but `listener`: name, meaning, keys.
+        /// Every section but [`REPEATED`]: name, meaning, keys.
         fn sections() -> Vec<SectionKeys> {
             vec![$(SectionKeys::of::<$section::Config>()),+]
         }
 
         impl Config {
             fn read(layers: &mut Layers, effective: &mut Vec<Effective>) -> Self {
-                let given: Vec<GivenListener> = std::mem::take(&mut layers.listeners);
+                let tables = std::mem::take(&mut layers.tables).into_iter();
+                let (given, bridges): (Vec<_>, Vec<_>) = tables.partition(|table| table.section == "listener");
                 let mut listeners = Vec::new();
                 for mut given in if given.is_empty() { vec![default_listener()] } else { given } {
                     listeners.push(read_listener(&mut given, &mut layers.errors, effective));
                 }
                 Self {
                     listeners,
+                    bridges: bridges.into_iter().map(|mut given| read_table(&mut given, &mut layers.errors, effective)).collect(),
                     $($section: read_section(layers, effective)),+
                 }
             }
@@ -106,6 +117,7 @@ config! {
     otlp,
     log,
     sys,
+    sparkplug,
 }
 
 /// A configuration that is safe to start with.
@@ -121,7 +133,15 @@ pub struct Loaded {
 impl Config {
     /// Reads and checks everything. All errors are found, not only the first.
     pub fn load(sources: &Sources) -> Result<Loaded, Vec<ConfigError>> {
-        let mut layers = Layers::gather(sources);
+        Self::check(Layers::gather(sources))
+    }
+
+    /// Like `load`, for the text of a file alone. Errors call it `name`.
+    pub fn load_text(name: &Path, text: &str) -> Result<Loaded, Vec<ConfigError>> {
+        Self::check(Layers::of_text(name, text))
+    }
+
+    fn check(mut layers: Layers) -> Result<Loaded, Vec<ConfigError>> {
         let mut effective = Vec::new();
         let config = Self::read(&mut layers, &mut effective);
         let mut errors = layers.errors;
@@ -198,28 +218,41 @@ fn read_section<S: Section>(layers: &mut Layers, effective: &mut Vec<Effective>)
 }
 
 fn read_listener(
-    given: &mut GivenListener,
+    given: &mut GivenTable,
     errors: &mut Vec<ConfigError>,
     effective: &mut Vec<Effective>,
 ) -> listener::Config {
-    let first = effective.len();
     let has_bind = given.keys.contains_key("listener.bind");
-    let mut config = listener::Config::read(&mut Reader {
-        section: listener::Config::NAME.to_owned(),
+    let mut config: listener::Config = read_table(given, errors, effective);
+    if !has_bind {
+        config.bind = config.default_bind();
+        let key = format!("listener.{}.bind", given.name);
+        if let Some(bind) = effective.iter_mut().rfind(|value| value.key == key) {
+            bind.value = value::Setting::to_toml(&config.bind);
+        }
+    }
+    config
+}
+
+/// Reads one table of a repeated section.
+fn read_table<S: Section>(
+    given: &mut GivenTable,
+    errors: &mut Vec<ConfigError>,
+    effective: &mut Vec<Effective>,
+) -> S {
+    let first = effective.len();
+    let config = S::read(&mut Reader {
+        section: S::NAME.to_owned(),
         given: &mut given.keys,
         effective,
         errors,
     });
-    if !has_bind {
-        config.bind = config.default_bind();
-    }
-    // Add the listener's name to its keys, so users can tell listeners apart.
-    for value in &mut effective[first..] {
-        if let Some(key) = value.key.strip_prefix("listener.") {
-            if key == "bind" {
-                value.value = value::Setting::to_toml(&config.bind);
-            }
-            value.key = format!("listener.{}.{key}", config.name);
+    // Add the table's name to its keys, so users can tell the tables apart.
+    if !given.name.is_empty() {
+        for value in &mut effective[first..] {
+            value
+                .key
+                .insert_str(S::NAME.len(), &format!(".{}", given.name));
         }
     }
     errors.extend(std::mem::take(&mut given.keys).into_iter().map(unknown));
@@ -246,7 +279,7 @@ fn unknown((key, given): (String, Given)) -> ConfigError {
 /// The reload behaviour of `key`. The key is written as in an [`Effective`] value.
 pub fn reload_of(key: &str) -> Reload {
     let (section, rest) = key.split_once('.').unwrap_or((key, ""));
-    let name = match section == listener::Config::NAME {
+    let name = match REPEATED.contains(&section) {
         true => rest.split_once('.').map_or(rest, |(_, key)| key),
         false => rest,
     };
@@ -261,10 +294,11 @@ pub fn reload_of(key: &str) -> Reload {
 fn all_sections() -> Vec<SectionKeys> {
     let mut all = sections();
     all.insert(1, SectionKeys::of::<listener::Config>());
+    all.push(SectionKeys::of::<bridge::Config>());
     all
 }
 
-/// All known keys as `SECTION.KEY`. Listener keys have the form `listener.KEY`.
+/// All known keys as `SECTION.KEY`. The keys of a repeated section have no name.
 fn known_keys() -> &'static [String] {
     static KEYS: OnceLock<Vec<String>> = OnceLock::new();
     KEYS.get_or_init(|| {
@@ -285,8 +319,8 @@ fn nearest(key: &str) -> Option<String> {
     let last = |key: &str| key.rsplit('.').next().unwrap_or_default().to_owned();
     let sections = SECTIONS
         .iter()
-        .map(|section| (*section).to_owned())
-        .chain(["listener".to_owned()]);
+        .chain(&REPEATED)
+        .map(|section| (*section).to_owned());
     let score = |known: &String| {
         let whole = strsim::jaro_winkler(known, &key);
         // Also match a correct key in the wrong section.

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::section::Section as _;
-use super::{Availability, Effective, all_sections, listener};
+use super::{Availability, Effective, REPEATED, all_sections, bridge};
 
 /// Renders every key with its description, allowed values and default. Parsing the result gives the default configuration.
 pub fn default_file() -> String {
@@ -14,11 +14,21 @@ pub fn default_file() -> String {
          # Relative paths start from the working directory of the process.\n",
     );
     for section in &all_sections() {
-        let listener = section.name == listener::Config::NAME;
-        let (open, close) = if listener { ("[[", "]]") } else { ("[", "]") };
+        let is_repeated = REPEATED.contains(&section.name);
+        let (open, close) = if is_repeated {
+            ("[[", "]]")
+        } else {
+            ("[", "]")
+        };
+        // By default there is no bridge.
+        let off = if section.name == bridge::Config::NAME {
+            "# "
+        } else {
+            ""
+        };
         out.push('\n');
         push_comment(&mut out, section.about);
-        push_line(&mut out, &format!("{open}{}{close}", section.name));
+        push_line(&mut out, &format!("{off}{open}{}{close}", section.name));
         for key in &section.keys {
             out.push('\n');
             push_comment(&mut out, key.about);
@@ -26,7 +36,7 @@ pub fn default_file() -> String {
             let name = key.name;
             match (key.availability, &key.default) {
                 (Availability::Now, Some(default)) => {
-                    push_line(&mut out, &format!("{name} = {default}"))
+                    push_line(&mut out, &format!("{off}{name} = {default}"))
                 }
                 (Availability::Now, None) => push_line(&mut out, &format!("# {name} =")),
                 (Availability::Later, default) => {

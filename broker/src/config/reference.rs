@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use super::environment::variable_of_key;
-use super::section::{Key, Reload, Section as _};
-use super::{Availability, SectionKeys, all_sections, listener};
+use super::section::{Key, Reload};
+use super::{Availability, REPEATED, SectionKeys, all_sections};
 
 /// The introduction of the page.
 const HEAD: &str = "\
@@ -18,10 +18,11 @@ variable, a variable overrides the file, and a key that is not set has its defau
 - `flotte config default FILE` writes a file with every key, its comment and its default.
 - `flotte config check FILE` reports all errors. `flotte serve` exits with 64 on the same errors.
 - `flotte config show FILE` prints every effective value and its origin.
+- `flotte config import-mosquitto FILE` converts a `mosquitto.conf`: see [migrate.md](migrate.md).
 
 An unknown key is an error that names the nearest known one. The variable of a key is `FLOTTE_SECTION__KEY`, with two underscores
-between section and key; lists are separated by commas. In the variables of a listener `NAME` stands for its name. Relative paths
-start from the working directory of the process.
+between section and key; lists are separated by commas. In the variables of a listener or bridge `NAME` stands for its name.
+Relative paths start from the working directory of the process.
 
 A reload (SIGHUP, or `flotte ctl reload`) applies some keys and reads some files again, as listed for each key. Any other
 change needs a restart.
@@ -46,7 +47,7 @@ pub fn reference() -> String {
 
 fn push_section(out: &mut String, section: &SectionKeys) {
     let name = section.name;
-    let title = match name == listener::Config::NAME {
+    let title = match REPEATED.contains(&name) {
         true => format!("[[{name}]]"),
         false => format!("[{name}]"),
     };

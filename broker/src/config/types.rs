@@ -248,7 +248,7 @@ impl Setting for NodeName {
     }
 }
 
-/// The name of a listener. It appears in metrics, so it is limited to 1 to 32 lower-case letters, digits, `_` and `-`.
+/// The name of a listener or bridge. It appears in metrics, so it is limited to 1 to 32 lower-case letters, digits, `_` and `-`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ListenerName(String);
 

@@ -1,7 +1,9 @@
 //! Validation across keys: finds combinations that are unsafe, contradictory or cannot work.
 
 mod auth_services;
+mod bridge;
 mod otlp;
+mod sn;
 
 use std::collections::BTreeMap;
 
@@ -33,6 +35,7 @@ impl Checked<'_> {
         self.cluster();
         self.admin();
         self.otlp();
+        self.bridges();
     }
 
     fn authentication(&mut self) {
@@ -88,7 +91,9 @@ impl Checked<'_> {
         let key = |key: &str| format!("listener.{}.{key}", listener.name);
         let auth = &self.config.auth;
         let explicit = listener.allow_anonymous.or(auth.allow_anonymous);
-        if !listener.is_local() && auth.methods().is_empty() && explicit != Some(true) {
+        // MQTT-SN has its own users, and `sn` checks them.
+        let has_no_method = auth.methods().is_empty() && !listener.is_sn();
+        if !listener.is_local() && has_no_method && explicit != Some(true) {
             let (cause, place) = match listener.bind.is_local() {
                 true => ("proxies", "behind a proxy"),
                 false => ("bind", "on a non-loopback address"),
@@ -97,7 +102,7 @@ impl Checked<'_> {
                 "a listener {place} needs authentication (`auth.password-file.file`), or an explicit `auth.allow_anonymous = true`"
             );
             self.refuse(&key(cause), &why);
-        } else if explicit == Some(false) && auth.methods().is_empty() {
+        } else if explicit == Some(false) && has_no_method {
             self.warnings.push(format!("nobody can connect to listener {}: anonymous clients are refused and no authentication is configured", listener.name));
         }
         if listener.versions.is_empty() {
@@ -110,7 +115,10 @@ impl Checked<'_> {
             self.refuse(&key("versions"), "a version is listed twice");
         }
         self.transport(listener);
-        self.proxies(listener);
+        self.sn(listener);
+        if !listener.is_sn() {
+            self.proxies(listener);
+        }
     }
 
     fn proxies(&mut self, listener: &listener::Config) {
@@ -264,9 +272,12 @@ impl Checked<'_> {
             ("admin.bind".to_owned(), config.admin.bind.clone().into()),
         ];
         taken.extend(config.listeners.iter().map(bind_of));
+        let udp = config.listeners.iter().filter(|listener| listener.is_sn());
+        let udp = Vec::from_iter(udp.map(|listener| bind_of(listener).0));
         for (at, (key, bind)) in taken.iter().enumerate() {
             let clash = taken[..at]
                 .iter()
+                .filter(|(other, _)| udp.contains(other) == udp.contains(key))
                 .find(|(other, taken)| overlap(taken, bind) && other != key);
             if let Some((other, _)) = clash {
                 self.refuse(key, &format!("`{other}` already uses this address"));

@@ -57,6 +57,9 @@ impl Arrival {
     /// Checks a CONNECT against the standard and the configuration, and authenticates the client.
     pub(super) async fn admit(&self, connect: Connect) -> Result<Admitted, Denied> {
         let shared = &self.worker.shared;
+        if let Some(bridging) = &self.bridging {
+            return self.admit_bridge(connect, bridging);
+        }
         if !self.listener.config.versions.contains(&connect.version) {
             return Err(ReasonCode::UnsupportedProtocolVersion.into());
         }
@@ -82,6 +85,9 @@ impl Arrival {
         if let Some(of_token) = identity.client.filter(|_| assigned) {
             arrived = shared.cluster().arrived(of_token.as_bytes());
             client = self.of_token.get_or_init(|| of_token).clone();
+        }
+        if shared.bridges.own(&client) {
+            return Err(ReasonCode::ClientIdentifierNotValid.into());
         }
         let mut subject = Subject::new(identity.username, client.clone(), ip);
         (subject.own_rules, subject.ends_at_ms) = (identity.rules, identity.ends_at_ms);
@@ -118,7 +124,7 @@ impl Arrival {
     /// Tells whether the id, user or address of an authenticated client is banned.
     pub(super) fn is_banned(&self, who: &Subject) -> bool {
         let (cluster, user) = (self.worker.shared.cluster(), who.username.as_deref());
-        cluster.ban_of(&who.client, user, who.ip).is_some()
+        self.bridging.is_none() && cluster.ban_of(&who.client, user, who.ip).is_some()
     }
 
     async fn authenticate(&self, connect: &Connect) -> Result<Identity, ReasonCode> {
@@ -191,7 +197,8 @@ impl Arrival {
 
     fn keep_alive_s(&self, connect: &Connect) -> u16 {
         let config = &self.worker.shared.config.mqtt;
-        if connect.version != Version::V5 {
+        // Only a client of 5.0 can be told another keep alive.
+        if connect.version != Version::V5 || self.listener.config.is_sn() {
             return connect.keep_alive_s;
         }
         if let Some(ours) = config.server_keep_alive_s {
@@ -204,7 +211,7 @@ impl Arrival {
     }
 
     /// Validates the will and returns it with its full topic.
-    fn will(&self, connect: &Connect) -> Result<Option<(TopicName, Will)>, Denied> {
+    pub(super) fn will(&self, connect: &Connect) -> Result<Option<(TopicName, Will)>, Denied> {
         let Some(will) = &connect.will else {
             return Ok(None);
         };

@@ -9,7 +9,7 @@ use std::time::Instant;
 use flotte_mqtt::{ByteStr, ClientId};
 
 use super::guard::ConnectionGuard;
-use super::{Deadline, Worker};
+use super::{Bridging, Deadline, Worker};
 use crate::admission::Refusal;
 use crate::session::Signal;
 use crate::state::ListenerInfo;
@@ -24,6 +24,8 @@ pub(super) struct Arrival {
     pub(super) counted: Option<ConnectionGuard>,
     /// Set if the client will be rejected, whatever its CONNECT contains.
     pub(super) refusal: Option<Refusal>,
+    /// Set for a bridge of this node.
+    pub(super) bridging: Option<Box<Bridging>>,
     pub(super) deadline: Deadline,
     /// The socket's peer at first. Behind a proxy it is the client's address by the time CONNECT is read.
     pub(super) peer: SocketAddr,

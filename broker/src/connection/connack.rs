@@ -9,7 +9,7 @@ use flotte_mqtt::{ByteStr, QoS, Version};
 
 use super::admit::Admitted;
 use crate::config::listener::Config as Listener;
-use crate::state::Shared;
+use crate::state::{ASKS_FOR_CLUSTER, NAMES_CLUSTER, Shared};
 
 /// The largest remaining length of a packet. A whole packet can be five bytes longer, but some clients reject a higher limit.
 const ANNOUNCED_MAX: u32 = 268_435_455;
@@ -64,6 +64,13 @@ impl Admitted {
         }
         if self.keep_alive_s != self.connect.keep_alive_s {
             properties.push(Property::ServerKeepAlive(self.keep_alive_s));
+        }
+        let mut pairs = self.connect.properties.user();
+        if pairs.any(|pair| pair.name == ASKS_FOR_CLUSTER)
+            && let (Ok(name), Ok(value)) =
+                (NAMES_CLUSTER.try_into(), shared.cluster_name().try_into())
+        {
+            properties.push(Property::user(name, value));
         }
         if let (Some(true), Some(basis)) = (
             self.connect.properties.request_response_info(),

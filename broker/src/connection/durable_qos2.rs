@@ -31,13 +31,15 @@ pub(super) type Posting = BoxFuture<'static, Result<Posted, Refused>>;
 
 impl Connection {
     /// Frees the packet id of a new QoS 2 message, if a recovered or restored session still holds that id. The session has missed
-    /// its PUBREL. A repeat would have the DUP flag [MQTT-3.3.1-1], so this message must not be dropped as one.
+    /// its PUBREL, as does a bridge whose remote broker has lost its session. A repeat would have the DUP flag [MQTT-3.3.1-1], so
+    /// this message must not be dropped as one.
     pub(super) fn free_stale_id(&self, publish: &Publish) {
         if publish.qos == QoS::ExactlyOnce
             && !publish.dup
             && let Some(id) = publish.packet_id
             && let Some(kept) = self.session.kept()
-            && kept.session().is_recovered()
+            && (kept.session().is_recovered()
+                || self.worker.shared.bridges.own(&self.session.client))
         {
             let mut inbound = self.session.inbound().lock();
             if inbound.is_inherited(id) {

@@ -21,6 +21,10 @@ impl ConnectionGuard {
         let all = shared.connections.fetch_add(1, Ordering::Relaxed) + 1;
         shared.connections_most.fetch_max(all, Ordering::Relaxed);
         Count::SOCKETS.add(1);
+        if listener.config.is_sn() {
+            let exempt = &shared.admission.descriptors.exempt;
+            exempt.fetch_add(1, Ordering::Relaxed);
+        }
         listener.connections.fetch_add(1, Ordering::Relaxed);
         gauge!("flotte_connections", "listener" => listener.config.name.to_string()).increment(1);
         ConnectionGuard {
@@ -43,6 +47,10 @@ impl ConnectionGuard {
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.shared.connections.fetch_sub(1, Ordering::Relaxed);
+        if self.listener.config.is_sn() {
+            let exempt = &self.shared.admission.descriptors.exempt;
+            exempt.fetch_sub(1, Ordering::Relaxed);
+        }
         self.listener.connections.fetch_sub(1, Ordering::Relaxed);
         gauge!("flotte_connections", "listener" => self.listener.config.name.to_string())
             .decrement(1);

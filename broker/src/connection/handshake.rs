@@ -51,6 +51,7 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
         listener,
         counted,
         rejection,
+        bridging,
     } = accepted;
     let forwarded = proxied::forwarded_for(&listener.config, peer);
     let socket = match listener.layering.accept(stream, forwarded.clone()) {
@@ -71,6 +72,7 @@ pub(super) async fn run(worker: Rc<Worker>, accepted: Accepted) {
         signal,
         counted,
         refusal,
+        bridging,
         deadline,
         peer,
         forwarded,
@@ -326,10 +328,10 @@ impl Arrival {
         is_banned
     }
 
-    /// The client's address, or `None` on a Unix socket.
+    /// The client's address, or `None` on a Unix socket and for a bridge.
     pub(super) fn address(&self) -> Option<SocketAddr> {
         let is_unix = self.listener.config.protocol == Protocol::Unix;
-        (!is_unix).then_some(self.peer)
+        (!is_unix && self.bridging.is_none()).then_some(self.peer)
     }
 
     fn describe(&self, admitted: &Admitted) -> ClientInfo {
@@ -406,8 +408,9 @@ impl Arrival {
             version,
             epoch,
             max_qos: shared.config.max_qos(listener),
-            // [MQTT-3.1.2-22]
-            keep_alive_ms: u32::from(admitted.keep_alive_s) * 1_500,
+            // [MQTT-3.1.2-22]. The gateway watches its own clients, which may sleep for longer.
+            keep_alive_ms: u32::from(admitted.keep_alive_s)
+                * if listener.is_sn() { 0 } else { 1_500 },
             unleased_since: Since::NEVER,
             input,
             matches: Default::default(),

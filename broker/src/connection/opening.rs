@@ -106,7 +106,11 @@ impl Arrival {
             will: admitted.will.clone(),
             user: admitted.subject.username.as_deref().map(Into::into),
             owned: shared.config.session.belongs_to_user,
-            queue: Some(shared.limits.queue),
+            queue: Some(
+                self.bridging
+                    .as_ref()
+                    .map_or(shared.limits.queue, |bridge| bridge.queue),
+            ),
             ..Open::default()
         };
         let (shared, presence) = (shared.clone(), Rc::clone(presence));

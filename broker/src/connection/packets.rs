@@ -155,7 +155,9 @@ impl Connection {
 
     /// Returns when to disconnect a client that has stopped reading a large message.
     fn stalled_at(&self, now_ms: u64) -> Option<u64> {
-        let blocked = self.blocked.then(|| self.session.output().lock());
+        // A bridge stops reading while its line is slow. Its own keep-alive finds a dead line.
+        let may_stall = self.blocked && !self.worker.shared.bridges.own(&self.session.client);
+        let blocked = may_stall.then(|| self.session.output().lock());
         blocked.and_then(|mut output| output.stalled_at(now_ms))
     }
 

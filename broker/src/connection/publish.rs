@@ -73,6 +73,9 @@ impl Connection {
             span.end(Outcome::QuotaExceeded);
             return self.refuse_without_room(ticket);
         }
+        if self.worker.shared.config.sparkplug.aware {
+            self.store_sparkplug(&mut message);
+        }
         if message.retain || qos == QoS::ExactlyOnce && self.session.kept().is_some() {
             self.commit(message, id, ticket);
         } else if self.waiting.is_empty() {
@@ -81,14 +84,7 @@ impl Connection {
                 self.worker.samples.routed(qos, arrived);
             }
         } else {
-            self.waiting.push(Waiting {
-                message: message.compact(),
-                ticket,
-                retain: None,
-                retained: None,
-                posting: None,
-                is_known: false,
-            });
+            self.waiting.push(Waiting::new(message.compact(), ticket));
         }
         Ok(())
     }
@@ -223,12 +219,9 @@ impl Connection {
             span.until(cluster.retain(command, Some(progress)), Outcome::of_retain)
         });
         self.waiting.push(Waiting {
-            message,
-            ticket,
             retain,
-            retained: None,
             posting,
-            is_known: false,
+            ..Waiting::new(message, ticket)
         });
     }
 

@@ -15,6 +15,7 @@ use super::durable_qos2::{Posted, Posting};
 use super::retain::{RetainRefusal, refusal_of_retain};
 use crate::otlp::{Outcome, Span};
 use crate::router::Outgoing;
+use crate::sparkplug::topic::Kind;
 
 /// Reading pauses at this many waiting publishes.
 const WAITING_MAX: usize = 64;
@@ -33,12 +34,14 @@ pub struct Waiting {
     pub(super) posting: Option<Posting>,
     /// The publish is a duplicate: the cluster already has it and routes it.
     pub(super) is_known: bool,
+    /// Set if this is the broker's own record of a Sparkplug birth or death. The client's publish follows it.
+    pub(super) record: Option<Kind>,
 }
 
 /// The outcome for a publish whose wait is over.
 pub(super) enum Settled {
     Goes,
-    /// The publish is a duplicate and is not routed again.
+    /// The message is not routed: it is a duplicate, or the record of a Sparkplug death.
     Gone,
     /// The publish is rejected with a reason code.
     Refused,
@@ -47,11 +50,27 @@ pub(super) enum Settled {
 }
 
 impl Waiting {
-    /// Tells whether a later publish could overtake this commit: it is large, or it is retained only after its QoS 2 commit.
+    /// A publish without a commit of its own.
+    pub(super) fn new(message: Outgoing, ticket: Option<Ticket>) -> Waiting {
+        Waiting {
+            message,
+            ticket,
+            retain: None,
+            retained: None,
+            posting: None,
+            is_known: false,
+            record: None,
+        }
+    }
+
+    /// Tells whether a later publish could overtake this commit: it is large, or it is retained only after its QoS 2 commit, or
+    /// after the check of an NDEATH.
     fn is_committed_late(&self) -> bool {
         let (retain, is_posted) = (self.message.retain, self.posting.is_some());
         let bytes = self.message.payload.len() + self.message.properties.held_bytes();
-        retain && is_posted || (retain || is_posted) && bytes > PART_BYTES
+        retain && is_posted
+            || (retain || is_posted) && bytes > PART_BYTES
+            || self.record == Some(Kind::NodeDeath)
     }
 
     /// Tells whether a commit is still pending.
@@ -93,7 +112,10 @@ impl Waiting {
             Span::of(&self.message).end(Outcome::Duplicate);
             return Settled::Gone;
         }
-        Settled::Goes
+        match self.record.is_none_or(Kind::is_birth) {
+            true => Settled::Goes,
+            false => Settled::Gone,
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use bytes::BytesMut;
 use flotte_cluster::wire::Close;
 use flotte_mqtt::session::Message;
 
+use super::bridging::Bridging;
 use super::guard::ConnectionGuard;
 use super::latency::Samples;
 use super::orphaned_publishes::OrphanUsage;
@@ -45,6 +46,8 @@ pub struct Accepted {
     pub counted: Option<ConnectionGuard>,
     /// Set if the client is rejected. The handshake then only sends the reason.
     pub rejection: Option<Rejection>,
+    /// Set for a bridge of this node, which is not counted either.
+    pub bridging: Option<Box<Bridging>>,
 }
 
 /// The state that the connections of one worker share.

@@ -4,6 +4,7 @@
 pub mod activity;
 pub mod backup;
 pub mod bans;
+pub mod bridges;
 pub mod clients;
 mod exit;
 pub mod me;
@@ -13,6 +14,7 @@ pub mod output;
 pub mod publish;
 pub mod recovery;
 pub mod retained;
+pub mod sparkplug;
 
 pub use exit::{Exit, Failure};
 

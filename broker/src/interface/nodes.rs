@@ -124,7 +124,7 @@ pub struct Listener {
     pub node: String,
     /// The listener's name in the configuration.
     pub name: String,
-    /// "mqtt", "mqtts", "ws", "wss" or "unix".
+    /// "mqtt", "mqtts", "ws", "wss", "unix" or "mqtt-sn".
     pub protocol: String,
     /// The bound address, or the path of the socket.
     pub address: String,

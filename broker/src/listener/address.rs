@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
 use super::port::{Family, Port};
-use crate::config::listener::Bind;
+use crate::config::listener::{Bind, Protocol};
 use crate::config::{Address, Config};
 
 /// How long an address may take to appear.
@@ -24,6 +24,8 @@ pub struct Addresses {
     pub admin: SocketAddr,
     /// The address of each listener, or `None` for a Unix socket.
     pub listeners: Vec<Option<SocketAddr>>,
+    /// The protocol of each listener.
+    protocols: Vec<Protocol>,
 }
 
 /// An address that this machine does not have.
@@ -51,6 +53,7 @@ impl Addresses {
             cluster: wait_for("cluster.bind", &config.cluster.bind, until).await?,
             admin: wait_for("admin.bind", &config.admin.bind, until).await?,
             listeners,
+            protocols: config.listeners.iter().map(|one| one.protocol).collect(),
         })
     }
 
@@ -65,10 +68,26 @@ impl Addresses {
 
     /// Tells whether an IPv4 address uses this port. An IPv6 socket on the same port must then be IPv6-only.
     fn has_ipv4_beside(&self, port: u16) -> bool {
-        let listeners = self.listeners.iter().flatten();
-        let mut all = listeners.chain([&self.cluster, &self.admin]);
-        port != 0 && all.any(|address| address.is_ipv4() && address.port() == port)
+        let listeners = self.bound_by(|protocol| protocol != Protocol::MqttSn);
+        has_ipv4(listeners.chain([self.cluster, self.admin]), port)
     }
+
+    /// The IP versions of a UDP socket at this port.
+    pub(super) fn udp_family(&self, port: u16) -> Family {
+        match has_ipv4(self.bound_by(|protocol| protocol == Protocol::MqttSn), port) {
+            true => Family::Alone,
+            false => Family::Both,
+        }
+    }
+
+    fn bound_by(&self, is_wanted: fn(Protocol) -> bool) -> impl Iterator<Item = SocketAddr> {
+        let all = self.listeners.iter().zip(&self.protocols);
+        all.filter_map(move |(address, protocol)| address.filter(|_| is_wanted(*protocol)))
+    }
+}
+
+fn has_ipv4(mut all: impl Iterator<Item = SocketAddr>, port: u16) -> bool {
+    port != 0 && all.any(|address| address.is_ipv4() && address.port() == port)
 }
 
 async fn wait_for(key: &str, address: &Address, until: Instant) -> Result<SocketAddr, Missing> {
@@ -138,6 +157,7 @@ mod tests {
             cluster: "127.0.0.1:7883".parse().unwrap(),
             admin: "127.0.0.1:8080".parse().unwrap(),
             listeners: vec![Some("127.0.0.1:1883".parse().unwrap())],
+            protocols: vec![Protocol::Mqtt],
         };
         assert_eq!(found, expected);
         assert!(found.has_ipv4_beside(8080) && !found.has_ipv4_beside(1));

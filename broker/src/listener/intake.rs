@@ -75,6 +75,7 @@ impl Intake {
             listener: Arc::clone(&self.info),
             counted,
             rejection,
+            bridging: None,
         })
     }
 

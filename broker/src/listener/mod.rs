@@ -2,6 +2,7 @@
 
 mod address;
 mod endpoint;
+mod gateway;
 mod intake;
 mod port;
 
@@ -30,6 +31,7 @@ use crate::connection::Workers;
 use crate::state::{ListenerInfo, Shared};
 use crate::transport::{self, Layering};
 use crate::unix_socket::SocketFile;
+use gateway::Udp;
 use intake::Intake;
 
 /// How many connections the kernel queues until they are accepted.
@@ -60,6 +62,7 @@ pub struct Listener {
 enum Bound {
     Tcp(Port),
     Unix(Socket),
+    Udp(Udp),
 }
 
 impl Listener {
@@ -82,6 +85,12 @@ impl Listener {
                 (Bound::Unix(socket), config.bind.clone(), Some(file))
             }
             (Bind::Tcp(_), None) => return Err(cannot(io::ErrorKind::AddrNotAvailable.into())),
+            (Bind::Tcp(_), Some(address)) if config.is_sn() => {
+                let family = addresses.udp_family(address.port());
+                let udp = Udp::bind(address, family, config.sn_broadcast).map_err(cannot)?;
+                let address = udp.address().map_err(cannot)?.into();
+                (Bound::Udp(udp), Bind::Tcp(address), None)
+            }
             (Bind::Tcp(_), Some(address)) => {
                 let port = addresses.take(address).map_err(cannot)?;
                 let address = port.address().into();
@@ -118,7 +127,7 @@ impl Listener {
     pub fn listen(&mut self) -> io::Result<()> {
         match &mut self.socket {
             Bound::Tcp(port) => port.open(BACKLOG),
-            Bound::Unix(_) => Ok(()),
+            Bound::Unix(_) | Bound::Udp(_) => Ok(()),
         }
     }
 
@@ -130,7 +139,15 @@ impl Listener {
         shutdown: CancellationToken,
     ) {
         let _file = self.file;
-        let acceptor = match Acceptor::new(self.socket) {
+        let socket = match self.socket {
+            Bound::Tcp(port) => port.into_socket(),
+            Bound::Unix(socket) => socket,
+            Bound::Udp(udp) => {
+                let started = gateway::start(udp, self.info, (shared, workers), shutdown);
+                return started.unwrap_or_else(|e| warn!(error = %e, "listener not usable"));
+            }
+        };
+        let acceptor = match Acceptor::new(socket) {
             Ok(acceptor) => acceptor,
             Err(e) => return warn!(error = %e, "listener not usable"),
         };
@@ -165,11 +182,7 @@ impl Listener {
 struct Acceptor(UnixStream);
 
 impl Acceptor {
-    fn new(socket: Bound) -> io::Result<Acceptor> {
-        let socket = match socket {
-            Bound::Tcp(port) => port.into_socket(),
-            Bound::Unix(socket) => socket,
-        };
+    fn new(socket: Socket) -> io::Result<Acceptor> {
         UnixStream::from_std(socket.into()).map(Acceptor)
     }
 

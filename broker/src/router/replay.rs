@@ -14,6 +14,7 @@ use smallvec::SmallVec;
 use super::access::allowed_qos;
 use super::{Router, properties_from};
 use crate::session::{Replayed, Session, now_ms};
+use crate::sparkplug::topic::is_stored_death;
 
 /// Messages read under one lock.
 const PAGE: usize = 128;
@@ -111,7 +112,7 @@ impl Router {
                 cursor.as_deref(),
                 page_max,
                 &mut |retained, left_ms| {
-                    if retained.index() <= replay.upto {
+                    if retained.index() <= replay.upto && !is_stored_death(retained.topic()) {
                         page.push((retained.clone(), left_ms));
                     }
                 },

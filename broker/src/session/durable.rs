@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 
 use flotte_cluster::handle::{DurableSession, QueueWatcher, QueuedCopy, ShareMembership};
 use flotte_cluster::wire::{Fate, WillKey};
+use flotte_mqtt::PacketId;
 use flotte_mqtt::QoS;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::session::{Delivery, DropReason, Settled, Stage, Ticket};
@@ -147,6 +148,21 @@ impl Session {
         let next = self.output().lock().next_stored();
         self.kept()
             .is_none_or(|kept| kept.session().has_had_all(next))
+    }
+
+    /// Frees the QoS 2 ids that previous connections began, because no PUBREL will come. Call it before the client publishes.
+    pub fn release_begun(&self) {
+        let Some(kept) = self.kept() else { return };
+        for id in kept
+            .session()
+            .begun()
+            .iter()
+            .copied()
+            .filter_map(PacketId::new)
+        {
+            self.inbound().lock().handle_pubrel(id);
+            kept.session().release_stale(id.value());
+        }
     }
 
     /// Adds the drops of the durable queue to the notes. The replica reports none of them, so their time is that of this call.

@@ -1,11 +1,15 @@
 //! The state that all workers of a node share. Connections, listeners, drains and the admin API use this module; it imports none of them.
 
 mod activity;
+mod bridges;
 mod connect_budget;
 mod departures;
 mod listeners;
 mod rebalancing;
 
+pub use bridges::{
+    ASKS_FOR_CLUSTER, BridgeStatus, Bridges, LineStatus, NAMES_CLUSTER, Way, lock_id, queue_id,
+};
 pub use connect_budget::{PendingConnect, PendingConnects};
 pub use departures::{Departure, Departures};
 pub use listeners::{ListenerInfo, Listeners};
@@ -57,6 +61,8 @@ pub struct Shared {
     pub presence: Option<Presence>,
     /// The listeners of this node.
     pub listeners: Listeners,
+    /// The bridges of this node.
+    pub bridges: Bridges,
     /// The state of a drain.
     pub departures: Departures,
     /// Whether clients are being spread over the nodes.
@@ -138,7 +144,7 @@ impl Shared {
     /// Tells whether clients may not send a publish or will to this topic (0x87). Logs the rejection.
     pub fn refuses_topic(&self, client: &str, topic: &TopicName) -> bool {
         let config = &self.config.mqtt;
-        let refuses = config.refuses_topic(topic);
+        let refuses = self.config.refuses_topic(topic);
         if refuses
             && !self
                 .dollar_warnings
@@ -165,6 +171,18 @@ impl Shared {
     /// The cluster this node is part of.
     pub fn cluster(&self) -> &Cluster {
         self.router.cluster()
+    }
+
+    /// The id of the cluster, as the API shows it.
+    pub fn cluster_name(&self) -> String {
+        format!("{:016x}", self.cluster().cluster_id())
+    }
+
+    /// The connected clients that a drain or a rebalancing may move. A bridge leaves by itself.
+    pub fn movable_clients(&self) -> Vec<Arc<Session>> {
+        let mut all = self.registry.all();
+        all.retain(|session| session.is_connected() && !self.bridges.own(&session.client));
+        all
     }
 
     /// The longest time that a healthy cluster needs to answer.

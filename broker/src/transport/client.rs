@@ -1,4 +1,4 @@
-//! The client's side of a socket: for `pub` and `sub`, and for tests of the layers.
+//! The client's side of a socket: for bridges, for `pub` and `sub`, and for tests of the layers.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,13 +12,13 @@ use super::tls::Session;
 use super::ws::WebSocket;
 
 impl Socket {
-    /// Runs the handshakes on a connected socket: TLS if `tls` is given, then WebSocket if `ws_host` is given.
+    /// Runs the handshakes on a connected socket: TLS if `tls` is given, then WebSocket if its host and path are.
     pub async fn connect(
         stream: Stream,
         tls: Option<Session>,
-        ws_host: Option<&str>,
+        ws: Option<(&str, &str)>,
     ) -> io::Result<Socket> {
-        let (ws, request) = ws_host.map(WebSocket::client).unzip();
+        let (ws, request) = ws.map(|(host, path)| WebSocket::client(host, path)).unzip();
         let socket = Socket::new(stream, tls, ws);
         let Some(layered) = socket.layered() else {
             return Ok(socket);

@@ -5,6 +5,7 @@ mod client;
 mod detect;
 mod layered;
 mod linger;
+mod pipe;
 mod proxy;
 mod proxy_header;
 mod stream;
@@ -25,6 +26,7 @@ use crate::config::listener::Protocol;
 pub use detect::WireProtocol;
 pub use layered::LayerError;
 use layered::{Layered, Layers};
+pub use pipe::Pipe;
 pub use proxy::skip_proxy_header;
 pub use stream::{Accepted, Stream};
 pub use tls::{CertificateSummary, Loaded, NodeTls, Session, Tls, TlsError, private_key};
@@ -54,7 +56,7 @@ impl Layering {
     ) -> Result<Layering, TlsError> {
         let tls = match config.protocol {
             Protocol::Mqtts | Protocol::Wss => Some(Tls::new(config)?),
-            Protocol::Mqtt | Protocol::Ws | Protocol::Unix => None,
+            Protocol::Mqtt | Protocol::Ws | Protocol::Unix | Protocol::MqttSn => None,
         };
         let ws = match config.protocol {
             Protocol::Ws | Protocol::Wss => Some(Rules {
@@ -69,7 +71,7 @@ impl Layering {
                 packet_bytes_max,
                 forwarded: None,
             }),
-            Protocol::Mqtt | Protocol::Mqtts | Protocol::Unix => None,
+            Protocol::Mqtt | Protocol::Mqtts | Protocol::Unix | Protocol::MqttSn => None,
         };
         Ok(Layering { tls, ws })
     }

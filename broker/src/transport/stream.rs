@@ -1,4 +1,4 @@
-//! The raw TCP or unix socket. It is used through a shared reference: the connection's task reads, and any task that routes a
+//! The raw TCP socket, unix socket or pipe. It is used through a shared reference: the connection's task reads, and any task that routes a
 //! message to the client writes.
 
 use std::io;
@@ -10,6 +10,8 @@ use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
 
+use super::Pipe;
+
 /// An accepted socket that is not yet registered with a runtime.
 #[derive(Debug)]
 pub enum Accepted {
@@ -17,6 +19,7 @@ pub enum Accepted {
     Tcp(std::net::TcpStream),
     /// Non-blocking.
     Unix(std::os::unix::net::UnixStream),
+    Pipe(Pipe),
 }
 
 /// A connected socket.
@@ -24,6 +27,7 @@ pub enum Accepted {
 pub enum Stream {
     Tcp(TcpStream),
     Unix(UnixStream),
+    Pipe(Pipe),
 }
 
 impl Stream {
@@ -39,6 +43,7 @@ impl Stream {
                 Ok(Stream::Tcp(stream))
             }
             Accepted::Unix(stream) => Ok(Stream::Unix(UnixStream::from_std(stream)?)),
+            Accepted::Pipe(pipe) => Ok(Stream::Pipe(pipe)),
         }
     }
 
@@ -47,6 +52,7 @@ impl Stream {
         match self {
             Stream::Tcp(stream) => stream.poll_read_ready(cx),
             Stream::Unix(stream) => stream.poll_read_ready(cx),
+            Stream::Pipe(pipe) => pipe.poll_read_ready(cx).map(Ok),
         }
     }
 
@@ -84,6 +90,7 @@ impl Stream {
             Stream::Unix(stream) => {
                 stream.try_io(Interest::READABLE, || read(stream.try_read_buf(buffer)))
             }
+            Stream::Pipe(pipe) => pipe.try_read(buffer),
         };
         short.map_or(whole, Ok)
     }
@@ -93,6 +100,7 @@ impl Stream {
         match self {
             Stream::Tcp(stream) => stream.try_write(bytes),
             Stream::Unix(stream) => stream.try_write(bytes),
+            Stream::Pipe(pipe) => pipe.try_write(bytes),
         }
     }
 
@@ -101,6 +109,7 @@ impl Stream {
         match self {
             Stream::Tcp(stream) => stream.poll_write_ready(cx),
             Stream::Unix(stream) => stream.poll_write_ready(cx),
+            Stream::Pipe(pipe) => pipe.poll_write_ready(cx).map(Ok),
         }
     }
 
@@ -112,6 +121,7 @@ impl Stream {
                 Err(_) => "gone".to_owned(),
             },
             Stream::Unix(_) => "unix".to_owned(),
+            Stream::Pipe(_) => "this node".to_owned(),
         }
     }
 
@@ -120,6 +130,10 @@ impl Stream {
         match self {
             Stream::Tcp(stream) => SockRef::from(stream).shutdown(how),
             Stream::Unix(stream) => SockRef::from(stream).shutdown(how),
+            Stream::Pipe(pipe) => {
+                pipe.shutdown(how);
+                Ok(())
+            }
         }
     }
 }

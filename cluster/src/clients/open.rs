@@ -18,7 +18,8 @@ pub const KICK_WAIT: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy)]
 pub struct Arrived {
     pub(crate) displaces: u64,
-    pub(crate) at: Instant,
+    /// `None` if the CONNECT must never displace a newer connection.
+    pub(crate) at: Option<Instant>,
 }
 
 /// What the runtime must do with the reply to an Open.
@@ -40,7 +41,7 @@ pub enum Order {
 pub struct OpenAttempt {
     pub open: Open,
     group: GroupId,
-    since: Instant,
+    since: Option<Instant>,
 }
 
 impl OpenAttempt {
@@ -88,7 +89,7 @@ impl OpenAttempt {
         }
         if reply.conflict > 0 {
             self.open.displaces = reply.conflict;
-            return match is_wanted() && now < self.since + CONTEST {
+            return match is_wanted() && self.since.is_some_and(|since| now < since + CONTEST) {
                 true => Order::Propose,
                 false => Order::Refuse(Refused::Overtaken),
             };

@@ -44,8 +44,23 @@ impl Cluster {
         let machine = life.and_then(|life| self.node.machine_of(life.group_of(client)));
         Arrived {
             displaces: machine.map_or(0, |machine| machine.last_epoch()),
-            at: Instant::now(),
+            at: Some(Instant::now()),
         }
+    }
+
+    /// Like [`Cluster::arrived`], if this node's replica shows that the client is not connected. Of several nodes that open the
+    /// client with such a value, only the first succeeds. A node without a replica of the client's group always gets `None`.
+    pub fn vacancy(&self, client: &str) -> Option<Arrived> {
+        let client = client.as_bytes();
+        let machine = self.node.machine_of(self.node.life()?.group_of(client))?;
+        let state = machine.read();
+        let is_connected = state
+            .client(client)
+            .is_some_and(|held| held.owner().is_some());
+        (!is_connected).then(|| Arrived {
+            displaces: state.last_epoch(),
+            at: None,
+        })
     }
 
     /// Commits a CONNECT and waits up to 500 ms for the client's previous connection to close. Once `wanted` returns false, no

@@ -167,11 +167,15 @@ impl DurableSession {
     /// Tells whether the sequences below `next` cover everything that was queued at the time of the Open.
     pub fn has_had_all(&self, next: u64) -> bool {
         // The last messages may already be settled, so `next` may never reach the end.
-        next >= self.beginning.end
-            || match self.machine() {
-                Some(_) => self.page(next).is_empty(),
-                None => self.remote().is_empty_from(next),
-            }
+        next >= self.beginning.end || self.is_empty_from(next)
+    }
+
+    /// Tells whether the queue is known to hold nothing from sequence `from` on.
+    pub fn is_empty_from(&self, from: u64) -> bool {
+        match self.machine() {
+            Some(_) => self.page(from).is_empty(),
+            None => self.remote().is_empty_from(from),
+        }
     }
 
     /// The local replica, if it has applied the Open. The original replica may have been removed or replaced.

@@ -7,6 +7,7 @@ use flotte_proto::{KeptQueue, QueueLimits};
 use super::Cluster;
 use crate::group::{Client, GroupState};
 use crate::id::{GroupId, NodeId};
+use crate::state_time::StateTime;
 
 /// How many clients are read under one lock. The replica cannot apply entries meanwhile.
 const BATCH: usize = 256;
@@ -17,6 +18,7 @@ pub struct StoredClient<'a> {
     group: GroupId,
     id: &'a [u8],
     client: &'a Client,
+    time: &'a StateTime,
 }
 
 impl Cluster {
@@ -31,6 +33,7 @@ impl Cluster {
                     group,
                     id,
                     client,
+                    time: machine.time(),
                 }));
             }
         }
@@ -60,6 +63,7 @@ impl Cluster {
                             group,
                             id,
                             client,
+                            time: machine.time(),
                         })
                     });
                 let following = clients.next().filter(|_| flow.is_continue());
@@ -104,6 +108,11 @@ impl StoredClient<'_> {
     /// The state time at which the connection ended. `None` while the client is connected.
     pub fn offline_since_ms(&self) -> Option<u64> {
         self.client.offline_since_ms
+    }
+
+    /// The state time of the group.
+    pub fn now_ms(&self) -> u64 {
+        self.time.now_ms()
     }
 
     /// The queue. `None` unless the group stores the session.

@@ -36,6 +36,7 @@ const STEPS: &[(&str, i32, &str)] = &[
     ("routes match t", 0, "/nodes/0"),
     ("retained list", 0, "/items/0/topic"),
     ("retained get kept", 0, "/payload_base64"),
+    ("sparkplug", 0, "/items"),
     ("retained tree", 0, "/items/0/level"),
     ("clients events live", 0, "/items/0/kind"),
     ("publish nobody x", 0, "/matched"),

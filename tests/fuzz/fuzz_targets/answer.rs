@@ -10,7 +10,10 @@ fuzz_target!(|input: &[u8]| {
     let allowing = [br#"{"result":"allow","#, input, b"}"].concat();
     for body in [input, &allowing] {
         let _ = Question::Login.read(200, body, 1);
-        assert!(!matches!(Question::Login.read(302, body, 1), Ok(Answer::Allow(_))));
+        assert!(!matches!(
+            Question::Login.read(302, body, 1),
+            Ok(Answer::Allow(_))
+        ));
         if let Ok(Answer::Allow(grant)) = Question::Rules.read(200, body, 1) {
             assert!(grant.rules.is_some() && grant.user.is_none());
         }

@@ -29,7 +29,10 @@ fuzz_target!(|input: &[u8]| {
         if whole.is_ok() {
             check_commands(file);
             let shorter = file.len() - 1;
-            assert_eq!(verify(&file[..shorter], 64), Err(FileError::Truncated(shorter as u64)));
+            assert_eq!(
+                verify(&file[..shorter], 64),
+                Err(FileError::Truncated(shorter as u64))
+            );
         }
     }
 });

@@ -17,7 +17,15 @@ fuzz_target!(|input: &[u8]| {
         && let Ok(length) = u16::try_from(rest.len())
     {
         let signature = proxy_protocol_rs::V2_SIGNATURE;
-        check(&[&signature[..], &[*command, *family], &length.to_be_bytes(), rest].concat());
+        check(
+            &[
+                &signature[..],
+                &[*command, *family],
+                &length.to_be_bytes(),
+                rest,
+            ]
+            .concat(),
+        );
     }
 });
 
@@ -32,7 +40,10 @@ fn check(bytes: &[u8]) {
             }
             let name = header.common_name.as_deref();
             assert!(name.is_none_or(|name| !name.is_empty() && !name.contains('\0')));
-            assert_eq!(ProxyHeader::parse(&bytes[..length]), Ok(Some((header, length))));
+            assert_eq!(
+                ProxyHeader::parse(&bytes[..length]),
+                Ok(Some((header, length)))
+            );
         }
     }
 }

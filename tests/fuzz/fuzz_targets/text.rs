@@ -35,7 +35,10 @@ fn check_payload(bytes: &[u8]) {
 fn check_host(text: &str) {
     let origin = format!("http://{text}");
     if let Some(asked) = Authority::parse(text) {
-        assert_eq!(Host::parse(&asked.host.to_string()), Some(asked.host.clone()));
+        assert_eq!(
+            Host::parse(&asked.host.to_string()),
+            Some(asked.host.clone())
+        );
         assert!(Origin::parse(&origin).is_some_and(|page| page.is_of(&asked)));
     }
     if Origin::is_local(&origin) {

@@ -22,7 +22,13 @@ fn check(text: &str) {
     let Ok(tokens) = Tokens::parse(text) else {
         return;
     };
-    let written = |tokens: &Tokens| tokens.entries().iter().map(|entry| format!("{entry}\n")).collect::<String>();
+    let written = |tokens: &Tokens| {
+        tokens
+            .entries()
+            .iter()
+            .map(|entry| format!("{entry}\n"))
+            .collect::<String>()
+    };
     let again = Tokens::parse(&written(&tokens)).expect("written entries are valid");
     assert_eq!(written(&again), written(&tokens));
     for word in text.split([' ', '\n', ':']) {

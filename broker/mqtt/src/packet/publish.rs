@@ -106,7 +106,8 @@ impl Publish {
         }
     }
 
-    fn parts(&self) -> PublishParts<'_> {
+    /// The borrowed form, for the encoder.
+    pub fn parts(&self) -> PublishParts<'_> {
         PublishParts {
             dup: self.dup,
             qos: self.qos,

@@ -8,6 +8,7 @@ use crate::interface::activity::{
 };
 use crate::interface::backup::{RestoreLine, RestoreQuery, RestoreState};
 use crate::interface::bans::{Ban, BanQuery, NewBan};
+use crate::interface::bridges::Bridge;
 use crate::interface::clients::{
     AclTestQuery, ClientsQuery, PurgeQuery, Receiver, ReceiversQuery, SessionsQuery,
     SubscriptionsQuery, Top, TopQuery, WhyQuery,
@@ -20,6 +21,7 @@ use crate::interface::recovery::{Plan, Recover};
 use crate::interface::retained::{
     RetainedAnswer, RetainedLevel, RetainedLevelsQuery, RetainedQuery, TopicQuery,
 };
+use crate::interface::sparkplug::{SparkplugEntity, SparkplugQuery};
 
 pub(super) fn describe(api: &mut Api) {
     cluster(api);
@@ -54,6 +56,13 @@ fn cluster(api: &mut Api) {
     )
     .query::<PageQuery>()
     .ok::<Page<Listener>>();
+    api.add(
+        "GET /bridges",
+        "listBridges",
+        "The bridges to other brokers",
+    )
+    .query::<PageQuery>()
+    .ok::<Page<Bridge>>();
     api.add(
         "GET /certificates",
         "listCertificates",
@@ -175,7 +184,7 @@ fn subscriptions(api: &mut Api) {
 fn messages(api: &mut Api) {
     api.tag(
         "messages",
-        "Publishing, retained messages and the live view.",
+        "Publishing, retained messages, Sparkplug and the live view.",
     );
     api.add("POST /publish", "publish", "Publish a message")
         .body::<Publish>()
@@ -200,6 +209,9 @@ fn messages(api: &mut Api) {
     api.add("GET /retained/levels", "listLevels", "Browse them by level")
         .query::<RetainedLevelsQuery>()
         .ok::<Page<RetainedLevel>>();
+    api.add("GET /sparkplug", "listSparkplug", "Edge nodes and devices")
+        .query::<SparkplugQuery>()
+        .ok::<Page<SparkplugEntity>>();
     api.add("GET /live", "watch", "A sample of a filter's messages")
         .query::<LiveQuery>()
         .frames::<LiveFrame>()

@@ -96,7 +96,8 @@ impl<'a> Case<'a> {
         if let Some(ban) = self.history.ban().filter(|_| self.connection().is_none()) {
             found.stop(ban);
         }
-        if self.config.mqtt.refuses_topic(self.topic) && !self.is_sys() {
+        let is_of_broker = self.is_sys() || self.config.sparkplug.reserves(self.topic);
+        if self.config.mqtt.refuses_topic(self.topic) && !is_of_broker {
             found.warn("clients may not publish to this topic, because it begins with `$` (`mqtt.dollar_topics`)");
         }
         let Some(interest) = self

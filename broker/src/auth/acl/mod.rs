@@ -32,6 +32,7 @@ pub use rights::Rights;
 pub use rule::Refusal;
 pub use rules::{Granted, Rules};
 pub use subject::Subject;
+pub(super) use who::Glob;
 
 /// The rules of this node.
 #[derive(Debug, Default)]
@@ -76,6 +77,16 @@ impl Acl {
         })
     }
 
+    /// Makes these and all later rules judge Sparkplug certificates as their original topics. Call it before the rules are used.
+    pub fn map_certificates(&mut self) {
+        if let Some(in_force) = &mut self.in_force {
+            let rules = Arc::get_mut(in_force.rules.get_mut());
+            rules
+                .expect("the rules are not in use yet")
+                .maps_certificates = true;
+        }
+    }
+
     /// The rules, if there are any.
     pub fn rules(&self) -> Option<Arc<Rules>> {
         let in_force = self.in_force.as_ref()?;
@@ -104,13 +115,14 @@ impl Acl {
     }
 
     /// Activates new rules. Everything granted under the previous rules must be checked again.
-    pub fn replace(&self, rules: Rules) {
+    pub fn replace(&self, mut rules: Rules) {
         let Some(in_force) = &self.in_force else {
             return;
         };
         let mut current = in_force.rules.write();
         // Never 0, which stands for no rules.
         let generation = current.generation().checked_add(1).unwrap_or(1);
+        rules.maps_certificates = current.maps_certificates;
         *current = Arc::new(rules.numbered(generation));
         in_force.generation.store(generation, Ordering::Release);
     }

@@ -33,6 +33,12 @@ impl OwnRules {
         rules.collect::<Result<_, _>>().map(Self)
     }
 
+    /// The rules of a bridge.
+    pub fn allowing_all() -> Self {
+        let all = serde_json::json!([{ "effect": "allow" }]);
+        Self::parse(&all, Refusal::Service).expect("the rule is valid")
+    }
+
     /// Whether the first of these rules that matches the publish allows it.
     pub fn allow_publish(&self, who: &Names, topic: &TopicName, flags: (QoS, bool)) -> bool {
         let mut rules = self.0.iter();

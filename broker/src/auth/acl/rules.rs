@@ -1,7 +1,10 @@
 //! Evaluates ACL rules: a client's own rules, then those of the file. The first matching rule decides; if none matches, the
 //! default applies. This module is pure: it reads no files and knows no sessions.
 
+mod certificates;
 mod refusal;
+
+use std::borrow::Cow;
 
 use flotte_mqtt::QoS;
 use flotte_mqtt::topic::{TopicFilter, TopicName};
@@ -49,6 +52,8 @@ pub struct Rules {
     generation: u32,
     /// Warnings about lines that may not work as intended.
     warnings: Vec<Problem>,
+    /// Sparkplug certificates are judged as their original topics.
+    pub(super) maps_certificates: bool,
 }
 
 type Index = HashMap<Box<str>, Vec<u32>, RandomState>;
@@ -79,6 +84,7 @@ impl Rules {
             others,
             generation: 0,
             warnings: Vec::new(),
+            maps_certificates: false,
         }
     }
 
@@ -133,8 +139,9 @@ impl Rules {
 
     /// Whether a message may be delivered to a client that has subscribed with this QoS.
     pub fn may_receive(&self, who: &Subject, topic: &TopicName, qos: QoS) -> bool {
+        let topic = self.judged_topic(topic);
         let mut rules = self.of_subscriptions(who, qos);
-        let decides = rules.find(|rule| rule.matches(topic, who));
+        let decides = rules.find(|rule| rule.matches(&topic, who));
         decides.map_or(self.default_for(who), |rule| rule.effect) == Effect::Allow
     }
 
@@ -149,11 +156,13 @@ impl Rules {
     /// Checks a subscription; a shared subscription is checked by its filter. The first rule with a filter that covers the whole
     /// subscription decides. Returns `None` if the subscription is rejected.
     pub fn granted(&self, who: &Subject, filter: &TopicFilter, qos: QoS) -> Option<Granted> {
-        // Whether a rule before the deciding rule denies part of the subscription.
-        let mut denied = false;
+        let filter = self.judged_filter(filter);
+        // Whether part of the subscription may be denied: by a rule before the deciding rule, or because a filter for
+        // certificates also matches other topics.
+        let mut denied = matches!(filter, Cow::Owned(_));
         let mut decision = self.default_for(who);
         for rule in self.of_subscriptions(who, qos) {
-            match (rule.relation(filter, who), rule.effect) {
+            match (rule.relation(&filter, who), rule.effect) {
                 (Relation::Covers, effect) => {
                     decision = effect;
                     break;

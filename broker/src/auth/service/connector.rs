@@ -50,22 +50,10 @@ impl Connector {
 
     /// A connector that trusts the CAs in a file, or else those of the system; blocks.
     pub fn with_tls(key: &'static str, ca: Option<&Path>) -> Result<Self, SetupError> {
-        let mut roots = RootCertStore::empty();
-        match ca {
-            Some(path) => {
-                add_file(&mut roots, path).map_err(|why| SetupError::file(key, path, why))?
-            }
-            None => {
-                _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs)
-            }
-        }
-        if roots.is_empty() {
-            return Err(SetupError::NoAuthorities { key });
-        }
         let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .expect("the default provider supports the default versions")
-            .with_root_certificates(roots)
+            .with_root_certificates(trusted_roots(key, ca)?)
             .with_no_client_auth();
         Ok(Connector {
             tls: Some(Arc::new(config).into()),
@@ -98,6 +86,22 @@ impl Connector {
             .await?;
         Ok(Stream(TokioIo::new(Either::Right(Box::new(tls)))))
     }
+}
+
+/// The CAs in a file, or else those of the system; blocks. `key` names the file in an error.
+pub(crate) fn trusted_roots(
+    key: &'static str,
+    ca: Option<&Path>,
+) -> Result<RootCertStore, SetupError> {
+    let mut roots = RootCertStore::empty();
+    match ca {
+        Some(path) => add_file(&mut roots, path).map_err(|why| SetupError::file(key, path, why))?,
+        None => _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
+    }
+    if roots.is_empty() {
+        return Err(SetupError::NoAuthorities { key });
+    }
+    Ok(roots)
 }
 
 fn add_file(roots: &mut RootCertStore, path: &Path) -> Result<(), AnyError> {

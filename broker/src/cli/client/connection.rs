@@ -7,23 +7,22 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use flotte_mqtt::Version;
 use flotte_mqtt::codec::{Decoder, encode, encoded_len};
 use flotte_mqtt::packet::{ConnAck, Connect, Disconnect, Packet};
 use flotte_mqtt::property::Properties;
 use flotte_mqtt::reason::ReasonCode;
-use flotte_mqtt::{QoS, Version};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::options::ConnectOptions;
 use super::{ClientError, Reason, tls};
+use crate::broker_limits::{Limits, PACKET_BYTES_MAX};
 use crate::transport::{LayerError, Socket, Stream};
 
 /// The timeout for connecting up to the CONNACK, and for a PINGRESP.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The largest packet of MQTT.
-const PACKET_BYTES_MAX: usize = 268_435_460;
 /// The minimum buffer space reserved before a read.
 const READ_BYTES: usize = 16 * 1024;
 /// Stands for "no deadline".
@@ -48,17 +47,6 @@ pub struct Connection {
     session_present: bool,
 }
 
-/// The limits that the broker announced in its CONNACK.
-#[derive(Debug, Clone, Copy)]
-pub struct Limits {
-    /// How many QoS 1 and 2 messages may be in flight to the broker.
-    pub receive_maximum: u16,
-    /// The largest packet.
-    pub packet_bytes: usize,
-    pub qos: QoS,
-    pub retain: bool,
-}
-
 impl Connection {
     /// Connects, sends CONNECT and waits for the CONNACK.
     pub async fn open(options: &ConnectOptions, kind: &str) -> Result<Self, ClientError> {
@@ -74,8 +62,8 @@ impl Connection {
         let tls = tls::session(options)?;
         let opened = timeout(ANSWER_TIMEOUT, async {
             let connected = async {
-                let host = options.access.ws.then_some(address.as_str());
-                Socket::connect(dial(options).await?, tls, host).await
+                let ws = options.access.ws.then_some((address.as_str(), "/mqtt"));
+                Socket::connect(dial(options).await?, tls, ws).await
             };
             let socket = connected.await.map_err(|source| ClientError::Connect {
                 address: address.clone(),
@@ -94,12 +82,6 @@ impl Connection {
         let version = connect.version;
         let mut decoder = Decoder::new(PACKET_BYTES_MAX);
         decoder.set_version(version);
-        let limits = Limits {
-            receive_maximum: u16::MAX,
-            packet_bytes: PACKET_BYTES_MAX,
-            qos: QoS::ExactlyOnce,
-            retain: true,
-        };
         let mut connection = Self {
             socket,
             version,
@@ -110,7 +92,7 @@ impl Connection {
             keep_alive: None,
             last_write: Instant::now(),
             ping: None,
-            limits,
+            limits: Limits::NONE,
             session_present: false,
         };
         let keep_alive_s = connect.keep_alive_s;
@@ -131,15 +113,7 @@ impl Connection {
     fn accepted(&mut self, answer: &ConnAck, keep_alive_s: u16) {
         self.session_present = answer.session_present;
         let properties = &answer.properties;
-        let limits = &mut self.limits;
-        limits.receive_maximum = properties.receive_maximum().unwrap_or(u16::MAX);
-        limits.qos = properties.maximum_qos().unwrap_or(QoS::ExactlyOnce);
-        limits.retain = properties.retain_available().unwrap_or(true);
-        if let Some(bytes) = properties.maximum_packet_size() {
-            limits.packet_bytes = usize::try_from(bytes)
-                .unwrap_or(usize::MAX)
-                .min(PACKET_BYTES_MAX);
-        }
+        self.limits = Limits::of(answer);
         let keep_alive_s = properties.server_keep_alive().unwrap_or(keep_alive_s);
         self.keep_alive = (keep_alive_s > 0).then(|| Duration::from_secs(u64::from(keep_alive_s)));
     }
@@ -291,6 +265,9 @@ impl Connection {
 }
 
 async fn dial(options: &ConnectOptions) -> io::Result<Stream> {
+    if options.sn {
+        return super::sn::dial(&options.host, options.port).await;
+    }
     if let Some(path) = &options.unix {
         return UnixStream::connect(path).await.map(Stream::Unix);
     }

@@ -3,6 +3,7 @@
 pub(super) mod connection;
 pub(super) mod options;
 mod publish;
+mod sn;
 mod source;
 mod subscribe;
 pub(super) mod tls;

@@ -28,8 +28,14 @@ pub struct ConnectOptions {
     /// The broker's host.
     #[arg(short = 'h', long, value_name = "HOST", default_value = "localhost")]
     pub host: String,
-    /// The broker's port.
-    #[arg(short, long, value_name = "PORT", default_value_t = 1883)]
+    /// The broker's port. With --sn, the default is 1884.
+    #[arg(
+        short,
+        long,
+        value_name = "PORT",
+        default_value_t = 1883,
+        default_value_if("sn", "true", "1884")
+    )]
     pub port: u16,
     /// The client identifier. Default: a random identifier.
     #[arg(short, long, value_name = "ID")]
@@ -48,6 +54,9 @@ pub struct ConnectOptions {
     /// Connect to a unix socket.
     #[arg(long, value_name = "PATH", conflicts_with_all = ["cafile", "cert", "insecure", "ws"])]
     pub unix: Option<PathBuf>,
+    /// Speak MQTT-SN 1.2 over UDP.
+    #[arg(long, conflicts_with_all = ["cafile", "cert", "insecure", "ws", "unix", "username", "password", "pw_file", "protocol_version"])]
+    pub sn: bool,
 }
 
 /// Credentials and transport options.
@@ -92,6 +101,7 @@ impl ConnectOptions {
             keepalive: 60,
             access,
             unix: None,
+            sn: false,
         }
     }
 
@@ -123,7 +133,12 @@ impl ConnectOptions {
             properties.push(Property::SessionExpiry(u32::MAX));
         }
         Ok(Connect {
-            version: self.protocol_version,
+            // Only 5.0 can pass on the refusals of a gateway.
+            version: if self.sn {
+                Version::V5
+            } else {
+                self.protocol_version
+            },
             client_id,
             clean_start: !self.disable_clean_session,
             keep_alive_s: self.keepalive,

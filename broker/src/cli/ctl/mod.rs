@@ -3,6 +3,7 @@
 mod acl;
 mod backup;
 mod bans;
+mod bridges;
 mod credentials;
 mod doctor;
 mod filters;
@@ -21,6 +22,7 @@ mod screen;
 mod sessions;
 mod show;
 mod socket;
+mod sparkplug;
 mod table;
 mod top;
 mod trace;
@@ -128,6 +130,8 @@ enum Command {
     Top(top::Arguments),
     /// Shared subscriptions, with their members and the messages that wait.
     Shares,
+    /// The bridges to other brokers, with their state and their queues.
+    Bridges,
     /// Where messages go.
     Routes {
         #[command(subcommand)]
@@ -138,6 +142,8 @@ enum Command {
         #[command(subcommand)]
         command: Option<RetainedCommand>,
     },
+    /// The Sparkplug edge nodes and devices of each group, with their state and last birth.
+    Sparkplug(sparkplug::Arguments),
     /// Publish a message.
     Publish(publish::Arguments),
     /// Keep client identifiers, users or addresses out of the whole cluster.
@@ -280,11 +286,13 @@ impl Arguments {
             Command::Receivers { topic } => return filters::receivers(&api, self.json, topic),
             Command::Top(top) => return top.run(api, self.json),
             Command::Groups => return list(&api, self.json, "/groups", None, show::groups),
+            Command::Bridges => return list(&api, self.json, "/bridges", None, bridges::show),
             Command::Shares => return list(&api, self.json, "/shares", None, show::shares),
             Command::Routes {
                 command: RoutesCommand::Match { ref topic },
             } => self.shown(api.get("/routes", &[("topic", topic)])?, show::routes)?,
             Command::Retained { command } => return retained(&api, self.json, command),
+            Command::Sparkplug(arguments) => return arguments.run(&api, self.json),
             Command::Publish(arguments) => return arguments.run(&api, self.json),
             Command::Bans { command } => return bans::run(&api, self.json, command),
             Command::Join { address, force } => {

@@ -46,12 +46,18 @@ pub struct Arguments {
     /// The WebSocket port of the first node, for browsers (path /mqtt). Each further node adds 10,000. Default: no WebSocket.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     ws_port: Option<u16>,
+    /// The UDP port for MQTT-SN of the first node, usually 1884. Each further node adds 10,000. Default: no MQTT-SN.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    sn_port: Option<u16>,
     /// Use mutual TLS between the nodes, and add TLS listeners. The certificates are created in the data directory.
     #[arg(long)]
     tls: bool,
     /// The MQTT over TLS port of the first node. Each further node adds 10,000.
     #[arg(long, value_name = "PORT", default_value_t = 8883, requires = "tls", value_parser = clap::value_parser!(u16).range(1..))]
     mqtts_port: u16,
+    /// Add a separate broker named `remote`, with the ports of one more node. A bridge to it carries all topics both ways.
+    #[arg(long)]
+    bridge: bool,
     /// How much the nodes log: error, warn, info, debug or trace.
     #[arg(long, value_name = "LEVEL", default_value = "info")]
     log_level: String,
@@ -108,7 +114,7 @@ impl Arguments {
     pub fn run(self) -> Result<Exit, DevError> {
         let plan = Plan::make(&self)?;
         plan.check_ports()?;
-        plan.write_tls_files()?;
+        plan.write_files()?;
         // Use one thread that lives as long as this process. The kernel sends the parent death signal to a node when the thread
         // that spawned it exits, even if the process continues.
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -217,12 +223,14 @@ fn announce(plan: &Plan, nodes: &Nodes) {
             .map_or_else(|| "ended".to_owned(), |pid| format!("pid {pid}"));
         let mqtts = node.mqtts.map(|mqtts| format!("  mqtts {mqtts}"));
         let ws = node.ws.map(|ws| format!("  ws://{ws}/mqtt"));
+        let sn = node.sn.map(|sn| format!("  mqtt-sn {sn}"));
         text.push_str(&format!(
-            "  {}  mqtt {}{}{}  admin http://{}  {pid}\n",
+            "  {}  mqtt {}{}{}{}  admin http://{}  {pid}\n",
             node.name,
             node.mqtt,
             mqtts.unwrap_or_default(),
             ws.unwrap_or_default(),
+            sn.unwrap_or_default(),
             node.admin
         ));
     }
@@ -232,6 +240,9 @@ fn announce(plan: &Plan, nodes: &Nodes) {
             "\nThe nodes use mutual TLS. For a client with TLS, use: -p {} --cafile {ca}\n",
             mqtts.port()
         ));
+    }
+    if plan.remote().is_some() {
+        text.push_str("\nThe node `remote` is another broker. Messages reach it over the bridge: see `ctl bridges`.\n");
     }
     if let (Some(first), Some(last)) = (plan.nodes.first(), plan.nodes.last()) {
         let (from, to) = (last.mqtt.port(), first.mqtt.port());

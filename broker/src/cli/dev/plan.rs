@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 use std::fs::DirBuilder;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
@@ -15,13 +15,15 @@ use crate::cli::dev_certs;
 pub const NODES_MAX: u8 = 5;
 /// The port offset from one node to the next.
 const PORT_STEP: u16 = 10_000;
+/// The name of the node that `--bridge` adds. It is not a member of the cluster.
+const REMOTE: &str = "remote";
 
 /// The nodes of a cluster on this machine.
 #[derive(Debug)]
 pub struct Plan {
     pub nodes: Vec<NodePlan>,
     pub log_level: String,
-    /// With `--tls`, this directory holds the certificates and a configuration file for each node.
+    /// With `--tls` or `--bridge`, this directory holds the certificates and the configuration files.
     pub certs: PathBuf,
     /// The temporary directory. It is deleted with its content when the plan is dropped.
     _scratch: Option<ScratchDirectory>,
@@ -34,6 +36,7 @@ pub struct NodePlan {
     pub mqtt: SocketAddr,
     pub mqtts: Option<SocketAddr>,
     pub ws: Option<SocketAddr>,
+    pub sn: Option<SocketAddr>,
     pub cluster: SocketAddr,
     pub admin: SocketAddr,
     pub data_dir: PathBuf,
@@ -48,22 +51,24 @@ impl Plan {
             ("--cluster-port", Some(arguments.cluster_port)),
             ("--admin-port", Some(arguments.admin_port)),
             ("--ws-port", arguments.ws_port),
+            ("--sn-port", arguments.sn_port),
             ("--mqtts-port", mqtts_port),
         ];
         let bases = bases.map(|(flag, port)| Some((flag, port?)));
         let bases: Vec<_> = bases.into_iter().flatten().collect();
+        let count = arguments.nodes + u8::from(arguments.bridge);
         for (at, &(flag, port)) in bases.iter().enumerate() {
-            if address(port, arguments.nodes - 1).is_none() {
+            if address(port, count - 1).is_none() {
                 return Err(DevError::PortsTooHigh {
                     flag,
                     port,
-                    nodes: arguments.nodes,
+                    nodes: count,
                 });
             }
             for (other, taken) in &bases[..at] {
                 // Base ports also clash if they differ by the port offset between any two nodes.
                 let apart = port.abs_diff(*taken);
-                if apart % PORT_STEP == 0 && apart / PORT_STEP < u16::from(arguments.nodes) {
+                if apart % PORT_STEP == 0 && apart / PORT_STEP < u16::from(count) {
                     return Err(DevError::PortsClash {
                         flag,
                         other,
@@ -80,18 +85,26 @@ impl Plan {
             }
         };
         let node = |index: u8| {
-            let name = format!("dev-{}", index + 1);
+            let is_member = index < arguments.nodes;
+            let name = if is_member {
+                format!("dev-{}", index + 1)
+            } else {
+                REMOTE.to_owned()
+            };
             Some(NodePlan {
                 mqtt: address(arguments.mqtt_port, index)?,
-                mqtts: mqtts_port.and_then(|port| address(port, index)),
+                mqtts: mqtts_port
+                    .filter(|_| is_member)
+                    .and_then(|port| address(port, index)),
                 ws: arguments.ws_port.and_then(|port| address(port, index)),
+                sn: arguments.sn_port.and_then(|port| address(port, index)),
                 cluster: address(arguments.cluster_port, index)?,
                 admin: address(arguments.admin_port, index)?,
                 data_dir: data_dir.join(&name),
                 name,
             })
         };
-        let nodes = (0..arguments.nodes).filter_map(node).collect();
+        let nodes = (0..count).filter_map(node).collect();
         Ok(Self {
             nodes,
             log_level: arguments.log_level.clone(),
@@ -108,11 +121,16 @@ impl Plan {
                 ("--cluster-port", Some(node.cluster)),
                 ("--admin-port", Some(node.admin)),
                 ("--ws-port", node.ws),
+                ("--sn-port", node.sn),
                 ("--mqtts-port", node.mqtts),
             ];
             for (flag, address) in all {
                 let Some(address) = address else { continue };
-                TcpListener::bind(address).map_err(|source| DevError::PortBusy {
+                let bound = match flag {
+                    "--sn-port" => UdpSocket::bind(address).map(drop),
+                    _ => TcpListener::bind(address).map(drop),
+                };
+                bound.map_err(|source| DevError::PortBusy {
                     address,
                     node: node.name.clone(),
                     flag,
@@ -123,33 +141,48 @@ impl Plan {
         Ok(())
     }
 
-    /// Writes the files for `--tls`. Keeps the certificates of an earlier run, because clients may trust them.
-    pub fn write_tls_files(&self) -> Result<(), DevError> {
+    /// The broker on the other side of the bridge.
+    pub fn remote(&self) -> Option<&NodePlan> {
+        self.nodes.last().filter(|node| node.name == REMOTE)
+    }
+
+    /// Writes the files for `--tls` and `--bridge`. Keeps the certificates of an earlier run, because clients may trust them.
+    pub fn write_files(&self) -> Result<(), DevError> {
         for node in &self.nodes {
-            let Some(mqtts) = node.mqtts else { continue };
-            if !self.certs.join("ca.pem").exists() {
-                dev_certs::create(&self.certs, &[], dev_certs::VALID_DAYS)?;
+            let Some(path) = self.config_of(node) else {
+                continue;
+            };
+            let mut text = String::new();
+            if let Some(mqtts) = node.mqtts {
+                if !self.certs.join("ca.pem").exists() {
+                    dev_certs::create(&self.certs, &[], dev_certs::VALID_DAYS)?;
+                }
+                text = dev_certs::configuration(&self.certs, &mqtts.to_string());
             }
-            let (path, text) = (
-                self.config_of(node),
-                dev_certs::configuration(&self.certs, &mqtts.to_string()),
-            );
-            std::fs::write(&path, text)
-                .map_err(|source| DevError::DataDirectory { path, source })?;
+            if let Some(remote) = self.remote() {
+                text += &format!(
+                    "\n[[bridge]]\nname = \"{REMOTE}\"\naddress = \"{}\"\ndirection = \"both\"\ntopics = [\"#\"]\nqos = 2\nbackoff_max_ms = 1000\n",
+                    remote.mqtt
+                );
+            }
+            let written =
+                std::fs::create_dir_all(&self.certs).and_then(|()| std::fs::write(&path, text));
+            written.map_err(|source| DevError::DataDirectory { path, source })?;
         }
         Ok(())
     }
 
-    fn config_of(&self, node: &NodePlan) -> PathBuf {
-        self.certs.join(format!("{}.toml", node.name))
+    fn config_of(&self, node: &NodePlan) -> Option<PathBuf> {
+        let has_bridge = self.remote().is_some() && node.name != REMOTE;
+        (node.mqtts.is_some() || has_bridge).then(|| self.certs.join(format!("{}.toml", node.name)))
     }
 
     /// The command line arguments that start `node`.
     pub fn arguments_of(&self, node: &NodePlan) -> Vec<OsString> {
         let mut arguments: Vec<OsString> = vec!["serve".into()];
         let mut flag = |flag: &str, value: OsString| arguments.extend([flag.into(), value]);
-        if node.mqtts.is_some() {
-            flag("--config", self.config_of(node).into());
+        if let Some(path) = self.config_of(node) {
+            flag("--config", path.into());
         }
         flag("--node-name", node.name.clone().into());
         flag("--data-dir", node.data_dir.clone().into());
@@ -157,12 +190,17 @@ impl Plan {
         if let Some(ws) = node.ws {
             flag("--ws-bind", ws.to_string().into());
         }
+        if let Some(sn) = node.sn {
+            flag("--sn-bind", sn.to_string().into());
+        }
         flag("--cluster-bind", node.cluster.to_string().into());
         flag("--admin-bind", node.admin.to_string().into());
-        for other in &self.nodes {
+        let is_fellow = |other: &&NodePlan| (other.name == REMOTE) == (node.name == REMOTE);
+        let fellows = self.nodes.iter().filter(is_fellow);
+        for other in fellows.clone() {
             flag("--join", other.cluster.to_string().into());
         }
-        flag("--bootstrap-expect", self.nodes.len().to_string().into());
+        flag("--bootstrap-expect", fellows.count().to_string().into());
         flag("--log-level", self.log_level.clone().into());
         arguments
     }
@@ -285,6 +323,30 @@ mod tests {
     }
 
     #[test]
+    fn the_other_side_of_the_bridge_is_a_cluster_of_its_own() {
+        let plan = plan("--bridge --nodes 2").unwrap();
+        plan.write_files().unwrap();
+        let (member, remote) = (
+            plan.command_line(&plan.nodes[0]),
+            plan.command_line(&plan.nodes[2]),
+        );
+        assert!(
+            member.contains("--join 127.0.0.1:17883 --bootstrap-expect 2"),
+            "{member}"
+        );
+        assert!(
+            remote.contains("28080 --join 127.0.0.1:27883 --bootstrap-expect 1"),
+            "{remote}"
+        );
+        let sources = crate::config::Sources {
+            file: plan.config_of(&plan.nodes[0]),
+            ..Default::default()
+        };
+        let config = crate::config::Config::load(&sources).unwrap().config;
+        assert_eq!(config.bridges[0].remotes()[0].at.port(), 21883);
+    }
+
+    #[test]
     fn ports_increase_by_ten_thousand_per_node() {
         let plan = plan("").unwrap();
         let ports: Vec<[u16; 3]> = plan
@@ -327,6 +389,13 @@ mod tests {
         assert_eq!(ports, [8083, 18083, 28083]);
         let line = plan.command_line(&plan.nodes[1]);
         assert!(line.contains(" --ws-bind 127.0.0.1:18083 "), "{line}");
+    }
+
+    #[test]
+    fn sn_port_adds_gateways() {
+        let plan = plan("--sn-port 1884").unwrap();
+        let line = plan.command_line(&plan.nodes[1]);
+        assert!(line.contains(" --sn-bind 127.0.0.1:11884 "), "{line}");
     }
 
     #[test]

@@ -75,7 +75,7 @@ impl Tls {
         // Clients built for AWS IoT offer "x-amzn-mqtt-ca".
         let protocols: &[&[u8]] = match config.protocol {
             Protocol::Ws | Protocol::Wss => &[b"http/1.1"],
-            Protocol::Mqtt | Protocol::Mqtts | Protocol::Unix => &[b"mqtt", b"x-amzn-mqtt-ca"],
+            _ => &[b"mqtt", b"x-amzn-mqtt-ca"],
         };
         let files = Files {
             listener: config.name.to_string(),

@@ -1,4 +1,4 @@
-//! The client's side of the upgrade, for the commands of this binary. It does no IO.
+//! The client's side of the upgrade. It does no IO.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -17,10 +17,10 @@ pub struct Handshake {
 
 impl Handshake {
     /// Returns a new handshake and the request to send.
-    pub fn new(host: &str) -> (Handshake, String) {
+    pub fn new(host: &str, path: &str) -> (Handshake, String) {
         let key = BASE64_STANDARD.encode(rand::random::<[u8; 16]>());
         let request = format!(
-            "GET /mqtt HTTP/1.1\r\nHost: {host}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+            "GET {path} HTTP/1.1\r\nHost: {host}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
              Sec-WebSocket-Key: {key}\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Protocol: mqtt\r\n\r\n"
         );
         let head = Vec::new();

@@ -106,8 +106,8 @@ impl WebSocket {
     }
 
     /// Creates the client side and the upgrade request to send.
-    pub fn client(host: &str) -> (WebSocket, String) {
-        let (handshake, request) = Handshake::new(host);
+    pub fn client(host: &str, path: &str) -> (WebSocket, String) {
+        let (handshake, request) = Handshake::new(host, path);
         let state = State::Asking(Box::new(handshake));
         (WebSocket { state }, request)
     }

@@ -48,7 +48,7 @@ impl Process {
         let group = ctx.group_of(client);
         let arrived = Arrived {
             displaces: self.group(group).map_or(0, |state| state.last_epoch()),
-            at: ctx.instant(self.idx),
+            at: Some(ctx.instant(self.idx)),
         };
         let attempt = OpenAttempt::new(group, open, arrived, self.meta().feature_level(), || true);
         self.propose_open(ctx, conn, attempt);

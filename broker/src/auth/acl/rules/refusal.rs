@@ -25,15 +25,17 @@ impl Rules {
 
     /// Why a delivery was denied at every QoS.
     pub fn refusal_to_receive(&self, who: &Subject, topic: &TopicName) -> Refusal {
+        let topic = self.judged_topic(topic);
         let mut rules = self.of_subscriptions(who, QoS::AtMostOnce);
-        let decides = rules.find(|rule| rule.matches(topic, who));
+        let decides = rules.find(|rule| rule.matches(&topic, who));
         decides.map_or(Refusal::Default, |rule| rule.refusal)
     }
 
     /// The rules that deny a part of a subscription, before the rule that decides about it.
     pub fn exceptions(&self, who: &Subject, filter: &TopicFilter, qos: QoS) -> Vec<Refusal> {
+        let filter = self.judged_filter(filter);
         self.of_subscriptions(who, qos)
-            .map(|rule| (rule, rule.relation(filter, who)))
+            .map(|rule| (rule, rule.relation(&filter, who)))
             .take_while(|(_, relation)| *relation != Relation::Covers)
             .filter(|(rule, relation)| {
                 (rule.effect, *relation) == (Effect::Deny, Relation::Overlaps)
@@ -44,8 +46,9 @@ impl Rules {
 
     /// The rule that decides about a subscription.
     pub fn refusal_to_subscribe(&self, who: &Subject, filter: &TopicFilter, qos: QoS) -> Refusal {
+        let filter = self.judged_filter(filter);
         let mut rules = self.of_subscriptions(who, qos);
-        let decides = rules.find(|rule| rule.relation(filter, who) == Relation::Covers);
+        let decides = rules.find(|rule| rule.relation(&filter, who) == Relation::Covers);
         decides.map_or(Refusal::Default, |rule| rule.refusal)
     }
 }

@@ -1,0 +1,260 @@
+//! One direction of a line, from a source broker to a target broker. It does no IO: `handle_*` takes a packet, and the packets to
+//! send collect in [`Outputs`].
+//!
+//! A message keeps its packet id, and the source gets an acknowledgement only when the target has sent one. So after a
+//! reconnect the source repeats what is unfinished, and the target recognises a repeated QoS 2 message.
+
+use std::collections::VecDeque;
+
+use flotte_mqtt::packet::{Packet, PubAck, PubComp, PubRec, PubRel, Publish};
+use flotte_mqtt::reason::ReasonCode;
+use flotte_mqtt::{PacketId, QoS, Version, codec};
+use hashbrown::HashMap;
+
+use super::translation::Translation;
+use crate::broker_limits::Limits;
+
+/// With this much waiting for the target's window, the source is not read. Only a 3.x source sends beyond that window.
+const WAITING_BYTES_MAX: usize = 16 << 20;
+/// What a waiting message costs beyond its packet.
+const WAITING_OVERHEAD: usize = 256;
+
+/// Why a message did not cross. The source gets its acknowledgement anyway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dropped {
+    Loop,
+    NoTopic,
+    InvalidTopic,
+    TooLarge,
+    Refused(ReasonCode),
+}
+
+impl Dropped {
+    pub fn label(self) -> &'static str {
+        match self {
+            Dropped::Loop => "loop",
+            Dropped::NoTopic => "no_topic",
+            Dropped::InvalidTopic => "invalid_topic",
+            Dropped::TooLarge => "too_large",
+            Dropped::Refused(_) => "refused",
+        }
+    }
+}
+
+/// What the caller must send and count. It takes all of it after each input.
+#[derive(Debug, Default, PartialEq)]
+pub struct Outputs {
+    pub to_source: Vec<Packet>,
+    pub to_target: Vec<Packet>,
+    /// Messages that the target has acknowledged, or that went out at QoS 0.
+    pub crossed: u64,
+    pub dropped: Vec<Dropped>,
+}
+
+/// What the next line must know if the target closed the connection because of a message, without saying which.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Suspects {
+    /// This many messages go one at a time.
+    count: usize,
+    /// The message that was in flight alone.
+    alone: Option<PacketId>,
+}
+
+type Ids = HashMap<PacketId, QoS, foldhash::fast::RandomState>;
+
+#[derive(Debug)]
+pub struct Lane {
+    translation: Translation,
+    target: (Version, Limits),
+    /// The packet ids that the target has got and not finished, each with the QoS that the source used.
+    in_flight: Ids,
+    /// Messages in their order, with their sizes.
+    waiting: VecDeque<(Publish, usize)>,
+    /// Like `in_flight`, for the waiting messages.
+    waiting_ids: Ids,
+    waiting_bytes: usize,
+    is_stopping: bool,
+    suspects: Suspects,
+    pub outputs: Outputs,
+}
+
+impl Lane {
+    pub fn new(translation: Translation, version: Version, limits: Limits) -> Lane {
+        Lane {
+            translation,
+            target: (version, limits),
+            in_flight: Ids::default(),
+            waiting: VecDeque::new(),
+            waiting_ids: Ids::default(),
+            waiting_bytes: 0,
+            is_stopping: false,
+            suspects: Suspects::default(),
+            outputs: Outputs::default(),
+        }
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.waiting_bytes >= WAITING_BYTES_MAX
+    }
+
+    /// Whether the target has finished all that it got.
+    pub fn is_settled(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
+    /// Begins no more messages, so that those in flight can finish. The source will send the others again.
+    pub fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+
+    /// Continues the search of the previous line for a message that the target cannot take.
+    pub fn suspect(&mut self, suspects: Suspects) {
+        self.suspects = suspects;
+    }
+
+    /// A DISCONNECT of the target. A message that causes one would block the bridge for ever. It is dropped once it was in flight
+    /// alone at two such ends in a row; a QoS 0 message may have caused the first.
+    pub fn handle_disconnect(&mut self, reason: ReasonCode) -> Suspects {
+        use ReasonCode as R;
+        let blames_message = [
+            R::TopicNameInvalid,
+            R::PacketTooLarge,
+            R::PayloadFormatInvalid,
+        ]
+        .contains(&reason);
+        let count = if blames_message {
+            self.in_flight.len()
+        } else {
+            0
+        };
+        let alone = self.in_flight.keys().next().copied().filter(|_| count == 1);
+        match alone.filter(|_| alone == self.suspects.alone) {
+            Some(id) => {
+                self.handle_received(id, reason);
+                Suspects::default()
+            }
+            None => Suspects { count, alone },
+        }
+    }
+
+    /// A PUBLISH of the source.
+    pub fn handle_publish(&mut self, message: Publish) {
+        let (id, qos) = (message.packet_id, message.qos);
+        // A 3.x broker may repeat a message within a connection.
+        if id.is_some_and(|id| {
+            self.in_flight.contains_key(&id) || self.waiting_ids.contains_key(&id)
+        }) {
+            return;
+        }
+        match self.fitted(message) {
+            Ok((message, bytes)) => {
+                match message.packet_id {
+                    Some(id) => drop(self.waiting_ids.insert(id, qos)),
+                    None => self.acknowledge(id, qos),
+                }
+                self.waiting_bytes += bytes;
+                self.waiting.push_back((message, bytes));
+                self.send_waiting();
+            }
+            Err(why) => {
+                self.outputs.dropped.push(why);
+                self.acknowledge(id, qos);
+            }
+        }
+    }
+
+    /// A PUBREL of the source. The target may not know the id, but must answer in any case [MQTT-4.3.3-11].
+    pub fn handle_release(&mut self, id: PacketId) {
+        if self.target.1.qos < QoS::ExactlyOnce {
+            return self.handle_complete(id);
+        }
+        self.in_flight.insert(id, QoS::ExactlyOnce);
+        self.outputs
+            .to_target
+            .push(PubRel::new(id, ReasonCode::Success).into());
+    }
+
+    /// A PUBACK of the target.
+    pub fn handle_ack(&mut self, id: PacketId, reason: ReasonCode) {
+        self.handle_received(id, reason);
+        self.finish(id);
+    }
+
+    /// A PUBREC of the target.
+    pub fn handle_received(&mut self, id: PacketId, reason: ReasonCode) {
+        let Some(&qos) = self.in_flight.get(&id) else {
+            return;
+        };
+        match reason.is_error() {
+            true => self.outputs.dropped.push(Dropped::Refused(reason)),
+            false => self.outputs.crossed += 1,
+        }
+        self.acknowledge(Some(id), qos);
+    }
+
+    /// A PUBCOMP of the target.
+    pub fn handle_complete(&mut self, id: PacketId) {
+        self.outputs
+            .to_source
+            .push(PubComp::new(id, ReasonCode::Success).into());
+        self.finish(id);
+    }
+
+    /// Translates a message and lowers it to what the target can take. Returns it with its cost in `waiting`.
+    fn fitted(&self, message: Publish) -> Result<(Publish, usize), Dropped> {
+        let (version, limits) = self.target;
+        let mut message = self.translation.apply(message)?;
+        message.qos = message.qos.min(limits.qos);
+        message.retain &= limits.retain;
+        if message.qos == QoS::AtMostOnce {
+            (message.packet_id, message.dup) = (None, false);
+        }
+        let bytes = codec::publish_len(&message.parts(), version);
+        match bytes <= limits.packet_bytes {
+            true => Ok((message, bytes + WAITING_OVERHEAD)),
+            false => Err(Dropped::TooLarge),
+        }
+    }
+
+    fn acknowledge(&mut self, id: Option<PacketId>, qos: QoS) {
+        self.outputs.to_source.extend(id.map(|id| match qos {
+            QoS::ExactlyOnce => PubRec::new(id, ReasonCode::Success).into(),
+            QoS::AtLeastOnce | QoS::AtMostOnce => {
+                Packet::from(PubAck::new(id, ReasonCode::Success))
+            }
+        }));
+    }
+
+    fn finish(&mut self, id: PacketId) {
+        self.in_flight.remove(&id);
+        self.suspects = Suspects {
+            count: self.suspects.count.saturating_sub(1),
+            alone: None,
+        };
+        self.send_waiting();
+    }
+
+    fn send_waiting(&mut self) {
+        let window = match (self.is_stopping, self.suspects.count) {
+            (true, _) => 0,
+            (false, 1..) => 1,
+            (false, 0) => usize::from(self.target.1.receive_maximum),
+        };
+        loop {
+            let has_room = self.in_flight.len() < window;
+            let may_go = |(next, _): &mut (Publish, usize)| has_room || next.packet_id.is_none();
+            let Some((message, bytes)) = self.waiting.pop_front_if(may_go) else {
+                return;
+            };
+            self.waiting_bytes -= bytes;
+            match message.packet_id {
+                Some(id) => self.in_flight.extend(self.waiting_ids.remove_entry(&id)),
+                None => self.outputs.crossed += 1,
+            }
+            self.outputs.to_target.push(message.into());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
