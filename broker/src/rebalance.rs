@@ -59,7 +59,12 @@ pub fn is_even(counts: &[u64]) -> bool {
 
 /// Returns this node's load. With `shed`, also starts shedding clients, unless the node already sheds or drains.
 pub fn handle_load(shared: &Arc<Shared>, shed: Option<Shed>) -> Load {
-    let sessions = shared.movable_clients();
+    let mut sessions = shared.movable_clients();
+    // An MQTT-SN client cannot be referred to another node, and a sleeping one would not even notice.
+    sessions.retain(|session| {
+        let listener = shared.listeners.0.get(session.listener());
+        !listener.is_some_and(|listener| listener.config.is_sn())
+    });
     let clients = sessions.len() as u64;
     if let Some(shed) = shed
         && shared.departures.reason().is_none()

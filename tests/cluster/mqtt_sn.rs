@@ -200,7 +200,7 @@ fn users_come_from_the_configuration_and_their_rules_apply() {
         let (id, refused) = (fresh("meter-"), b"\x03\x05\x03");
         Device::new(strict)
             .await
-            .connect(CLEAN, 60, "other", refused)
+            .connect(CLEAN | WILL, 60, "other", refused)
             .await;
         Device::at("127.0.0.2", strict)
             .await

@@ -14,7 +14,7 @@ use crate::message::{Code, Connect, PROTOCOL, WillTopic};
 use crate::topics::{Topics, valid_name};
 use crate::{Message, NAME_BYTES_MAX, Settings, Step};
 use deliveries::Deliveries;
-use requests::Requests;
+use requests::{Requests, code_of};
 
 /// The longest keep alive of a client that has sent nothing since its CONNACK. Its address may be forged.
 const UNCONFIRMED_S_MAX: u16 = 600;
@@ -297,11 +297,10 @@ impl Client {
         match (&self.state, contact) {
             (State::Leaving | State::Ended, _) => {}
             (_, Contact::Deaf) => self.leave(step),
+            // Only the CONNACK tells whether the broker has made a session.
+            (State::Connecting, _) if !self.is_clean => {}
             (_, Contact::Silent | Contact::Probed) if self.is_new_session => {
-                // The session is still empty, and a forged CONNECT must leave nothing behind.
-                let mut goodbye = Disconnect::new(ReasonCode::DisconnectWithWill);
-                goodbye.properties.push(Property::SessionExpiry(0));
-                self.close(goodbye, step);
+                self.close_unused(ReasonCode::DisconnectWithWill, step);
             }
             _ => self.state = State::Ended,
         }
@@ -385,6 +384,8 @@ impl Client {
         self.requests.limit(answer.properties.receive_maximum());
         if self.contact != Contact::Deaf {
             step.send(Message::ConnAck(Code::Accepted));
+        } else if !self.is_clean {
+            self.close_unused(ReasonCode::Success, step);
         }
     }
 
@@ -434,6 +435,15 @@ impl Client {
         self.deliveries = Deliveries::default();
     }
 
+    /// Also ends a session that was made for this connection: a forged CONNECT must leave nothing behind.
+    fn close_unused(&mut self, reason: ReasonCode, step: &mut Step<'_>) {
+        let mut goodbye = Disconnect::new(reason);
+        if self.is_new_session {
+            goodbye.properties.push(Property::SessionExpiry(0));
+        }
+        self.close(goodbye, step);
+    }
+
     fn end(&mut self, last: Message<'_>, step: &mut Step<'_>) {
         if self.contact != Contact::Deaf {
             step.send(last);
@@ -466,20 +476,6 @@ impl Client {
         // 7.2 recommends 50 % more below one minute, and 10 % above. The 30 seconds join the two.
         let ms = u64::from(seconds) * 1_000;
         self.heard_ms + ms + (ms / 2).min(30_000).max(ms / 10)
-    }
-}
-
-/// MQTT-SN can only say whether it is worth trying again.
-fn code_of(reason: ReasonCode) -> Code {
-    match reason {
-        _ if !reason.is_error() => Code::Accepted,
-        ReasonCode::ServerUnavailable
-        | ReasonCode::ServerBusy
-        | ReasonCode::QuotaExceeded
-        | ReasonCode::ConnectionRateExceeded
-        | ReasonCode::UseAnotherServer
-        | ReasonCode::ServerMoved => Code::Congestion,
-        _ => Code::NotSupported,
     }
 }
 

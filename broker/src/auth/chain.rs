@@ -171,7 +171,7 @@ impl Authenticator {
     }
 
     /// An MQTT-SN client has no credentials that a method could check.
-    fn decide_by_address(&self, attempt: &Attempt<'_>) -> Result<Identity, AuthError> {
+    pub fn decide_by_address(&self, attempt: &Attempt<'_>) -> Result<Identity, AuthError> {
         let users = attempt.listener.sn_users.iter();
         let mut near = users.filter(|user| user.network.contains(attempt.peer.ip()));
         match near.find(|user| Glob::new(&user.client).matches(attempt.client)) {

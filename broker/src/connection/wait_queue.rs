@@ -64,13 +64,13 @@ impl Waiting {
     }
 
     /// Tells whether a later publish could overtake this commit: it is large, or it is retained only after its QoS 2 commit, or
-    /// after the check of an NDEATH.
+    /// it is an NBIRTH or NDEATH.
     fn is_committed_late(&self) -> bool {
         let (retain, is_posted) = (self.message.retain, self.posting.is_some());
         let bytes = self.message.payload.len() + self.message.properties.held_bytes();
         retain && is_posted
             || (retain || is_posted) && bytes > PART_BYTES
-            || self.record == Some(Kind::NodeDeath)
+            || matches!(self.record, Some(Kind::NodeBirth | Kind::NodeDeath))
     }
 
     /// Tells whether a commit is still pending.

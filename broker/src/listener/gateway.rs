@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error};
 
 use super::intake::Intake;
+use crate::auth::Attempt;
 use crate::config::sn::DATAGRAM_BYTES_MAX;
 use crate::connection::{Accepted, Workers};
 use crate::session::now_ms;
@@ -234,6 +235,11 @@ impl Gateway {
         }
         let settings = Rc::clone(&self.settings);
         let mut step = Step::new(&settings, now_ms());
+        // A stranger is not asked for its will. So the broker refuses it at once, and it keeps no place.
+        let connect = &Connect {
+            has_will: connect.has_will && !self.is_stranger(connect.client, from),
+            ..*connect
+        };
         let Some(client) = Client::connect(connect, rand::random(), &mut step) else {
             count_dropped("malformed");
             return step
@@ -241,16 +247,33 @@ impl Gateway {
                 .iter()
                 .for_each(|refusal| self.udp.send(refusal, from));
         };
-        if let Some(sleeper) = self.clients.sleeper(connect.client, from.ip()) {
-            // It is back in time, so its will is not due.
-            self.clients.unbind(sleeper);
-            self.serve(sleeper, Client::leave);
+        // No will is due for a sleeper that is back in time, or for a client that has missed its CONNACK.
+        let has_missed = |key: &usize| {
+            let former = &self.clients[*key].client;
+            connect.has_will && former.id() == connect.client && !former.is_confirmed()
+        };
+        let former = self.clients.sleeper(connect.client, from.ip());
+        if let Some(former) = former.or_else(|| self.clients.at(from).filter(has_missed)) {
+            self.clients.unbind(former);
+            self.serve(former, Client::leave);
         }
         self.vacate(from);
         let key = self
             .clients
             .insert(Slot::new(client, from), from, step.now_ms);
         self.finish(key, step, 0);
+    }
+
+    fn is_stranger(&self, client: &str, peer: SocketAddr) -> bool {
+        let attempt = Attempt {
+            listener: &self.listener.config,
+            username: None,
+            password: None,
+            certificate: None,
+            client,
+            peer,
+        };
+        self.shared.auth.decide_by_address(&attempt).is_err()
     }
 
     /// QoS -1. The messages of one IP address share a connection, so the rules and limits for clients apply to them.
@@ -281,8 +304,7 @@ impl Gateway {
         }
     }
 
-    /// Whether one more unconfirmed client fits. Only a client that has had its time makes room. So a flood of CONNECTs reaches
-    /// the cluster at a bounded rate.
+    /// Whether one more unconfirmed client fits. Only a client that has had its time makes room.
     fn make_room(&mut self) -> bool {
         let (count, oldest) = self.clients.unconfirmed();
         if count < self.listener.config.sn_max_pending as usize {

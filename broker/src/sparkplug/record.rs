@@ -31,7 +31,7 @@ pub(crate) struct Record {
     pub(crate) kind: Kind,
     /// If it is a birth, the caller routes this message after the commit.
     pub(crate) message: Outgoing,
-    /// Resolves like [`Cluster::retain`]. An NDEATH and a large birth are proposed only when this is polled.
+    /// Resolves like [`Cluster::retain`]. An NBIRTH, an NDEATH and a large DBIRTH are proposed only when this is polled.
     pub(crate) commit: BoxFuture<'static, Committed>,
 }
 
@@ -62,9 +62,17 @@ pub(crate) fn record(
     };
     let commit = match kind {
         Kind::NodeBirth | Kind::DeviceBirth => {
-            let cleared = cluster.retain(deletion(original, &death_topic), None);
-            let stored = cluster.retain(retain, progress);
-            async move { cleared.await.and(stored.await) }.boxed()
+            let (cluster, deletion) = (cluster.clone(), deletion(original, &death_topic));
+            let propose = move || {
+                let cleared = cluster.retain(deletion, None);
+                let stored = cluster.retain(retain, progress);
+                async move { cleared.await.and(stored.await) }
+            };
+            match kind {
+                // It must get a higher index than the DBIRTHs before it, whose devices it takes offline.
+                Kind::NodeBirth => async move { propose().await }.boxed(),
+                _ => propose().boxed(),
+            }
         }
         Kind::DeviceDeath => cluster.retain(retain, None),
         Kind::NodeDeath => {

@@ -1,5 +1,6 @@
 //! The state of edge nodes and devices: late deaths, the list and its pages, malformed payloads, and nodes that die.
 
+use flotte_tests::packets::Packet as _;
 use flotte_tests::{block_on, disconnect};
 use serde_json::json;
 
@@ -30,6 +31,11 @@ fn deaths_take_devices_offline_and_births_bring_them_back() {
         }
         client.fence().await;
         edge.wait_listed(far, "e online, a online, b offline");
+        let rebirth = ["NBIRTH", "DBIRTH/b", "NBIRTH"]
+            .map(|what| edge.message(what, 0).encode(Version::V311));
+        client.send_raw(&rebirth.concat()).await;
+        client.fence().await;
+        edge.wait_listed(far, "e online, a offline, b offline");
         client.send(edge.message("NDEATH", 0)).await;
         client.send(disconnect()).await;
         client.cut();

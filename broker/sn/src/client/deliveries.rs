@@ -24,6 +24,8 @@ pub(super) struct Deliveries {
     repeats: u8,
     /// The client has refused its topic id once.
     was_unknown: bool,
+    /// What was sent for the first job is a REGISTER. The client may learn the id in another way meanwhile.
+    is_registering: bool,
 }
 
 #[derive(Debug)]
@@ -68,7 +70,13 @@ impl Deliveries {
         while self.due_ms.is_none() {
             let is_awaited = match self.jobs.front_mut() {
                 None => return,
-                Some(Job::Publish(publish)) => send(publish, topics, step),
+                Some(Job::Publish(publish)) => {
+                    let is_awaited = send(publish, topics, step);
+                    self.is_registering = topics
+                        .find(&publish.topic)
+                        .is_some_and(|entry| !entry.is_known);
+                    is_awaited
+                }
                 Some(Job::Release(id)) => {
                     step.send(Message::PubRel(id.value()));
                     Some(true)
@@ -137,7 +145,7 @@ impl Deliveries {
             return;
         };
         let entry = topics.find(&publish.topic);
-        let Some(entry) = entry.filter(|entry| entry.id == ack.id && !entry.is_known) else {
+        let Some(entry) = entry.filter(|entry| entry.id == ack.id && self.is_registering) else {
             return;
         };
         match ack.code {
@@ -193,7 +201,7 @@ impl Deliveries {
         if self.jobs.is_empty() {
             self.jobs = VecDeque::new();
         }
-        self.was_unknown = false;
+        (self.was_unknown, self.is_registering) = (false, false);
         self.pause();
         job
     }

@@ -7,7 +7,6 @@ use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::topic::TopicFilter;
 use flotte_mqtt::{ByteStr, PacketId, QoS};
 
-use super::code_of;
 use crate::message::{Ack, Code, Filter, Publish, Topic};
 use crate::topics::{Topics, valid_name};
 use crate::{Message, NAME_BYTES_MAX, Note, Step};
@@ -211,6 +210,20 @@ pub(super) fn published(
         packet_id,
         properties: Properties::new(),
         payload: Bytes::copy_from_slice(publish.payload),
+    }
+}
+
+/// MQTT-SN can only say whether it is worth trying again.
+pub(super) fn code_of(reason: ReasonCode) -> Code {
+    match reason {
+        _ if !reason.is_error() => Code::Accepted,
+        ReasonCode::ServerUnavailable
+        | ReasonCode::ServerBusy
+        | ReasonCode::QuotaExceeded
+        | ReasonCode::ConnectionRateExceeded
+        | ReasonCode::UseAnotherServer
+        | ReasonCode::ServerMoved => Code::Congestion,
+        _ => Code::NotSupported,
     }
 }
 

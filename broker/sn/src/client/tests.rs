@@ -453,3 +453,25 @@ fn a_sender_of_qos_minus_one_is_never_answered() {
         .is(NOTHING, NOTHING);
     bench.at(90_000).is(NOTHING, b"\xe0\x00");
 }
+
+#[test]
+fn a_client_that_is_given_up_before_its_connack_leaves_no_session() {
+    let (mut bench, _) = Bench::begin(RESUME);
+    bench.step(Client::abandon).is(NOTHING, NOTHING);
+    bench
+        .broker(ACCEPTED)
+        .is(NOTHING, b"\xe0\x07\x00\x05\x11\x00\x00\x00\x00");
+}
+
+#[test]
+fn a_register_of_the_client_that_crosses_ours_delays_nothing() {
+    let mut bench = Bench::active();
+    bench.broker(MESSAGE).is(REGISTER, NOTHING);
+    bench
+        .device(b"\x09\x0a\x00\x00\x00\x05a/b")
+        .is(b"\x07\x0b\x00\x01\x00\x05\x00", NOTHING);
+    bench
+        .device(REGACK)
+        .is(b"\x08\x0c\x20\x00\x01\x00\x09m", NOTHING);
+    bench.device(REGACK).is(NOTHING, NOTHING);
+}

@@ -112,6 +112,14 @@ fn topics<'a>(group: &Group<'a>, table: &mut Table<'a>) {
                 if topic.filters().iter().any(|one| one.starts_with("$share/")) {
                     table.stop(line, "a bridge of Flotte has no shared subscriptions");
                 }
+                let [local, _] = topic.filters();
+                if local.starts_with('$')
+                    && !(local.starts_with("$SYS/") && topic.direction == "out")
+                {
+                    let why = "Flotte refuses publishes to this local topic: give it a local prefix, or set \
+                               `mqtt.dollar_topics = \"allow\"` unless it is below `$SYS`";
+                    table.note(line, why);
+                }
                 list += &format!("    {},  # {}\n", topic.to_toml(), line.short_place());
             }
             Err(why) => table.refuse(line, &why),
