@@ -70,8 +70,11 @@ class Contract:
         self.processes, self.flotte, self.succeeded = processes, flotte, set()
         self.token = processes.run(flotte, "token", "new", "tokens", "test", "--role=operator").strip()
         tls = processes.run(flotte, "config", "dev-certs", ".").replace("127.0.0.1:8883", "127.0.0.1:0")
-        (processes.directory / "flotte.toml").write_text(f'{tls}\n[admin]\ntokens_file = "tokens"\n[sparkplug]\naware = true\n')
+        config, text = processes.directory / "flotte.toml", f'{tls}\n[admin]\ntokens_file = "tokens"\n[sparkplug]\naware = true\n'
+        # The bridge stays down. Later nodes get none, because a restore needs an empty cluster.
+        config.write_text(f'{text}[[bridge]]\nname = "up"\naddress = "127.0.0.1:1"\ntopics = ["plant/#"]\n')
         self.nodes = self.start("node", 3)
+        config.write_text(text)
         self.api = Api(self.nodes[0], self.token, self.succeeded)
 
     def start(self, name, size):
