@@ -91,7 +91,8 @@ def start(processes, flotte, prometheus_binary):
 def check(processes, prometheus):
     wait_for(lambda: panels_without_data(prometheus))
     wait_for(lambda: unknown_names(prometheus))
-    wait_for(lambda: wrong_numbers(prometheus, "other", {"Nodes serving": 1, "Clients": 0, "Received": 0}))
+    # The one client is the holder of the bridge.
+    wait_for(lambda: wrong_numbers(prometheus, "other", {"Nodes serving": 1, "Clients": 1, "Received": 0}))
     wait_for(lambda: wrong_alerts(prometheus, set()))
 
     processes.running["busy-2"].kill()

@@ -97,9 +97,9 @@ impl Lane {
         self.waiting_bytes >= WAITING_BYTES_MAX
     }
 
-    /// Whether the target has finished all that it got.
-    pub fn is_settled(&self) -> bool {
-        self.in_flight.is_empty()
+    /// How many messages the target has got and not finished.
+    pub fn in_flight(&self) -> usize {
+        self.in_flight.len()
     }
 
     /// Begins no more messages, so that those in flight can finish. The source will send the others again.

@@ -12,6 +12,7 @@ use tracing::warn;
 
 use super::error::Error;
 use super::lane::{Dropped, Lane, Suspects};
+use super::nap;
 use super::subscriptions::Requests;
 use super::wire::Wire;
 use crate::state::{BridgeStatus, Shared, Way, queue_id};
@@ -20,6 +21,9 @@ use crate::state::{BridgeStatus, Shared, Way, queue_id};
 const TICK: Duration = Duration::from_millis(100);
 /// How long a draining node waits for the messages in flight.
 const FINISH_MAX: Duration = Duration::from_secs(2);
+
+/// With this many messages in flight, a short nap does not make the line idle.
+const BUSY_MESSAGES: usize = 64;
 
 /// One end of a line.
 pub struct Side {
@@ -80,14 +84,20 @@ impl<'a> Line<'a> {
         }
         poll_fn(|cx| {
             let has_moved = self.turn(cx)?;
-            let is_settled = self.local.lane.is_settled() && self.remote.lane.is_settled();
+            let in_flight = self.local.lane.in_flight() + self.remote.lane.in_flight();
             if self
                 .finishing_since
-                .is_some_and(|since| is_settled || since.elapsed() > FINISH_MAX)
+                .is_some_and(|since| in_flight == 0 || since.elapsed() > FINISH_MAX)
             {
                 return Poll::Ready(Ok(()));
             }
             if has_moved {
+                if in_flight >= BUSY_MESSAGES
+                    && !self.local.wire.is_bulky()
+                    && !self.remote.wire.is_bulky()
+                {
+                    nap::request();
+                }
                 // Yield to the other bridges, and go on.
                 cx.waker().wake_by_ref();
             }

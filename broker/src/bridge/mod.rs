@@ -15,6 +15,7 @@ mod holder;
 mod lane;
 mod line;
 mod local;
+mod nap;
 mod subscriptions;
 mod translation;
 mod wire;
@@ -43,6 +44,7 @@ pub fn start(
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
+        .on_thread_park(nap::take)
         .build()?;
     let holders = (0..shared.config.bridges.len()).map(|number| {
         let span = info_span!("bridge", name = shared.config.bridges[number].name());

@@ -44,6 +44,8 @@ pub struct Wire {
     output: BytesMut,
     /// The socket was full at the last write.
     was_full: bool,
+    /// The size of the last read; 0 if there was nothing.
+    read_bytes: usize,
     /// Zero: no pings.
     keep_alive: Duration,
     /// When the broker last showed that it is there.
@@ -67,6 +69,7 @@ impl Wire {
             input: BytesMut::new(),
             output: BytesMut::new(),
             was_full: false,
+            read_bytes: 0,
             keep_alive: Duration::ZERO,
             heard: now,
             written: now,
@@ -116,6 +119,11 @@ impl Wire {
         self.output.len() >= CONGESTED_BYTES
     }
 
+    /// Whether the last read was so large that more is probably waiting.
+    pub fn is_bulky(&self) -> bool {
+        self.read_bytes >= READ_BYTES / 2
+    }
+
     /// The next packet that was read.
     pub fn next_packet(&mut self) -> Result<Option<Packet>, Error> {
         loop {
@@ -153,6 +161,7 @@ impl Wire {
     pub fn read(&mut self, cx: &mut Context<'_>) -> Result<bool, Error> {
         let missing = self.decoder.missing(&self.input).unwrap_or(0);
         self.input.reserve(missing.clamp(READ_BYTES, 1 << 20));
+        self.read_bytes = 0;
         match self.socket.poll_read(cx, &mut self.input)? {
             Poll::Pending => Ok(false),
             Poll::Ready(0) => Err(match self.socket.failure() {
@@ -161,8 +170,8 @@ impl Wire {
                 }
                 None => Error::Closed,
             }),
-            Poll::Ready(_) => {
-                self.heard = Instant::now();
+            Poll::Ready(bytes) => {
+                (self.heard, self.read_bytes) = (Instant::now(), bytes);
                 Ok(true)
             }
         }

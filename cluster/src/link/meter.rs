@@ -1,6 +1,6 @@
 //! Measures one link: bytes, and the time from a frame to its acknowledgement. One frame at a time is timed.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use flotte_proto::LinkFrame;
 use metrics::{Counter, Histogram, counter, histogram};
@@ -9,22 +9,12 @@ use parking_lot::Mutex;
 use super::bytes_of;
 use crate::id::NodeId;
 
-/// A link is quick if its round trip takes less than this.
-const QUICK: Duration = Duration::from_micros(500);
-
 /// Metrics of the link to one node.
 pub struct Meter {
     sent_bytes: Counter,
     rtt_seconds: Histogram,
-    timing: Mutex<Timing>,
-}
-
-#[derive(Default)]
-struct Timing {
     /// The last sequence of the frame that is timed, and when it was sent.
-    timed: Option<(u64, Instant)>,
-    /// The previous round trip was [`QUICK`].
-    was_quick: bool,
+    timed: Mutex<Option<(u64, Instant)>>,
 }
 
 impl Meter {
@@ -33,7 +23,7 @@ impl Meter {
         Meter {
             sent_bytes: bytes_total(to, "out"),
             rtt_seconds: histogram!("flotte_link_rtt_seconds", "peer" => to.to_string()),
-            timing: Mutex::default(),
+            timed: Mutex::default(),
         }
     }
 
@@ -47,33 +37,23 @@ impl Meter {
             .rev()
             .find(|message| message.sequence > 0);
         if let Some(last) = last {
-            self.timing
+            self.timed
                 .lock()
-                .timed
                 .get_or_insert_with(|| (last.sequence, Instant::now()));
         }
     }
 
     /// Records that all messages up to `acked` are acknowledged.
     pub fn acknowledged(&self, acked: u64) {
-        let mut timing = self.timing.lock();
-        if let Some((_, since)) = timing.timed.take_if(|(last, _)| *last <= acked) {
-            let round_trip = since.elapsed();
-            timing.was_quick = round_trip < QUICK;
-            drop(timing);
-            self.rtt_seconds.record(round_trip);
+        let done = self.timed.lock().take_if(|(last, _)| *last <= acked);
+        if let Some((_, since)) = done {
+            self.rtt_seconds.record(since.elapsed());
         }
-    }
-
-    /// Tells whether an acknowledgement is under way and should arrive within [`QUICK`].
-    pub fn expects_reply(&self, now: Instant) -> bool {
-        let timing = self.timing.lock();
-        timing.was_quick && timing.timed.is_some_and(|(_, since)| now < since + QUICK)
     }
 
     /// Stops timing after a disconnect, because a resent frame would distort the round-trip time.
     pub fn disconnected(&self) {
-        *self.timing.lock() = Timing::default();
+        *self.timed.lock() = None;
     }
 }
 
@@ -104,34 +84,18 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_is_expected_only_for_a_recent_frame_on_a_quick_link() {
-        let (meter, now) = (Meter::new(NodeId(1)), Instant::now());
-        meter.sent(&frame(&[1]));
-        assert!(!meter.expects_reply(now), "no round trip is known");
-        meter.timing.lock().was_quick = true;
-        assert!(meter.expects_reply(now));
-        assert!(!meter.expects_reply(Instant::now() + QUICK), "it is late");
-        meter.acknowledged(1);
-        meter.sent(&frame(&[0]));
-        assert!(!meter.expects_reply(now), "nothing will wake the link");
-    }
-
-    #[test]
     fn one_frame_is_timed_until_all_of_it_is_acknowledged() {
         let meter = Meter::new(NodeId(1));
         meter.sent(&frame(&[0]));
-        assert!(
-            meter.timing.lock().timed.is_none(),
-            "nothing comes back for it"
-        );
+        assert!(meter.timed.lock().is_none(), "nothing comes back for it");
         meter.sent(&frame(&[1, 2, 0]));
         meter.sent(&frame(&[3]));
         meter.acknowledged(1);
-        assert!(meter.timing.lock().timed.is_some_and(|(last, _)| last == 2));
+        assert!(meter.timed.lock().is_some_and(|(last, _)| last == 2));
         meter.acknowledged(2);
-        assert!(meter.timing.lock().timed.is_none());
+        assert!(meter.timed.lock().is_none());
         meter.sent(&frame(&[4]));
         meter.disconnected();
-        assert!(meter.timing.lock().timed.is_none());
+        assert!(meter.timed.lock().is_none());
     }
 }

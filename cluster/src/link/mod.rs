@@ -5,6 +5,7 @@ mod frames;
 mod inbox;
 mod large;
 mod meter;
+mod pace;
 mod parts;
 mod receiver;
 mod service;

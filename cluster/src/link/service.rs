@@ -13,6 +13,7 @@ use tracing::{Instrument, debug, info, info_span};
 use super::core::{Lane, LinkLimits, Placed, Pushed, Queued, Sender};
 use super::frames::Affected;
 use super::meter::Meter;
+use super::pace::Pace;
 use super::table::LinkTable;
 use crate::id::{NodeId, NodeRef};
 use crate::lease::Lease;
@@ -109,10 +110,7 @@ impl Links {
             if !peer.ended.is_cancelled() {
                 let pushed = sender.push(message, waiter);
                 drop(sender);
-                // A reply wakes the link's task anyway. The task then sends all that has collected, in one frame.
-                if !peer.meter.expects_reply(Instant::now()) {
-                    peer.work.notify_one();
-                }
+                peer.work.notify_one();
                 return pushed;
             }
         }
@@ -325,6 +323,7 @@ async fn converse(peer: &Peer, mut stream: OutboundLink, pause: &mut Duration) -
         mut replies,
         ..
     } = stream;
+    let mut pace = Pace::new();
     loop {
         tokio::select! {
             reply = replies.message() => match reply {
@@ -332,7 +331,7 @@ async fn converse(peer: &Peer, mut stream: OutboundLink, pause: &mut Duration) -
                 Ok(None) => return "closed".into(),
                 Err(status) => return status.message().to_owned(),
             },
-            sent = send_waiting(peer, &frames) => if !sent {
+            sent = send_waiting(peer, &frames, &mut pace) => if !sent {
                 return "closed".into();
             },
         }
@@ -341,7 +340,8 @@ async fn converse(peer: &Peer, mut stream: OutboundLink, pause: &mut Duration) -
 
 /// Waits for room in the stream, then for something to send, and sends one frame. Cancel safe: a frame is taken from the
 /// sender only when it is handed over.
-async fn send_waiting(peer: &Peer, frames: &mpsc::Sender<LinkFrame>) -> bool {
+async fn send_waiting(peer: &Peer, frames: &mpsc::Sender<LinkFrame>, pace: &mut Pace) -> bool {
+    pace.ready().await;
     let Ok(permit) = frames.reserve().await else {
         return false;
     };
@@ -349,6 +349,7 @@ async fn send_waiting(peer: &Peer, frames: &mpsc::Sender<LinkFrame>) -> bool {
         let changed = peer.work.notified();
         if let Some(frame) = peer.poll_frame() {
             peer.meter.sent(&frame);
+            pace.sent(&frame);
             permit.send(frame);
             return true;
         }

@@ -81,13 +81,13 @@ fn qos_2_keeps_its_id_and_each_step_waits_for_the_target() {
         sent(&mut lane),
         (vec![], vec![PubRel::new(id(7), OK).into()])
     );
-    assert!(!lane.is_settled());
+    assert!(lane.in_flight() == 1);
     lane.handle_complete(id(7));
     assert_eq!(
         sent(&mut lane),
         (vec![PubComp::new(id(7), OK).into()], vec![])
     );
-    assert!(lane.is_settled() && lane.outputs.crossed == 1);
+    assert!(lane.in_flight() == 0 && lane.outputs.crossed == 1);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_target_without_qos_2_never_sees_its_packets() {
         PubComp::new(id(1), OK).into(),
     ];
     assert_eq!(sent(&mut lane), (answers, vec![crossed("remote/a", 1, 1)]));
-    assert!(lane.is_settled());
+    assert!(lane.in_flight() == 0);
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_stopping_lane_finishes_what_it_began_and_acknowledges_nothing_else() {
             vec![crossed("remote/a", 1, 1)]
         )
     );
-    assert!(lane.is_settled());
+    assert!(lane.in_flight() == 0);
 }
 
 #[test]
