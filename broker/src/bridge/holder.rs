@@ -36,6 +36,10 @@ const POLL: Duration = Duration::from_millis(100);
 /// A line that lasted this long was good, even if nothing crossed. The next pause is then the shortest.
 const GOOD_AFTER: Duration = Duration::from_secs(5);
 
+/// How many messages wait in the bridge beyond the remote broker's window. So each acknowledgement is answered with the next
+/// message at once, without a round trip to the local session.
+const READ_AHEAD: u16 = 128;
+
 /// What one attempt leaves to the next.
 #[derive(Default)]
 struct LastLine {
@@ -234,7 +238,8 @@ impl Holder {
 
     /// Resumes the local session for a new connection to the remote broker.
     async fn line(&self, remote: Dialled) -> Result<Line<'_>, Error> {
-        let (wire, limits) = self.local.queue(remote.limits.receive_maximum).await?;
+        let window = remote.limits.receive_maximum.saturating_add(READ_AHEAD);
+        let (wire, limits) = self.local.queue(window).await?;
         let (held, here) = (self.held(), text(&self.shared.cluster_name()));
         let levels_max = self.shared.config.mqtt.max_topic_levels.into();
         let outward = Translation::new(&self.routes.outward, (&here, &remote.name), levels_max);

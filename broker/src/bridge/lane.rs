@@ -14,7 +14,7 @@ use hashbrown::HashMap;
 use super::translation::Translation;
 use crate::broker_limits::Limits;
 
-/// With this much waiting for the target's window, the source is not read. Only a 3.x source sends beyond that window.
+/// With this much waiting for the target's window, the remote broker is not read. A 3.x broker knows no limit.
 const WAITING_BYTES_MAX: usize = 16 << 20;
 /// What a waiting message costs beyond its packet.
 const WAITING_OVERHEAD: usize = 256;
@@ -68,7 +68,7 @@ pub struct Lane {
     target: (Version, Limits),
     /// The packet ids that the target has got and not finished, each with the QoS that the source used.
     in_flight: Ids,
-    /// Messages in their order, with their sizes.
+    /// Messages of QoS 1 and 2 in their order, with their sizes.
     waiting: VecDeque<(Publish, usize)>,
     /// Like `in_flight`, for the waiting messages.
     waiting_ids: Ids,
@@ -148,10 +148,13 @@ impl Lane {
         }
         match self.fitted(message) {
             Ok((message, bytes)) => {
-                match message.packet_id {
-                    Some(id) => drop(self.waiting_ids.insert(id, qos)),
-                    None => self.acknowledge(id, qos),
-                }
+                let Some(id) = message.packet_id else {
+                    // QoS 0 needs no window. If it waited, nothing would bound it.
+                    self.outputs.crossed += 1;
+                    self.outputs.to_target.push(message.into());
+                    return self.acknowledge(id, qos);
+                };
+                self.waiting_ids.insert(id, qos);
                 self.waiting_bytes += bytes;
                 self.waiting.push_back((message, bytes));
                 self.send_waiting();
@@ -240,17 +243,13 @@ impl Lane {
             (false, 1..) => 1,
             (false, 0) => usize::from(self.target.1.receive_maximum),
         };
-        loop {
-            let has_room = self.in_flight.len() < window;
-            let may_go = |(next, _): &mut (Publish, usize)| has_room || next.packet_id.is_none();
-            let Some((message, bytes)) = self.waiting.pop_front_if(may_go) else {
-                return;
-            };
+        while self.in_flight.len() < window
+            && let Some((message, bytes)) = self.waiting.pop_front()
+        {
             self.waiting_bytes -= bytes;
-            match message.packet_id {
-                Some(id) => self.in_flight.extend(self.waiting_ids.remove_entry(&id)),
-                None => self.outputs.crossed += 1,
-            }
+            let id = message.packet_id;
+            self.in_flight
+                .extend(id.and_then(|id| self.waiting_ids.remove_entry(&id)));
             self.outputs.to_target.push(message.into());
         }
     }

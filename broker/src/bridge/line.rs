@@ -116,7 +116,8 @@ impl<'a> Line<'a> {
     fn turn(&mut self, cx: &mut Context<'_>) -> Result<bool, Error> {
         // A side is read only while the other takes what it gets.
         let (local, remote) = (&mut self.local, &mut self.remote);
-        let reads_local = !remote.wire.is_congested() && !local.lane.is_full();
+        // The local session keeps to its window, so its lane needs no limit in bytes.
+        let reads_local = !remote.wire.is_congested();
         let reads_remote = !local.wire.is_congested() && !remote.lane.is_full();
         let mut has_moved = reads_remote && remote.wire.read(cx)?;
         if local.wire.is_congested() {

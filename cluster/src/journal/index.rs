@@ -481,8 +481,10 @@ impl Index {
         }
         found
     }
+}
 
-    #[cfg(test)]
+#[cfg(test)]
+impl Index {
     pub(super) fn check_invariants(&self) {
         let mut total = 0;
         for group in self.groups.values() {

@@ -91,7 +91,7 @@ fn qos_2_keeps_its_id_and_each_step_waits_for_the_target() {
 }
 
 #[test]
-fn messages_beyond_the_window_wait_in_order() {
+fn messages_beyond_the_window_wait_unless_they_have_qos_0() {
     let mut lane = lane(Limits {
         receive_maximum: 1,
         ..Limits::NONE
@@ -101,9 +101,10 @@ fn messages_beyond_the_window_wait_in_order() {
     lane.handle_publish(message("local/c", 0, 0));
     // The target cannot acknowledge what it has not got.
     lane.handle_ack(id(2), OK);
-    assert_eq!(sent(&mut lane), (vec![], vec![crossed("remote/a", 1, 1)]));
+    let first = vec![crossed("remote/a", 1, 1), crossed("remote/c", 0, 0)];
+    assert_eq!(sent(&mut lane), (vec![], first));
     lane.handle_ack(id(1), OK);
-    let rest = vec![crossed("remote/b", 1, 2), crossed("remote/c", 0, 0)];
+    let rest = vec![crossed("remote/b", 1, 2)];
     assert_eq!(sent(&mut lane), (vec![PubAck::new(id(1), OK).into()], rest));
 }
 
