@@ -53,6 +53,15 @@ listeners:
     enabled: false
     protocol: wss
     port: 8084
+  # MQTT-SN over UDP, behind `snService`. It needs `users`, `allowAnonymous` or `psk`:
+  #   users           such as [{network: 10.1.0.0/16, client: meter-*, user: meters}]; `client` is optional
+  #   allowAnonymous  whether other clients may connect; default: auth.allowAnonymous
+  #   psk             DTLS: {existingSecret: NAME, key: keys}, with lines of identity:hexkey; `key` is optional
+  # Other sn.* keys go into its extraConfig.
+  mqtt-sn:
+    enabled: false
+    protocol: mqtt-sn
+    port: 1884
 
 # The certificate of the listeners with mqtts and wss.
 tls:
@@ -71,7 +80,7 @@ tls:
     # The key of the revocation lists, if the Secret has any.
     crlKey: ""
 
-# The Service with all listeners.
+# The Service with all listeners over TCP.
 service:
   # ClusterIP, NodePort or LoadBalancer.
   type: ClusterIP
@@ -82,7 +91,7 @@ service:
 # A second Service, for clients outside Kubernetes.
 loadBalancer:
   enabled: false
-  # Names of listeners. Empty: all that are enabled.
+  # Names of listeners. Empty: all that are enabled, except those with mqtt-sn.
   listeners: []
   # The name under which clients know the load balancer. A draining node refers its clients to it.
   host: ""
@@ -95,6 +104,20 @@ loadBalancer:
     enabled: false
     # The networks from which the load balancer connects, such as 10.0.0.0/16.
     proxies: []
+
+# The Service of the listeners with mqtt-sn. It exists if one of them is enabled.
+snService:
+  # ClusterIP, NodePort or LoadBalancer.
+  type: ClusterIP
+  annotations: {}
+  # These two are for a LoadBalancer.
+  className: ""
+  sourceRanges: []
+  # Local keeps the addresses of clients outside Kubernetes. Cluster replaces them, with most network plugins.
+  externalTrafficPolicy: Local
+  # How long a silent address stays with its node. Keep it above the longest sleep; Kubernetes allows at most a day.
+  # 0 turns affinity off, for a load balancer that refuses such a Service.
+  affinitySeconds: 86400
 
 # Who may connect. If no method is configured here or in extraConfig, a hook creates `firstUser` with a random password.
 auth:
@@ -150,7 +173,8 @@ admin:
       # Empty: the names of the headless Service and of the pods, and localhost.
       dnsNames: []
 
-# More of flotte.toml. Its tables are merged with the chart's. It is stored in a ConfigMap: put secrets into extraSecrets.
+# More of flotte.toml, such as [[bridge]] and [sparkplug].
+# Its tables are merged with the chart's. It is stored in a ConfigMap: put secrets into extraSecrets.
 extraConfig: ""
 # Names of Secrets. Each is mounted at /etc/flotte/secrets/NAME.
 extraSecrets: []
@@ -206,10 +230,12 @@ networkPolicy:
   enabled: true
   # Who reaches the listeners, as `from` of a NetworkPolicy. Empty: everyone.
   clientsFrom: []
+  # Who reaches the listeners with mqtt-sn. Empty: as clientsFrom.
+  snFrom: []
   # Who reaches the admin port. Empty: every pod.
   adminFrom: []
   extraIngress: []
-  # Lets the nodes reach only DNS, each other and what `rules` allow, such as a JWKS address.
+  # Lets the nodes reach only DNS, each other and what `rules` allow, such as a JWKS address or the broker of a bridge.
   egress:
     enabled: false
     rules: []

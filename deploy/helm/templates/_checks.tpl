@@ -28,6 +28,7 @@
 {{- end }}
 
 {{- include "flotte.checkListeners" . }}
+{{- include "flotte.checkGateways" . }}
 
 {{- if and (not $values.nodeTls.enabled) (not $values.networkPolicy.enabled) (not $values.nodeTls.allowPlain) }}
   {{- fail "nodeTls.enabled and networkPolicy.enabled are both false, so every pod could act as a node: enable one, or confirm it with nodeTls.allowPlain" }}
@@ -103,12 +104,13 @@
 {{- $values := (first .).Values }}
 {{- $plan := last . }}
 {{- if not $plan.listeners }}
-  {{- fail "listeners: none is enabled" }}
+  {{- fail "listeners: none over TCP is enabled, and the Service and `helm test` need one" }}
 {{- end }}
+{{- /* TCP and UDP cannot share a number: the patch of an upgrade tells the ports of a container apart by their number alone. */}}
 {{- $ports := dict "7883" "the cluster port" "8080" "the admin port" }}
 {{- $servicePorts := dict }}
 {{- $asksForCert := false }}
-{{- range $plan.listeners }}
+{{- range concat $plan.listeners $plan.gateways }}
   {{- $value := printf "listeners.%s" .key }}
   {{- $port := toString (int .port) }}
   {{- if or (has .key (list "admin" "cluster")) (hasPrefix "lb-" .key) }}
@@ -121,11 +123,17 @@
     {{- fail (printf "%s.port: %s needs port %s, which is %s" $value .name $port (get $ports $port)) }}
   {{- end }}
   {{- $_ := set $ports $port (printf "taken by %s.port" $value) }}
-  {{- $other := get $servicePorts (toString (int .servicePort)) | default $value }}
+  {{- $servicePort := printf "%d/%s" (int .servicePort) (ternary "UDP" "TCP" .isSn) }}
+  {{- $other := get $servicePorts $servicePort | default $value }}
   {{- if ne $other $value }}
     {{- fail (printf "%s.servicePort: %s has port %d, too" $value $other (int .servicePort)) }}
   {{- end }}
-  {{- $_ = set $servicePorts (toString (int .servicePort)) $value }}
+  {{- $_ = set $servicePorts $servicePort $value }}
+  {{- if not .isSn }}
+    {{- range pick (get $values.listeners .key) "users" "allowAnonymous" "psk" | keys | sortAlpha }}
+      {{- fail (printf "%s.%s needs the protocol mqtt-sn: for other listeners, see the value auth" $value .) }}
+    {{- end }}
+  {{- end }}
   {{- if and .isTls (not (or $values.tls.existingSecret $values.tls.certManager.enabled)) }}
     {{- fail (printf "%s needs a certificate: set tls.existingSecret or tls.certManager.enabled" $value) }}
   {{- end }}
@@ -148,12 +156,51 @@
   {{- range .listeners }}
     {{- if not (get $values.listeners . | default dict).enabled }}
       {{- fail (printf "loadBalancer.listeners has %q, but listeners.%s is not enabled" . .) }}
+    {{- else if eq (get $values.listeners .).protocol "mqtt-sn" }}
+      {{- fail (printf "loadBalancer.listeners has %q, but MQTT-SN has a Service of its own: set snService.type to LoadBalancer" .) }}
     {{- end }}
   {{- end }}
   {{- if and .proxyProtocol.enabled (not .enabled) }}
     {{- fail "loadBalancer.proxyProtocol.enabled needs loadBalancer.enabled" }}
   {{- else if and .proxyProtocol.enabled (not .proxyProtocol.proxies) }}
     {{- fail "loadBalancer.proxyProtocol.proxies is empty: list the networks from which the load balancer connects" }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "flotte.checkGateways" -}}
+{{- $values := (first .).Values }}
+{{- $plan := last . }}
+{{- range $gateway := $plan.gateways }}
+  {{- $value := printf "listeners.%s" .key }}
+  {{- if has "sn" .extra.paths }}
+    {{- fail (printf "%s.extraConfig: write sn.KEY = VALUE, one in each line" $value) }}
+  {{- end }}
+  {{- range $key, $owner := dict "sn.users" "users" "allow_anonymous" "allowAnonymous" "sn.psk_file" "psk" }}
+    {{- if and (hasKey $gateway.own $key) (has $key $gateway.extra.paths) }}
+      {{- fail (printf "%s.extraConfig must not set %s: the chart sets it, see the value %s.%s" $value $key $value $owner) }}
+    {{- end }}
+  {{- end }}
+  {{- /* Without comments and brackets, an empty list counts as unset. */}}
+  {{- $sn := dict }}
+  {{- range $key, $text := get .extra.tables "sn" | default dict }}
+    {{- $_ := set $sn $key (regexReplaceAll `#.*|[\s\[\]]` $text "") }}
+  {{- end }}
+  {{- $hasUsers := or (hasKey .own "sn.users") $sn.users }}
+  {{- $anonymous := get .own "allow_anonymous" | default (dig "" "allow_anonymous" (toJson $values.auth.allowAnonymous) .extra.tables) }}
+  {{- if .isDtls }}
+    {{- range $key, $isSet := dict "users" $hasUsers "sn.qos_minus_one" $sn.qos_minus_one "sn.broadcast" $sn.broadcast }}
+      {{- if $isSet }}
+        {{- fail (printf "%s.psk and %s exclude each other: add a second listener for clients without DTLS" $value $key) }}
+      {{- end }}
+    {{- end }}
+  {{- else if not (or $hasUsers (hasPrefix "true" $anonymous)) }}
+    {{- fail (printf "%s lets nobody in, because MQTT-SN has no passwords: set its `users`, `psk.existingSecret` or `allowAnonymous: true`" $value) }}
+  {{- end }}
+{{- end }}
+{{- with $plan.snService }}
+  {{- if and $plan.gateways (ne .type "LoadBalancer") (or .className .sourceRanges) }}
+    {{- fail "snService.className and snService.sourceRanges need the type LoadBalancer; networkPolicy.snFrom works with every type" }}
   {{- end }}
 {{- end }}
 {{- end }}

@@ -73,7 +73,7 @@
 {{ $key }} = {{ $value }}
 {{- end }}
 {{- end }}
-{{- range $plan.listeners }}
+{{- range concat $plan.listeners $plan.gateways }}
 
 [[listener]]
 name = "{{ .name }}"
@@ -94,7 +94,10 @@ tls.crl = "/etc/flotte/client-ca/{{ . }}"
 proxy_protocol = true
 proxies = {{ toJson $values.loadBalancer.proxyProtocol.proxies }}
 {{- end }}
-{{- if regexMatch "(?m)^\\s*server_reference\\s*=" .extraConfig }}
+{{- range $key, $value := .own }}
+{{ $key }} = {{ $value }}
+{{- end }}
+{{- if or .isSn (regexMatch "(?m)^\\s*server_reference\\s*=" .extraConfig) }}
 {{- else if and .isBalanced $values.loadBalancer.host }}
 server_reference = "{{ $values.loadBalancer.host }}:{{ int .servicePort }}"
 {{- else if and $refersToService (not .isProxied) }}

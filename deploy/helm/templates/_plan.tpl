@@ -1,8 +1,10 @@
 {{/*
 What follows from the values, as JSON. Every template reads it, so each one also runs the checks.
   extra      extraConfig, see "flotte.parseToml"
-  listeners  the enabled listeners. With the PROXY protocol, each balanced one has a twin for the load balancer alone:
+  listeners  the enabled listeners over TCP. With the PROXY protocol, each balanced one has a twin for the load balancer alone:
              clients inside Kubernetes send no PROXY header
+  gateways   the enabled listeners with mqtt-sn. `own` has the keys that follow from their values, as TOML text
+  snService  that value with its defaults, which `helm upgrade --reuse-values` leaves out for a release that never had them
   secrets    the Secrets that the nodes mount, by the name of their volume
   hooks      the Secrets that hooks create
 */}}
@@ -13,15 +15,37 @@ What follows from the values, as JSON. Every template reads it, so each one also
 {{- $extra := include "flotte.parseToml" (list "extraConfig" $values.extraConfig) | fromJson }}
 
 {{- $listeners := list }}
+{{- $gateways := list }}
 {{- $secrets := dict }}
 {{- range $key, $given := $values.listeners }}
-  {{- if $given.enabled }}
-    {{- $isTls := has $given.protocol (list "mqtts" "wss") }}
+  {{- $isTls := has $given.protocol (list "mqtts" "wss") }}
+  {{- $isSn := eq $given.protocol "mqtt-sn" }}
+  {{- $listener := dict "key" $key "name" $key "protocol" $given.protocol "port" $given.port "isTls" $isTls "isSn" $isSn }}
+  {{- $_ := set $listener "servicePort" ($given.servicePort | default $given.port) }}
+  {{- $_ = set $listener "clientCert" ($given.clientCert | default "none") }}
+  {{- $_ = set $listener "extraConfig" ($given.extraConfig | default "") }}
+  {{- if and $given.enabled $isSn }}
+    {{- $own := dict }}
+    {{- with $given.users }}
+      {{- $entries := list }}
+      {{- range . }}
+        {{- $entry := printf "network = %s, client = %s, user = %s" (toJson .network) (toJson (.client | default "*")) (toJson .user) }}
+        {{- $entries = append $entries (printf "  { %s },\n" $entry) }}
+      {{- end }}
+      {{- $_ = set $own "sn.users" (printf "[\n%s]" (join "" $entries)) }}
+    {{- end }}
+    {{- if kindIs "bool" $given.allowAnonymous }}
+      {{- $_ = set $own "allow_anonymous" (toJson $given.allowAnonymous) }}
+    {{- end }}
+    {{- with ($given.psk | default dict).existingSecret }}
+      {{- $_ = set $secrets (printf "psk-%s" $key) . }}
+      {{- $_ = set $own "sn.psk_file" (printf "/etc/flotte/psk-%s/%s" $key ($given.psk.key | default "keys") | toJson) }}
+    {{- end }}
+    {{- $more := include "flotte.parseToml" (list (printf "listeners.%s.extraConfig" $key) $listener.extraConfig) | fromJson }}
+    {{- $_ = set $listener "isDtls" (or (hasKey $own "sn.psk_file") (has "sn.psk_file" $more.paths)) }}
+    {{- $gateways = append $gateways (merge $listener (dict "own" $own "extra" $more)) }}
+  {{- else if $given.enabled }}
     {{- $isBalanced := and $balancer.enabled (or (empty $balancer.listeners) (has $key $balancer.listeners)) }}
-    {{- $listener := dict "key" $key "name" $key "protocol" $given.protocol "port" $given.port "isTls" $isTls }}
-    {{- $_ := set $listener "servicePort" ($given.servicePort | default $given.port) }}
-    {{- $_ = set $listener "clientCert" ($given.clientCert | default "none") }}
-    {{- $_ = set $listener "extraConfig" ($given.extraConfig | default "") }}
     {{- $listeners = append $listeners $listener }}
     {{- if and $isBalanced $balancer.proxyProtocol.enabled }}
       {{- $twin := dict "name" (printf "lb-%s" $key) "port" (add $given.port 10000) "isProxied" true "isBalanced" true }}
@@ -77,7 +101,10 @@ What follows from the values, as JSON. Every template reads it, so each one also
   {{- end }}
 {{- end }}
 
-{{- $plan := dict "extra" $extra "listeners" $listeners "secrets" $secrets "hooks" $hooks }}
+{{- $snService := dict "type" "ClusterIP" "externalTrafficPolicy" "Local" "affinitySeconds" 86400 }}
+{{- $snService = mergeOverwrite $snService ($values.snService | default dict) }}
+
+{{- $plan := dict "extra" $extra "listeners" $listeners "gateways" $gateways "snService" $snService "secrets" $secrets "hooks" $hooks }}
 {{- $_ := include "flotte.check" (list . $plan) }}
 {{- toJson $plan }}
 {{- end }}

@@ -10,12 +10,13 @@ It does not check values: the node does.
 {{- $source := first . }}
 {{- $part := "(?:[\\w-]+|\"[^\"]*\"|'[^']*')" }}
 {{- $dotted := printf "%s(?:\\s*\\.\\s*%s)*" $part $part }}
-{{- $ignored := "(?s:\"\"\".*?\"\"\"|'''.*?''')|\"(?:[^\"\\\\\\n]|\\\\.)+\"|'[^'\\n]+'|#.*" }}
+{{- $ignored := "(?s:\"\"\".*?\"\"\"|'''.*?''')|\"(?:[^\"\\\\\\n]|\\\\.)*\"|'[^'\\n]*'|#.*" }}
 {{- $tables := dict }}
 {{- $arrays := list }}
 {{- $paths := list }}
 {{- $table := "" }}
-{{- $array := "" }}
+{{- $arrayNames := list }}
+{{- $inArray := false }}
 {{- $statement := "" }}
 {{- range $line := last . | trimPrefix "\uFEFF" | replace "\r" "" | splitList "\n" }}
   {{- $statement = ternary (trim $line) (printf "%s\n%s" $statement $line) (empty $statement) }}
@@ -27,21 +28,26 @@ It does not check values: the node does.
     {{- $name := regexReplaceAll "\"([\\w-]+)\"|'([\\w-]+)'|\\s*(\\.)\\s*" (regexFind $dotted $statement) "${1}${2}${3}" }}
     {{- if regexMatch "^(#|$)" $statement }}
     {{- else if regexMatch (printf "^\\[\\[\\s*%s\\s*\\]\\]\\s*(#.*)?$" $dotted) $statement }}
-      {{- $array = $name }}
+      {{- $inArray = true }}
+      {{- $arrayNames = append $arrayNames $name }}
       {{- $paths = append $paths $name }}
       {{- $arrays = concat $arrays (list "" $statement) }}
     {{- else if regexMatch (printf "^\\[\\s*%s\\s*\\]\\s*(#.*)?$" $dotted) $statement }}
-      {{- if and $array (hasPrefix (printf "%s." $array) $name) }}
+      {{- /* [bridge.tls] belongs to the last [[bridge]], whatever stands between them. */}}
+      {{- $inArray = false }}
+      {{- range $arrayNames }}
+        {{- $inArray = or $inArray (hasPrefix (printf "%s." .) $name) }}
+      {{- end }}
+      {{- if $inArray }}
         {{- $arrays = append $arrays $statement }}
       {{- else }}
-        {{- $array = "" }}
         {{- $table = printf "%s." $name }}
         {{- $paths = append $paths $name }}
         {{- $_ := set $tables $name (get $tables $name | default dict) }}
       {{- end }}
     {{- else if not (regexMatch (printf "^%s\\s*=\\s*[^\\s#]" $dotted) $statement) }}
       {{- fail (printf "%s: expected `[table]` or `key = value`: %s" $source $statement) }}
-    {{- else if $array }}
+    {{- else if $inArray }}
       {{- $arrays = append $arrays $statement }}
     {{- else }}
       {{- $path := print $table $name }}

@@ -43,6 +43,16 @@ spec:
     - ports:
         {{- toYaml . | nindent 8 }}
     {{- end }}
+    {{- with $plan.gateways }}
+    - ports:
+        {{- range . }}
+        - {port: {{ quote .name }}, protocol: UDP}
+        {{- end }}
+      {{- with $policy.snFrom | default $policy.clientsFrom }}
+      from:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+    {{- end }}
     # Probes come from the pod's host, which no policy blocks.
     - ports:
         - {port: admin, protocol: TCP}

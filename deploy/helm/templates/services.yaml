@@ -2,7 +2,7 @@
 - name: {{ quote .key }}
   port: {{ int .servicePort }}
   targetPort: {{ quote .name }}
-  protocol: TCP
+  protocol: {{ ternary "UDP" "TCP" .isSn }}
   {{- if eq .protocol "mqtt" }}
   appProtocol: mqtt
   {{- end }}
@@ -75,6 +75,46 @@ spec:
     {{- if .isBalanced }}
     {{- include "flotte.servicePort" . | nindent 4 }}
     {{- end }}
+    {{- end }}
+{{- end }}
+{{- end }}
+{{- if $plan.gateways }}
+{{- with $plan.snService }}
+---
+# MQTT-SN has a Service of its own: it needs affinity, and not every load balancer takes TCP and UDP together.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "flotte.metadata" (list $ "-sn") | nindent 2 }}
+  {{- with .annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ .type }}
+  {{- if ne .type "ClusterIP" }}
+  externalTrafficPolicy: {{ .externalTrafficPolicy }}
+  {{- end }}
+  {{- with .className }}
+  loadBalancerClass: {{ quote . }}
+  {{- end }}
+  {{- with .sourceRanges }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
+  {{- if .affinitySeconds }}
+  # A client belongs to the node that took its CONNECT, also when it wakes at another port.
+  sessionAffinity: ClientIP
+  sessionAffinityConfig:
+    clientIP:
+      timeoutSeconds: {{ int .affinitySeconds }}
+  {{- else }}
+  sessionAffinity: None
+  {{- end }}
+  selector:
+    {{- include "flotte.selector" $ | nindent 4 }}
+  ports:
+    {{- range $plan.gateways }}
+    {{- include "flotte.servicePort" . | nindent 4 }}
     {{- end }}
 {{- end }}
 {{- end }}

@@ -77,10 +77,10 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
-            {{- range concat $plan.listeners (list (dict "name" "admin" "port" 8080) (dict "name" "cluster" "port" 7883)) }}
+            {{- range concat $plan.listeners $plan.gateways (list (dict "name" "admin" "port" 8080) (dict "name" "cluster" "port" 7883)) }}
             - name: {{ quote .name }}
               containerPort: {{ int .port }}
-              protocol: TCP
+              protocol: {{ if .isSn }}UDP{{ else }}TCP{{ end }}
             {{- end }}
           # Allows five minutes to replay a long journal.
           startupProbe:

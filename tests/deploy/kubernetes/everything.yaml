@@ -10,6 +10,14 @@ listeners:
   ws: {enabled: true, extraConfig: 'ws_paths = ["/mqtt"]'}
   wss: {enabled: true, servicePort: 443}
   devices: {enabled: true, protocol: mqtts, port: 8884, clientCert: required}
+  mqtt-sn:
+    enabled: true
+    users: [{network: 10.1.0.0/16, client: meter-*, user: meters}, {network: "fd00::7", user: 'a "<pump>"'}]
+    extraConfig: |
+      sn.topics = [
+        { id = 1, topic = "site/time" },
+      ]
+  open: {enabled: true, protocol: mqtt-sn, port: 1885, servicePort: 1883, allowAnonymous: true}
 tls:
   certManager: {enabled: true, issuerRef: {kind: ClusterIssuer, name: public}}
   clientCa: {existingSecret: devices, crlKey: crl.pem}
@@ -22,6 +30,7 @@ loadBalancer:
   annotations: {a: b}
   sourceRanges: [192.0.2.0/24]
   proxyProtocol: {enabled: true, proxies: [10.88.0.1/32, "fd00::/8"]}
+snService: {type: LoadBalancer, className: example.com/udp, annotations: {a: b}, sourceRanges: [10.1.0.0/16]}
 auth:
   users: {alice: "$argon2id$v=19$m=19456,t=2,p=1$c2FsdHNhbHQ$aGFzaGhhc2hoYXNoaGFzaA"}
   certificate: true
@@ -50,6 +59,7 @@ tolerations: [{key: mqtt, operator: Exists}]
 priorityClassName: high
 networkPolicy:
   clientsFrom: [{ipBlock: {cidr: 10.0.0.0/8}}]
+  snFrom: [{ipBlock: {cidr: 10.1.0.0/16}}]
   adminFrom: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
   extraIngress: [{ports: [{port: 9000}]}]
   egress: {enabled: true, rules: [{ports: [{port: 443}]}]}

@@ -19,6 +19,8 @@
 - [listeners.mqtts.clientCert, {listeners: {mqtts: {clientCert: always}}}]
 - [listeners.more, {listeners: {more: {enabled: true}}}]
 - [Very_Long_Name, {listeners: {Very_Long_Name: {enabled: true, protocol: mqtt, port: 1884}}}]
+- [listeners.mqtt-sn.users, {listeners: {mqtt-sn: {users: [{network: 10.0.0.0/33, user: a}]}}}]
+- [snService.affinitySeconds, {snService: {affinitySeconds: 86401}}]
 - [tls.certManager.issuerRef, {tls: {certManager: {issuerRef: {kind: ClusterIssuer}}}}]
 - [service.type, {service: {type: Ingress}}]
 - [loadBalancer.host, {loadBalancer: {host: "mqtt.example:1883"}}]
@@ -79,6 +81,23 @@
 - [loadBalancer.listeners, {loadBalancer: {enabled: true, listeners: [wss]}}]
 - [needs loadBalancer.enabled, {loadBalancer: {proxyProtocol: {enabled: true, proxies: [10.0.0.0/8]}}}]
 - [loadBalancer.proxyProtocol.proxies is empty, {loadBalancer: {enabled: true, proxyProtocol: {enabled: true}}}]
+- ["listeners: none over TCP", {listeners: {mqtt: {enabled: false}, mqtt-sn: {enabled: true, allowAnonymous: true}}}]
+- [listeners.mqtt-sn lets nobody in, {listeners: {mqtt-sn: {enabled: true}}}]
+- - listeners.mqtt-sn lets nobody in
+  - {auth: {allowAnonymous: true}, listeners: {mqtt-sn: {enabled: true, allowAnonymous: false, extraConfig: "sn.users = [] # later"}}}
+- [listeners.mqtt-sn.port, {listeners: {mqtt-sn: {enabled: true, allowAnonymous: true, port: 1883}}}]
+- [listeners.mqtt.psk needs the protocol mqtt-sn, {listeners: {mqtt: {psk: {existingSecret: a}}}}]
+- [psk and users, {listeners: {mqtt-sn: {enabled: true, psk: {existingSecret: a}, users: [{network: 10.0.0.1, user: a}]}}}]
+- - psk and sn.qos_minus_one
+  - {listeners: {mqtt-sn: {enabled: true, psk: {existingSecret: a}, extraConfig: "sn.qos_minus_one = ['::1']"}}}
+- - psk and sn.broadcast
+  - {listeners: {mqtt-sn: {enabled: true, psk: {existingSecret: a}, extraConfig: "sn.broadcast = '224.0.0.1:1'"}}}
+- - must not set allow_anonymous
+  - {listeners: {mqtt-sn: {enabled: true, allowAnonymous: true, extraConfig: allow_anonymous = true}}}
+- [write sn.KEY, {listeners: {mqtt-sn: {enabled: true, allowAnonymous: true, extraConfig: "sn = { retries = 1 }"}}}]
+- - set snService.type
+  - {listeners: {mqtt-sn: {enabled: true, allowAnonymous: true}}, loadBalancer: {enabled: true, listeners: [mqtt-sn]}}
+- [snService.sourceRanges, {listeners: {mqtt-sn: {enabled: true, allowAnonymous: true}}, snService: {sourceRanges: [10.0.0.0/8]}}]
 
 # By templates/_toml.tpl
 - ["extraConfig: expected", {extraConfig: "[log]\nlevel: debug"}]

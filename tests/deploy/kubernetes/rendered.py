@@ -6,6 +6,7 @@ import json
 import os
 import pathlib
 import re
+import shutil
 import tempfile
 import unittest
 
@@ -20,6 +21,16 @@ KUBERNETES = [f"1.{minor}" for minor in range(29, 38)]
 EVERYTHING = read_values("tests/deploy/kubernetes/everything.yaml")
 JWT_ONLY = {"extraSecrets": ["jwt"], "extraConfig": '[auth.jwt]\nkey_file = "/etc/flotte/secrets/jwt/key.pem"'}
 HTTP_ONLY = {"extraConfig": '[auth.http]\nurl = "https://login.example/mqtt"'}
+GATEWAY = {"listeners": {"mqtt-sn": {"enabled": True, "allowAnonymous": True}}}
+
+
+def example(containing):
+    """The values of an example in the README."""
+    blocks = re.findall(r"```yaml\n(.*?)```", (CHART / "README.md").read_text(encoding="utf-8"), re.S)
+    (block,) = [block for block in blocks if containing in block]
+    return yaml.safe_load(block)
+
+
 VARIANTS = {
     "default": {},
     "everything": EVERYTHING,
@@ -31,6 +42,8 @@ VARIANTS = {
     },
     "jwt": JWT_ONLY,
     "http": HTTP_ONLY,
+    "gateway": example("snService"),
+    "bridge": example("[[bridge]]"),
 }
 RENDERED = {name: render(values) for name, values in VARIANTS.items()}
 
@@ -61,6 +74,16 @@ def flotte_config(objects, *words):
     with tempfile.NamedTemporaryFile("w") as file:
         print(config_text(objects), file=file, flush=True)
         return run(FLOTTE, "config", *words, file.name, env=variables)
+
+
+def notes(values):
+    """Helm prints NOTES.txt only with a cluster, so a copy of the chart renders it as an object."""
+    with tempfile.TemporaryDirectory() as room:
+        templates = shutil.copytree(CHART, pathlib.Path(room, "flotte")) / "templates"
+        text = (templates / "NOTES.txt").read_text(encoding="utf-8")
+        wrapped = '{{ define "notes" }}' + text + '{{ end }}text: {{ include "notes" . | toJson }}'
+        (templates / "notes.yaml").write_text(wrapped, encoding="utf-8")
+        return yaml.safe_load(template(values, "--show-only=templates/notes.yaml", chart=templates.parent))["text"]
 
 
 class Chart(unittest.TestCase):
@@ -140,6 +163,79 @@ class Chart(unittest.TestCase):
                 self.assertEqual(listener.get("server_reference"), f"{host}:{port['port']}")
         rules = objects["NetworkPolicy", "flotte"]["spec"]["ingress"]
         self.assertLessEqual(set(numbers), {port["port"] for rule in rules for port in rule["ports"]})
+
+    def test_mqtt_sn_has_a_udp_service_that_keeps_the_address_and_the_node_of_a_client(self):
+        objects = RENDERED["everything"]
+        service = objects["Service", "flotte-sn"]["spec"]
+        self.assertEqual((service["externalTrafficPolicy"], service["sessionAffinity"]), ("Local", "ClientIP"))
+        self.assertEqual(service["sessionAffinityConfig"], {"clientIP": {"timeoutSeconds": 86400}})
+        self.assertEqual((service["loadBalancerClass"], service["loadBalancerSourceRanges"]), ("example.com/udp", ["10.1.0.0/16"]))
+        ports = [(port["port"], port["targetPort"], port["protocol"]) for port in service["ports"]]
+        self.assertEqual(ports, [(1884, "mqtt-sn", "UDP"), (1883, "open", "UDP")])
+        (container,) = workload(objects)["template"]["spec"]["containers"]
+        udp = {port["name"]: port["containerPort"] for port in container["ports"] if port["protocol"] == "UDP"}
+        self.assertEqual(udp, {"mqtt-sn": 1884, "open": 1885})
+        rule = {"ports": [{"port": name, "protocol": "UDP"} for name in udp], "from": EVERYTHING["networkPolicy"]["snFrom"]}
+        self.assertIn(rule, objects["NetworkPolicy", "flotte"]["spec"]["ingress"])
+        users = [{"client": "*"} | one for one in EVERYTHING["listeners"]["mqtt-sn"]["users"]]
+        sn = {"users": users, "topics": [{"id": 1, "topic": "site/time"}]}
+        self.assertEqual(config(objects)["listener"][-2:], [
+            {"name": "mqtt-sn", "protocol": "mqtt-sn", "bind": "0.0.0.0:1884", "sn": sn},
+            {"name": "open", "protocol": "mqtt-sn", "bind": "0.0.0.0:1885", "allow_anonymous": True},
+        ])  # fmt: skip
+        self.assertNotIn(("Service", "flotte-sn"), RENDERED["default"])
+
+    def test_mqtt_sn_stays_out_of_what_is_for_tcp_and_needs_no_values_that_older_releases_lack(self):
+        clients = [{"ipBlock": {"cidr": "10.0.0.0/8"}}]
+        objects = render(GATEWAY | {
+            "loadBalancer": {"enabled": True, "proxyProtocol": {"enabled": True, "proxies": ["10.0.0.0/8"]}},
+            "networkPolicy": {"clientsFrom": clients, "snFrom": None},
+            "snService": None,
+        })  # fmt: skip
+        self.assertEqual([one["name"] for one in config(objects)["listener"]], ["mqtt", "lb-mqtt", "mqtt-sn"])
+        self.assertEqual([pod["metadata"]["name"] for pod in of_kind(objects, "Pod")], ["flotte-test-mqtt"])
+        for service in ("flotte", "flotte-lb"):
+            self.assertEqual([port["name"] for port in objects["Service", service]["spec"]["ports"]], ["mqtt"])
+        rule = {"ports": [{"port": "mqtt-sn", "protocol": "UDP"}], "from": clients}
+        self.assertIn(rule, objects["NetworkPolicy", "flotte"]["spec"]["ingress"])
+        self.assertEqual(objects["Service", "flotte-sn"], render(GATEWAY)["Service", "flotte-sn"])
+        # Kubernetes refuses this field for a ClusterIP.
+        self.assertNotIn("externalTrafficPolicy", objects["Service", "flotte-sn"]["spec"])
+
+    def test_mqtt_sn_takes_its_clients_from_extra_config_or_auth_and_works_without_affinity(self):
+        def gateway(port, extra):
+            return {"enabled": True, "protocol": "mqtt-sn", "port": port, "extraConfig": extra}
+
+        users = gateway(1884, "sn.users = [ # all\n  { network = '10.0.0.0/8', user = 'a' },\n]")
+        flotte_config(render({"listeners": {"a": users, "b": gateway(1885, "allow_anonymous = true")}}), "check", "--no-files")
+        values = {"listeners": {"a": gateway(1884, "")}, "auth": {"allowAnonymous": True}}
+        objects = render(values | {"snService": {"affinitySeconds": 0}})
+        flotte_config(objects, "check", "--no-files")
+        self.assertEqual(objects["Service", "flotte-sn"]["spec"]["sessionAffinity"], "None")
+
+    def test_the_node_accepts_dtls_with_the_keys_in_a_mounted_secret(self):
+        values = example("psk:")
+        psk = {"existingSecret": "b", "key": "k"}
+        values["listeners"]["more"] = {"enabled": True, "protocol": "mqtt-sn", "port": 1885, "psk": psk}
+        objects = render(values)
+        files = [one["sn"]["psk_file"] for one in config(objects)["listener"][1:]]
+        self.assertEqual(files, ["/etc/flotte/psk-more/k", "/etc/flotte/psk-mqtt-sn/keys"])
+        pod = workload(objects)["template"]["spec"]
+        for volume, secret in (("psk-more", "b"), ("psk-mqtt-sn", "sensors")):
+            self.assertIn({"name": volume, "secret": {"secretName": secret, "defaultMode": 0o440}}, pod["volumes"])
+            mount = {"name": volume, "mountPath": f"/etc/flotte/{volume}", "readOnly": True}
+            self.assertIn(mount, pod["containers"][0]["volumeMounts"])
+        flotte_config(objects, "check", "--no-files")
+
+    def test_the_notes_name_the_gateway_and_warn_of_what_is_open_or_blocked(self):
+        text = notes(VARIANTS["gateway"] | {"extraConfig": VARIANTS["bridge"]["extraConfig"]})
+        self.assertRegex(text, r"(?s)flotte-sn.fleet.svc:1884 \(MQTT-SN over UDP\).*get service flotte-sn")
+        self.assertNotIn("Warning", text)
+        risky = {"snService": {"type": "NodePort", "externalTrafficPolicy": "Cluster"}}
+        risky["networkPolicy"] = {"egress": {"enabled": True}}
+        text = notes(VARIANTS["bridge"] | GATEWAY | risky)
+        for warning in ("externalTrafficPolicy Cluster", "listeners.mqtt-sn has no encryption", "egress.rules is empty"):
+            self.assertIn(warning, text)
 
     def test_clients_are_referred_to_the_service_unless_the_user_names_another_place(self):
         proxied = {"enabled": True, "proxyProtocol": {"enabled": True, "proxies": ["10.0.0.0/8"]}}
@@ -228,6 +324,10 @@ class Chart(unittest.TestCase):
             "[auth . http.headers]", '"x.y" = """', "[no.table]", "# no comment", 'a = "b"', '"""',
             "[limits]", "flapping = { max_connects = 1_000_000 }",
             "[[listener]]", 'name = "more"', "[listener.tls]", 'cert = "c"',
+            "[[bridge]]", 'topics = [{ local_prefix = "", filter = "a/#" }]',
+            "[[bridge]]", "topics = [{ local_prefix = '', filter = 'a/#' }]",
+            "[sparkplug]", "aware = true", "[bridge.tls]", 'ca = "a"',
+            "[[bridge]]", "[[bridge.topics]]", 'filter = "b/#"', "[bridge.tls]", 'ca = "b"',
         ])  # fmt: skip
         wanted = tomli.loads(extra[1:])
         for table, keys in config(RENDERED["alone"]).items():

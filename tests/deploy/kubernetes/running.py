@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 import socket
+import subprocess
 import unittest
 
 import kubelet
@@ -87,6 +88,54 @@ class Short(Case):
             self.assertEqual(first.exits, [], "scaling restarts no node")
         self.assertEqual(release.objects[NODE_TLS], certs)
         self.helm_test()
+
+    def test_a_birth_from_mqtt_sn_is_stored_and_crosses_a_bridge_whose_files_are_in_a_secret(self):
+        release, certs, room = self.release, certificates(HOST), ROOM / "remote"
+        room.mkdir()
+        for name, text in certs.items():
+            (room / name).write_text(text)
+        run(FLOTTE, "passwd", room / "passwords", "site", input="secret\n")
+        (room / "flotte.toml").write_text(f"""
+            node.data_dir = "data"
+            auth.password-file.file = "passwords"
+            [[listener]]
+            protocol = "mqtts"
+            bind = "{HOST}:8883"
+            tls = {{ cert = "server.pem", key = "server.key", client_ca = "ca.pem", client_cert = "required" }}
+        """)
+        remote = subprocess.Popen([FLOTTE, "serve", "--config=flotte.toml"], cwd=room, env={}, stdout=subprocess.DEVNULL)
+        self.addCleanup(remote.wait)
+        self.addCleanup(remote.kill)
+        self.secret("cloud", certs | {"password": "secret"})
+        release.upgrade({
+            "replicas": 1,
+            "listeners": {"mqtt-sn": {"enabled": True, "users": [{"network": HOST, "client": "meter-*", "user": "meters"}]}},
+            "extraSecrets": ["cloud"],
+            "extraConfig": f"""
+                [[bridge]]
+                name = "cloud"
+                address = "mqtts://{HOST}:8883"
+                username = "site"
+                password_file = "/etc/flotte/secrets/cloud/password"
+                [[bridge.topics]]
+                filter = "spBv1.0/#"
+                [bridge.tls]
+                ca = "/etc/flotte/secrets/cloud/ca.pem"
+                cert = "/etc/flotte/secrets/cloud/client.pem"
+                key = "/etc/flotte/secrets/cloud/client.key"
+                [sparkplug]
+                aware = true
+            """,
+        })  # fmt: skip
+        until("the bridge is up", lambda: "the bridge is up" in release.pods["flotte-0"].log.read_text())
+        topic, birth = "spBv1.0/plant/NBIRTH/press", "\x12\x09\x0a\x05bdSeq\x58\x07"
+        publish = [FLOTTE, "pub", "--sn", "-h", release.pods["flotte-0"].address, "-t", topic, "-q1", "-r", "-s"]
+        with self.assertRaises(Failed):
+            run(*publish, "-i", "stranger", input=birth)
+        run(*publish, "-i", "meter-1", input=birth)
+        self.assertIn("meter-1", json.dumps(release.ctl("sparkplug")))
+        login = ["--cafile=ca.pem", "--cert=client.pem", "--key=client.key", "-u", "site", "-P", "secret"]
+        self.assertIn(birth, run(FLOTTE, "sub", "-h", HOST, "-p8883", *login, "-t", topic, "-C1", cwd=room))
 
 
 class Long(Case):
