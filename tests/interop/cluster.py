@@ -212,13 +212,14 @@ class Cluster:
 
 
 def free_ports(count):
-    """Ports that are free now, each once."""
+    """Ports that are free now for TCP and UDP, each once."""
     found = []
     for port in random.sample(PORTS, len(PORTS)):
-        with socket.socket() as probe:
+        with socket.socket() as probe, socket.socket(type=socket.SOCK_DGRAM) as udp:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind(("127.0.0.1", port))
+                udp.bind(("127.0.0.1", port))
             except OSError:
                 continue
         found.append(port)

@@ -10,6 +10,7 @@ import sys
 import bridges
 import cli_steps
 import failover
+import mqtt_sn
 import sparkplug
 from clients.paho_client import PahoClient
 from cluster import Cluster
@@ -57,6 +58,8 @@ def run(table, cluster, rows, only):
     failover.run(table, cluster, rows, other)
     if only in "pysparkplug":
         sparkplug.run_steps(table, cluster)
+    if only in "mqtt-sn":
+        mqtt_sn.run_steps(table, cluster)
 
 
 def take_row(table, scene):
