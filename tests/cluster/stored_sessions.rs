@@ -5,8 +5,8 @@ use std::time::Duration;
 use flotte_tests::cluster::steady;
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Client, Cluster, Connect, Launch, Version, admin, block_on, connect, fresh, props, publish,
-    until, will,
+    Client, Cluster, Connect, Launch, Version, admin, block_on, connect, fresh, props, puback,
+    publish, unsubscribe, until, will,
 };
 
 use crate::common::{VERSIONS, ctl, durable, on_shared};
@@ -101,6 +101,28 @@ fn will_size_is_limited_per_will_and_in_total() {
         }
         assert_eq!(kept.len(), 5);
         assert_eq!(refusals(&node, "kept"), 1.0);
+    });
+}
+
+#[test]
+fn what_was_acknowledged_is_not_sent_again_when_a_client_overtakes_its_own_connection() {
+    on_shared(|cluster| async move {
+        let (id, topic) = (fresh("back"), fresh("t"));
+        let resume = || Client::connect(cluster.mqtt(0), Version::V5, durable(Version::V5, &id));
+        let (mut client, mut publisher) = (resume().await, cluster.client(1, Version::V5).await);
+        for _ in 0..5 {
+            client.subscribe(&topic, 1).await;
+            publisher.publish(publish(&topic).qos1(1)).await;
+            let message = client.recv_publish().await;
+            // With a subscription, CONNACK would wait for its route, and the acknowledgement would have more time.
+            client.send(unsubscribe(9).from(&topic)).await;
+            client.recv_kind(11).await;
+            client.send(puback(message.packet_id())).await;
+            client.fence().await;
+            // The old connection stays open until the new one is accepted.
+            client = resume().await;
+            client.fence().await;
+        }
     });
 }
 

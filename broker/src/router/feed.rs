@@ -27,6 +27,8 @@ impl Router {
         let leased = self.cluster().lease().held();
         let (rules, now) = (self.acl().rules(), now_ms());
         let mut output = session.output().lock();
+        // Report before writing: a client that reads an answer may reconnect at once, and its Open must come second.
+        kept.settle(output.take_settled());
         let mut is_readable = true;
         while is_readable && output.wants_stored() && !session.is_ended() {
             let page = kept.session().page(output.next_stored());

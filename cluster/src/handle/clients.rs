@@ -77,6 +77,8 @@ impl Cluster {
         open.limits = Some(limits_of(&self.node, &life, group, open.user.as_deref()));
         let mut attempt = OpenAttempt::new(group, open, arrived, self.feature_level(), &wanted);
         let opening = Opening::begin(&life, group, &attempt.open);
+        // The client may be back before its previous connection here has ended. What it has acknowledged there is not sent again.
+        life.acks.flush(group);
         let (index, reply, kicked) = loop {
             let (index, reply) = life.proposers.session(group, attempt.command()).await?;
             let reply = OpenReply::decode(reply).map_err(|_| Refused::NotServing)?;
