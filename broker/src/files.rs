@@ -9,8 +9,9 @@ use crate::admin_access::{AdminAccess, TokensError, TokensFile};
 use crate::auth::acl::{Acl, AclFileError};
 use crate::auth::{AuthFileError, Authenticator, SetupError};
 use crate::bridge::Credentials;
-use crate::config::{Config, admin};
+use crate::config::{Config, admin, listener};
 use crate::otlp::Collector;
+use crate::transport::dtls::{KeyFile, KeyFileError};
 use crate::transport::{Layering, NodeTls, Tls, TlsError};
 
 /// The warning for rules that name users although no client can authenticate as a user.
@@ -37,6 +38,8 @@ pub enum FileError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error(transparent)]
+    Keys(#[from] KeyFileError),
+    #[error(transparent)]
     Tokens(#[from] TokensError),
     #[error(transparent)]
     Setup(#[from] SetupError),
@@ -48,7 +51,7 @@ impl Files {
     /// Whether the rules name users although no client can authenticate as a user.
     pub fn rules_name_nobody(&self, config: &Config) -> bool {
         let rules = self.acl.rules();
-        let has_sn_users = config.listeners.iter().any(|one| !one.sn_users.is_empty());
+        let has_sn_users = config.listeners.iter().any(listener::Config::has_sn_users);
         !self.auth.proves_users() && !has_sn_users && rules.is_some_and(|rules| rules.name_users())
     }
 
@@ -69,7 +72,9 @@ impl Files {
         let packet_bytes_max = config.mqtt.max_packet_size.value();
         let layerings = config.listeners.iter().filter_map(|listener| {
             let layering = Layering::new(listener, &config.auth, packet_bytes_max);
-            or_record(layering, &mut errors)
+            let keys = listener.sn_psk_file.as_deref().map(KeyFile::new);
+            let keys = or_record(keys.transpose(), &mut errors).flatten();
+            or_record(layering, &mut errors).map(|layering| layering.with_keys(keys))
         });
         let layerings = layerings.collect();
         let node_tls = config

@@ -140,13 +140,15 @@ pub fn check(level: &Level) -> Result<(), Error> {
 
 /// Turns `level` into filter directives. A plain level applies to Flotte's crates, and libraries only warn. Explicit directives
 /// are passed unchanged. openraft is silent except for debugging: it warns many times a second about a dead peer, and logs
-/// requests during shutdown as errors. Flotte reports the relevant events itself. rustls is silent too, because any stranger
-/// can make it warn.
+/// requests during shutdown as errors. Flotte reports the relevant events itself. rustls and dimpl are silent too, because any
+/// stranger can make them warn.
 fn directives(level: &Level) -> String {
     match level.as_str() {
         plain @ "off" => plain.to_owned(),
-        plain @ "error" => format!("{plain},openraft=off,rustls=off"),
-        plain @ ("warn" | "info") => format!("warn,openraft=off,rustls=off,flotte={plain}"),
+        plain @ "error" => format!("{plain},openraft=off,rustls=off,dimpl=off"),
+        plain @ ("warn" | "info") => {
+            format!("warn,openraft=off,rustls=off,dimpl=off,flotte={plain}")
+        }
         plain @ ("debug" | "trace") => format!("warn,flotte={plain}"),
         directives => directives.to_owned(),
     }

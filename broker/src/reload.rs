@@ -5,6 +5,7 @@
 
 mod admin;
 mod otlp;
+mod psk;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -71,6 +72,7 @@ pub fn watched_files(config: &Config) -> Watched {
             &one.tls_crl,
         ]
     });
+    let psk_files = config.listeners.iter().map(|one| &one.sn_psk_file);
     let nodes = config.cluster.tls_files().map(|(_, path)| path);
     let admin_tls = [&config.admin.tls_cert, &config.admin.tls_key];
     let collector = [&config.otlp.ca, &config.otlp.headers_file];
@@ -86,6 +88,7 @@ pub fn watched_files(config: &Config) -> Watched {
         (USERS, WatchedFiles::new([&config.auth.password_file])),
         (RULES, WatchedFiles::new([&config.acl.file])),
         (CERTIFICATES, WatchedFiles::new(listeners)),
+        (psk::NAME, WatchedFiles::new(psk_files)),
         (NODE_CERTIFICATES, WatchedFiles::new(nodes)),
         (
             admin::TOKENS,
@@ -160,6 +163,7 @@ impl Reloader {
         }
         parts.extend(otlp::part(shared));
         parts.push(certificates(Arc::clone(shared)));
+        parts.extend(psk::part(shared));
         parts.extend(node_tls.map(node_certificates));
         parts.extend(admin.tokens.map(admin::tokens));
         parts.extend(admin.tls.map(admin::certificate));

@@ -1,6 +1,7 @@
 //! MQTT-SN over real UDP sockets, in literal bytes, beside ordinary clients.
 
 mod device;
+mod dtls;
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};

@@ -63,6 +63,8 @@ pub(crate) struct Entry {
     pub(crate) is_known: bool,
     /// The client asked for the id, so it stays. Other entries make room for newer ones.
     is_asked: bool,
+    /// Messages use this id even if the topic has a predefined id or a short name.
+    pub(crate) is_preferred: bool,
     name: Box<str>,
 }
 
@@ -137,6 +139,7 @@ impl Topics {
             id,
             is_known: false,
             is_asked: false,
+            is_preferred: false,
             name: name.into(),
         });
         self.entries.last_mut()

@@ -26,6 +26,7 @@ impl Authenticator {
         }
         let (method, result) = match &verdict {
             Ok(identity) if identity.proof == Proof::Address => ("address", "ok"),
+            Ok(identity) if identity.proof == Proof::Psk => ("psk", "ok"),
             Ok(identity) => (
                 identity.proof.method().map_or("anonymous", Method::as_str),
                 "ok",
@@ -43,7 +44,7 @@ impl Authenticator {
 
     async fn decide(&self, attempt: &Attempt<'_>) -> Result<Identity, AuthError> {
         if attempt.listener.is_sn() {
-            return self.decide_by_address(attempt);
+            return self.decide_for_gateway(attempt);
         }
         // The password file ignores a client without a user name.
         let file = self.passwords.as_ref().zip(attempt.name());
@@ -171,7 +172,12 @@ impl Authenticator {
     }
 
     /// An MQTT-SN client has no credentials that a method could check.
-    pub fn decide_by_address(&self, attempt: &Attempt<'_>) -> Result<Identity, AuthError> {
+    pub fn decide_for_gateway(&self, attempt: &Attempt<'_>) -> Result<Identity, AuthError> {
+        if attempt.listener.sn_psk_file.is_some() {
+            // Only the gateway can send this name: it is the identity from the client's handshake.
+            let name = attempt.username.ok_or(AuthError::NotAuthorized)?;
+            return Ok(Identity::new(Some(name.into()), Proof::Psk));
+        }
         let users = attempt.listener.sn_users.iter();
         let mut near = users.filter(|user| user.network.contains(attempt.peer.ip()));
         match near.find(|user| Glob::new(&user.client).matches(attempt.client)) {

@@ -58,6 +58,8 @@ pub enum Proof {
     Http,
     /// `sn.users` names the user of the client's address and identifier.
     Address,
+    /// The client has proved a key of `sn.psk_file`.
+    Psk,
 }
 
 /// The answer of a method: yes, "not mine" (`Ok(None)`), or no.
@@ -133,7 +135,7 @@ impl Proof {
     /// The method that accepted the client.
     pub(super) fn method(self) -> Option<Method> {
         match self {
-            Proof::Anonymous | Proof::Address => None,
+            Proof::Anonymous | Proof::Address | Proof::Psk => None,
             Proof::PasswordFile => Some(Method::PasswordFile),
             Proof::Certificate => Some(Method::Certificate),
             Proof::Jwt => Some(Method::Jwt),

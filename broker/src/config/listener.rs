@@ -198,6 +198,11 @@ impl Config {
         self.protocol == Protocol::MqttSn
     }
 
+    /// Whether MQTT-SN clients can be users here.
+    pub fn has_sn_users(&self) -> bool {
+        !self.sn_users.is_empty() || self.sn_psk_file.is_some()
+    }
+
     /// Whether clients come through a proxy.
     pub fn is_behind_proxy(&self) -> bool {
         !self.proxies.is_empty()
@@ -280,7 +285,10 @@ section! {
         /// Whether the client certificate that the proxy has verified counts as the client's certificate. The user name is the
         /// common name in the PROXY version 2 header. It needs `proxy_protocol`, and "certificate" in `auth.chain`.
         proxy_identity: bool = false;
-        /// The users of MQTT-SN clients, which have no passwords: `[{ network = "10.1.0.0/16", client = "meter-*", user =
+        /// A file of `identity:key` lines, with keys in hexadecimal. If it is set, MQTT-SN clients must use DTLS 1.2 with one of these
+        /// keys, and the identity is their user name.
+        sn_psk_file ["sn.psk_file"]: Option<PathBuf> = None, reload Content;
+        /// The users of MQTT-SN clients without DTLS: `[{ network = "10.1.0.0/16", client = "meter-*", user =
         /// "meters" }]`. The first entry that matches address and client identifier counts. Other clients are anonymous.
         sn_users ["sn.users"]: Vec<sn::User> = Vec::new();
         /// The predefined topic ids of MQTT-SN: `[{ id = 1, topic = "site/time" }]`.
@@ -291,6 +299,8 @@ section! {
         sn_gateway_id ["sn.gateway_id"]: u8 = 1;
         /// Where ADVERTISE is sent: a broadcast or multicast address, and the port of the clients. Unset: nothing is broadcast.
         sn_broadcast ["sn.broadcast"]: Option<SocketAddr> = None;
+        /// The only network interface of an MQTT-SN listener, such as `eth1`. Unset: any, and the routes decide where broadcasts go.
+        sn_interface ["sn.interface"]: Option<String> = None;
         /// The time between two ADVERTISE messages.
         sn_advertise_interval_s ["sn.advertise_interval_s"]: u16 = 900, in 1..=65_535;
         /// How long the gateway waits for the answer of an MQTT-SN client before it sends a message again.
@@ -300,9 +310,10 @@ section! {
         /// How many topic ids an MQTT-SN client may ask for. The gateway keeps as many again for messages to the client.
         sn_max_topics ["sn.max_topics"]: u16 = 128, in 1..=4_096;
         /// How many MQTT-SN clients may be connecting, silent since their CONNACK, or senders of QoS -1. Above this, a new one
-        /// takes the place of one that is older than `mqtt.connect_timeout_s`, or is refused.
+        /// takes the place of one that is older than `mqtt.connect_timeout_s`, or is refused. As many DTLS handshakes may be unfinished.
         sn_max_pending ["sn.max_pending"]: u32 = 1_024, in 1..=1_000_000;
         /// The largest message to an MQTT-SN client, as an MQTT 5 packet with its topic and properties. Larger ones are dropped.
+        /// With DTLS it is at most 16 KiB.
         sn_max_packet_size ["sn.max_packet_size"]: Size = Size::kib(60), in 128..=sn::DATAGRAM_BYTES_MAX as u64;
     }
 }

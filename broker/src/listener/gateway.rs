@@ -3,6 +3,7 @@
 
 mod clients;
 mod discovery;
+mod secured;
 mod slot;
 mod udp;
 
@@ -12,7 +13,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flotte_mqtt::ByteStr;
 use flotte_sn::message::{Code, Connect, Publish};
@@ -28,7 +29,7 @@ use crate::config::sn::DATAGRAM_BYTES_MAX;
 use crate::connection::{Accepted, Workers};
 use crate::session::now_ms;
 use crate::state::{ListenerInfo, Shared};
-use crate::transport;
+use crate::transport::{self, dtls};
 use clients::Clients;
 use discovery::Discovery;
 use slot::{Alarms, Slot};
@@ -38,6 +39,8 @@ use udp::count_dropped;
 const TURN: usize = 64;
 /// How often a client that has something to do looks for the lease while the node has none.
 const UNLEASED_MS: u64 = 250;
+/// A PUBLISH of MQTT-SN is longer than that of MQTT 5 by this much at most.
+const HEADER_GROWTH_BYTES: usize = 2;
 
 struct Gateway {
     shared: Arc<Shared>,
@@ -50,15 +53,23 @@ struct Gateway {
     discovery: Discovery,
     /// The connections that this turn has opened.
     opened: Vec<Accepted>,
+    /// When the keys and handshakes of DTLS were last looked at.
+    reviewed: Instant,
 }
 
 /// Starts the thread of a gateway. It ends at `shutdown`.
 pub(super) fn start(
-    udp: Udp,
+    mut udp: Udp,
     listener: Arc<ListenerInfo>,
     (shared, workers): (Arc<Shared>, Arc<Workers>),
     shutdown: CancellationToken,
 ) -> io::Result<()> {
+    if let Some(file) = listener.layering.keys() {
+        let timeout = Duration::from_secs(shared.config.mqtt.connect_timeout_s.into());
+        let pending_max = listener.config.sn_max_pending as usize;
+        let server = dtls::Server::new(file.keys(), pending_max, timeout);
+        udp.dtls = Some(Box::new(server.map_err(io::Error::other)?));
+    }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -81,6 +92,10 @@ impl Gateway {
         for topic in &config.sn_topics {
             predefined.insert(topic.id, &topic.name);
         }
+        let mut packet_bytes_max = config.sn_max_packet_size.as_usize();
+        if udp.dtls.is_some() {
+            packet_bytes_max = packet_bytes_max.min(dtls::MESSAGE_BYTES_MAX - HEADER_GROWTH_BYTES);
+        }
         let settings = Settings {
             predefined,
             session_expiry_s: mqtt.session_expiry_3x_s,
@@ -88,7 +103,7 @@ impl Gateway {
             retry_ms: config.sn_retry_interval_ms.into(),
             retries: config.sn_retries,
             topics_max: config.sn_max_topics.into(),
-            packet_bytes_max: u32::try_from(config.sn_max_packet_size.value()).unwrap_or(u32::MAX),
+            packet_bytes_max: u32::try_from(packet_bytes_max).unwrap_or(u32::MAX),
         };
         Self {
             intake: Intake::new(Arc::clone(&shared), Arc::clone(&listener)),
@@ -98,6 +113,7 @@ impl Gateway {
             alarms: Arc::default(),
             discovery: Discovery::new(config),
             opened: Vec::new(),
+            reviewed: Instant::now(),
             shared,
             listener,
         }
@@ -131,15 +147,12 @@ impl Gateway {
                 break;
             };
             self.udp.count_received();
-            match Message::decode(&buffer[..bytes]) {
+            match self.udp.dtls {
                 _ if bytes > DATAGRAM_BYTES_MAX => count_dropped("too_large"),
                 // Nobody can be answered at port 0.
                 _ if from.port() == 0 => count_dropped("malformed"),
-                Ok(message) => self.receive(&message, bytes, from),
-                Err(error) => {
-                    debug!(%from, %error, "malformed datagram");
-                    count_dropped("malformed");
-                }
+                Some(_) => self.decrypt(&buffer[..bytes], from),
+                None => self.decode(&buffer[..bytes], from),
             }
         }
         for key in self.alarms.take() {
@@ -152,13 +165,24 @@ impl Gateway {
         if self.discovery.is_due(now) && self.takes_clients() {
             self.discovery.advertise(&self.udp, now);
         }
+        self.review_associations();
         self.clients.report();
+    }
+
+    fn decode(&mut self, datagram: &[u8], from: SocketAddr) {
+        match Message::decode(datagram) {
+            Ok(message) => self.receive(&message, datagram.len(), from),
+            Err(error) => {
+                debug!(%from, %error, "malformed datagram");
+                count_dropped("malformed");
+            }
+        }
     }
 
     fn receive(&mut self, message: &Message<'_>, bytes: usize, from: SocketAddr) {
         let key = match message {
             Message::SearchGw { .. } if self.takes_clients() => {
-                return self.discovery.answer(&self.udp, from, now_ms());
+                return self.discovery.answer(&mut self.udp, from, now_ms());
             }
             Message::SearchGw { .. } | Message::Advertise { .. } | Message::GwInfo { .. } => return,
             Message::Encapsulated { .. } => return count_dropped("encapsulated"),
@@ -197,12 +221,19 @@ impl Gateway {
         });
     }
 
-    /// The client with this id: the one at this address, or a sleeper whose port has changed. A sleeper at another IP address must
-    /// connect again, because its user, its rules and bans depend on that address.
+    /// The client with this id: the one at this address, or a sleeper whose port has changed.
     fn named(&mut self, id: &str, from: SocketAddr) -> Option<usize> {
         let here = self.clients.at(from);
         let here = here.filter(|key| self.clients[*key].client.id() == id);
-        self.open(here.or_else(|| self.clients.sleeper(id, from.ip())))
+        self.open(here.or_else(|| self.sleeper(id, from)))
+    }
+
+    /// A sleeper with another IP address or key must connect again, because its user, its rules and bans depend on them.
+    fn sleeper(&self, id: &str, from: SocketAddr) -> Option<usize> {
+        self.clients.sleeper(id).filter(|key| {
+            let slot = &self.clients[*key];
+            slot.address.ip() == from.ip() && slot.psk.as_ref() == self.udp.psk_at(from)
+        })
     }
 
     /// The client whose connection this CONNECT continues.
@@ -252,28 +283,28 @@ impl Gateway {
             let former = &self.clients[*key].client;
             connect.has_will && former.id() == connect.client && !former.is_confirmed()
         };
-        let former = self.clients.sleeper(connect.client, from.ip());
+        let former = self.sleeper(connect.client, from);
         if let Some(former) = former.or_else(|| self.clients.at(from).filter(has_missed)) {
             self.clients.unbind(former);
             self.serve(former, Client::leave);
         }
         self.vacate(from);
-        let key = self
-            .clients
-            .insert(Slot::new(client, from), from, step.now_ms);
+        let slot = Slot::new(client, from, self.udp.psk_at(from).cloned());
+        let key = self.clients.insert(slot, from, step.now_ms);
         self.finish(key, step, 0);
     }
 
     fn is_stranger(&self, client: &str, peer: SocketAddr) -> bool {
+        let user = self.udp.psk_at(peer).map(|psk| psk.user());
         let attempt = Attempt {
             listener: &self.listener.config,
-            username: None,
+            username: user.as_deref(),
             password: None,
             certificate: None,
             client,
             peer,
         };
-        self.shared.auth.decide_by_address(&attempt).is_err()
+        self.shared.auth.decide_for_gateway(&attempt).is_err()
     }
 
     /// QoS -1. The messages of one IP address share a connection, so the rules and limits for clients apply to them.
@@ -292,7 +323,7 @@ impl Gateway {
             let id = id.filter(|_| self.is_leased() && self.make_room())?;
             let settings = Rc::clone(&self.settings);
             let mut step = Step::new(&settings, now_ms());
-            let slot = Slot::new(Client::sender(id, &mut step), from);
+            let slot = Slot::new(Client::sender(id, &mut step), from, None);
             self.vacate(any_port);
             let key = self.clients.insert(slot, any_port, step.now_ms);
             self.finish(key, step, 0);
@@ -366,12 +397,10 @@ impl Gateway {
     }
 
     /// Sends the output of a step, and sets the client's timer or forgets the client.
-    fn finish(&mut self, key: usize, step: Step<'_>, mut due_ms: u64) {
+    fn finish(&mut self, key: usize, mut step: Step<'_>, mut due_ms: u64) {
         let is_bound = self.clients.is_bound(key);
         let slot = &mut self.clients[key];
-        if !step.packets.is_empty()
-            && let Some(pipe) = slot.connect()
-        {
+        if let Some(pipe) = slot.connect(&mut step.packets) {
             let stream = transport::Accepted::Pipe(pipe);
             self.opened.extend(self.intake.take(stream, slot.address));
             due_ms = 0;

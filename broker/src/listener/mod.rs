@@ -87,7 +87,7 @@ impl Listener {
             (Bind::Tcp(_), None) => return Err(cannot(io::ErrorKind::AddrNotAvailable.into())),
             (Bind::Tcp(_), Some(address)) if config.is_sn() => {
                 let family = addresses.udp_family(address.port());
-                let udp = Udp::bind(address, family, config.sn_broadcast).map_err(cannot)?;
+                let udp = Udp::bind(address, family, config).map_err(cannot)?;
                 let address = udp.address().map_err(cannot)?.into();
                 (Bound::Udp(udp), Bind::Tcp(address), None)
             }

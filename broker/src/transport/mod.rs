@@ -3,6 +3,7 @@
 
 mod client;
 mod detect;
+pub mod dtls;
 mod layered;
 mod linger;
 mod pipe;
@@ -45,6 +46,7 @@ pub struct Socket {
 pub struct Layering {
     tls: Option<Tls>,
     ws: Option<Rules>,
+    keys: Option<dtls::KeyFile>,
 }
 
 impl Layering {
@@ -73,7 +75,18 @@ impl Layering {
             }),
             Protocol::Mqtt | Protocol::Mqtts | Protocol::Unix | Protocol::MqttSn => None,
         };
-        Ok(Layering { tls, ws })
+        let keys = None;
+        Ok(Layering { tls, ws, keys })
+    }
+
+    /// Adds the pre-shared keys of an MQTT-SN listener.
+    pub fn with_keys(self, keys: Option<dtls::KeyFile>) -> Layering {
+        Layering { keys, ..self }
+    }
+
+    /// The pre-shared keys, if the listener uses DTLS.
+    pub fn keys(&self) -> Option<&dtls::KeyFile> {
+        self.keys.as_ref()
     }
 
     /// The TLS setup, if the listener uses TLS.

@@ -72,9 +72,8 @@ impl Deliveries {
                 None => return,
                 Some(Job::Publish(publish)) => {
                     let is_awaited = send(publish, topics, step);
-                    self.is_registering = topics
-                        .find(&publish.topic)
-                        .is_some_and(|entry| !entry.is_known);
+                    self.is_registering = fixed_topic(&publish.topic, topics, step).is_none()
+                        && topics.find(&publish.topic).is_some_and(|one| !one.is_known);
                     is_awaited
                 }
                 Some(Job::Release(id)) => {
@@ -163,7 +162,7 @@ impl Deliveries {
         if let Some(Job::Publish(publish)) = self.jobs.front()
             && let Some(entry) = topics.offer(&publish.topic, step.settings)
         {
-            entry.is_known = false;
+            (entry.is_known, entry.is_preferred) = (false, true);
         }
         self.was_unknown = true;
         self.pause();
@@ -210,9 +209,9 @@ impl Deliveries {
 /// Sends a message, or the REGISTER that it needs first. Returns whether an answer is awaited, or `None` if it cannot be sent.
 fn send(publish: &mut packet::Publish, topics: &mut Topics, step: &mut Step<'_>) -> Option<bool> {
     let name = publish.topic.as_str();
-    let topic = match step.settings.predefined.topic(name) {
-        Some(fixed) if topics.find(name).is_none() => fixed,
-        _ => {
+    let topic = match fixed_topic(name, topics, step) {
+        Some(fixed) => fixed,
+        None => {
             let entry = topics.offer(name, step.settings)?;
             let topic_id = entry.id;
             if !entry.is_known {
@@ -237,4 +236,10 @@ fn send(publish: &mut packet::Publish, topics: &mut Topics, step: &mut Step<'_>)
     }));
     publish.dup = true;
     Some(publish.packet_id.is_some())
+}
+
+/// The predefined id or short name under which the client expects this topic.
+fn fixed_topic(name: &str, topics: &mut Topics, step: &Step<'_>) -> Option<Topic> {
+    let fixed = step.settings.predefined.topic(name);
+    fixed.filter(|_| topics.find(name).is_none_or(|entry| !entry.is_preferred))
 }

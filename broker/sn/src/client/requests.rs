@@ -165,6 +165,10 @@ impl Requests {
             Filter::Text(_) | Filter::Short(_) => 0,
         };
         if let Some(packet_id) = self.begin(id, topic_id, step)? {
+            // 5.4.16: messages use the id of the SUBACK.
+            if let Some(entry) = topics.find(&text) {
+                entry.is_preferred = matches!(filter, Filter::Text(_));
+            }
             step.forward(Subscribe {
                 packet_id,
                 properties: Properties::new(),

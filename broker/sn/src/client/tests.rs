@@ -306,6 +306,28 @@ fn topic_ids_of_a_resumed_session_begin_at_random() {
 }
 
 #[test]
+fn a_message_has_the_id_of_the_last_suback_whatever_the_client_registers() {
+    let (mut bench, message) = (Bench::active(), b"\x30\x07\x00\x03pre\x00m");
+    let (subscribe, suback) = (
+        b"\x82\x09\x00\x02\x00\x00\x03pre\x00",
+        b"\x90\x04\x00\x02\x00\x00",
+    );
+    let (by_id, by_name) = (b"\x07\x12\x01\x00\x02\x00\x03", b"\x08\x12\x00\x00\x02pre");
+    for (request, kind, id) in [(&by_id[..], 1, 3), (by_name, 0, 1), (by_id, 1, 3)] {
+        bench.device(request).is(NOTHING, subscribe);
+        bench
+            .broker(suback)
+            .is(&[8, 0x13, 0, 0, id, 0, 2, 0], NOTHING);
+        bench
+            .device(b"\x09\x0a\x00\x00\x00\x01pre")
+            .is(REGACK, NOTHING);
+        bench
+            .broker(message)
+            .is(&[8, 0x0c, kind, 0, id, 0, 0, b'm'], NOTHING);
+    }
+}
+
+#[test]
 fn suback_tells_the_id_of_a_name() {
     let mut bench = Bench::active();
     bench

@@ -266,7 +266,8 @@ impl Connection {
 
 async fn dial(options: &ConnectOptions) -> io::Result<Stream> {
     if options.sn {
-        return super::sn::dial(&options.host, options.port).await;
+        let key = options.key().map_err(io::Error::other)?;
+        return super::sn::dial(&options.host, options.port, key).await;
     }
     if let Some(path) = &options.unix {
         return UnixStream::connect(path).await.map(Stream::Unix);

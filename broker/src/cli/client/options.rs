@@ -14,6 +14,7 @@ use flotte_mqtt::{ByteStr, QoS, Version};
 
 use super::ClientError;
 use crate::text_file;
+use crate::transport::dtls::{BadKey, Key};
 
 /// Supplies the password if no option does.
 const PASSWORD_VARIABLE: &str = "FLOTTE_PASSWORD";
@@ -57,6 +58,12 @@ pub struct ConnectOptions {
     /// Speak MQTT-SN 1.2 over UDP.
     #[arg(long, conflicts_with_all = ["cafile", "cert", "insecure", "ws", "unix", "username", "password", "pw_file", "protocol_version"])]
     pub sn: bool,
+    /// With --sn: use DTLS, and name this identity.
+    #[arg(long, value_name = "IDENTITY", requires_all = ["sn", "psk"])]
+    pub psk_identity: Option<String>,
+    /// The key of --psk-identity, in hexadecimal.
+    #[arg(long, value_name = "KEY", requires = "psk_identity")]
+    pub psk: Option<String>,
 }
 
 /// Credentials and transport options.
@@ -102,6 +109,8 @@ impl ConnectOptions {
             access,
             unix: None,
             sn: false,
+            psk_identity: None,
+            psk: None,
         }
     }
 
@@ -112,7 +121,16 @@ impl ConnectOptions {
                 "-c needs -i: resuming a session requires its client identifier".to_owned(),
             ));
         }
+        let key = self.key();
+        key.map_err(|why| ClientError::Usage(format!("--psk-identity and --psk: {why}")))?;
         self.access.check(self.protocol_version)
+    }
+
+    /// The key for DTLS.
+    pub fn key(&self) -> Result<Option<Key>, BadKey> {
+        let given = self.psk_identity.as_ref().zip(self.psk.as_ref());
+        let key = given.map(|(identity, hex)| Key::new(identity, hex));
+        key.transpose()
     }
 
     /// Builds the CONNECT packet.

@@ -1,10 +1,11 @@
 //! `--sn`: translates the MQTT 5 packets of `pub` and `sub` to MQTT-SN datagrams and back. It has one request open at a time, as
 //! MQTT-SN demands, and repeats it until it is answered.
 
+mod line;
+
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -15,30 +16,23 @@ use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::{ByteStr, PacketId, QoS, Version};
 use flotte_sn::Message;
 use flotte_sn::message::{Ack, Code, Connect, Filter, PROTOCOL, Publish, Topic};
-use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::{Instant, timeout_at};
 
 use crate::interface::output::note;
+use crate::transport::dtls::Key;
 use crate::transport::{Pipe, Socket, Stream};
+use line::Line;
 
 const RETRY: Duration = Duration::from_secs(2);
 const TRIES: usize = 4;
 
 /// Returns a stream that speaks MQTT 5. It closes, after a note, when the gateway fails.
-pub(super) async fn dial(host: &str, port: u16) -> io::Result<Stream> {
-    // UDP cannot try one address after the other, and a listener has IPv4 unless it is configured otherwise.
-    let gateway = lookup_host((host, port))
-        .await?
-        .min_by_key(SocketAddr::is_ipv6);
-    let gateway = gateway.ok_or(io::ErrorKind::AddrNotAvailable)?;
-    let udp = match gateway {
-        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,
-        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await?,
-    };
-    udp.connect(gateway).await?;
+pub(super) async fn dial(host: &str, port: u16, key: Option<Key>) -> io::Result<Stream> {
+    let line = Line::open(host, port, key).await?;
+    let gateway = line.gateway;
     let (ours, theirs) = Pipe::pair();
     let mut translator = Translator {
-        udp,
+        line,
         program: Socket::new(Stream::Pipe(ours), None, None),
         names: HashMap::new(),
         last_id: 0,
@@ -52,7 +46,7 @@ pub(super) async fn dial(host: &str, port: u16) -> io::Result<Stream> {
 }
 
 struct Translator {
-    udp: UdpSocket,
+    line: Line,
     /// The connection to `pub` or `sub`.
     program: Socket,
     /// Registered topics by their id.
@@ -64,7 +58,6 @@ struct Translator {
 impl Translator {
     async fn run(&mut self) -> io::Result<()> {
         let (mut decoder, mut input) = (Decoder::new(usize::MAX), BytesMut::new());
-        let mut datagram = vec![0; 1 << 16];
         loop {
             while let Some(packet) = decoder.decode(&mut input).map_err(io::Error::other)? {
                 if let Packet::Disconnect(_) = packet {
@@ -80,8 +73,8 @@ impl Translator {
                 read = poll_fn(|cx| self.program.poll_read(cx, &mut input)) => if read? == 0 {
                     return Ok(());
                 },
-                bytes = self.udp.recv(&mut datagram) => {
-                    if let Ok(message) = Message::decode(&datagram[..bytes?]) {
+                datagram = self.line.recv() => {
+                    if let Ok(message) = Message::decode(&datagram?) {
                         self.deliver(message).await?;
                     }
                 }
@@ -214,12 +207,12 @@ impl Translator {
         mut request: Message<'_>,
         pick: impl Fn(&Message<'_>) -> Option<T>,
     ) -> io::Result<T> {
-        let mut datagram = vec![0; 1 << 16];
         for _ in 0..TRIES {
             self.send(request).await?;
             let until = Instant::now() + RETRY;
-            while let Ok(bytes) = timeout_at(until, self.udp.recv(&mut datagram)).await {
-                let Ok(message) = Message::decode(&datagram[..bytes?]) else {
+            while let Ok(datagram) = timeout_at(until, self.line.recv()).await {
+                let datagram = datagram?;
+                let Ok(message) = Message::decode(&datagram) else {
                     continue;
                 };
                 match pick(&message) {
@@ -280,9 +273,9 @@ impl Translator {
         }
     }
 
-    async fn send(&self, message: Message<'_>) -> io::Result<()> {
+    async fn send(&mut self, message: Message<'_>) -> io::Result<()> {
         let datagram = message.encode().map_err(io::Error::other)?;
-        self.udp.send(&datagram).await.map(drop)
+        self.line.send(&datagram).await
     }
 
     async fn answer(&self, packet: impl Into<Packet>) -> io::Result<()> {

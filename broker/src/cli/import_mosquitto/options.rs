@@ -87,7 +87,7 @@ const NO_LOGIN: Action = Tell("not needed: a bridge does not log in to its own c
 const ALWAYS_CONNECTED: Action = Tell("no equal: a bridge of Flotte always stays connected");
 const KEEP_ALIVE: Action = Tell("no equal: `keep_alive_s` detects a dead connection");
 const TUNING: Action = Tell("no equal, and not needed");
-const NO_PSK: Action = Stop("Flotte has no pre-shared keys; use certificates");
+const NO_PSK: Action = Stop("Flotte has no pre-shared keys for TLS; use certificates");
 const OBSOLETE: Action = Tell("no effect, as in Mosquitto 2");
 
 const TLS_VERSIONS: Form = Choice(&["tlsv1.3", "tlsv1.2", "tlsv1.1", "tlsv1"]);
@@ -152,7 +152,7 @@ pub static OPTIONS: &[Spec] = &[
     spec("allow_zero_length_clientid", Access, Flag, OF_OFF_LISTENER),
     spec("auto_id_prefix", Access, Text, OWN_IDS),
     spec("password_file", Access, Text, OF_OFF_LISTENER),
-    spec("psk_file", Access, Text, Tell("no equal: Flotte has no pre-shared keys")),
+    spec("psk_file", Access, Text, Tell("no equal: Flotte has no pre-shared keys for TLS")),
 
     spec("plugin", Access, List, NO_PLUGINS),
     spec("global_plugin", General, List, NO_PLUGINS),

@@ -26,9 +26,9 @@ impl Checked<'_> {
         for (name, why) in refusals(listener, takes_anonymous) {
             self.refuse(&key(name), why);
         }
-        if listener.is_local() && listener.sn_users.is_empty() && !takes_anonymous {
+        if listener.is_local() && !listener.has_sn_users() && !takes_anonymous {
             self.warnings.push(format!(
-                "nobody can connect to listener {}: MQTT-SN has no passwords, so it needs `sn.users` or `allow_anonymous = true`",
+                "nobody can connect to listener {}: MQTT-SN has no passwords, so it needs `sn.psk_file`, `sn.users` or `allow_anonymous = true`",
                 listener.name
             ));
         }
@@ -40,10 +40,15 @@ impl Checked<'_> {
 fn refusals(listener: &Config, takes_anonymous: bool) -> impl Iterator<Item = (&'static str, &'static str)> {
     let ids = BTreeSet::from_iter(listener.sn_topics.iter().map(|topic| topic.id));
     let names = BTreeSet::from_iter(listener.sn_topics.iter().map(|topic| &topic.name));
-    let has_nobody = listener.sn_users.is_empty() && !takes_anonymous;
+    let has_nobody = !listener.has_sn_users() && !takes_anonymous;
+    let has_dtls = listener.sn_psk_file.is_some();
     let is_ipv4 = listener.bind.address().is_some_and(|address| address.is_ipv4());
     let rules = [
-        (has_nobody && !listener.bind.is_local(), "bind", "MQTT-SN has no passwords: a listener on a non-loopback address needs `sn.users`, or an explicit `allow_anonymous = true`"),
+        (has_nobody && !listener.bind.is_local(), "bind", "MQTT-SN has no passwords: a listener on a non-loopback address needs `sn.psk_file`, `sn.users`, or an explicit `allow_anonymous = true`"),
+        (has_dtls && !listener.sn_users.is_empty(), "sn.users", "with `sn.psk_file`, the identity of a client's key is its user: use a second listener for clients without DTLS"),
+        (has_dtls && listener.allow_anonymous == Some(true), "allow_anonymous", "with `sn.psk_file`, every client needs a key: use a second listener for clients without DTLS"),
+        (has_dtls && !listener.sn_qos_minus_one.is_empty(), "sn.qos_minus_one", "with `sn.psk_file`, a client must connect before it publishes"),
+        (has_dtls && listener.sn_broadcast.is_some(), "sn.broadcast", "a listener with `sn.psk_file` sends nothing unencrypted"),
         (listener.proxy_protocol, "proxy_protocol", "\"mqtt-sn\" has no PROXY protocol"),
         (listener.is_behind_proxy(), "proxies", "\"mqtt-sn\" has no PROXY protocol"),
         (listener.proxy_identity, "proxy_identity", "\"mqtt-sn\" has no PROXY protocol"),
@@ -86,6 +91,7 @@ mod tests {
     fn users_stand_in_for_authentication() {
         load("bind = \"0.0.0.0:1884\"\nsn.users = [{ network = \"10.0.0.0/8\", user = \"u\" }]")
             .unwrap();
+        load("bind = \"0.0.0.0:1884\"\nsn.psk_file = \"keys\"").unwrap();
     }
 
     #[test]
@@ -95,6 +101,8 @@ mod tests {
             ("bind = \"0.0.0.0:1884\"\n[auth.password-file]\nfile = \"users\"", "mqtt-sn.bind"),
             ("tls = { cert = \"c\", key = \"k\" }", "mqtt-sn.tls.cert"),
             ("proxy_protocol = true\nproxies = [\"10.0.0.1\"]", "mqtt-sn.prox"),
+            ("sn.psk_file = \"k\"\nsn.qos_minus_one = [\"10.0.0.1\"]", "mqtt-sn.sn.qos_minus_one"),
+            ("sn.psk_file = \"k\"\nallow_anonymous = true", "mqtt-sn.allow_anonymous"),
             ("versions = [4]", "mqtt-sn.versions"),
             ("sn.users = [{ user = \"u\" }]", "sn.users"),
             ("sn.topics = [{ id = 0, topic = \"a\" }]", "sn.topics"),

@@ -1,7 +1,7 @@
 //! The clients of a gateway, by address, by client id and by the time of their next timeout.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::ops::{Index, IndexMut};
 
 use flotte_mqtt::ByteStr;
@@ -22,6 +22,8 @@ pub(super) struct Clients {
     timers: BTreeSet<(u64, usize)>,
     /// The clients that have sent nothing after their CONNACK, by the time of their arrival.
     unconfirmed: BTreeSet<(u64, usize)>,
+    /// The addresses that have lost their client in this turn.
+    freed: Vec<SocketAddr>,
     gauges: [Gauge; 3],
 }
 
@@ -40,6 +42,7 @@ impl Clients {
             sleepers: HashMap::default(),
             timers: BTreeSet::new(),
             unconfirmed: BTreeSet::new(),
+            freed: Vec::new(),
             gauges: ["pending", "asleep", "active"].map(of_state),
         }
     }
@@ -48,9 +51,17 @@ impl Clients {
         self.by_address.get(&address).copied()
     }
 
-    pub(super) fn sleeper(&self, id: &str, ip: IpAddr) -> Option<usize> {
-        let key = *self.sleepers.get(id)?;
-        (self[key].address.ip() == ip).then_some(key)
+    pub(super) fn sleeper(&self, id: &str) -> Option<usize> {
+        self.sleepers.get(id).copied()
+    }
+
+    pub(super) fn those(&self, is_wanted: impl Fn(&Slot) -> bool) -> Vec<usize> {
+        let wanted = self.entries.iter().filter(|(_, one)| is_wanted(&one.slot));
+        wanted.map(|(key, _)| key).collect()
+    }
+
+    pub(super) fn take_freed(&mut self) -> Vec<SocketAddr> {
+        std::mem::take(&mut self.freed)
     }
 
     pub(super) fn get_mut(&mut self, key: usize) -> Option<&mut Slot> {
@@ -101,6 +112,7 @@ impl Clients {
         for address in [address, SocketAddr::new(address.ip(), 0)] {
             if self.at(address) == Some(key) {
                 self.by_address.remove(&address);
+                self.freed.push(address);
             }
         }
     }

@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 
 use crate::state::Shared;
 use crate::transport::Pipe;
+use crate::transport::dtls::Key;
 
 /// How many packets of one client are handled before the others get a turn.
 const PACKETS_MAX: usize = 32;
@@ -26,6 +27,8 @@ const UNREAD_MS: u64 = 5_000;
 pub(super) struct Slot {
     pub(super) client: Client,
     pub(super) address: SocketAddr,
+    /// The key that it has proved with DTLS.
+    pub(super) psk: Option<Arc<Key>>,
     /// `None` until the client has told its will.
     pipe: Option<Pipe>,
     /// Read from the pipe and not decoded: one packet and one read at most. It holds no memory while it is empty.
@@ -33,18 +36,23 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    pub(super) fn new(client: Client, address: SocketAddr) -> Self {
+    pub(super) fn new(client: Client, address: SocketAddr, psk: Option<Arc<Key>>) -> Self {
         Self {
             client,
             address,
+            psk,
             pipe: None,
             input: BytesMut::new(),
         }
     }
 
-    /// Opens the connection, unless there is one. Returns the end for the broker.
-    pub(super) fn connect(&mut self) -> Option<Pipe> {
-        let (ours, theirs) = self.pipe.is_none().then(Pipe::pair)?;
+    /// Opens the connection if these packets begin with CONNECT, and names the user in it. Returns the end for the broker.
+    pub(super) fn connect(&mut self, packets: &mut [Packet]) -> Option<Pipe> {
+        let [Packet::Connect(connect), ..] = packets else {
+            return None;
+        };
+        connect.username = self.psk.as_deref().map(Key::user);
+        let (ours, theirs) = Pipe::pair();
         self.pipe = Some(ours);
         Some(theirs)
     }
