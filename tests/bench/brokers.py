@@ -70,7 +70,7 @@ class Broker:
         self.wait_until(lambda: accepts_clients(self.addr, self.login))
 
     def start_flotte(self):
-        key = f"FLOTTE_LISTENER__{self.listener.upper()}__"
+        key = f"FLOTTE_LISTENER__{self.listener.upper().replace('-', '_')}__"
         settings = {f"{key}BIND": "127.0.0.1:0"}
         if self.listener == "mqtts":
             settings |= {f"{key}TLS__CERT": self.directory / "server.pem", f"{key}TLS__KEY": self.directory / "server.key"}
