@@ -137,10 +137,6 @@ impl Client {
         matches!(self.state, State::Asleep | State::Awake)
     }
 
-    pub fn is_asleep(&self) -> bool {
-        self.state == State::Asleep
-    }
-
     pub fn is_leaving(&self) -> bool {
         self.state == State::Leaving
     }
@@ -280,6 +276,15 @@ impl Client {
             (Err(_), State::Awake) => self.state = State::Asleep,
             (Err(_), _) => self.abandon(step),
         }
+    }
+
+    /// The client can no longer be reached at its address. Only a sleeper outlives that, because it names itself when it wakes.
+    pub fn handle_unreachable(&mut self, step: &mut Step<'_>) {
+        if !self.is_sleeper() {
+            return self.abandon(step);
+        }
+        self.state = State::Asleep;
+        self.deliveries.pause();
     }
 
     /// Ends the connection and discards the will. The client gets DISCONNECT once the broker has closed.

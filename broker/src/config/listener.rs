@@ -310,7 +310,7 @@ section! {
         /// How many topic ids an MQTT-SN client may ask for. The gateway keeps as many again for messages to the client.
         sn_max_topics ["sn.max_topics"]: u16 = 128, in 1..=4_096;
         /// How many MQTT-SN clients may be connecting, silent since their CONNACK, or senders of QoS -1. Above this, a new one
-        /// takes the place of one that is older than `mqtt.connect_timeout_s`, or is refused. As many DTLS handshakes may be unfinished.
+        /// takes the place of one that is older than `mqtt.connect_timeout_s`, or is refused. It also limits unfinished DTLS handshakes.
         sn_max_pending ["sn.max_pending"]: u32 = 1_024, in 1..=1_000_000;
         /// The largest message to an MQTT-SN client, as an MQTT 5 packet with its topic and properties. Larger ones are dropped.
         /// With DTLS it is at most 16 KiB.

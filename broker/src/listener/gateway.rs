@@ -360,17 +360,13 @@ impl Gateway {
         }
     }
 
-    /// Another client has this address now. A sleeper can still be found by its id.
+    /// The client at this address has lost it. A sleeper can still be found by its id.
     fn vacate(&mut self, address: SocketAddr) {
         let Some(key) = self.clients.at(address) else {
             return;
         };
         self.clients.unbind(key);
-        self.serve(key, |client, step| {
-            if !client.is_asleep() {
-                client.abandon(step);
-            }
-        });
+        self.serve(key, Client::handle_unreachable);
     }
 
     /// Gives a client this input, what the broker has sent, and the time.

@@ -152,6 +152,9 @@ fn a_sleeper_wakes_in_a_new_association_but_only_with_its_own_key() {
         thief.ask(b"\x03\x16d", DISCONNECT).await;
         let mut woken = site.dial(ANN, free_address());
         woken.ask(b"\x03\x16d", b"\x08\x0c\x22in\x00\x01m").await;
+        woken.close().await;
+        let mut woken = site.dial(ANN, free_address());
+        woken.ask(b"\x03\x16d", b"\x08\x0c\xa2in\x00\x01m").await;
         woken
             .ask(b"\x07\x0din\x00\x01\x00", b"\x08\x0c\x22in\x00\x02n")
             .await;

@@ -1,5 +1,6 @@
 //! DTLS 1.2 with pre-shared keys, for MQTT-SN. It does no IO. Only this folder knows the DTLS library.
 
+mod handshakes;
 mod keys;
 mod record;
 mod server;

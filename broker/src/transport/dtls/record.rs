@@ -1,5 +1,6 @@
 //! Reads the headers of DTLS records (RFC 6347, 4.1 and 4.2.2), to tell which association a datagram is for.
 
+const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const CLIENT_HELLO: u8 = 1;
 const SERVER_HELLO: u8 = 2;
@@ -7,6 +8,7 @@ const SERVER_HELLO: u8 = 2;
 pub(super) struct Record<'a> {
     kind: u8,
     pub(super) is_encrypted: bool,
+    header: &'a [u8; 13],
     body: &'a [u8],
 }
 
@@ -42,6 +44,7 @@ pub(super) fn records(mut datagram: &[u8]) -> Option<Vec<Record<'_>>> {
         records.push(Record {
             kind,
             is_encrypted: epoch == 1,
+            header,
             body,
         });
     }
@@ -57,10 +60,20 @@ impl Record<'_> {
         self.is_message(SERVER_HELLO)
     }
 
+    /// Whether it is a ClientHello, or a fragment of one.
+    pub(super) fn is_of_client_hello(&self) -> bool {
+        self.is_message(CLIENT_HELLO)
+    }
+
+    /// The fatal alert "handshake failure", as the answer to this plain record. It takes over the record's sequence number.
+    pub(super) fn refusal(&self) -> Vec<u8> {
+        [&[ALERT], &self.header[1..11], &[0, 2, 2, 40]].concat()
+    }
+
     pub(super) fn client_hello(&self) -> Option<Hello> {
         // Type, length, sequence number, offset and length of the fragment, version, random.
         let start = self.body.first_chunk::<46>()?;
-        (self.is_message(CLIENT_HELLO) && start[6..9] == [0; 3]).then_some(Hello {
+        (self.is_of_client_hello() && start[6..9] == [0; 3]).then_some(Hello {
             random: *start.last_chunk()?,
             is_first: start[4..6] == [0; 2],
             is_whole: start[1..4] == start[9..12],

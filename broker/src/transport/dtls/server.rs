@@ -1,23 +1,25 @@
 //! The handshakes and associations of one UDP port, by the address of the client.
 //!
-//! A handshake sends only in answer to a datagram, because the client repeats its flights anyway. Until the client has returned
-//! the cookie, it gets no more bytes than it has sent.
+//! Anybody can forge a plain datagram. So a handshake disturbs no other until its client has returned the cookie, and no
+//! association until it has succeeded.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use dimpl::{Dtls, PskResolver};
+use dimpl::PskResolver;
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
 
+use super::handshakes::{Claim, Handshake, Handshakes};
 use super::keys::{Key, Keys};
 use super::record::{Record, records};
 use super::{Association, DtlsError, MESSAGE_BYTES_MAX, Output};
 
-/// With [`QUEUED_MAX`], this bounds what a stranger can make a handshake hold.
+/// With [`QUEUED_MAX`], these bound what a stranger can make a handshake hold. The library takes 6 KiB for a record.
 const HANDSHAKE_DATAGRAM_BYTES_MAX: usize = 2 << 10;
+const HANDSHAKE_RECORDS_MAX: usize = 4;
 /// How many datagrams of a handshake may wait for an earlier one.
 const QUEUED_MAX: usize = 8;
 /// A record with the largest message: its header, nonce and tag.
@@ -39,10 +41,9 @@ pub struct Server {
     pending_max: usize,
     /// The time for each step of a handshake, and how long an association may be without a client.
     timeout: Duration,
-    /// At most `pending_max`. A handshake does not disturb the association of its address until it has succeeded.
-    handshakes: HashMap<SocketAddr, Handshake, RandomState>,
-    /// The order in which handshakes make room: those without a proven address first, then by age.
-    ranks: BTreeSet<(bool, Instant, SocketAddr)>,
+    /// The handshakes before and after the cookie, at most `pending_max` of each.
+    unproven: Handshakes,
+    proven: Handshakes,
     /// Bounded by the clients of the gateway, plus `unused`.
     established: HashMap<SocketAddr, Established, RandomState>,
     /// Since when an address may have been without a client. [`Server::poll_unused`] keeps it at `pending_max`.
@@ -61,29 +62,15 @@ pub enum Event {
 }
 
 #[derive(Debug)]
-struct Handshake {
-    association: Association,
-    random: [u8; 32],
-    since: Instant,
-    /// The client has returned the cookie, so it receives at its address.
-    is_proven: bool,
-    /// Bytes received minus bytes sent.
-    credit: usize,
-    claim: Option<Claim>,
-}
-
-#[derive(Debug)]
 struct Established {
     association: Association,
     key: Arc<Key>,
     /// The random of the handshake, until the first message shows that the client has finished it, too.
     finishing: Option<[u8; 32]>,
+    since: Instant,
     /// Its latest entry in [`Server::unused`].
     released: Instant,
 }
-
-/// The key of the identity that a client has named, or that identity if it is unknown.
-type Claim = Result<Arc<Key>, String>;
 
 /// The library asks for a key, and does not tell later which one it has used. So this keeps the last answer.
 #[derive(Debug)]
@@ -103,8 +90,8 @@ impl Server {
             resolver,
             pending_max,
             timeout,
-            handshakes: HashMap::default(),
-            ranks: BTreeSet::new(),
+            unproven: Handshakes::new(pending_max),
+            proven: Handshakes::new(pending_max),
             established: HashMap::default(),
             unused: VecDeque::new(),
         })
@@ -117,7 +104,10 @@ impl Server {
 
     /// How many handshakes and associations there are.
     pub fn counts(&self) -> [usize; 2] {
-        [self.handshakes.len(), self.established.len()]
+        [
+            self.unproven.len() + self.proven.len(),
+            self.established.len(),
+        ]
     }
 
     pub fn handle_datagram(
@@ -130,47 +120,53 @@ impl Server {
         else {
             return Some(Event::Dropped);
         };
-        if records[0].is_of_handshake() && datagram.len() > HANDSHAKE_DATAGRAM_BYTES_MAX {
+        let first = &records[0];
+        let records_max = match first.is_of_client_hello() {
+            true => 1,
+            false => HANDSHAKE_RECORDS_MAX,
+        };
+        let is_large = datagram.len() > HANDSHAKE_DATAGRAM_BYTES_MAX || records.len() > records_max;
+        if first.is_of_handshake() && is_large {
             return Some(Event::Dropped);
         }
-        let hello = records[0].client_hello();
-        let randoms = [
-            self.handshakes.get(&from).map(|begun| begun.random),
-            self.established.get(&from).and_then(|open| open.finishing),
-        ];
-        let hello = hello.filter(|hello| hello.is_first && !randoms.contains(&Some(hello.random)));
-        let mut handshake = match &hello {
-            Some(hello) => self.begin(hello.random, now),
-            None if records[0].is_of_handshake() => match self.take_handshake(from) {
-                Some(handshake) => handshake,
-                None => return self.decrypt((datagram, from), &records, now, output),
-            },
-            None => return self.decrypt((datagram, from), &records, now, output),
+        let hello = first.client_hello();
+        let Some(mut handshake) = self.take_handshake(first, from, now) else {
+            if hello.is_none() || self.established.contains_key(&from) {
+                return self.decrypt((datagram, from), &records, now, output);
+            }
+            // The client can begin again at once.
+            output.datagrams.push(first.refusal());
+            let why = "its first hello is forgotten, or went to another node";
+            return Some(Event::Refused(why.into()));
         };
-        let stepped = handshake.handle_datagram(datagram, now, output);
+        let stepped = handshake.handle_datagram((datagram, hello.as_ref()), now, output);
         handshake.claim = self.resolver.lock().1.take().or(handshake.claim);
         if let Err(error) = stepped {
+            if first.is_of_client_hello() {
+                output.datagrams = vec![first.refusal()];
+            }
             return Some(Event::Refused(refusal(handshake.claim, &error)));
         }
         if output.is_established {
             return self.establish(handshake, from, now, output);
         }
         // A hello that the library ignores leaves no state.
-        if hello.is_some_and(|hello| hello.is_whole) && output.datagrams.is_empty() {
+        if handshake.is_unanswered() && hello.is_some_and(|hello| hello.is_whole) {
+            output.datagrams.push(first.refusal());
             let why = "its hello is malformed, or does not offer TLS_PSK_WITH_AES_128_CCM_8";
             return Some(Event::Refused(why.into()));
         }
-        self.keep(handshake, from);
+        match handshake.is_proven {
+            true => self.proven.put(handshake, from),
+            false => self.unproven.put(handshake, from),
+        }
         None
     }
 
     /// Forgets the handshakes that have had their time.
     pub fn handle_time(&mut self, now: Instant) {
-        let overdue = self.ranks.iter();
-        let overdue = overdue.filter(|(_, since, _)| *since + self.timeout * STEPS <= now);
-        for (_, _, address) in Vec::from_iter(overdue.copied()) {
-            self.take_handshake(address);
-        }
+        self.unproven.expire(self.timeout * STEPS, now);
+        self.proven.expire(self.timeout * STEPS, now);
     }
 
     /// Takes the keys that are in force. Returns the addresses whose key is no longer among them, or `None` if nothing has changed.
@@ -217,43 +213,38 @@ impl Server {
             let is_due = |(since, _): &mut (Instant, _)| is_full || *since + self.timeout <= now;
             let (since, address) = self.unused.pop_front_if(is_due)?;
             let open = self.established.get(&address);
-            if open.is_some_and(|open| open.released == since) {
+            let Some(open) = open.filter(|open| open.released == since) else {
+                continue;
+            };
+            // The client may still repeat its last flight.
+            let is_awaited = open.finishing.is_some() && now < open.since + self.timeout * STEPS;
+            if is_full || !is_awaited {
                 return Some(address);
             }
+            self.release(address, now);
         }
     }
 
-    fn begin(&self, random: [u8; 32], now: Instant) -> Handshake {
-        let mut dtls = Dtls::new_12_psk(Arc::clone(&self.config), now);
-        // The library draws its random here. No timer runs yet, so it cannot fail.
-        let _ = dtls.handle_timeout(now);
-        Handshake {
-            association: Association(Box::new(dtls)),
-            random,
-            since: now,
-            is_proven: false,
-            credit: 0,
-            claim: None,
+    /// The handshake that a datagram with this first record begins or continues.
+    fn take_handshake(
+        &mut self,
+        first: &Record<'_>,
+        from: SocketAddr,
+        now: Instant,
+    ) -> Option<Handshake> {
+        let Some(hello) = first.client_hello() else {
+            let fragment = first.is_of_client_hello().then(|| self.unproven.take(from));
+            let other = || first.is_of_handshake().then(|| self.proven.take(from))?;
+            return fragment.flatten().or_else(other);
+        };
+        for handshakes in [&mut self.proven, &mut self.unproven] {
+            if handshakes.random_at(from) == Some(hello.random) {
+                return handshakes.take(from);
+            }
         }
-    }
-
-    fn keep(&mut self, handshake: Handshake, address: SocketAddr) {
-        self.take_handshake(address);
-        if self.handshakes.len() >= self.pending_max
-            && let Some((_, _, first)) = self.ranks.first().copied()
-        {
-            self.take_handshake(first);
-        }
-        self.ranks
-            .insert((handshake.is_proven, handshake.since, address));
-        self.handshakes.insert(address, handshake);
-    }
-
-    fn take_handshake(&mut self, address: SocketAddr) -> Option<Handshake> {
-        let handshake = self.handshakes.remove(&address)?;
-        self.ranks
-            .remove(&(handshake.is_proven, handshake.since, address));
-        Some(handshake)
+        let finishing = self.established.get(&from).and_then(|open| open.finishing);
+        let is_new = hello.is_first && finishing != Some(hello.random);
+        is_new.then(|| Handshake::new(Arc::clone(&self.config), hello.random, now))
     }
 
     fn establish(
@@ -272,6 +263,7 @@ impl Server {
             association: handshake.association,
             key,
             finishing: Some(handshake.random),
+            since: now,
             released: now,
         };
         self.established.insert(address, established);
@@ -305,30 +297,6 @@ impl Server {
     }
 }
 
-impl Handshake {
-    fn handle_datagram(
-        &mut self,
-        datagram: &[u8],
-        now: Instant,
-        output: &mut Output,
-    ) -> Result<(), DtlsError> {
-        self.association.handle_datagram(datagram, output)?;
-        // The time comes second. Otherwise the library would repeat the flight that this datagram answers.
-        if output.datagrams.is_empty() {
-            self.association.handle_time(now, output)?;
-        }
-        self.credit += datagram.len();
-        output.datagrams.retain(|answer| {
-            let records = records(answer).unwrap_or_default();
-            self.is_proven |= records.iter().any(Record::is_server_hello);
-            let left = self.credit.checked_sub(answer.len());
-            self.credit = left.unwrap_or(self.credit);
-            self.is_proven || left.is_some()
-        });
-        Ok(())
-    }
-}
-
 impl Resolver {
     fn lock(&self) -> MutexGuard<'_, (Arc<Keys>, Option<Claim>)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -352,7 +320,7 @@ impl PskResolver for Resolver {
     }
 }
 
-/// Why a handshake has failed. The client is not told, so it cannot find out which identities exist.
+/// Why a handshake has failed. A client that has named an identity is not told, so it cannot find out which ones exist.
 fn refusal(claim: Option<Claim>, error: &DtlsError) -> String {
     match claim {
         None => error.to_string(),

@@ -61,8 +61,7 @@ impl World {
         let server = &mut self.server;
         self.events
             .extend(server.handle_datagram((datagram, from), self.now, &mut output));
-        assert_eq!(server.handshakes.len(), server.ranks.len());
-        assert!(server.handshakes.len() <= server.pending_max);
+        assert!(server.unproven.len().max(server.proven.len()) <= server.pending_max);
         self.messages.extend(output.messages);
         output.datagrams
     }
@@ -142,11 +141,14 @@ fn a_forged_address_gets_no_more_bytes_than_were_sent() {
     let device = world.device(1, "a", HEX);
     let hello = &device.output.datagrams[0];
     let mut received = world.receive(hello, device.address).concat().len();
-    let (empty, mut sent) = (b"\x14\xfe\xfd\0\0\0\0\0\0\0\x09\0\0", hello.len());
+    // The shortest start of the same hello.
+    let (mut short, mut sent) = (hello[..59].to_vec(), hello.len());
+    short[11..13].copy_from_slice(&[0, 46]);
+    short[22..25].copy_from_slice(&[0, 0, 34]);
     for _ in 0..8 {
         world.now += Duration::from_secs(3);
-        received += world.receive(empty, device.address).concat().len();
-        sent += empty.len();
+        received += world.receive(&short, device.address).concat().len();
+        sent += short.len();
         assert!(received <= sent, "{received} for {sent}");
     }
     assert_eq!(world.server.counts(), [1, 0]);
@@ -160,13 +162,33 @@ fn a_flood_of_hellos_displaces_neither_a_proven_handshake_nor_an_association() {
     let mut connected = world.connected(1, "a", HEX);
     let mut proven = world.device(2, "a", HEX);
     (1..STEPS).for_each(|_| world.round_trip(&mut proven));
-    for port in [1].into_iter().chain(3..50).chain([1]) {
+    for port in (1..50).chain([1, 2]) {
         world.now += Duration::from_millis(1);
         let mut forged = world.device(port, "a", HEX);
         world.round_trip(&mut forged);
     }
     world.round_trip(&mut proven);
     assert!(world.hears(&mut connected) && world.hears(&mut proven));
+}
+
+#[test]
+fn a_hello_that_cannot_go_on_gets_an_alert_and_leaves_no_state() {
+    let mut world = World::new(4);
+    let mut device = world.device(1, "a", HEX);
+    let mut other_suite = device.output.datagrams[0].clone();
+    let at = other_suite
+        .windows(2)
+        .rposition(|pair| pair == [0xc0, 0xa8]);
+    other_suite[at.unwrap() + 1] = 0xa4;
+    world.round_trip(&mut device);
+    for hello in [&other_suite, &device.output.datagrams[0]] {
+        let answers = world.receive(hello, ([10, 0, 0, 2], 1).into());
+        assert!(
+            matches!(answers.concat()[..], [21, .., 2, 40]),
+            "{answers:?}"
+        );
+    }
+    assert_eq!(world.server.counts(), [1, 0]);
 }
 
 #[test]
@@ -196,14 +218,17 @@ fn only_changed_and_removed_keys_are_revoked() {
 #[test]
 fn associations_without_a_client_are_bounded_in_number_and_time() {
     let mut world = World::new(2);
-    let [first, second, third] = [1, 2, 3].map(|port| world.connected(port, "a", HEX).address);
+    let mut devices = [1, 2, 3].map(|port| world.connected(port, "a", HEX));
+    assert!(world.hears(&mut devices[1]));
+    let [first, used, silent] = devices.map(|device| device.address);
     let (server, now) = (&mut world.server, world.now);
     assert_eq!(server.poll_unused(now), Some(first));
     assert_eq!(server.poll_unused(now), None);
-    server.release(second, now + TIMEOUT / 2);
-    assert_eq!(server.poll_unused(now + TIMEOUT), Some(third));
+    server.release(used, now + TIMEOUT / 2);
     assert_eq!(server.poll_unused(now + TIMEOUT), None);
-    assert_eq!(server.poll_unused(now + TIMEOUT * 2), Some(second));
+    assert_eq!(server.poll_unused(now + TIMEOUT * 2), Some(used));
+    assert_eq!(server.poll_unused(now + TIMEOUT * 2), None);
+    assert_eq!(server.poll_unused(now + TIMEOUT * STEPS), Some(silent));
 }
 
 proptest! {
