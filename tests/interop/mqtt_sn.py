@@ -12,12 +12,13 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
 
 import namespaces
 from clients.base import Filter, Session
 from clients.paho_client import PahoClient
 from cluster import START_SECONDS, Node, free_ports
-from harness import Failure, Pool, eventually, expect, name_of, topic_of
+from harness import WAIT_SECONDS, Failure, Pool, eventually, expect, name_of, topic_of
 
 if PACKAGES := os.environ.get("INTEROP_MQTT_SN_PACKAGES"):
     sys.path.append(PACKAGES)
@@ -31,6 +32,8 @@ PAYLOADS = [(bytes(range(256)) * 200)[:size] for size in (0, 248, 249, 50_000)]
 GATEWAY_ID = 7
 # In the namespaces every port is free.
 GATEWAY_PORT = 1884
+NAMESPACE_PORTS = (7883, 8080, 1883, GATEWAY_PORT)
+AT_INTERFACE = f'sn.interface = "{namespaces.INTERFACE}"'
 # What it is, `bind` and `sn.broadcast`.
 NETWORKS = [
     ("IPv4 broadcast", "0.0.0.0", "192.0.2.255"),
@@ -50,6 +53,14 @@ def run_steps(table, cluster):
         return
     for what, bind, broadcast in NETWORKS:
         table.check(f"scapy: finds the gateway by {what}, and uses it", discovers, cluster.flotte, bind, broadcast)
+    steps = {
+        "scapy: with sn.interface, IPv4 multicast needs no route": multicasts_without_route,
+        "mqtt-sn: without a route for multicast, the error names sn.interface": asks_for_interface,
+        "scapy: IPv6 multicast uses sn.interface, although its route points elsewhere": multicasts_against_route,
+        "scapy: ADVERTISE comes soon after a missing route was added": advertises_after_route,
+    }
+    for name, step in steps.items():
+        table.check(name, run_without_route, step, cluster.flotte)
 
 
 def run_on_loopback(table, flotte):
@@ -228,7 +239,7 @@ def discovers(flotte, bind, broadcast):
         server, sensor = stack.enter_context(namespaces.Host()), stack.enter_context(namespaces.Host())
         namespaces.link(server, sensor)
         hearer, searcher, stranger = sensor.call(discovery_devices, stack, broadcast)
-        gateway = server.call(stack.enter_context, Gateway(flotte, bind, (7883, 8080, 1883, GATEWAY_PORT), settings))
+        gateway = server.call(stack.enter_context, Gateway(flotte, bind, NAMESPACE_PORTS, settings))
 
         hearer.receive("Advertise", gw_id=GATEWAY_ID, duration=1)
         found = hearer.source
@@ -250,6 +261,63 @@ def discovers(flotte, bind, broadcast):
             expect_latest(paho, 2 * place + 2, TOPICS[UP], device.id.encode(), 1)
             listed = server.call(gateway.node.client, device.id)
             expect(listed and listed["username"] == ("v6" if ":" in address[0] else "v4"), f"a client of {address} is {listed}")
+
+
+def run_without_route(step, flotte):
+    """Runs a step between two hosts. That of the gateway has no default route."""
+    with contextlib.ExitStack() as stack:
+        server, sensor = stack.enter_context(namespaces.Host()), stack.enter_context(namespaces.Host())
+        namespaces.link(server, sensor)
+        server.ip("route del default")
+
+        def start(broadcast, *settings):
+            """Returns a gateway, and the devices that were there before it. It advertises only once within a step."""
+            devices = sensor.call(discovery_devices, stack, broadcast)
+            settings = [f'sn.broadcast = "{with_port(broadcast, GATEWAY_PORT)}"', f"sn.gateway_id = {GATEWAY_ID}", *settings]
+            gateway = Gateway(flotte, "::" if ":" in broadcast else "0.0.0.0", NAMESPACE_PORTS, settings)
+            return server.call(stack.enter_context, gateway), devices
+
+        step(server, start)
+
+
+def multicasts_without_route(_server, start):
+    _, devices = start("239.1.2.3", AT_INTERFACE)
+    expect_discovery(*devices)
+
+
+def asks_for_interface(_server, start):
+    try:
+        start("239.1.2.3")
+    except Failure as failure:
+        wanted = f"without a route to 239.1.2.3:{GATEWAY_PORT}, `sn.broadcast` needs `sn.interface`"
+        expect(wanted in str(failure), f"the error does not name sn.interface: {failure}")
+    else:
+        raise Failure("the node has started")
+
+
+def multicasts_against_route(server, start):
+    server.ip("link add other up type veth peer name other-end")
+    server.ip("link set other-end up")
+    # The kernel looks at the table "local" first. There, each interface has a route to ff00::/8.
+    server.ip("-6 route add multicast ff05::/16 dev other table local")
+    expect(" dev other " in server.ip("-6 route get ff05::1234"), "the route does not point elsewhere")
+    _, devices = start("ff05::1234", AT_INTERFACE)
+    expect_discovery(*devices)
+
+
+def advertises_after_route(server, start):
+    gateway, (hearer, _, _) = start("255.255.255.255")
+    eventually("an ADVERTISE that was not sent", lambda: 'reason="unsent"' in server.call(gateway.metrics))
+    server.ip(f"route add default dev {namespaces.INTERFACE}")
+    hearer.receive("Advertise", gw_id=GATEWAY_ID, duration=900)
+    eventually("a warning about ADVERTISE", lambda: "ADVERTISE cannot be sent" in gateway.log())
+
+
+def expect_discovery(hearer, _searcher, stranger):
+    """The gateway sends to the group, and hears it."""
+    hearer.receive("Advertise", gw_id=GATEWAY_ID)
+    stranger.send("SearchGW", radius=1)
+    stranger.receive("GwInfo", gw_id=GATEWAY_ID)
 
 
 def discovery_devices(stack, broadcast):
@@ -304,9 +372,16 @@ class Gateway(contextlib.ExitStack):
         filters = tuple(Filter(topic, 2) for topic in topics)
         return PahoClient("5.0", "tcp", None).open(Session(name_of("paho"), (self.node.address("tcp"),), filters))
 
+    def log(self):
+        return self.node.log.read_text(encoding="utf-8", errors="replace")
+
+    def metrics(self):
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.node.admin}/metrics", timeout=WAIT_SECONDS) as answer:
+            return answer.read().decode()
+
     def expect_running(self):
         if (code := self.node.process.poll()) is not None:
-            raise Failure(f"the node has ended with {code}: {self.node.log.read_text(encoding='utf-8', errors='replace')[-2_000:]}")
+            raise Failure(f"the node has ended with {code}: {self.log()[-2_000:]}")
 
     def _start(self, config):
         config.write_text(self._configuration(), encoding="utf-8")
