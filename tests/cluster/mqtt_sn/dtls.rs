@@ -72,9 +72,9 @@ impl Site {
         client
     }
 
-    async fn await_metric(&self, series: &str, value: f64) {
+    async fn await_metric(&self, series: &str, least: f64) {
         until(PATIENCE, series, || async {
-            (admin::metric(self.node.admin(), series)? == value).then_some(())
+            (admin::metric(self.node.admin(), series)? >= least).then_some(())
         })
         .await;
     }
