@@ -42,11 +42,13 @@ mod will_keys;
 
 /// The messages between nodes that the broker fills in or reads.
 pub mod wire {
+    pub use flotte_proto::change_will::Change as WillChange;
+    pub use flotte_proto::change_will_reply::Outcome as WillOutcome;
     pub use flotte_proto::clients_request::Ask as ClientsAsk;
     pub use flotte_proto::clients_response::Kicked;
     pub use flotte_proto::retain_reply::Result as RetainResult;
     pub use flotte_proto::{
-        AclDecision, AclTest, Addressee, AdminQuery, ClientSession, ClientsRequest,
+        AclDecision, AclTest, Addressee, AdminQuery, ChangeWill, ClientSession, ClientsRequest,
         ClientsResponse, Close, Endpoint, Enqueue, EnqueueReply, Fate, Forward, KeptClient,
         KeptLimit, KeptPage, LedGroup, Login, LoginsRequest, LoginsResponse, NamedClients, Open,
         Origin, Overflow, Publication, QueueLimits, Replay, ReplayStep, Replayed, Retain,

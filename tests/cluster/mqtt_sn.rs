@@ -2,6 +2,7 @@
 
 mod device;
 mod dtls;
+mod will_updates;
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -37,6 +38,8 @@ topics = ["+/#"]
 
 /// The listener `strict` takes only known users.
 const LISTENERS: &str = r#"
+[session]
+will_max_bytes = 1024
 [[listener]]
 protocol = "mqtt-sn"
 bind = "127.0.0.1:0"
@@ -260,7 +263,6 @@ fn the_will_fires_after_silence_a_long_sleep_or_unanswered_repeats_but_not_after
         let mut far = watcher(cluster, "will/#").await;
         let at = gateway(cluster, 0);
         let gone = Device::with_will(at, (CLEAN, 1), &fresh("d"), "will/gone").await;
-        gone.ask(b"\x03\x1cx", b"\x03\x1d\x03").await;
         gone.ask(DISCONNECT, DISCONNECT).await;
         let _silent = Device::with_will(at, (CLEAN, 1), &fresh("d"), "will/silent").await;
         let id = fresh("d");
@@ -372,6 +374,7 @@ fn after_the_death_of_its_node_a_sleeper_finds_its_session_at_another() {
         let mut cluster = Cluster::start_with(with_gateway);
         let (id, mut far) = (fresh("d"), watcher(&cluster, "will/#").await);
         let mut device = Device::with_will(gateway(&cluster, 0), (0, 60), &id, "will/d").await;
+        device.ask(b"\x06\x1cgone", b"\x03\x1d\x00").await;
         device.subscribe("in", 0x20).await;
         device.send(b"\x09\x0a\x00\x00\x00\x02out").await;
         let old_id = device.next().await[2..4].to_vec();
@@ -383,7 +386,7 @@ fn after_the_death_of_its_node_a_sleeper_finds_its_session_at_another() {
         device.ask(b"\x04\x18\x01\x00", DISCONNECT).await;
         publish_numbers(&mut far, "in", 0..3).await;
         cluster.nodes[0].kill9();
-        far.take("bye").await;
+        far.take("gone").await;
 
         device.gateway = gateway(&cluster, 2);
         device.ask(&frame(0x16, &[id.as_bytes()]), DISCONNECT).await;

@@ -38,7 +38,8 @@ const SENDER_KEEP_ALIVE_S: u16 = 60;
 /// - Output: in the [`Step`] that each of them is given.
 #[derive(Debug)]
 pub struct Client {
-    id: ByteStr,
+    /// Valid as a string of MQTT.
+    id: Box<str>,
     state: State,
     contact: Contact,
     is_clean: bool,
@@ -87,7 +88,7 @@ impl Client {
             step.send(Message::ConnAck(Code::NotSupported));
             return None;
         };
-        let mut client = Self::new(id, connect.keep_alive_s, step.now_ms);
+        let mut client = Self::new(&id, connect.keep_alive_s, step.now_ms);
         if !connect.is_clean {
             // The client may still use ids of a former connection. They must not come to mean other topics.
             (client.is_clean, client.topics) = (false, Topics::after(seed));
@@ -100,16 +101,16 @@ impl Client {
     }
 
     /// Begins a connection that carries the QoS -1 messages of one sender. The sender is never answered.
-    pub fn sender(id: ByteStr, step: &mut Step<'_>) -> Self {
+    pub fn sender(id: &ByteStr, step: &mut Step<'_>) -> Self {
         let mut client = Self::new(id, SENDER_KEEP_ALIVE_S, step.now_ms);
         client.contact = Contact::Deaf;
         client.open(None, step);
         client
     }
 
-    fn new(id: ByteStr, keep_alive_s: u16, now_ms: u64) -> Self {
+    fn new(id: &ByteStr, keep_alive_s: u16, now_ms: u64) -> Self {
         Self {
-            id,
+            id: id.as_str().into(),
             state: State::WillTopic,
             contact: Contact::Silent,
             is_clean: true,
@@ -123,7 +124,7 @@ impl Client {
         }
     }
 
-    pub fn id(&self) -> &ByteStr {
+    pub fn id(&self) -> &str {
         &self.id
     }
 
@@ -162,7 +163,7 @@ impl Client {
             }
             State::Leaving | State::Ended => false,
         };
-        fits && self.id == connect.client && connect.protocol == PROTOCOL
+        fits && self.id() == connect.client && connect.protocol == PROTOCOL
     }
 
     /// Whether [`Client::handle_packet`] may be called. Otherwise messages must wait at the broker.
@@ -369,7 +370,7 @@ impl Client {
         }
         step.forward(packet::Connect {
             version: Version::V5,
-            client_id: self.id.clone(),
+            client_id: self.id().try_into().expect("it was a string of MQTT"),
             clean_start: self.is_clean,
             keep_alive_s: self.keep_alive_s,
             will,
@@ -402,14 +403,11 @@ impl Client {
                 self.deliveries.pause();
                 step.send(Message::Disconnect(None));
             }
-            Message::PingReq(client) if self.is_sleeper() && self.id == client => {
+            Message::PingReq(client) if self.is_sleeper() && self.id() == client => {
                 self.state = State::Awake;
                 self.deliveries.pause();
             }
             Message::PingReq(_) => step.send(Message::PingResp),
-            // MQTT cannot change the will of a connection.
-            Message::WillTopicUpd(_) => step.send(Message::WillTopicResp(Code::NotSupported)),
-            Message::WillMsgUpd(_) => step.send(Message::WillMsgResp(Code::NotSupported)),
             Message::RegAck(_) | Message::PubAck(_) | Message::PubRec(_) | Message::PubComp(_) => {
                 self.deliveries
                     .handle_answer(message, &mut self.topics, step);

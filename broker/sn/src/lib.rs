@@ -5,6 +5,7 @@ mod client;
 pub mod message;
 mod step;
 mod topics;
+pub mod tunnel;
 
 pub use client::Client;
 pub use message::Message;

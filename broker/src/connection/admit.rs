@@ -1,23 +1,20 @@
 //! Checks a CONNECT before it is committed: protocol rules, configured limits, authentication and ACL.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
 use flotte_cluster::handle::Arrived;
-use flotte_cluster::wire::{Will, WillAuthor};
+use flotte_cluster::wire::Will;
 use flotte_mqtt::packet::Connect;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::topic::TopicName;
-use flotte_mqtt::{ByteStr, ClientId, QoS, Version};
+use flotte_mqtt::{ByteStr, ClientId, Version};
 
 use super::arrival::Arrival;
-use super::{access, publish};
+use super::{access, will};
 use crate::admission::Refusal;
 use crate::auth::acl::Subject;
 use crate::auth::{Attempt, Identity, Proof, shown_name};
 use crate::notices::Cause;
-use crate::router::qos_from;
 
 /// A CONNECT that passed all checks, with the values that the broker chose for the connection.
 pub(super) struct Admitted {
@@ -111,7 +108,7 @@ impl Arrival {
             proof: identity.proof,
             keep_alive_s: self.keep_alive_s(&connect),
             expiry_s: self.expiry_s(&connect),
-            will: will.map(|(topic, will)| will_of(will, &topic, &subject)),
+            will: will.map(|(topic, will)| will::with_author(will, &topic, &subject)),
             subject,
             connect,
         };
@@ -212,81 +209,7 @@ impl Arrival {
 
     /// Validates the will and returns it with its full topic.
     pub(super) fn will(&self, connect: &Connect) -> Result<Option<(TopicName, Will)>, Denied> {
-        let Some(will) = &connect.will else {
-            return Ok(None);
-        };
-        let shared = &self.worker.shared;
-        // [MQTT-4.7.0-1], [MQTT-4.7.3-1]: every error in the topic gives the same reason code.
-        let topic =
-            TopicName::parse(will.topic.clone()).map_err(|_| ReasonCode::TopicNameInvalid)?;
-        if will.qos > shared.config.max_qos(&self.listener.config) {
-            // [MQTT-3.2.2-12]
-            return Err(ReasonCode::QoSNotSupported.into());
-        }
-        if will.retain && !shared.config.mqtt.retain_available {
-            // [MQTT-3.2.2-13]
-            return Err(ReasonCode::RetainNotSupported.into());
-        }
-        if topic.level_count() > usize::from(shared.config.mqtt.max_topic_levels) {
-            return Err(ReasonCode::TopicNameInvalid.into());
-        }
-        if shared.config.mqtt.strict
-            && publish::is_no_text(will.properties.payload_format(), &will.payload)
-        {
-            return Err(ReasonCode::PayloadFormatInvalid.into());
-        }
-        // The ACL, the retained store and routing all use the topic with the mountpoint.
-        let topic = match &self.listener.config.mountpoint {
-            None => topic.compact(),
-            Some(mountpoint) => {
-                let whole = mountpoint.name(&topic);
-                whole.map_err(|_| ReasonCode::TopicNameInvalid)?
-            }
-        };
-        let mut properties = BytesMut::new();
-        will.properties
-            .forwardable()
-            .encode(&mut properties)
-            .map_err(|_| ReasonCode::MalformedPacket)?;
-        let will = Will {
-            topic: topic.text().as_bytes().clone(),
-            qos: u32::from(will.qos as u8),
-            retain: will.retain,
-            properties: properties.freeze(),
-            payload: Bytes::copy_from_slice(&will.payload),
-            delay_s: will.properties.will_delay().unwrap_or(0),
-            author: None,
-        };
-        let bytes = will.topic.len() + will.properties.len() + will.payload.len();
-        if bytes > shared.config.session.will_max_bytes.as_usize() {
-            return Err(Refusal::Will.into());
-        }
-        Ok(Some((topic, will)))
-    }
-}
-
-/// Adds the author to a will, because the ACL checks the will again when it is published.
-fn will_of(will: Will, topic: &TopicName, subject: &Subject) -> Will {
-    let qos = qos_from(will.qos).unwrap_or(QoS::AtMostOnce);
-    let own_rules = subject.own_rules.as_ref();
-    if own_rules.is_some_and(|own| own.allow_publish(subject, topic, (qos, will.retain))) {
-        // The client's own rules come first and never change, so no later check could decide otherwise.
-        return will;
-    }
-    let author = WillAuthor {
-        user: subject.username.as_deref().map(Into::into),
-        address: subject.ip.map(address_bytes).unwrap_or_default(),
-        has_own_rules: own_rules.is_some(),
-    };
-    Will {
-        author: Some(author),
-        ..will
-    }
-}
-
-fn address_bytes(ip: IpAddr) -> Bytes {
-    match ip {
-        IpAddr::V4(ip) => Bytes::copy_from_slice(&ip.octets()),
-        IpAddr::V6(ip) => Bytes::copy_from_slice(&ip.octets()),
+        let checked = |asked| will::checked(&self.worker.shared, &self.listener.config, asked);
+        connect.will.as_ref().map(checked).transpose()
     }
 }

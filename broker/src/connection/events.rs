@@ -18,6 +18,7 @@ use crate::admission;
 use crate::auth::acl::{Refusal, Rules, Subject};
 use crate::auth::{AuthError, shown_name};
 use crate::session::{Session, wall_ms};
+use crate::state::Shared;
 use crate::transport::LayerError;
 
 // Why a publish is refused.
@@ -123,19 +124,8 @@ impl Arrival {
         topic: &TopicName,
         will: &flotte_mqtt::packet::Will,
     ) {
-        let rules = self.worker.shared.router.acl().rules();
-        let denies = |rules: &&Rules| !rules.may_publish(subject, topic, will.qos, will.retain);
-        let why = match rules.as_deref().filter(denies) {
-            Some(rules) => rules
-                .refusal_to_publish(subject, topic, (will.qos, will.retain))
-                .to_string(),
-            None => DOLLAR_TOPIC.to_owned(),
-        };
-        let topic = clipped(topic.as_str(), NAME_BYTES_MAX);
-        self.note_refused(
-            "will",
-            &format!("the will to {topic} is not allowed: {why}"),
-        );
+        let why = why_will_is_denied(&self.worker.shared, subject, topic, will);
+        self.note_refused("will", &why);
     }
 
     pub(super) fn trace(&self, direction: Direction, packet: impl FnOnce() -> Packet) {
@@ -276,6 +266,25 @@ impl Connection {
         };
         (reason, emqx_reason, text.to_owned())
     }
+}
+
+/// Says which rule does not allow a will.
+pub(super) fn why_will_is_denied(
+    shared: &Shared,
+    subject: &Subject,
+    topic: &TopicName,
+    will: &flotte_mqtt::packet::Will,
+) -> String {
+    let rules = shared.router.acl().rules();
+    let denies = |rules: &&Rules| !rules.may_publish(subject, topic, will.qos, will.retain);
+    let why = match rules.as_deref().filter(denies) {
+        Some(rules) => rules
+            .refusal_to_publish(subject, topic, (will.qos, will.retain))
+            .to_string(),
+        None => DOLLAR_TOPIC.to_owned(),
+    };
+    let topic = clipped(topic.as_str(), NAME_BYTES_MAX);
+    format!("the will to {topic} is not allowed: {why}")
 }
 
 /// A reason code as a label, such as `server_unavailable`.

@@ -35,6 +35,8 @@ mod throttle;
 mod timers;
 mod unread_disconnect;
 mod wait_queue;
+mod will;
+mod will_update;
 mod worker;
 mod worker_state;
 

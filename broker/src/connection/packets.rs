@@ -54,7 +54,8 @@ impl Connection {
             // [MQTT-3.12.4-1]
             Packet::PingReq => self.answer(&Packet::PingResp),
             Packet::Disconnect(disconnect) => Err(self.disconnected(&disconnect)),
-            // AUTH is an error, because CONNECT named no method [MQTT-4.12.0-7]. The decoder rejects all other packets.
+            Packet::Auth(wrapped) => self.handle_will_update(&wrapped),
+            // The decoder rejects all other packets.
             _ => Err(End::Refused(ReasonCode::ProtocolError)),
         }
     }

@@ -200,10 +200,17 @@ impl Connection {
         noted: BoxFuture<'static, Result<(), Refused>>,
         packet: Packet,
     ) {
+        self.answer_with(async move { noted.await.map(|()| packet).map_err(reason_of) });
+    }
+
+    /// Runs `request` after the earlier ones, and sends its answer. An error ends the connection.
+    pub(super) fn answer_with(
+        &mut self,
+        request: impl Future<Output = Result<Packet, ReasonCode>> + 'static,
+    ) {
         let serving = self.serving();
         let answer = async move {
-            noted.await.map_err(reason_of)?;
-            serving.acknowledge(packet).await?;
+            serving.acknowledge(request.await?).await?;
             Ok(Vec::new())
         };
         self.await_answer(answer.boxed_local());

@@ -30,7 +30,7 @@ use crate::connection::{Accepted, Workers};
 use crate::session::now_ms;
 use crate::state::{ListenerInfo, Shared};
 use crate::transport::{self, dtls};
-use clients::Clients;
+use clients::{Clients, Port};
 use discovery::Discovery;
 use slot::{Alarms, Slot};
 use udp::count_dropped;
@@ -290,7 +290,7 @@ impl Gateway {
         }
         self.vacate(from);
         let slot = Slot::new(client, from, self.udp.psk_at(from).cloned());
-        let key = self.clients.insert(slot, from, step.now_ms);
+        let key = self.clients.insert(slot, Port::Own, step.now_ms);
         self.finish(key, step, 0);
     }
 
@@ -323,9 +323,9 @@ impl Gateway {
             let id = id.filter(|_| self.is_leased() && self.make_room())?;
             let settings = Rc::clone(&self.settings);
             let mut step = Step::new(&settings, now_ms());
-            let slot = Slot::new(Client::sender(id, &mut step), from, None);
+            let slot = Slot::new(Client::sender(&id, &mut step), from, None);
             self.vacate(any_port);
-            let key = self.clients.insert(slot, any_port, step.now_ms);
+            let key = self.clients.insert(slot, Port::Any, step.now_ms);
             self.finish(key, step, 0);
             Some(key)
         });

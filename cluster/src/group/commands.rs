@@ -63,5 +63,6 @@ fn required_level(command: &Command) -> FeatureLevel {
         | Command::LeaveShare(_)
         | Command::Moved(_) => FeatureLevel::DURABLE_SESSIONS,
         Command::Restore(_) => FeatureLevel::BACKUPS,
+        Command::ChangeWill(_) => FeatureLevel::WILL_CHANGES,
     }
 }

@@ -17,6 +17,7 @@ mod orphans;
 mod sessions;
 mod shares;
 mod timers;
+mod will_changes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -184,6 +185,7 @@ impl GroupState {
                 let found = self.purge(&purge, effects);
                 return PurgeReply { found }.encode_to_vec().into();
             }
+            Command::ChangeWill(change) => return self.change_will(change).encode_to_vec().into(),
             Command::Enqueue(enqueue) => {
                 return self
                     .enqueue(from.node, enqueue, effects)

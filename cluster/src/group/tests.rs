@@ -5,6 +5,7 @@ mod large;
 mod recovery;
 mod returning;
 mod users;
+mod will_changes;
 
 use bytes::Bytes;
 use flotte_proto::session_command::Command;

@@ -1,11 +1,11 @@
-//! The broker's requests to the session groups: admit a client, close its connection, or end its session.
+//! The broker's requests to the session groups: admit a client, change its will, close its connection, or end its session.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use flotte_proto::session_command::Command;
-use flotte_proto::{Close, Open, OpenReply, Purge, PurgeReply};
+use flotte_proto::{ChangeWill, ChangeWillReply, Close, Open, OpenReply, Purge, PurgeReply};
 use futures::future::BoxFuture;
 use prost::Message;
 use tokio::sync::oneshot;
@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use super::{Cluster, DurableSession};
 use crate::clients::commands;
 use crate::clients::open::{Arrived, KICK_WAIT, OpenAttempt, Order};
+use crate::group::{Usage, usage_of_open};
 use crate::port::Refused;
 use crate::runtime::{Opening, limits_of, publish_wills};
 
@@ -76,7 +77,8 @@ impl Cluster {
         open.up_index = life.up_index;
         open.limits = Some(limits_of(&self.node, &life, group, open.user.as_deref()));
         let mut attempt = OpenAttempt::new(group, open, arrived, self.feature_level(), &wanted);
-        let opening = Opening::begin(&life, group, &attempt.open);
+        let (user, usage) = (attempt.open.user.as_deref(), usage_of_open(&attempt.open));
+        let opening = Opening::begin(&life, group, user, usage);
         // The client may be back before its previous connection here has ended. What it has acknowledged there is not sent again.
         life.acks.flush(group);
         let (index, reply, kicked) = loop {
@@ -122,6 +124,24 @@ impl Cluster {
             overtakes: reply.overtakes,
             kept,
         })
+    }
+
+    /// Commits a change of the will of a client of `user`. The cluster must have [`WILL_CHANGES`](crate::level::FeatureLevel::WILL_CHANGES).
+    pub async fn change_will(
+        &self,
+        mut change: ChangeWill,
+        user: Option<&str>,
+    ) -> Result<ChangeWillReply, Refused> {
+        let life = self.life()?;
+        let group = life.group_of(&change.client);
+        change.limits = Some(limits_of(&self.node, &life, group, user));
+        let usage = Usage {
+            sessions: 0,
+            bytes: change.encoded_len() as u64,
+        };
+        let _reserved = Opening::begin(&life, group, user, usage);
+        let reply = life.proposers.session(group, Command::ChangeWill(change));
+        ChangeWillReply::decode(reply.await?.1).map_err(|_| Refused::NotServing)
     }
 
     /// Commits the end of a connection. Retries until the commit succeeds or this incarnation ends.

@@ -1236,7 +1236,7 @@ pub struct RetainedRecord {
 pub struct SessionCommand {
     #[prost(
         oneof = "session_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 21, 22, 23, 24, 29, 30, 40, 41, 42, 50"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 22, 23, 24, 29, 30, 40, 41, 42, 50"
     )]
     pub command: ::core::option::Option<session_command::Command>,
 }
@@ -1264,6 +1264,8 @@ pub mod session_command {
         TakeWills(super::TakeWills),
         #[prost(message, tag = "10")]
         Purge(super::Purge),
+        #[prost(message, tag = "11")]
+        ChangeWill(super::ChangeWill),
         #[prost(message, tag = "20")]
         Enqueue(super::Enqueue),
         #[prost(message, tag = "21")]
@@ -1544,6 +1546,93 @@ pub struct Purge {
 pub struct PurgeReply {
     #[prost(bool, tag = "1")]
     pub found: bool,
+}
+/// A connected client changes its will, as MQTT-SN allows. From feature level 7 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeWill {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub client: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// The limit for the topic and the payload together.
+    #[prost(uint64, tag = "5")]
+    pub bytes_max: u64,
+    #[prost(message, optional, tag = "6")]
+    pub limits: ::core::option::Option<Limits>,
+    /// Unset = the will is removed.
+    #[prost(oneof = "change_will::Change", tags = "3, 4")]
+    pub change: ::core::option::Option<change_will::Change>,
+}
+/// Nested message and enum types in `ChangeWill`.
+pub mod change_will {
+    /// Unset = the will is removed.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Change {
+        /// Replaces all but the payload. A client without a will gets one with an empty payload.
+        #[prost(message, tag = "3")]
+        Topic(super::Will),
+        #[prost(bytes, tag = "4")]
+        Payload(::prost::bytes::Bytes),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeWillReply {
+    #[prost(enumeration = "change_will_reply::Outcome", tag = "1")]
+    pub outcome: i32,
+    /// With FULL: the limit that is reached.
+    #[prost(enumeration = "KeptLimit", tag = "2")]
+    pub full: i32,
+}
+/// Nested message and enum types in `ChangeWillReply`.
+pub mod change_will_reply {
+    /// With any other than CHANGED, the will is as it was.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Outcome {
+        Changed = 0,
+        /// The connection has ended.
+        Overtaken = 1,
+        /// A payload, for a client without a will.
+        NoTopic = 2,
+        TooLarge = 3,
+        Full = 4,
+    }
+    impl Outcome {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Changed => "CHANGED",
+                Self::Overtaken => "OVERTAKEN",
+                Self::NoTopic => "NO_TOPIC",
+                Self::TooLarge => "TOO_LARGE",
+                Self::Full => "FULL",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "CHANGED" => Some(Self::Changed),
+                "OVERTAKEN" => Some(Self::Overtaken),
+                "NO_TOPIC" => Some(Self::NoTopic),
+                "TOO_LARGE" => Some(Self::TooLarge),
+                "FULL" => Some(Self::Full),
+                _ => None,
+            }
+        }
+    }
 }
 /// A message for the sessions of the group that have subscribed to its topic. The reply is EnqueueReply.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -149,7 +149,7 @@ impl Run {
                 self.client = Client::connect(&connect, 0xFFFC, step)
             }
             (None, Message::Publish(publish)) if publish.qos.is_none() => {
-                self.client = Some(Client::sender("s".try_into().expect("an id"), step));
+                self.client = Some(Client::sender(&"s".try_into().expect("an id"), step));
             }
             (None, _) => {}
         }

@@ -1,4 +1,4 @@
-//! What a client asks for: REGISTER, PUBLISH, PUBREL, SUBSCRIBE and UNSUBSCRIBE. Only the broker acknowledges a message.
+//! What a client asks for: REGISTER, PUBLISH, PUBREL, SUBSCRIBE, UNSUBSCRIBE and will updates. Only the broker acknowledges a message.
 
 use bytes::Bytes;
 use flotte_mqtt::packet::{self, Packet, PubRel, Subscribe, SubscribeOptions, Unsubscribe};
@@ -9,7 +9,7 @@ use flotte_mqtt::{ByteStr, PacketId, QoS};
 
 use crate::message::{Ack, Code, Filter, Publish, Topic};
 use crate::topics::{Topics, valid_name};
-use crate::{Message, NAME_BYTES_MAX, Note, Step};
+use crate::{Message, NAME_BYTES_MAX, Note, Step, tunnel};
 
 /// The specification allows a client one open request of each kind. Some send more.
 const OPEN_MAX: u16 = 16;
@@ -82,6 +82,10 @@ impl Requests {
                     });
                 }
             }
+            // These have no message id. A repeat is passed on, and changes nothing.
+            Message::WillTopicUpd(_) | Message::WillMsgUpd(_) => {
+                step.packets.extend(tunnel::wrap(*message));
+            }
             _ => {}
         }
     }
@@ -99,6 +103,11 @@ impl Requests {
             Packet::PubComp(ack) => (ack.packet_id, Some(ack.reason)),
             Packet::SubAck(ack) => (ack.packet_id, first(&ack.reasons)),
             Packet::UnsubAck(ack) => (ack.packet_id, first(&ack.reasons)),
+            Packet::Auth(wrapped) => {
+                return tunnel::unwrap(wrapped)
+                    .into_iter()
+                    .for_each(|answer| step.send(answer));
+            }
             _ => return,
         };
         let (Some(at), Some(reason)) = (self.position(answered), reason) else {

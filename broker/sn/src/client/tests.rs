@@ -138,8 +138,6 @@ fn the_will_is_collected_before_the_broker_is_asked_and_each_step_may_be_repeate
     bench.device(b"\x03\x09x").is(NOTHING, NOTHING);
     bench.broker(ACCEPTED).is(CONNACK, NOTHING);
     bench.device(b"\x03\x09x").is(CONNACK, NOTHING);
-    bench.device(b"\x04\x1a\x00v").is(b"\x03\x1b\x03", NOTHING);
-    bench.device(b"\x03\x1cy").is(b"\x03\x1d\x03", NOTHING);
 }
 
 #[test]
@@ -462,7 +460,7 @@ fn a_sender_of_qos_minus_one_is_never_answered() {
     let id = ByteStr::try_from("s").unwrap();
     assert!(
         bench
-            .step(|client, step| *client = Client::sender(id, step))
+            .step(|client, step| *client = Client::sender(&id, step))
             .0
             .is_empty()
     );

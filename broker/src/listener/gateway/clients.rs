@@ -1,12 +1,12 @@
 //! The clients of a gateway, by address, by client id and by the time of their next timeout.
 
 use std::collections::BTreeSet;
+use std::hash::BuildHasher;
 use std::net::SocketAddr;
 use std::ops::{Index, IndexMut};
 
-use flotte_mqtt::ByteStr;
 use foldhash::fast::RandomState;
-use hashbrown::HashMap;
+use hashbrown::HashTable;
 use metrics::{Gauge, gauge};
 use slab::Slab;
 
@@ -15,9 +15,10 @@ use super::slot::Slot;
 /// Bounded by the limits on connections, plus `sn.max_pending`.
 pub(super) struct Clients {
     entries: Slab<Entry>,
-    /// A client that has lost its address to another is not in here. Senders of QoS -1 have port 0.
-    by_address: HashMap<SocketAddr, usize, RandomState>,
-    sleepers: HashMap<ByteStr, usize, RandomState>,
+    /// These two hold only keys of `entries`, to save memory. A client that has lost its address to another is not in the first.
+    by_address: HashTable<usize>,
+    sleepers: HashTable<usize>,
+    hasher: RandomState,
     /// One for each client.
     timers: BTreeSet<(u64, usize)>,
     /// The clients that have sent nothing after their CONNACK, by the time of their arrival.
@@ -31,6 +32,24 @@ struct Entry {
     slot: Slot,
     since_ms: u64,
     due_ms: u64,
+    port: Port,
+}
+
+/// The source port at which a client is found.
+#[derive(Clone, Copy)]
+pub(super) enum Port {
+    Own,
+    /// It is found at port 0. All senders of QoS -1 with one IP address share such a client.
+    Any,
+}
+
+impl Entry {
+    fn address(&self) -> SocketAddr {
+        match self.port {
+            Port::Own => self.slot.address,
+            Port::Any => SocketAddr::new(self.slot.address.ip(), 0),
+        }
+    }
 }
 
 impl Clients {
@@ -38,8 +57,9 @@ impl Clients {
         let of_state = |state: &'static str| gauge!("flotte_sn_clients", "listener" => listener.to_owned(), "state" => state);
         Self {
             entries: Slab::new(),
-            by_address: HashMap::default(),
-            sleepers: HashMap::default(),
+            by_address: HashTable::new(),
+            sleepers: HashTable::new(),
+            hasher: RandomState::default(),
             timers: BTreeSet::new(),
             unconfirmed: BTreeSet::new(),
             freed: Vec::new(),
@@ -48,11 +68,15 @@ impl Clients {
     }
 
     pub(super) fn at(&self, address: SocketAddr) -> Option<usize> {
-        self.by_address.get(&address).copied()
+        let is_it = |key: &usize| self.entries[*key].address() == address;
+        self.by_address
+            .find(self.hasher.hash_one(address), is_it)
+            .copied()
     }
 
     pub(super) fn sleeper(&self, id: &str) -> Option<usize> {
-        self.sleepers.get(id).copied()
+        let is_it = |key: &usize| self[*key].client.id() == id;
+        self.sleepers.find(self.hasher.hash_one(id), is_it).copied()
     }
 
     pub(super) fn those(&self, is_wanted: impl Fn(&Slot) -> bool) -> Vec<usize> {
@@ -89,13 +113,14 @@ impl Clients {
     }
 
     /// Adds a client under an address that is free. Call [`Clients::update`] next.
-    pub(super) fn insert(&mut self, slot: Slot, address: SocketAddr, now_ms: u64) -> usize {
+    pub(super) fn insert(&mut self, slot: Slot, port: Port, now_ms: u64) -> usize {
         let key = self.entries.insert(Entry {
             slot,
             since_ms: now_ms,
             due_ms: u64::MAX,
+            port,
         });
-        self.by_address.insert(address, key);
+        self.bind(key);
         self.unconfirmed.insert((now_ms, key));
         key
     }
@@ -104,16 +129,15 @@ impl Clients {
     pub(super) fn rebind(&mut self, key: usize, address: SocketAddr) {
         self.unbind(key);
         self[key].address = address;
-        self.by_address.insert(address, key);
+        self.bind(key);
     }
 
     pub(super) fn unbind(&mut self, key: usize) {
-        let address = self[key].address;
-        for address in [address, SocketAddr::new(address.ip(), 0)] {
-            if self.at(address) == Some(key) {
-                self.by_address.remove(&address);
-                self.freed.push(address);
-            }
+        let address = self.entries[key].address();
+        let hash = self.hasher.hash_one(address);
+        if let Ok(bound) = self.by_address.find_entry(hash, |other| *other == key) {
+            bound.remove();
+            self.freed.push(address);
         }
     }
 
@@ -133,7 +157,7 @@ impl Clients {
             self.unconfirmed.remove(&(entry.since_ms, key));
         }
         if client.is_sleeper() {
-            self.sleepers.insert(client.id().clone(), key);
+            self.note_sleeper(key);
         } else {
             self.forget_sleeper(key);
         }
@@ -156,10 +180,23 @@ impl Clients {
         }
     }
 
+    fn bind(&mut self, key: usize) {
+        let hash = |key: &usize| self.hasher.hash_one(self.entries[*key].address());
+        self.by_address.insert_unique(hash(&key), key, hash);
+    }
+
+    /// It takes the place of any other sleeper with its id.
+    fn note_sleeper(&mut self, key: usize) {
+        let id = |key: &usize| self.entries[*key].slot.client.id();
+        let hash = |key: &usize| self.hasher.hash_one(id(key));
+        let is_same = |other: &usize| id(other) == id(&key);
+        self.sleepers.entry(hash(&key), is_same, hash).insert(key);
+    }
+
     fn forget_sleeper(&mut self, key: usize) {
-        let id = self.entries[key].slot.client.id();
-        if self.sleepers.get(id) == Some(&key) {
-            self.sleepers.remove(id);
+        let hash = self.hasher.hash_one(self[key].client.id());
+        if let Ok(sleeper) = self.sleepers.find_entry(hash, |other| *other == key) {
+            sleeper.remove();
         }
     }
 }

@@ -31,8 +31,8 @@ pub(super) struct Slot {
     pub(super) psk: Option<Arc<Key>>,
     /// `None` until the client has told its will.
     pipe: Option<Pipe>,
-    /// Read from the pipe and not decoded: one packet and one read at most. It holds no memory while it is empty.
-    input: BytesMut,
+    /// Read from the pipe and not decoded: one packet and one read at most. `None` while there is nothing.
+    input: Option<Box<BytesMut>>,
 }
 
 impl Slot {
@@ -42,7 +42,7 @@ impl Slot {
             address,
             psk,
             pipe: None,
-            input: BytesMut::new(),
+            input: None,
         }
     }
 
@@ -112,7 +112,7 @@ impl Slot {
         {
             return step.now_ms;
         }
-        if is_drained && self.input.is_empty() {
+        if is_drained && self.input.is_none() {
             self.client.handle_drained(step);
         }
         // Nothing tells when the broker has handled the last acknowledgement. So look again, at growing intervals.
@@ -124,27 +124,29 @@ impl Slot {
     }
 
     fn next_packet(&mut self) -> Option<Packet> {
-        let pipe = self.pipe.as_ref()?;
-        let mut decoder = Decoder::new(usize::MAX);
-        decoder.set_version(Version::V5);
-        loop {
-            let decoded = decoder.decode(&mut self.input);
-            if self.input.is_empty() || decoded.is_err() {
-                self.input = BytesMut::new();
+        let mut input = self.input.take().map_or_else(BytesMut::new, |rest| *rest);
+        let packet = read_packet(self.pipe.as_ref()?, &mut input);
+        self.input = (!input.is_empty()).then(|| Box::new(input));
+        packet
+    }
+}
+
+fn read_packet(pipe: &Pipe, input: &mut BytesMut) -> Option<Packet> {
+    let mut decoder = Decoder::new(usize::MAX);
+    decoder.set_version(Version::V5);
+    loop {
+        match decoder.decode(input) {
+            Ok(Some(packet)) => return Some(packet),
+            Ok(None) => {}
+            Err(_) => {
+                input.clear();
+                pipe.shutdown(Shutdown::Both);
             }
-            match decoded {
-                Ok(Some(packet)) => return Some(packet),
-                Ok(None) => {}
-                Err(_) => pipe.shutdown(Shutdown::Both),
-            }
-            // A message that waits for a sleeper keeps `input` alive, so `input` gets no more than it needs.
-            let mut chunk = [0; READ_BYTES];
-            let bytes = pipe
-                .try_read(&mut &mut chunk[..])
-                .ok()
-                .filter(|bytes| *bytes > 0)?;
-            self.input.extend_from_slice(&chunk[..bytes]);
         }
+        // A message that waits for a sleeper keeps `input` alive, so `input` gets no more than it needs.
+        let mut chunk = [0; READ_BYTES];
+        let bytes = pipe.try_read(&mut &mut chunk[..]).ok();
+        input.extend_from_slice(&chunk[..bytes.filter(|bytes| *bytes > 0)?]);
     }
 }
 

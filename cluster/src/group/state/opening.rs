@@ -1,6 +1,6 @@
 //! Applies the Open of a CONNECT: sets the client's new owner, and handles the previous connection, session and will.
 
-use flotte_proto::{KeptLimit, Open, OpenReply};
+use flotte_proto::{KeptLimit, Limits, Open, OpenReply};
 
 use super::{Effects, GroupState, end_due, owner};
 use crate::fences::FENCED_MS;
@@ -33,7 +33,7 @@ impl GroupState {
             opened_by: from.node,
             unsettled_until_ms: 0,
         };
-        let full = self.reached(&open, &client);
+        let full = self.reached(open.limits, &open.client, &client);
         if full != KeptLimit::None {
             return OpenReply {
                 full: full.into(),
@@ -143,16 +143,14 @@ impl GroupState {
     }
 
     /// Returns the storage limit that the group would exceed by adding this client, if any.
-    fn reached(&self, open: &Open, client: &Client) -> KeptLimit {
-        let Some(limits) = open.limits else {
+    pub(super) fn reached(&self, limits: Option<Limits>, id: &[u8], client: &Client) -> KeptLimit {
+        let Some(limits) = limits else {
             return KeptLimit::None;
         };
-        let had = |held: Option<&Client>| {
-            held.map_or(Usage::default(), |held| usage_of(&open.client, held))
-        };
-        let held = self.clients.get(&open.client);
+        let had = |held: Option<&Client>| held.map_or(Usage::default(), |held| usage_of(id, held));
+        let held = self.clients.get(id);
         let own = held.filter(|held| held.user == client.user);
-        let (has, users) = (usage_of(&open.client, client), self.clients.users());
+        let (has, users) = (usage_of(id, client), self.clients.users());
         let of_user = users.of(client.user.as_deref());
         match has.fits(of_user, had(own), limits.user) {
             (false, _) => return KeptLimit::SessionsOfUser,

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use flotte_proto::{Limits, Open};
+use flotte_proto::Limits;
 
-use crate::group::{Usage, Users, usage_of_open};
+use crate::group::{Usage, Users};
 use crate::id::GroupId;
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::Node;
 
-/// Reserves quota for an Open in flight, until it is dropped.
+/// Reserves quota for an Open or a changed will in flight, until it is dropped.
 pub struct Opening {
     users: Arc<Users>,
     user: Option<Arc<str>>,
@@ -18,10 +18,14 @@ pub struct Opening {
 }
 
 impl Opening {
-    pub fn begin(life: &Incarnation, group: GroupId, open: &Open) -> Option<Self> {
+    pub fn begin(
+        life: &Incarnation,
+        group: GroupId,
+        user: Option<&str>,
+        usage: Usage,
+    ) -> Option<Self> {
         let users = Arc::clone(life.opening.get(&group)?);
-        let usage = usage_of_open(open);
-        let user = users.add(open.user.as_deref().map(Into::into), usage);
+        let user = users.add(user.map(Into::into), usage);
         Some(Opening { users, user, usage })
     }
 }

@@ -159,6 +159,7 @@ impl Oracle {
                 Session::Offline(c) => (&c.client, Some(c.epoch)),
                 Session::FireWill(c) => (&c.client, Some(c.epoch)),
                 Session::End(c) => (&c.client, Some(c.epoch)),
+                Session::ChangeWill(c) => (&c.client, Some(c.epoch)),
                 Session::Purge(purge) => (&purge.client, None),
                 Session::WillDone(_)
                 | Session::TakeWills(_)
