@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Client, Cluster, Received, Version, admin, connect, fresh, props, pubcomp, publish, until,
+    Client, Cluster, Packet, Received, Version, admin, connect, fresh, props, pubcomp, publish,
+    subscribe, unsubscribe, until,
 };
 use tokio::time::timeout;
 
@@ -260,5 +261,84 @@ fn subscribing_again_does_not_replace_the_queued_messages_of_a_retained_topic() 
         let rest = take(&mut client, COUNT as usize - 1).await;
         assert_eq!(numbers(&rest), Vec::from_iter(2..=COUNT));
         publisher.publish(publish(&topic).qos1(1).retain()).await;
+    });
+}
+
+/// Acknowledges all messages up to the retained one of a new subscription. Its replay runs only after the earlier ones have ended.
+async fn take_until_replays_end(cluster: &Cluster, client: &mut Client) -> Vec<Received> {
+    let end = fresh("end");
+    retain(cluster, &end, 1, 1).await;
+    client.subscribe(format!("{end}/#"), 1).await;
+    let mut received = Vec::new();
+    loop {
+        let message = client.recv_publish().await;
+        client.acknowledge(&message).await;
+        if message.topic().starts_with(&end) {
+            return received;
+        }
+        received.push(message);
+    }
+}
+
+/// A client that has missed its SUBACK does the first of these while its new connection resumes the replay.
+#[test]
+fn a_replay_at_qos_2_ends_when_its_subscription_is_renewed_or_replaced() {
+    const WITHOUT_RETAINED: u8 = 0x20;
+    on_shared(|cluster| async move {
+        let topic = fresh("renewed");
+        retain(cluster, &format!("{topic}/a"), 1, 1).await;
+        retain(cluster, &format!("{topic}/b"), 2, 1).await;
+        let filter = format!("{topic}/#");
+        for (is_replaced, wanted) in [(false, vec![1, 2]), (true, vec![])] {
+            let mut client = come(cluster, 1, &fresh("c")).await;
+            client.subscribe(&filter, 2).await;
+            // The message of QoS 2 waits until this one is acknowledged.
+            let first = client.recv_publish().await;
+            if is_replaced {
+                let again = subscribe(9).to(&filter, 2 | WITHOUT_RETAINED);
+                let both = [unsubscribe(8).from(&filter), again];
+                client
+                    .send_raw(&both.map(|one| one.encode(Version::V5)).concat())
+                    .await;
+                client.recv_kind(11).await;
+                client.recv_kind(9).await;
+            } else {
+                client.subscribe(&filter, 2).await;
+            }
+            client.acknowledge(&first).await;
+            let rest = take_until_replays_end(cluster, &mut client).await;
+            assert_eq!(Vec::from_iter(rest.iter().map(Received::qos)), wanted);
+        }
+    });
+}
+
+/// Two requests in one log entry share the progress that the cluster records.
+#[test]
+fn two_subscribes_at_once_get_all_retained_messages() {
+    const COUNT: u16 = 200;
+    on_shared(|cluster| async move {
+        let topic = fresh("twice");
+        retain(cluster, &format!("{topic}/a"), 2, 1).await;
+        retain(cluster, &format!("{topic}/b"), 1, COUNT).await;
+        let mut client = come(cluster, 1, &fresh("c")).await;
+        let request = |id| {
+            subscribe(id)
+                .to(format!("{topic}/#"), 2)
+                .encode(Version::V5)
+        };
+        client.send_raw(&[request(8), request(9)].concat()).await;
+        let mut early = Vec::new();
+        for _ in 0..2 {
+            let mut packet = client.next().await;
+            while packet.is_publish() {
+                early.push(std::mem::replace(&mut packet, client.next().await));
+            }
+        }
+        for message in &early {
+            client.acknowledge(message).await;
+        }
+        let rest = take_until_replays_end(cluster, &mut client).await;
+        let topics = BTreeSet::from_iter(early.iter().chain(&rest).map(Received::topic));
+        assert_eq!(topics.len(), usize::from(COUNT) + 1);
     });
 }

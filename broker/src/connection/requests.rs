@@ -120,7 +120,6 @@ impl Requests {
             && finishing.poll_unpin(cx).is_ready()
         {
             self.finishing = None;
-            router.note_finished(&mut self.finished);
             self.finish(router);
             return Poll::Ready(Ok(()));
         }
@@ -142,21 +141,20 @@ impl Requests {
     }
 
     fn next_replay(&mut self, router: &Arc<Router>) {
+        self.finish(router);
         let Some(replay) = self.replays.pop() else {
-            return self.finish(router);
+            return;
         };
-        router.note_finished(&mut self.finished);
         self.lingering = None;
         let router = Arc::clone(router);
         self.replaying = Some(async move { router.replay(replay).await }.boxed_local());
     }
 
-    /// Reports the finished replays to the cluster once no replay is running and the client has acknowledged them.
+    /// Reports the finished replays to the cluster once the client has acknowledged them. This must not wait for the running replay:
+    /// if both were requested for one filter in one log entry, that one goes on only after this report.
     fn finish(&mut self, router: &Arc<Router>) {
-        if self.replaying.is_some() || self.finishing.is_some() {
-            return;
-        }
         if !router.note_finished(&mut self.finished)
+            && self.finishing.is_none()
             && let Some(first) = self.finished.first()
         {
             self.finishing = Some(first.acknowledged().boxed_local());

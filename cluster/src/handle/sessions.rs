@@ -223,6 +223,7 @@ impl DurableSession {
     }
 
     /// Queues a retained message for a subscription. Resolves to one past its sequence, or `None` if the caller must retry.
+    /// Fails with [`Refused::Overtaken`] if the connection or this replay has been replaced.
     pub fn replay(
         &self,
         message: Publication,
@@ -255,7 +256,7 @@ impl DurableSession {
         let _ = self.life.enqueuing.enqueue(self.group, message);
         Box::pin(async move {
             let reply = reply.await.map_err(|_| Refused::NotServing)?;
-            match reply.unmatched {
+            match reply.unmatched || reply.superseded {
                 true => Err(Refused::Overtaken),
                 false => Ok(Some(reply.end).filter(|_| !reply.held && !reply.overtaken)),
             }

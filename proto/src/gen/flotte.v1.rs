@@ -1816,6 +1816,9 @@ pub struct EnqueueReply {
     /// For an applied replay step: one past the sequence of the message.
     #[prost(uint64, tag = "5")]
     pub end: u64,
+    /// With `held`: no retry can succeed, because the replay has ended, or a newer one of its filter has begun.
+    #[prost(bool, tag = "6")]
+    pub superseded: bool,
 }
 /// Changes the subscriptions of a client. The reply is SubscribeReply.
 #[derive(Clone, PartialEq, ::prost::Message)]

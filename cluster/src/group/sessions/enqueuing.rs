@@ -66,6 +66,12 @@ impl Sessions {
         Some((session.queue.end(), enqueued))
     }
 
+    /// Tells whether the replay that this step belongs to is still going on.
+    pub fn is_replaying(&self, number: SessionNo, step: &ReplayStep) -> bool {
+        let session = self.get(number);
+        session.is_some_and(|session| session.replays.position(step).is_some())
+    }
+
     /// Records that a client has acknowledged replayed retained messages.
     pub fn handle_replayed(&mut self, number: SessionNo, replayed: &[Replayed]) {
         if let Some(session) = self.get_mut(number) {

@@ -45,9 +45,13 @@ impl Replays {
 
     /// Tells whether `step` is next, which means that all earlier steps were applied.
     pub fn stands_at(&self, step: &ReplayStep) -> bool {
-        let standing = self.of(std::str::from_utf8(&step.filter).unwrap_or_default());
-        standing
-            .is_some_and(|standing| standing.since == step.since && standing.after == step.after)
+        self.position(step) == Some(&step.after[..])
+    }
+
+    /// The topic that the replay of this step has reached. `None` if that replay has ended or was replaced.
+    pub fn position(&self, step: &ReplayStep) -> Option<&[u8]> {
+        let standing = self.0.get(std::str::from_utf8(&step.filter).ok()?)?;
+        (standing.since == step.since).then_some(standing.after.as_bytes())
     }
 
     /// Advances or finishes the replay requested at index `replayed.since`. Progress of a previous replay is ignored.

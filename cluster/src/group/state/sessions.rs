@@ -132,6 +132,7 @@ impl GroupState {
         let taken = self.sessions.replay(number, step, message, self.time_ms);
         let mut reply = EnqueueReply {
             held: taken.is_none(),
+            superseded: !self.sessions.is_replaying(number, step.0),
             ..EnqueueReply::default()
         };
         if let Some((end, enqueued)) = taken {
