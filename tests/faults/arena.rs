@@ -15,7 +15,7 @@ use flotte_tests::netns::{self, Netns};
 use flotte_tests::ports::free_address;
 use flotte_tests::{Broker, Launch, Volume, admin, cluster};
 
-use crate::history::{Kind, NOBODY, Phase, Recorder, What};
+use crate::history::{Kind, NOBODY, Phase, Recorder, What, next};
 use crate::preload::{Upset, Upsets};
 use crate::schedule::{GUEST, MINORITY_GRACE_MS, NODE_DOWN_AFTER_MS, Possible, Step};
 
@@ -347,10 +347,6 @@ fn accounts(admin_address: SocketAddr) -> Option<[u64; 2]> {
 }
 
 /// The next node in the ring n1, n2, n3.
-fn next(node: u8) -> u8 {
-    node % 3 + 1
-}
-
 fn peers(node: u8) -> impl Iterator<Item = u8> {
     (1..=3).filter(move |peer| *peer != node)
 }

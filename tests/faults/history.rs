@@ -175,6 +175,11 @@ pub enum Kind {
     Wipe,
 }
 
+/// The node that a [`Kind::Split`] separates from this one.
+pub fn next(node: u8) -> u8 {
+    node % 3 + 1
+}
+
 impl Kind {
     /// Whether the node is partitioned from the majority while its clients still reach it.
     pub fn parts(self) -> bool {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Ack, Body, Event, Kind, Phase, Side, What};
+use crate::history::{Ack, Body, Event, Kind, Phase, Side, What, next};
 
 /// Microseconds since the run began.
 pub type Micros = u64;
@@ -70,6 +70,13 @@ pub struct Fault {
     pub over: Option<Micros>,
 }
 
+impl Fault {
+    /// A split hits both of its nodes: either may be declared Down.
+    fn hits(&self, node: u8) -> bool {
+        self.node == node || self.kind == Kind::Split && next(self.node) == node
+    }
+}
+
 impl Connection {
     /// Whether the connection had neither ended nor sent DISCONNECT by `time`.
     pub fn lives_until(&self, time: Micros) -> bool {
@@ -115,7 +122,7 @@ impl<'a> View<'a> {
             |fault: &Fault| fault.begins <= to && fault.over.is_none_or(|over| over >= from);
         self.faults
             .iter()
-            .any(|fault| fault.node == node && overlaps(fault))
+            .any(|fault| fault.hits(node) && overlaps(fault))
     }
 
     /// Whether the publisher's node may have refused a retained message because its disk was full. A 3.x client is not notified,

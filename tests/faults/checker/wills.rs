@@ -167,6 +167,18 @@ mod tests {
     }
 
     #[test]
+    fn will_is_allowed_at_both_ends_of_a_split_but_not_at_the_third_node() {
+        for (node, violations) in [(1, 0), (2, 0), (3, 1)] {
+            let script = mortal().fault(4_000, node, Kind::Split, Phase::Begins);
+            let script = script.leaves(5_000, 2).ended(5_010, 2, Side::Broker);
+            assert_eq!(
+                count(&script.gets(12_000, 1, 7).settled(20_000), check),
+                violations
+            );
+        }
+    }
+
+    #[test]
     fn takeover_of_another_client_excuses_no_will() {
         let script = mortal()
             .connects_as(2_000, 3, 2, "twin")
