@@ -387,7 +387,7 @@ impl Client {
         }
         (self.state, self.heard_ms) = (State::Active, step.now_ms);
         self.is_new_session = !self.is_clean && !answer.session_present;
-        self.requests.limit(answer.properties.receive_maximum());
+        self.requests.limit(&answer.properties);
         if self.contact != Contact::Deaf {
             step.send(Message::ConnAck(Code::Accepted));
         } else if !self.is_clean {

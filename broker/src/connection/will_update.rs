@@ -117,14 +117,19 @@ async fn commit(
             "an upgrade of the cluster is not finished",
         );
     }
-    if cluster.is_full() {
+    let bytes_max = shared.config.session.will_max_bytes.as_usize();
+    // The group adds the topic. This check keeps hopeless payloads out of its log.
+    if matches!(&change, Some(WillChange::Payload(payload)) if payload.len() > bytes_max) {
+        return rejected(Code::NotSupported, Refusal::Will.why());
+    }
+    if cluster.is_full() && change.is_some() {
         return rejected(Code::Congestion, "the disk is full");
     }
     let command = ChangeWill {
         client: subject.client.as_bytes().clone(),
         epoch,
         change,
-        bytes_max: shared.config.session.will_max_bytes.as_usize() as u64,
+        bytes_max: bytes_max as u64,
         limits: None,
     };
     let reply = cluster.change_will(command, subject.username.as_deref());

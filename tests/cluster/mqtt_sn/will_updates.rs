@@ -69,6 +69,18 @@ fn a_refused_update_leaves_the_will_and_the_connection_and_is_explained() {
 }
 
 #[test]
+fn the_rules_of_its_user_apply_to_an_updated_will() {
+    on_shared(|cluster| async move {
+        let mut far = watcher(cluster, "meters/will").await;
+        let id = fresh("meter-");
+        let device = Device::connected(cluster.nodes[0].listener("strict"), CLEAN, &id).await;
+        device.ask(b"\x0e\x1a\x20meters/will", TOPIC_TAKEN).await;
+        Device::connected(device.gateway, CLEAN, &id).await;
+        far.take("").await;
+    });
+}
+
+#[test]
 fn a_client_of_mqtt_cannot_use_the_packet_of_the_gateway() {
     on_shared(|cluster| async move {
         let mut client = cluster.client(0, Version::V5).await;
@@ -81,7 +93,7 @@ fn a_client_of_mqtt_cannot_use_the_packet_of_the_gateway() {
 
 #[test]
 #[ignore = "builds the first release: tests/run --long runs it"]
-fn updates_are_refused_until_an_upgrade_is_finished() {
+fn updates_are_refused_beside_a_node_of_the_first_release() {
     let Some(old) = first_release() else {
         skip!("the history here does not go back to the first release");
     };

@@ -5,7 +5,7 @@ use flotte_mqtt::packet::{self, Packet, PubRel, Subscribe, SubscribeOptions, Uns
 use flotte_mqtt::property::Properties;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::topic::TopicFilter;
-use flotte_mqtt::{ByteStr, PacketId, QoS};
+use flotte_mqtt::{ByteStr, PacketId, QoS, Version, codec};
 
 use crate::message::{Ack, Code, Filter, Publish, Topic};
 use crate::topics::{Topics, valid_name};
@@ -15,12 +15,19 @@ use crate::{Message, NAME_BYTES_MAX, Note, Step, tunnel};
 const OPEN_MAX: u16 = 16;
 /// MQTT has no packet id 0, but the counters of some clients pass it. This id is the farthest from those in use around then.
 const FOR_ZERO: PacketId = PacketId::new(0x8000).expect("it is not 0");
+/// Places in [`Requests::is_updating`].
+const WILL_TOPIC: usize = 0;
+const WILL_MESSAGE: usize = 1;
 
 /// The requests that the broker has not answered. A repeat of one of them is not passed on.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     open: Vec<Request>,
     open_max: u16,
+    /// Whether WILLTOPICUPD and WILLMSGUPD are open. They have no message id, so a second answer would pass for that of the next one.
+    is_updating: [bool; 2],
+    /// The largest packet that the broker takes.
+    packet_bytes_max: u32,
 }
 
 /// What the answer to the client must repeat.
@@ -31,8 +38,9 @@ struct Request {
 }
 
 impl Requests {
-    pub(super) fn limit(&mut self, receive_maximum: Option<u16>) {
-        self.open_max = receive_maximum.unwrap_or(OPEN_MAX).min(OPEN_MAX);
+    pub(super) fn limit(&mut self, connack: &Properties) {
+        self.open_max = connack.receive_maximum().unwrap_or(OPEN_MAX).min(OPEN_MAX);
+        self.packet_bytes_max = connack.maximum_packet_size().unwrap_or(u32::MAX);
     }
 
     pub(super) fn handle_request(
@@ -82,9 +90,17 @@ impl Requests {
                     });
                 }
             }
-            // These have no message id. A repeat is passed on, and changes nothing.
-            Message::WillTopicUpd(_) | Message::WillMsgUpd(_) => {
-                step.packets.extend(tunnel::wrap(*message));
+            Message::WillTopicUpd(topic) => {
+                let is_valid = topic.is_none_or(|topic| valid_name(topic.name).is_some());
+                if !is_valid || !self.update_will(WILL_TOPIC, message, step) {
+                    step.send(Message::WillTopicResp(Code::NotSupported));
+                }
+            }
+            Message::WillMsgUpd(_) => {
+                let fits = self.update_will(WILL_MESSAGE, message, step);
+                if !fits {
+                    step.send(Message::WillMsgResp(Code::NotSupported));
+                }
             }
             _ => {}
         }
@@ -103,11 +119,7 @@ impl Requests {
             Packet::PubComp(ack) => (ack.packet_id, Some(ack.reason)),
             Packet::SubAck(ack) => (ack.packet_id, first(&ack.reasons)),
             Packet::UnsubAck(ack) => (ack.packet_id, first(&ack.reasons)),
-            Packet::Auth(wrapped) => {
-                return tunnel::unwrap(wrapped)
-                    .into_iter()
-                    .for_each(|answer| step.send(answer));
-            }
+            Packet::Auth(wrapped) => return self.finish_update(tunnel::unwrap(wrapped), step),
             _ => return,
         };
         let (Some(at), Some(reason)) = (self.position(answered), reason) else {
@@ -185,6 +197,30 @@ impl Requests {
             });
         }
         Ok(())
+    }
+
+    /// Passes an update on, unless one of its kind is open. Returns `false` if it is too large for the broker.
+    fn update_will(&mut self, kind: usize, update: &Message<'_>, step: &mut Step<'_>) -> bool {
+        let fits = |packet: &Packet| {
+            codec::encoded_len(packet, Version::V5) <= self.packet_bytes_max as usize
+        };
+        let Some(packet) = tunnel::wrap(*update).filter(fits) else {
+            return false;
+        };
+        if !std::mem::replace(&mut self.is_updating[kind], true) {
+            step.forward(packet);
+        }
+        true
+    }
+
+    fn finish_update(&mut self, answer: Option<Message<'_>>, step: &mut Step<'_>) {
+        let (kind, answer) = match answer {
+            Some(answer @ Message::WillTopicResp(_)) => (WILL_TOPIC, answer),
+            Some(answer @ Message::WillMsgResp(_)) => (WILL_MESSAGE, answer),
+            _ => return,
+        };
+        self.is_updating[kind] = false;
+        step.send(answer);
     }
 
     /// Opens a request. Returns `None` if it is open already.

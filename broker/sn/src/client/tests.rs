@@ -495,3 +495,32 @@ fn a_register_of_the_client_that_crosses_ours_delays_nothing() {
         .is(b"\x08\x0c\x20\x00\x01\x00\x09m", NOTHING);
     bench.device(REGACK).is(NOTHING, NOTHING);
 }
+
+#[test]
+fn a_will_update_goes_to_the_broker_once_and_only_if_it_fits() {
+    let wrapped = |message: &[u8]| {
+        let length = message.len() as u8;
+        let start = [0xf0, 15 + length, 0x18, 13 + length];
+        [
+            &start[..],
+            b"\x15\x00\x07mqtt-sn\x16\x00",
+            &[length],
+            message,
+        ]
+        .concat()
+    };
+    let (mut bench, _) = Bench::begin(CONNECT);
+    // The broker takes packets of 21 bytes.
+    bench
+        .broker(b"\x20\x08\x00\x00\x05\x27\x00\x00\x00\x15")
+        .is(CONNACK, NOTHING);
+    let topic = (b"\x04\x1a\x00v", b"\x03\x1b\x00");
+    let message = (b"\x04\x1cxy", b"\x03\x1d\x01");
+    for (update, answer) in [topic, topic, message, message] {
+        bench.device(update).is(NOTHING, &wrapped(update));
+        bench.device(update).is(NOTHING, NOTHING);
+        bench.broker(&wrapped(answer)).is(answer, NOTHING);
+    }
+    bench.device(b"\x05\x1cxyz").is(b"\x03\x1d\x03", NOTHING);
+    bench.device(b"\x04\x1a\x00#").is(b"\x03\x1b\x03", NOTHING);
+}
