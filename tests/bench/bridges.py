@@ -1,11 +1,12 @@
 """A bridge at QoS 1. Publishers are at the broker with the bridge. Subscribers are at the broker on the other side."""
 
 import contextlib
+import re
 import tempfile
 import time
 from functools import partial
 
-from brokers import Broker, fresh
+from brokers import Broker
 from load import SETTLE_S, Figure, Side
 
 # Both bridges speak 5.0, and may have this many messages in flight.
@@ -30,19 +31,33 @@ class Bridging(Broker):
         super().spawn(command, settings)
 
 
-def throughput(bench, to_peer):
+class Narrow(Broker):
+    """mosquitto with its default window of 20 messages."""
+
+    def spawn(self, command, settings=None):
+        config = self.directory / "mosquitto.conf"
+        config.write_text(re.sub(r"max_inflight_messages \d+\n", "", config.read_text()))
+        super().spawn(command, settings)
+
+
+def throughput(bench, to_peer, remote_kind=Broker):
     with contextlib.ExitStack() as stack:
+        def directory():
+            return stack.enter_context(tempfile.TemporaryDirectory())
+
         sides = []
         for program in (bench.broker, bench.peer):
-            remote = stack.enter_context(fresh(bench.peer if to_peer else bench.broker))
-            local = stack.enter_context(Bridging(program, stack.enter_context(tempfile.TemporaryDirectory()), remote))
+            remote = stack.enter_context(remote_kind(bench.peer if to_peer else bench.broker, directory()))
+            local = stack.enter_context(Bridging(program, directory(), remote))
             sides.append(Side([local], [remote], [local]))
         time.sleep(SETTLE_S)
         reports = bench.load(f"pairs -q 1 --pairs 50 --window 16 -d {bench.seconds}", *sides)
     own, other = (report["steps"]["deliver"]["per_s"] for report in reports)
-    title = f"bridge to {'the peer' if to_peer else 'Flotte'}, rate against the peer's"
+    remote_name = "the narrow peer" if remote_kind is Narrow else "the peer" if to_peer else "Flotte"
+    title = f"bridge to {remote_name}, rate against the peer's"
     # The peer on the other side is slower than either bridge, so that ratio has no limit.
     return [Figure(title, "ratio", own / other, least=None if to_peer else 1.0, own=own, other=other)]
 
 
-MEASUREMENTS = {"bridge": partial(throughput, to_peer=False), "bridge-to-peer": partial(throughput, to_peer=True)}
+MEASUREMENTS = {"bridge": partial(throughput, to_peer=False), "bridge-to-peer": partial(throughput, to_peer=True),
+                "bridge-to-narrow-peer": partial(throughput, to_peer=True, remote_kind=Narrow)}

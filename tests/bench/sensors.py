@@ -20,7 +20,7 @@ REST_S = RELEASE_S + 10
 def sleepers(bench):
     count = bench.scaled(40_000)
     return [Figure(f"sleeping MQTT-SN client, {title}", "KiB each", kib_each(bench, count, flags, subscribes), most, goal=1.0)
-            for title, flags, subscribes, most in (("no subscription", CLEAN, False, 2.0), ("one subscription", CLEAN, True, 2.4),
+            for title, flags, subscribes, most in (("no subscription", CLEAN, False, 1.9), ("one subscription", CLEAN, True, 2.2),
                                                    ("durable, one subscription", 0, True, 4.0))]
 
 
