@@ -91,7 +91,13 @@ package_of() {
 }
 
 # python_packages VENV PACKAGE...: a virtual environment with these packages, made once for each set of versions.
+# Stages that run side by side may share an environment, so the second one waits for the first.
 python_packages() {
+    mkdir -p "${1%/*}"
+    { flock 7 && make_venv "$@"; } 7>"$1.lock"
+}
+
+make_venv() {
     local venv="$1" wanted="${*:2}"
     [[ "$(cat "$venv/wanted" 2>/dev/null)" != "$wanted" ]] || return 0
     rm -rf "$venv"

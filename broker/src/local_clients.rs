@@ -190,6 +190,7 @@ fn outgoing_from(publish: Forward) -> Option<Outgoing> {
             expires_at_ms: expires_in_ms.map(|left| now_ms().saturating_add(left)),
         },
         retain_index: publish.retain_index,
+        skips_owner: false,
         routing: None,
         dedup_key: publish.outbox_key,
         origin: publish.origin,

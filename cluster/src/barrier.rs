@@ -7,20 +7,28 @@ use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::task::Tasks;
 use flotte_cluster_net::Network;
 use flotte_cluster_state::meta::MetaMachine;
-use flotte_cluster_steps::barrier::{ASK_TIMEOUT, Barrier, RETRY};
+use flotte_cluster_steps::barrier::{ASK_TIMEOUT, Barrier, GATHER_TIMEOUT, RETRY};
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::{AppliedRequest, envelope};
-use futures::StreamExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Fuse, FusedFuture};
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep_until};
 
 use crate::routings::Routings;
 
 const QUEUE: usize = 4_096;
+/// The least time between two rounds of a shared barrier. The waits of that time share the next round.
+const ROUND_EVERY: Duration = Duration::from_millis(5);
 
 /// A meta index and its waiter.
-type Wait = (u64, oneshot::Sender<()>);
+#[derive(Debug)]
+enum Wait {
+    Own(u64, oneshot::Sender<()>),
+    /// This node gathers the answers for another node.
+    Gather(u64, oneshot::Sender<()>),
+}
 
 /// What a barrier asks of each node.
 #[derive(Debug, Clone)]
@@ -63,6 +71,8 @@ impl Barriers {
             lowest: lowest.subscribe(),
             waiting,
             asks: FuturesUnordered::new(),
+            gathering: Fuse::terminated(),
+            next_round: Instant::now(),
         };
         tasks.spawn(service.run());
         Barriers { waits, lowest }
@@ -77,8 +87,18 @@ impl Barriers {
     /// Resolves when all Up nodes meet the condition for an index that this node has applied.
     pub async fn wait(&self, index: u64) -> Result<(), Refused> {
         let (ticket, passed) = oneshot::channel();
+        self.pass(Wait::Own(index, ticket), passed).await
+    }
+
+    /// Like [`Barriers::wait`], for a request of another node.
+    pub async fn gather(&self, index: u64) -> Result<(), Refused> {
+        let (ticket, passed) = oneshot::channel();
+        self.pass(Wait::Gather(index, ticket), passed).await
+    }
+
+    async fn pass(&self, wait: Wait, passed: oneshot::Receiver<()>) -> Result<(), Refused> {
         self.waits
-            .send((index, ticket))
+            .send(wait)
             .await
             .map_err(|_| Refused::NotServing)?;
         passed.await.map_err(|_| Refused::NotServing)
@@ -95,19 +115,25 @@ struct Service {
     membership: watch::Receiver<u64>,
     waiting: mpsc::Receiver<Wait>,
     asks: FuturesUnordered<BoxFuture<'static, (NodeRef, Option<u64>)>>,
+    /// The request to the node that gathers the answers.
+    gathering: Fuse<BoxFuture<'static, Option<u64>>>,
+    next_round: Instant,
 }
 
 impl Service {
     async fn run(mut self) {
         self.core.handle_meta(&self.meta.read());
         loop {
-            for (node, index) in self.core.poll_asks() {
-                self.asks.push(self.ask(node, index));
-            }
             for ticket in self.core.poll_passed() {
                 let _ = ticket.send(());
             }
+            let is_early = Instant::now() < self.next_round;
+            if !is_early {
+                self.begin_round();
+            }
             tokio::select! {
+                () = sleep_until(self.next_round), if is_early => {}
+                answer = &mut self.gathering, if !self.gathering.is_terminated() => self.core.handle_gathered(answer),
                 wait = self.waiting.recv() => {
                     let Some(wait) = wait else { return };
                     self.take_waits(wait);
@@ -123,6 +149,38 @@ impl Service {
                 }
             }
         }
+    }
+
+    fn begin_round(&mut self) {
+        let gatherer = self.core.poll_gatherer();
+        let asks = self.core.poll_asks();
+        if self.core.is_shared() && (gatherer.is_some() || !asks.is_empty()) {
+            self.next_round = Instant::now() + ROUND_EVERY;
+        }
+        if let Some((node, index)) = gatherer {
+            self.gathering = self.delegate(node, index).fuse();
+        }
+        for (node, index) in asks {
+            self.asks.push(self.ask(node, index));
+        }
+    }
+
+    fn delegate(&self, node: NodeRef, index: u64) -> BoxFuture<'static, Option<u64>> {
+        // The barrier of routings counts this node among the others, so it may name it. A node cannot call itself.
+        if node == self.me {
+            return Box::pin(async { None });
+        }
+        let (network, routed) = (
+            self.network.clone(),
+            matches!(self.condition, Condition::Routed(_)),
+        );
+        let request = envelope::Body::BarrierRequest(AppliedRequest { index, routed });
+        Box::pin(async move {
+            match network.call(node.node, request, GATHER_TIMEOUT).await {
+                Ok(envelope::Body::AppliedResponse(response)) => Some(response.index),
+                _ => None,
+            }
+        })
     }
 
     fn ask(&self, node: NodeRef, index: u64) -> BoxFuture<'static, (NodeRef, Option<u64>)> {
@@ -147,8 +205,11 @@ impl Service {
             waits.push(wait);
         }
         self.core.handle_meta(&self.meta.read());
-        for (index, ticket) in waits {
-            self.core.handle_wait(index, ticket);
+        for wait in waits {
+            match wait {
+                Wait::Own(index, ticket) => self.core.handle_wait(index, ticket),
+                Wait::Gather(index, ticket) => self.core.handle_gather(index, ticket),
+            }
         }
     }
 }

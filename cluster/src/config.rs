@@ -20,6 +20,8 @@ pub use crate::disk_space::DiskLimits;
 pub struct Config {
     /// Unique in the cluster.
     pub node_name: String,
+    /// The zone of this node. Empty if it names none. With `None`, it keeps the zone that the cluster has recorded for it.
+    pub zone: Option<String>,
     /// Directory for all durable data.
     pub data_dir: PathBuf,
     /// Address on which this node listens for other nodes.
@@ -46,8 +48,12 @@ pub struct Config {
     pub session_groups: u32,
     /// Number of replicas per session group.
     pub replication_factor: u32,
+    /// The patterns of device topics, if this node founds the cluster.
+    pub device_topics: Vec<String>,
     /// T: a node that is silent for this long is declared Down.
     pub node_down_after: Duration,
+    /// The replicas of a member that is Down for this long are made anew on other members.
+    pub replace_after: Duration,
     /// A member that is Down for this long is removed. `None` means never.
     pub forget_after: Option<Duration>,
     /// Limits on retained messages, applied to the clients of this node.
@@ -86,6 +92,26 @@ pub struct StorageLimits {
     pub all: Usage,
     /// Limit per user. All clients without a user name count as one user.
     pub user: Usage,
+    /// What the memory of one node has room for. It bounds `all`.
+    pub node_room: Usage,
+    /// The part of that room that one user may take. It bounds `user`.
+    pub node_room_of_user: Usage,
+}
+
+impl StorageLimits {
+    /// Lowers `all` and `user` to what the cluster has room for, if its busiest node holds `held` of its `groups`.
+    pub fn within(self, groups: u64, held: u64) -> Self {
+        let together = |room: u64| room.saturating_mul(groups.max(1)) / held.max(1);
+        let lowered = |limit: Usage, room: Usage| Usage {
+            sessions: limit.sessions.min(together(room.sessions)),
+            bytes: limit.bytes.min(together(room.bytes)),
+        };
+        Self {
+            all: lowered(self.all, self.node_room),
+            user: lowered(self.user, self.node_room_of_user),
+            ..self
+        }
+    }
 }
 
 /// The DNS records used to discover nodes.

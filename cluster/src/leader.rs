@@ -1,7 +1,7 @@
 //! The task that submits the waiting batches of all nodes to the log, and sends the replies back.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use flotte_cluster_base::clock::wall_ms;
 use flotte_cluster_base::replica::{ProposeError, Role};
@@ -23,6 +23,11 @@ use tracing::warn;
 const QUEUE: usize = 1_024;
 /// Maximum number of entries in flight.
 const ENTRIES_MAX: usize = 16;
+/// From this many members on, a small entry waits for the previous one. The same commands then come in many more batches, and
+/// each entry costs a frame and a sync on every replica.
+const PACED_FROM: usize = 6;
+/// The longest time that it waits.
+const PACE_MAX: Duration = Duration::from_millis(50);
 
 /// Tells how many copies the group may hold now; 0 for no limit.
 pub type CopiesMax = Box<dyn Fn() -> u64 + Send + Sync>;
@@ -124,7 +129,11 @@ impl Service {
             tokio::select! {
                 next = self.waiting.recv(), if self.entries.len() < ENTRIES_MAX => {
                     let Some(first) = next else { return };
-                    let (draft, answers) = self.gather(first);
+                    let (mut draft, mut answers) = (Draft::default(), Vec::new());
+                    self.gather(first, &mut draft, &mut answers);
+                    if !self.entries.is_empty() && self.meta.read().members().len() >= PACED_FROM {
+                        let _ = tokio::time::timeout(PACE_MAX, self.fill(&mut draft, &mut answers)).await;
+                    }
                     self.submit(draft, answers).await;
                 }
                 Some(()) = self.entries.next() => {}
@@ -132,8 +141,18 @@ impl Service {
         }
     }
 
-    fn gather(&mut self, first: Wanted) -> (Draft, Vec<Answer>) {
-        let (mut draft, mut answers) = (Draft::default(), Vec::new());
+    /// Adds batches until the entries in flight are committed, or the draft is worth an entry of its own. Cancel safe.
+    async fn fill(&mut self, draft: &mut Draft, answers: &mut Vec<Answer>) {
+        while draft.is_small() && !self.entries.is_empty() {
+            tokio::select! {
+                biased;
+                Some(next) = self.waiting.recv() => self.gather(next, draft, answers),
+                _ = self.entries.next() => {}
+            }
+        }
+    }
+
+    fn gather(&mut self, first: Wanted, draft: &mut Draft, answers: &mut Vec<Answer>) {
         let mut next = Some(first);
         while let Some(wanted) = next.take() {
             if let Wanted::Batch(batch, answer) = wanted {
@@ -144,7 +163,6 @@ impl Service {
                 next = self.waiting.try_recv().ok();
             }
         }
-        (draft, answers)
     }
 
     async fn submit(&mut self, mut draft: Draft, answers: Vec<Answer>) {

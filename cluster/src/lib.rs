@@ -30,11 +30,11 @@ pub mod wire {
     pub use flotte_proto::clients_response::Kicked;
     pub use flotte_proto::retain_reply::Result as RetainResult;
     pub use flotte_proto::{
-        AclDecision, AclTest, Addressee, AdminQuery, ChangeWill, ClientSession, ClientSummary,
-        ClientsRequest, ClientsResponse, Close, Endpoint, Enqueue, EnqueueReply, Fate, Forward,
-        LedGroup, Login, LoginsRequest, LoginsResponse, MessageAuthor, NamedClients, Open, Origin,
-        OutboxKey, OutboxMessage, Overflow, Publication, QueueLimits, QueueRule, Replay,
-        ReplayStep, Replayed, Retain, RetainedMessage, SharePick, ShareStrategy, StorageLimit,
-        Subscription, SummaryPage, TraceContext,
+        AclDecision, AclTest, Addressee, AdminQuery, BranchesAsked, ChangeWill, ClientSession,
+        ClientSummary, ClientsRequest, ClientsResponse, Close, Endpoint, Enqueue, EnqueueReply,
+        Fate, Forward, LedGroup, Login, LoginsRequest, LoginsResponse, MessageAuthor, NamedClients,
+        Open, Origin, OutboxKey, OutboxMessage, Overflow, Publication, QueueLimits, QueueRule,
+        Replay, ReplayStep, Replayed, Retain, RetainedMessage, SharePick, ShareStrategy,
+        StorageLimit, Subscription, SummaryPage, TraceContext,
     };
 }

@@ -2,6 +2,16 @@
 
 # The number of nodes. Three tolerate the loss of one; one and two tolerate none.
 replicas: 3
+# The size that the cluster may grow to. It is founded with a session group for each of these nodes, and keeps that number.
+growsTo: 12
+
+zones:
+  # How a node learns the label topology.kubernetes.io/zone of its machine.
+  #   podLabel   Kubernetes 1.35 and later copy it to the pod
+  #   endpoints  an init container reads it from the endpoints of the headless Service
+  #   auto       whichever fits the version of Kubernetes
+  #   none       the chart names no zone
+  source: auto
 
 image:
   repository: flotte
@@ -174,6 +184,10 @@ admin:
       # Empty: the names of the headless Service and of the pods, and localhost.
       dnsNames: []
 
+# Patterns such as "fleet/{client}/status": these topics live in the session group of their device, instead of on every node.
+# They count at the first install. Later, use `flotte ctl device-topics add`.
+deviceTopics: []
+
 # More of flotte.toml, such as [[bridge]] and [sparkplug].
 # Its tables are merged with the chart's. It is stored in a ConfigMap: put secrets into extraSecrets.
 extraConfig: ""
@@ -269,7 +283,7 @@ terminationGracePeriodSeconds: 45
 bindAddress: 0.0.0.0
 podLabels: {}
 podAnnotations: {}
-# Empty: the namespace's default. The nodes never get a token.
+# Empty: the namespace's default, or one of the chart if the zone comes from endpoints. The nodes never get a token.
 serviceAccountName: ""
 podSecurityContext:
   runAsNonRoot: true

@@ -1,6 +1,9 @@
 # With these values the chart in deploy/helm renders the same objects as base/. tests/deploy/check compares the two.
 # You must add `--set replicas=N`; base/ has 3. A default could shrink a running set, whose nodes would stay members.
 replicas: null
+growsTo: 8
+zones:
+  source: none
 fullnameOverride: flotte
 instanceLabel: false
 image:

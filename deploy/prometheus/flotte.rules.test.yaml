@@ -46,6 +46,63 @@ tests:
       - {eval_time: 15m, alertname: FlotteJournalLong, exp_alerts: []}
       - {eval_time: 15m, alertname: FlotteOpenFilesShort, exp_alerts: []}
 
+  - name: a lasting risk counts, but not in a small cluster, or at a node that is cut off
+    interval: 1m
+    input_series:
+      - series: flotte_zones{job="flotte", instance="a"}
+        values: 3x30
+      - series: flotte_survives_zone{job="flotte", instance="a"}
+        values: 0x30
+      - series: flotte_survives_nodes{job="flotte", instance="a"}
+        values: 0x30
+      - series: flotte_nodes{job="flotte", instance="a", state="up"}
+        values: 2x30
+      - series: flotte_nodes{job="flotte", instance="a", state="down"}
+        values: 1x30
+      - series: flotte_zones{job="small", instance="a"}
+        values: 2x30
+      - series: flotte_survives_zone{job="small", instance="a"}
+        values: 0x30
+      - series: flotte_survives_nodes{job="small", instance="a"}
+        values: 0x30
+      - series: flotte_nodes{job="small", instance="a", state="up"}
+        values: 2x30
+      - series: flotte_zones{job="cut", instance="a"}
+        values: 3x30
+      - series: flotte_survives_zone{job="cut", instance="a"}
+        values: 0x30
+      - series: flotte_survives_nodes{job="cut", instance="a"}
+        values: 0x30
+      - series: flotte_nodes{job="cut", instance="a", state="up"}
+        values: 3x30
+      - series: flotte_zones{job="cut", instance="b"}
+        values: 3x30
+      - series: flotte_survives_zone{job="cut", instance="b"}
+        values: 1x30
+      - series: flotte_survives_nodes{job="cut", instance="b"}
+        values: 1x30
+      - series: flotte_nodes{job="cut", instance="b", state="up"}
+        values: 3x30
+    alert_rule_test:
+      - {eval_time: 15m, alertname: FlotteZoneAtRisk, exp_alerts: []}
+      - {eval_time: 15m, alertname: FlotteNoNodeToSpare, exp_alerts: []}
+      - eval_time: 25m
+        alertname: FlotteZoneAtRisk
+        exp_alerts:
+          - exp_labels: {severity: warning, job: flotte}
+            exp_annotations:
+              summary: "The Flotte cluster flotte may not survive the loss of a zone"
+              description: "It has three zones or more, but a group needs one of them for its majority, or a node names no zone. `flotte ctl status` names it."
+              runbook_url: deploy/docs/monitoring.md#flottezoneatrisk
+      - eval_time: 25m
+        alertname: FlotteNoNodeToSpare
+        exp_alerts:
+          - exp_labels: {severity: warning, job: flotte}
+            exp_annotations:
+              summary: "The Flotte cluster flotte may not survive the loss of one more node"
+              description: "A group has only a bare majority of its replicas. `flotte ctl status` names the nodes that must not stop."
+              runbook_url: deploy/docs/monitoring.md#flottenonodetospare
+
   - name: a dead node is named by its scrape and counted by the others, once
     interval: 10s
     input_series:

@@ -47,6 +47,30 @@ groups:
           description: "Their clients have to reconnect to other nodes; until then, their durable sessions are offline. `flotte ctl nodes` shows which nodes are down."
           runbook_url: deploy/docs/monitoring.md#flottenodedown
 
+      # A repair begins after ten minutes by default. A node that is cut off sees less than the others, so the best view counts.
+      - alert: FlotteZoneAtRisk
+        expr: max by (namespace, job) (flotte_survives_zone) == 0 and on (namespace, job) max by (namespace, job) (flotte_zones) >= 3
+        for: 20m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The Flotte cluster {{ $labels.job }} may not survive the loss of a zone"
+          description: "It has three zones or more, but a group needs one of them for its majority, or a node names no zone. `flotte ctl status` names it."
+          runbook_url: deploy/docs/monitoring.md#flottezoneatrisk
+
+      # One or two nodes never survive a failure.
+      - alert: FlotteNoNodeToSpare
+        expr: |
+          max by (namespace, job) (flotte_survives_nodes) == 0
+            and on (namespace, job) max by (namespace, job) (sum without (state) (flotte_nodes)) >= 3
+        for: 20m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The Flotte cluster {{ $labels.job }} may not survive the loss of one more node"
+          description: "A group has only a bare majority of its replicas. `flotte ctl status` names the nodes that must not stop."
+          runbook_url: deploy/docs/monitoring.md#flottenonodetospare
+
       # The meta group's leader grants the serve leases. If no node holds one, there is no quorum.
       - alert: FlotteNoQuorum
         expr: max by (namespace, job) (flotte_lease_seconds_left) <= 0

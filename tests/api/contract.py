@@ -23,7 +23,7 @@ BASE = "/api/v1"
 ANSWER_CHECKS = [checks.status_code_conformance, checks.content_type_conformance, checks.response_schema_conformance]
 GENERATED_CHECKS = [check.__name__ for check in ANSWER_CHECKS] + ["unsupported_method", "negative_data_rejection", "ignored_auth"]
 # These change the membership, stop a node or flood its log. Only the walk sends them.
-DANGEROUS = "^(join|leave|recover|drain|setLogLevel)$"
+DANGEROUS = "^(addDeviceTopic|join|leave|recover|drain|setLogLevel)$"
 EXAMPLES = 100 if os.environ.get("FLOTTE_LONG") == "1" else 5
 
 
@@ -97,9 +97,11 @@ class Contract:
         trace = api("POST /traces", 201, body={"topic": "plant/#", "payloads": True})["id"]
         api("POST /publish", body={"topic": "plant/pump", "payload": "on", "qos": 1, "retain": True})
         api("POST /bans", 201, body={"kind": "user", "value": "gone", "duration_s": 600})
-        for name in "nodes groups listeners bridges certificates doctor clients top sessions shares retained retained/levels bans traces".split():
+        for status in 201, 200:
+            api("POST /device-topics", status, body={"pattern": "contract/{client}/state"})
+        for name in "nodes groups listeners bridges certificates doctor clients top sessions shares retained retained/levels device-topics bans traces".split():
             api.items(f"GET /{name}")
-        for name in "status overview me rebalance openapi.json".split():
+        for name in "status overview me rebalance cluster/shape openapi.json".split():
             api(f"GET /{name}")
         for rest in ("NBIRTH/edge", "DBIRTH/edge/pump", "DDEATH/edge/pump"):
             api("POST /publish", body={"topic": f"spBv1.0/plant/{rest}", "payload_base64": "CAE="})
@@ -153,6 +155,7 @@ class Contract:
         api("POST /reload")
         api("POST /log", body={"level": "info", "node": "node-1"})
         api("POST /rebalance", 202)
+        api("POST /cluster/shape", 202, body={"voters": 3})
         api("POST /drain", 202, body={"node": "node-2"})
         api("POST /drain", body={"node": "node-2", "undo": True})
         api("POST /cluster/leave", body={"node": "node-2", "stay": True})

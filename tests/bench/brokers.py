@@ -106,6 +106,10 @@ class Broker:
         """Bytes that the process has written to disk, as counted by the kernel."""
         return int(re.search(r"^write_bytes: (\d+)", Path(f"/proc/{self.pid}/io").read_text(), re.MULTILINE).group(1))
 
+    def disk_mib(self):
+        usage = subprocess.run(["du", "--summarize", "--block-size=1M", self.directory], check=False, capture_output=True, text=True)
+        return int(usage.stdout.split()[0])
+
     def metric(self, name, labels=""):
         """The sum of all series of this name whose labels contain the given text."""
         series = re.findall(rf"^{name}(\{{.*\}})? (\S+)$", self.ask("/metrics") or "", re.MULTILINE)
@@ -116,10 +120,11 @@ class Broker:
         self.process.wait()
 
     def start_again(self):
-        self.spawn(self.process.args)
+        self.spawn(self.process.args, self.settings)
 
     def spawn(self, command, settings=None):
         """The broker leads a process group of its own, so that `stop` reaches its children."""
+        self.settings = settings
         if self.cores:
             command = ["taskset", "--cpu-list", ",".join(map(str, sorted(os.sched_getaffinity(0))[:self.cores])), *command]
         with self.log.open("w") as log:
@@ -132,15 +137,15 @@ class Broker:
         """How `flotte bench` reaches the listener."""
         return {"mqtt": [], "ws": ["--ws"], "mqtts": ["--cafile", str(self.directory / "ca.pem")]}[self.listener]
 
-    def wait_until(self, condition):
-        deadline = time.monotonic() + START_S
+    def wait_until(self, condition, seconds=START_S, pause_s=0.02):
+        deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             if self.process.poll() is not None:
                 raise CannotMeasure(f"{self.program} ended with {self.process.returncode}:\n{self.log_tail()}")
             if result := condition():
                 return result
-            time.sleep(0.02)
-        raise CannotMeasure(f"{self.program} was not ready after {START_S} s:\n{self.log_tail()}")
+            time.sleep(pause_s)
+        raise CannotMeasure(f"{self.program} was not ready after {seconds} s:\n{self.log_tail()}")
 
     def log_tail(self):
         return "".join(self.log.read_text(errors="replace").splitlines(keepends=True)[-20:])
@@ -163,21 +168,28 @@ class Broker:
         self.process.wait()
 
 
-@contextlib.contextmanager
 def three(program, settings=None):
-    """A cluster of three nodes, all of them ready."""
+    return cluster(program, 3, settings)
+
+
+@contextlib.contextmanager
+def cluster(program, nodes, settings=None):
+    """A cluster whose nodes are all ready."""
     with contextlib.ExitStack() as stack:
-        addresses = free_addresses(9)
+        addresses = free_addresses(3 * nodes)
         members = []
-        for place in range(3):
+        for place in range(nodes):
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="flotte-bench-"))
             member = Broker(program, directory)
             stack.callback(member.stop)
-            member.start_member(f"n{place + 1}", addresses[6:], addresses[place::3], settings)
+            member.start_member(f"n{place + 1}", addresses[2 * nodes:], addresses[place::nodes], settings)
             members.append(member)
         for member in members:
             member.wait_until(member.is_ready)
         yield members
+        # One node after the other would wait for a quorum at the end.
+        for member in members:
+            member.kill()
 
 
 @contextlib.contextmanager

@@ -8,6 +8,7 @@ mod authentication;
 mod backup;
 mod commands;
 mod common;
+mod devices;
 mod failures;
 mod hostile;
 mod large;

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use flotte_tests::cluster::STEADY_DOWN_AFTER;
 use flotte_tests::wire::prop;
@@ -81,6 +81,8 @@ pub struct Target {
     pub version: Version,
     /// Whether the broker is Flotte, from which the tests demand more than the standard does.
     pub is_ours: bool,
+    /// The client id that the next call of [`Target::client`] takes, with a durable session.
+    pub owner: Arc<Mutex<Option<String>>>,
 }
 
 impl Target {
@@ -103,7 +105,12 @@ impl Target {
 
     /// A connected client with an id of its own, a clean start and no keep alive.
     pub async fn client(&self) -> Client {
-        self.connect(connect(fresh("c"))).await
+        let owner = self.owner.lock().expect("it is not poisoned").take();
+        let packet = match owner {
+            Some(id) => connect(id).props(props().u32(prop::SESSION_EXPIRY, 300)),
+            None => connect(fresh("c")),
+        };
+        self.connect(packet).await
     }
 
     /// An accepted connection.
@@ -180,6 +187,7 @@ fn run_boxed(place: Place, setting: Setting, version: Version, body: Box<dyn FnO
                 ws: external_ws(),
                 version,
                 is_ours: false,
+                owner: Arc::default(),
             }
         }
     };
@@ -207,6 +215,7 @@ fn own_target(place: Place, setting: Setting, version: Version) -> Target {
             .map(|node| node.listener("ws")),
         version,
         is_ours: true,
+        owner: Arc::default(),
     }
 }
 

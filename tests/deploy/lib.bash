@@ -55,14 +55,18 @@ debian_tool() {
     if command -v "$command"; then
         return 0
     fi
-    if [[ ! -x "$workdir/usr/bin/$command" ]]; then
-        command -v apt-get >/dev/null && command -v dpkg-deb >/dev/null || return 1
-        rm -rf "$workdir"
-        mkdir -p "$workdir"
-        (cd "$workdir" && download "$package" && dpkg-deb -x ./*.deb .) >/dev/null 2>&1 || return 1
-    fi
+    # Another stage may be extracting the same package.
+    { flock 7 && { [[ -x "$workdir/usr/bin/$command" ]] || extract "$package" "$workdir"; }; } 7>"$workdir.lock" || return 1
     "$workdir/usr/bin/$command" --version >/dev/null 2>&1 || return 1
     echo "$workdir/usr/bin/$command"
+}
+
+# extract PACKAGE FOLDER
+extract() {
+    command -v apt-get >/dev/null && command -v dpkg-deb >/dev/null || return 1
+    rm -rf "$2"
+    mkdir -p "$2"
+    (cd "$2" && download "$1" && dpkg-deb -x ./*.deb .) >/dev/null 2>&1
 }
 
 # As with `apt_install`, a fresh machine has no lists of packages yet.

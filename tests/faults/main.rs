@@ -4,7 +4,7 @@
 //! `durable`, breaks several nodes at once and checks durable sessions. A third, in `bridge`, breaks a bridge.
 //!
 //! `FLOTTE_FAULTS_SEED` sets the first seed. `FLOTTE_FAULTS_MINUTES` sets the duration of the ignored long test, which also
-//! changes the membership and has runs with seven nodes. `FLOTTE_FAULTS_RUN` restricts that test to one kind of run.
+//! changes the membership and has runs with seven and nine nodes. `FLOTTE_FAULTS_RUN` restricts that test to one kind of run.
 
 mod actor;
 mod arena;
@@ -46,7 +46,7 @@ const SHOWN_OF_EACH: usize = 3;
 const DURABLE_SESSIONS: u64 = 4;
 /// The kinds of long runs. The seed selects one entry.
 const RUNS: [&[&str]; 6] = [
-    &["durable"],
+    &["zones", "durable"],
     &["live"],
     &["single", "seven"],
     &["mixed"],
@@ -311,6 +311,11 @@ fn durable_sessions_outlive_faults_of_a_cluster_of_one() {
 }
 
 #[test]
+fn nine_nodes_serve_through_the_cut_and_the_loss_of_a_zone() {
+    block_on(durable::run(first_seed(), Length::Short, Setting::Zones));
+}
+
+#[test]
 fn a_bridge_loses_nothing_on_a_connection_that_breaks() {
     block_on(bridge::run(first_seed(), 1));
 }
@@ -349,6 +354,7 @@ fn long_run(seed: u64, kind: &str) {
         ("bridge", _) => block_on(bridge::run(seed, 6)),
         ("single", _) => durable(Setting::Single),
         ("seven", _) => durable(Setting::Seven),
+        ("zones", _) => durable(Setting::Zones),
         ("upgraded", Some(old)) => durable(Setting::UpgradedFrom(old)),
         ("durable" | "upgraded", _) => durable(Setting::Three),
         _ => panic!(

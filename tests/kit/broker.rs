@@ -515,21 +515,18 @@ mod tests {
     }
 
     /// A stub node: prints a ready line with its MQTT address, and exits with code 0 on SIGTERM.
+    /// A shell runs its trap only between commands, so no command of the stub may block.
     fn stand_in() -> Launch {
         use std::os::unix::fs::PermissionsExt as _;
         let script = fresh_dir("stand-in").join("flotte");
         let text = "#!/bin/sh\necho starting >&2\nfor a; do case $p in --mqtt-bind) m=$a;; esac; p=$a; done\n\
                     trap 'exit 0' TERM\necho \"ready mqtt=$m admin=127.0.0.1:9\" >&2\n\
-                    while :; do read -r _ <&3; done 3<>\"$5/fifo\"\n";
+                    while :; do sleep 0.05; done\n";
         std::fs::write(&script, text).expect("the script can be written");
         std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755))
             .expect("it is ours");
-        let dir = fresh_dir("stand-in-data");
-        let made = Command::new("mkfifo").arg(dir.join("fifo")).status();
-        assert!(made.is_ok_and(|status| status.success()));
         Launch::new("standin")
             .program(&script)
-            .data_dir(&dir)
             .bind("mqtt", ([127, 0, 0, 1], 4321).into())
     }
 

@@ -23,12 +23,29 @@ pub fn free_address() -> SocketAddr {
         if let Some(address) = addresses.find(|address| TcpListener::bind(address).is_ok()) {
             return address;
         }
-        let mut starts = CANDIDATES.step_by(BLOCK.into());
-        let block = starts.find_map(|start| Some((start, claim(&format!("ports-{start}"))?)));
-        let (start, socket) = block.expect("a free block of ports");
+        let (start, socket) = unclaimed_blocks().next().expect("a free block of ports");
         claims.push(socket);
         *unused = start..start + BLOCK;
     }
+}
+
+/// The first of 100 consecutive ports that are free now and given to no other test.
+pub fn free_block() -> u16 {
+    let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
+    let block = unclaimed_blocks().find(|(start, _)| (*start..start + BLOCK).all(is_free));
+    let (start, socket) = block.expect("a free block of ports");
+    BLOCKS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .0
+        .push(socket);
+    start
+}
+
+/// Claims one block after the other, and gives its first port with the claim.
+fn unclaimed_blocks() -> impl Iterator<Item = (u16, UnixDatagram)> {
+    let starts = CANDIDATES.step_by(BLOCK.into());
+    starts.filter_map(|start| Some((start, claim(&format!("ports-{start}"))?)))
 }
 
 /// Takes a lock for the whole machine. It is an abstract socket name, which the kernel frees even if the process crashes.

@@ -47,7 +47,7 @@ stage_timing() {
 
 # Prints a regular expression for the cluster tests that compare latencies. They run alone.
 timing_tests() {
-    local regex='without_blocking_others|beside_other_traffic|^large::a_paused_node|^large::a_slow_subscriber'
+    local regex='without_blocking_others|beside_other_traffic|^large::a_paused_node|^large::a_slow_subscriber|^large::pauses::'
     ((!FLOTTE_LONG)) || regex+='|^upgrade::.*rolling|^large::|::many_retained::|::interruptions::|^hostile::many::'
     echo "$regex"
 }

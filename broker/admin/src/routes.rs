@@ -10,7 +10,7 @@ use crate::endpoints::clients::{self, acl, bans, sessions, shares, subscriptions
 use crate::endpoints::cluster::{
     bridges, doctor, groups, membership, nodes, orders, overview, recover, reload, status,
 };
-use crate::endpoints::messages::{publish, retained_levels, topics};
+use crate::endpoints::messages::{device_topics, publish, retained_levels, topics};
 use crate::endpoints::{me, monitoring, openapi, sparkplug, why};
 use crate::problem;
 use crate::server::routing::Routes;
@@ -54,6 +54,8 @@ fn cluster(routes: Routes) -> Routes {
         .get("/bridges", bridges::bridges)
         .post("/cluster/join", membership::join)
         .post("/cluster/leave", membership::leave)
+        .get("/cluster/shape", membership::shape)
+        .post("/cluster/shape", membership::reshape)
         .get("/rebalance", membership::rebalanced)
         .post("/rebalance", membership::begin_rebalance)
         .post("/recover", recover::recover)
@@ -88,6 +90,8 @@ fn messages(routes: Routes) -> Routes {
         .get("/retained", topics::retained)
         .delete("/retained", topics::delete)
         .get("/retained/levels", retained_levels::levels)
+        .get("/device-topics", device_topics::list)
+        .post("/device-topics", device_topics::add)
         .get("/sparkplug", sparkplug::list)
 }
 

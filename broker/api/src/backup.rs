@@ -26,6 +26,9 @@ pub struct Backup {
     pub subscriptions: u64,
     /// Shared subscriptions that have a queue.
     pub shares: u64,
+    /// The patterns of device topics that its cluster had.
+    #[serde(default)]
+    pub device_topics: Vec<String>,
 }
 
 /// Numbers of retained messages, durable sessions and queued messages. A message counts once for each queue that holds it.
@@ -45,6 +48,9 @@ pub struct RestoreQuery {
     /// Restore the backup even if it exceeds limits of this node.
     #[serde(default)]
     pub over_limits: bool,
+    /// Do not add the backup's patterns of device topics to the cluster.
+    #[serde(default)]
+    pub without_device_topics: bool,
 }
 
 /// `GET` and `DELETE /api/v1/restore`.
@@ -73,6 +79,9 @@ pub struct Restored {
     pub skipped: Option<Items>,
     /// The limits of the node that the backup exceeds.
     pub over_limits: Vec<String>,
+    /// Each pattern of device topics that was not added to the cluster, with the reason.
+    #[serde(default)]
+    pub patterns_left_out: Vec<String>,
 }
 
 impl From<&Contents> for Backup {
@@ -87,6 +96,7 @@ impl From<&Contents> for Backup {
             items: contents.items.into(),
             subscriptions: contents.subscriptions,
             shares: contents.shares,
+            device_topics: contents.device_topics.clone(),
         }
     }
 }

@@ -160,8 +160,8 @@ pub struct Certificate {
 pub struct Finding {
     /// The node's name.
     pub node: String,
-    /// "status", "open_files", "clock", "disk_sync", "disk_space", "dns", "ports", "certificates", "versions", "voters" or
-    /// "backlogs". Later versions may add checks.
+    /// "status", "open_files", "clock", "disk_sync", "disk_space", "dns", "ports", "certificates", "versions", "voters",
+    /// "survival" or "backlogs". Later versions may add checks.
     pub check: String,
     /// How bad it is.
     pub verdict: Verdict,

@@ -1,4 +1,4 @@
-//! Operations on the cluster and on a node: join, leave, drain, rebalance, reload and the log level.
+//! Operations on the cluster and on a node: join, leave, reshape, drain, rebalance, reload and the log level.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -16,6 +16,50 @@ pub struct Leave {
     /// Cancel an earlier request to leave.
     #[serde(default)]
     pub stay: bool,
+}
+
+/// `POST /api/v1/cluster/shape`: changes the number of voters or of replicas. An unset value stays as it is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Reshape {
+    /// The number of voters in the meta group: 3 or 5.
+    #[serde(default)]
+    pub voters: Option<u32>,
+    /// The number of replicas of each session group: 1 to 7.
+    #[serde(default)]
+    pub replication_factor: Option<u32>,
+}
+
+/// `/api/v1/cluster/shape`: the number of voters and replicas that the cluster should have, and where they are.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Shape {
+    /// The most voters that the meta group has.
+    pub voters: u32,
+    /// The most replicas that a session group has.
+    pub replication_factor: u32,
+    /// The names of the meta group's voters.
+    pub meta_voters: Vec<String>,
+    /// The session groups.
+    pub groups: Vec<PlacedGroup>,
+    /// How many of them have the right number of replicas and do not move.
+    pub groups_done: u64,
+    /// All groups have the right number of voters, and no move is pending.
+    pub done: bool,
+    /// Why nothing moves, although the cluster is not done.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waits: Option<String>,
+}
+
+/// The nodes of a session group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PlacedGroup {
+    /// The number of the group.
+    pub group: u32,
+    /// The names of the nodes that have its replicas, or are getting them.
+    pub nodes: Vec<String>,
+    /// Set while the group moves: its nodes before the move. Empty if an older version began the move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moves_from: Option<Vec<String>>,
 }
 
 /// `POST /api/v1/cluster/join`: asks a single node to join another cluster.

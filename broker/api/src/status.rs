@@ -37,6 +37,39 @@ pub struct Status {
     /// Problems that need an operator's attention.
     #[serde(default)]
     pub problems: Vec<String>,
+    /// `None` while the node knows no cluster, or if its version does not report it.
+    #[serde(default)]
+    pub survives: Option<Survival>,
+}
+
+/// The failures after which every group would still have a majority. Nodes that are down, or that the answering node does not
+/// reach, count as lost already.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Survival {
+    /// What the cluster would survive, as in "the loss of any one zone, or of any one node".
+    pub summary: String,
+    /// How many further nodes may fail, whichever they are. `None` if a group has no majority now.
+    pub nodes: Option<u32>,
+    /// Whether every member names its zone, and any one zone may fail.
+    pub any_zone: bool,
+    /// The names of the nodes whose loss alone would cost a group its majority.
+    pub critical_nodes: Vec<String>,
+    /// The zones that the members name, by name.
+    pub zones: Vec<Zone>,
+    /// One sentence for each weakness, with its remedy.
+    pub warnings: Vec<String>,
+}
+
+/// Nodes that can fail together.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Zone {
+    pub name: String,
+    /// The number of its members.
+    pub nodes: u32,
+    /// How many of them are up and reached.
+    pub up: u32,
+    /// The groups that would have no majority without this zone. 0 is the meta group.
+    pub needed_by: Vec<u32>,
 }
 
 /// The node that answers.
@@ -79,6 +112,9 @@ pub struct Node {
     pub incarnation: u64,
     /// The address at which other nodes reach this member.
     pub address: String,
+    /// The member's `node.zone`. `None` if it names none, and until all members support zones.
+    #[serde(default)]
+    pub zone: Option<String>,
     /// Whether it leads the meta group.
     pub leader: bool,
     /// Whether it votes in the meta group.

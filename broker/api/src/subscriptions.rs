@@ -90,9 +90,31 @@ pub struct Share {
     /// Whether the messages wait in one queue in the cluster. Otherwise they wait at the members.
     #[serde(default)]
     pub durable: bool,
+    /// The parts of the queue in the session groups, in the order of the groups. Empty if one group keeps the whole queue.
+    #[serde(default)]
+    pub lanes: Vec<Lane>,
     /// At most 100 members, those with the longest backlog first.
     #[serde(default)]
     pub members: Vec<Member>,
+}
+
+/// The part of a shared subscription's queue that one session group keeps.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Lane {
+    /// The number of the session group.
+    pub group: u32,
+    /// Whether this group decides when the queue ends. It also counts the members.
+    pub home: bool,
+    /// Messages that no member has acknowledged.
+    pub messages: u64,
+    /// How many of `messages` are not assigned to a member.
+    pub waiting: u64,
+    /// The size of the lane.
+    pub bytes: u64,
+    /// The age of the oldest message.
+    pub oldest_s: Option<u64>,
+    /// Messages that the full lane has dropped or refused.
+    pub dropped: u64,
 }
 
 /// A member of a shared subscription.

@@ -33,6 +33,8 @@ use super::translation::{Route, Translation};
 
 /// How often a node checks whether the bridge is free, and the node that holds it checks its lease and the drain.
 const POLL: Duration = Duration::from_millis(100);
+/// How often a node checks that if it must ask another node.
+const POLL_FAR: Duration = Duration::from_secs(1);
 /// A relay that lasted this long was good, even if nothing crossed. The next pause is then the shortest.
 const GOOD_AFTER: Duration = Duration::from_secs(5);
 
@@ -83,13 +85,18 @@ impl Supervisor {
             let cluster = self.shared.cluster();
             let has_queues = cluster.feature_level() >= FeatureLevel::DURABLE_SESSIONS;
             let may_hold = has_queues && cluster.lease().held() && !self.is_draining();
-            if let Some(vacancy) = may_hold.then(|| cluster.vacancy(&id)).flatten() {
+            if may_hold && let Some(vacancy) = cluster.vacancy(&id).await {
                 match self.local.lock(vacancy).await {
                     Ok(lock) => self.hold(lock).await,
                     Err(error) => debug!(%error, "the bridge was not taken"),
                 }
             }
-            sleep(POLL).await;
+            sleep(if cluster.has_replica_for(&id) {
+                POLL
+            } else {
+                POLL_FAR
+            })
+            .await;
         }
     }
 
@@ -170,7 +177,7 @@ impl Supervisor {
             client.limits().map(configured) == Some(configured(self.local.limits))
                 && self.routes.for_queue(&stored).packets().is_empty()
         });
-        is_right.or_else(|| cluster.vacancy(&id).map(|_| false))
+        is_right.or_else(|| cluster.has_replica_for(&id).then_some(false))
     }
 
     /// Makes the local session queue messages, also if the remote broker was never reached.

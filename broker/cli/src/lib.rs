@@ -172,7 +172,7 @@ mod tests {
             "flotte serve --bind x",
             "flotte pub -t a",
             "flotte sub",
-            "flotte dev --nodes 6",
+            "flotte dev --nodes 99",
             "flotte bench",
             "flotte verify -q 0",
             "flotte verify --subscribers 0",

@@ -18,6 +18,12 @@ pub fn a_file() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
 }
 
+/// Reads a file that holds one short value.
+fn word_in_file(path: &str) -> Result<String, String> {
+    let text = flotte_text::text_file::read(path.as_ref(), 1_024).map_err(|why| why.to_string())?;
+    Ok(text.trim().to_owned())
+}
+
 /// `flotte dev` sets this variable to its pid, so that its nodes exit when it dies.
 pub const DEV_PARENT_VARIABLE: &str = "FLOTTE_DEV_PARENT";
 
@@ -29,6 +35,12 @@ pub struct Arguments {
     /// The name of this node in the cluster.
     #[arg(long, value_name = "NAME")]
     pub node_name: Option<String>,
+    /// The zone of this node.
+    #[arg(long, value_name = "NAME")]
+    pub zone: Option<String>,
+    /// A file with the zone of this node. An empty file means no zone.
+    #[arg(long, value_name = "FILE", conflicts_with = "zone", value_parser = word_in_file)]
+    pub zone_file: Option<String>,
     /// Where this node keeps its data.
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<String>,
@@ -124,6 +136,8 @@ impl Arguments {
         });
         [
             word("--node-name", "node.name", self.node_name),
+            word("--zone", "node.zone", self.zone),
+            word("--zone-file", "node.zone", self.zone_file),
             word("--data-dir", "node.data_dir", self.data_dir),
             word("--mqtt-bind", "listener.mqtt.bind", self.mqtt_bind),
             word("--ws-bind", "listener.ws.bind", self.ws_bind),

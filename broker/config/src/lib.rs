@@ -25,7 +25,7 @@ pub use sections::{
 };
 pub use values::address::Address;
 pub use values::discover::DiscoverDns;
-pub use values::types::{HostPort, ListenerName, NoHostPort, NoSize, NodeName, Size};
+pub use values::types::{HostPort, ListenerName, NoHostPort, NoSize, NodeName, Size, ZoneName};
 pub use values::url::Url;
 pub use values::value::{Raw, quoted};
 pub use values::{host, network};

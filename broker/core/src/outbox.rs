@@ -33,6 +33,7 @@ pub async fn publish(
     wanted: Wanted,
 ) -> Option<AllEnqueued> {
     let (author, ended_index) = (entry.message.author.clone(), entry.message.ended_index);
+    let ended_ms = entry.message.ended_ms;
     let Some(mut message) = outgoing(entry, key) else {
         warn!("cannot decode a will");
         return Some(done());
@@ -50,6 +51,16 @@ pub async fn publish(
     if cluster.will_yields(&message.topic, client, ended_index) {
         return Some(superseded(&shared, &message));
     }
+    // The group of a device topic checks a retained will itself. Asking it first is needed only if something precedes that.
+    let asks_group = ended_index > 0 && (!message.retain || shared.config.sparkplug.aware);
+    if asks_group
+        && (cluster
+            .device_will_yields(&message.topic, client, ended_ms)
+            .await)
+            .ok()?
+    {
+        return Some(superseded(&shared, &message));
+    }
     if shared.config.sparkplug.aware {
         // The client may have connected before the cluster was aware.
         if shared.config.sparkplug.reserves(&message.topic) {
@@ -58,7 +69,7 @@ pub async fn publish(
         }
         crate::sparkplug::store(&shared, &mut message).await.ok()?;
     }
-    route(shared, message, ended_index, wanted).await
+    route(shared, message, ended_index, ended_ms, wanted).await
 }
 
 fn superseded(shared: &Shared, will: &Outgoing) -> AllEnqueued {
@@ -96,23 +107,24 @@ async fn route(
     shared: Arc<Shared>,
     mut message: Outgoing,
     ended_index: u64,
+    ended_ms: u64,
     wanted: Wanted,
 ) -> Option<AllEnqueued> {
     if message.retain {
         message.routing = shared.cluster().begin_routing();
         let retain = Retain {
             ended_index,
+            ended_ms,
             ..retain_command(&message, RetainRefusal::Silent)
         };
         match shared.cluster().retain(retain, None).await {
-            Ok((index, RetainResult::Stored | RetainResult::Deleted)) => {
-                message.retain_index = index
-            }
             Ok((_, RetainResult::Quota)) => {
                 counter!("flotte_retained_refused_total", "reason" => "quota").increment(1);
             }
             Ok((_, RetainResult::Overtaken)) => return Some(superseded(&shared, &message)),
-            Err(_) => return None,
+            // The next attempt finds the group of the new pattern.
+            Ok((_, RetainResult::Moved)) | Err(_) => return None,
+            Ok((index, stored)) => message.handle_retained(index, stored),
         }
     }
     let start = shared.cluster().me();
@@ -149,6 +161,7 @@ fn outgoing(entry: OutboxEntry, key: OutboxKey) -> Option<Outgoing> {
             expires_at_ms,
         },
         retain_index: 0,
+        skips_owner: false,
         routing: None,
         dedup_key: Some(key),
         origin: None,

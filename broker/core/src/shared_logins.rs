@@ -1,4 +1,4 @@
-//! Asks every other node for the logins that it has verified, so that its clients need no slow hash here if it dies.
+//! Asks other nodes for the logins that they know, so that their clients need no slow hash here if they die.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 pub async fn learn(shared: Arc<Shared>) {
     let (shared, cluster) = (&*shared, shared.cluster());
     let mut cursors: HashMap<NodeId, LoginsRequest> = HashMap::new();
-    let mut filled = None;
+    let (mut filled, mut round) = (None, 0);
     while let Some(table) = shared.auth.password_table_id()
         && cluster.shares_logins()
     {
@@ -25,13 +25,30 @@ pub async fn learn(shared: Arc<Shared>) {
         if filled.replace(table) != Some(table) {
             cursors.clear();
         }
-        let round = cluster.other_up_nodes().into_iter().map(|node| {
-            let cursor = cursors.get(&node).copied().unwrap_or_default();
-            async move { (node, catch_up(shared, node, cursor).await) }
-        });
-        cursors = join_all(round).await.into_iter().collect();
+        let others = cluster.other_up_nodes();
+        cursors.retain(|node, _| others.contains(node));
+        let asked = partners(cluster.node_id(), others, round)
+            .into_iter()
+            .map(|node| {
+                let cursor = cursors.get(&node).copied().unwrap_or_default();
+                async move { (node, catch_up(shared, node, cursor).await) }
+            });
+        cursors.extend(join_all(asked).await);
+        round = round.wrapping_add(1);
         tokio::time::sleep(ASK_EVERY).await;
     }
+}
+
+/// The two nodes to ask in a round. In the ring of ids, these are the next node and the one 2, 4, 8 or more places ahead. Each
+/// node passes on what it has learned, so a login reaches all N nodes within about log2(N) rounds. `others` is sorted.
+fn partners(me: NodeId, mut others: Vec<NodeId>, round: u32) -> Vec<NodeId> {
+    let before = others.partition_point(|id| *id < me);
+    others.rotate_left(before);
+    if others.len() <= 2 {
+        return others;
+    }
+    let far = 2 << (round % others.len().ilog2());
+    vec![others[0], others[far - 1]]
 }
 
 /// Reads the logins of one node from `cursor` on. Returns the cursor for the next round.
@@ -44,4 +61,23 @@ async fn catch_up(shared: &Shared, node: NodeId, mut cursor: LoginsRequest) -> L
         cursor = next;
     }
     cursor
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_reaches_a_hundred_nodes_in_seven_rounds() {
+        let mut knowing = vec![NodeId(40)];
+        for round in 0..7 {
+            let all = || (0..100).map(NodeId);
+            let asked = |me| partners(me, all().filter(|id| *id != me).collect(), round);
+            let knows = |id: &NodeId| knowing.contains(id);
+            knowing = all()
+                .filter(|me| knows(me) || asked(*me).iter().any(knows))
+                .collect();
+        }
+        assert_eq!(knowing.len(), 100);
+    }
 }

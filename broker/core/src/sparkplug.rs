@@ -99,7 +99,7 @@ pub async fn store(shared: &Shared, original: &mut Outgoing) -> Result<(), Refus
         (_, RetainResult::Quota) => {
             counter!("flotte_retained_refused_total", "reason" => "quota").increment(1);
         }
-        (index, RetainResult::Stored | RetainResult::Deleted) => message.retain_index = index,
+        (index, stored) => message.handle_retained(index, stored),
     }
     if record.kind.is_birth() {
         // Without an origin it would count as a `$SYS` message. No fence applies to the empty client id.

@@ -2,6 +2,7 @@
 //! It does no IO, reads no clock and draws no randomness.
 
 pub mod codec;
+pub mod cow_map;
 pub mod error;
 pub mod packet;
 pub mod property;

@@ -6,7 +6,7 @@ import { h, redraw } from "../dom.js";
 import { NONE, bytes, capital, count, plural, words } from "../format.js";
 import { ONCE, poll } from "../poll.js";
 import { href } from "../route.js";
-import { action, ago, badge, button, card, heading, loaded, muted, note, sentence, table, tag, unseen } from "../widgets.js";
+import { action, ago, badge, button, card, heading, loaded, muted, note, oldMark, sentence, table, tag, unseen } from "../widgets.js";
 
 const VERDICTS = { ok: ["ok", "ok"], warn: ["warn", "warning"], fail: ["bad", "failed"] };
 
@@ -16,7 +16,20 @@ export function restartedLast(nodes) {
   return started.toSorted((a, b) => Date.parse(b.started_at) - Date.parse(a.started_at))[0];
 }
 
-export function nodes({ signal }) {
+/** What the cluster would survive, from the source of GET /status. */
+export function survival(status) {
+  const survives = status?.data?.survives;
+  if (!survives) return null;
+  const tone = survives.nodes == null ? "bad" : survives.warnings.length ? "warn" : "info";
+  return note(
+    tone,
+    h("strong", `The cluster would survive ${survives.summary}.`),
+    oldMark(),
+    survives.warnings.map((warning) => h("p", sentence(`${warning}.`))),
+  );
+}
+
+export function nodes({ signal, status }) {
   const members = poll(signal, (get) => get("nodes"));
   const groups = poll(signal, (get) => get("groups"), 5000);
   // The checks write to the disks, so they run only on request.
@@ -27,6 +40,8 @@ export function nodes({ signal }) {
   };
   return () => [
     heading("Nodes", "Drain a node before you stop it: its clients move to the others."),
+    survival(status),
+    status?.data?.survives?.zones.length > 0 && card({ title: "Zones" }, zoneTable(status.data.survives.zones)),
     card(
       { title: "Members" },
       loaded(members, ({ items }) => memberTable(items, members.refresh)),
@@ -43,6 +58,17 @@ export function nodes({ signal }) {
   ];
 }
 
+function zoneTable(zones) {
+  const loss = ({ needed_by }) =>
+    needed_by.length ? badge("warn", `no majority in ${plural(needed_by.length, "group")}`) : badge("ok", "all groups serve");
+  const columns = [
+    ["Zone", ({ name }) => h("strong", name)],
+    ["Nodes up", ({ up, nodes }) => `${up} of ${nodes}`],
+    ["Without it", loss],
+  ];
+  return table("Zones", columns, zones, ({ name }) => name);
+}
+
 function memberTable(items, refresh) {
   const last = restartedLast(items);
   const drain = (node) =>
@@ -50,6 +76,7 @@ function memberTable(items, refresh) {
   const columns = [
     ["Node", (node) => h("strong", node.name)],
     ["State", state],
+    ...(items.some((node) => node.zone) ? [["Zone", (node) => node.zone ?? NONE]] : []),
     [
       "Started",
       (node) => h("div.badges", ago(node.started_at), node === last && items.length > 1 && badge("info", "restarted last")),

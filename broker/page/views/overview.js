@@ -8,7 +8,7 @@ import { History } from "../history.js";
 import { poll } from "../poll.js";
 import { href, remember } from "../route.js";
 import { ago, bar, card, choice, empty, fullIn, heading, loaded, name, note, oldMark, sentence, table } from "../widgets.js";
-import { restartedLast } from "./nodes.js";
+import { restartedLast, survival } from "./nodes.js";
 import { queueHref, queueState } from "./slow.js";
 
 const TILES_EVERY_MS = 4000;
@@ -72,7 +72,7 @@ const CHARTS = [
   { title: "Memory", format: bytes, steps: "bytes", lines: byNode("memory_bytes") },
 ];
 
-export function overview({ signal, params }) {
+export function overview({ signal, params, status }) {
   const history = new History();
   const charts = CHARTS.map((spec) => new Chart(signal, spec));
   let totals = {};
@@ -117,7 +117,7 @@ export function overview({ signal, params }) {
     // The sentences have numbers that keep changing, so a screen reader hears only their count.
     h("span.unseen", { role: "status" }, source.data && `The nodes report ${plural(source.data.problems.length, "problem")}.`),
     loaded(source, ({ problems, missing, nodes }) => [
-      h("div.problems", problems.map(problem), problems.length === 0 && !missing?.length && noProblem(totals)),
+      h("div.problems", problems.map(problem), problems.length === 0 && !missing?.length && noProblem(totals), survival(status)),
       h("div.tiles", clientsTile(totals), slowestTile(slowest), dropsTile(totals), restartTile(members)),
       history.names().length
         ? h(

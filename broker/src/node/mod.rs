@@ -38,8 +38,8 @@ use crate::ports;
 use flotte_core::session::Limits;
 use settings::cluster_config;
 
-/// Maximum threads for consensus, links and the admin port. Each additional thread costs wake-ups.
-const CLUSTER_THREADS_MAX: usize = 2;
+/// Maximum threads for consensus, links and the admin port. They get half of the cores. Busy groups apply on further threads.
+const CLUSTER_THREADS_MAX: usize = 16;
 /// How long a node that is Up waits for its replicas to catch up before it accepts clients.
 const CATCH_UP_MAX: Duration = Duration::from_secs(3);
 /// How long the worker threads may take to exit.

@@ -21,7 +21,11 @@ type Checked = Result<(), String>;
 /// Validates a record of a file.
 pub fn record(record: &Record) -> Checked {
     match record {
-        Record::Head(head) => require(head.id != 0, "the id of the backup"),
+        Record::Head(head) => {
+            require(head.id != 0, "the id of the backup")?;
+            let patterns = flotte_mqtt::topic::DeviceTopics::parse(&head.device_topics);
+            require(patterns.is_ok(), "the patterns of device topics")
+        }
         Record::Retained(one) => retained(one),
         Record::Session(one) => session(one),
         Record::Share(one) => share(one),

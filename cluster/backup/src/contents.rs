@@ -1,14 +1,16 @@
 //! Verifies a backup file and counts what it holds.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
+use flotte_cluster_base::id::GroupId;
+use flotte_mqtt::topic::DeviceTopics;
 use flotte_proto::BackupQueueSize;
 use flotte_proto::backup_record::Record;
 
 use super::file::{Decoder, FileError};
 
 /// What a backup holds.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Contents {
     /// The random id of the backup.
     pub id: u64,
@@ -16,6 +18,8 @@ pub struct Contents {
     pub cluster_id: u64,
     /// When it began, in ms since the Unix epoch.
     pub time_ms: u64,
+    /// The patterns of device topics that its cluster had.
+    pub device_topics: Vec<String>,
     /// The size of the file.
     pub bytes: u64,
     /// Its messages and sessions.
@@ -25,6 +29,8 @@ pub struct Contents {
     pub shares: u64,
     /// The topics, properties and payloads of all retained messages.
     pub retained_bytes: u64,
+    /// The number and the bytes of the retained messages that each group would store: see [`Verifier::for_groups`].
+    pub retained_by_group: BTreeMap<GroupId, (u64, u64)>,
     pub retained_payload_max: u64,
     pub user_sessions_max: u64,
     pub queue_messages_max: u64,
@@ -48,9 +54,21 @@ pub struct Verifier {
     contents: Contents,
     /// Sessions by user. Bounded by the users in the file.
     users: HashMap<Option<String>, u64>,
+    /// The session groups of the cluster that will restore the file. With 0, all retained messages count for the meta group.
+    groups: u32,
+    /// The patterns in the head of the file.
+    patterns: DeviceTopics,
 }
 
 impl Verifier {
+    /// A verifier that counts the retained messages of device topics for the session groups of their owners.
+    pub fn for_groups(groups: u32) -> Self {
+        Self {
+            groups,
+            ..Self::default()
+        }
+    }
+
     /// Takes the next bytes of the file. After an error the verifier must not be used.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), FileError> {
         self.decoder.push(bytes);
@@ -70,7 +88,7 @@ impl Verifier {
         let bytes = self.decoder.finish()?;
         Ok(Contents {
             bytes,
-            ..self.contents
+            ..self.contents.clone()
         })
     }
 
@@ -79,12 +97,25 @@ impl Verifier {
         match record {
             Record::Head(head) => {
                 (all.id, all.cluster_id, all.time_ms) = (head.id, head.cluster_id, head.time_ms);
+                // The decoder has checked the patterns.
+                self.patterns = DeviceTopics::parse(&head.device_topics).unwrap_or_default();
+                all.device_topics = head.device_topics;
             }
             Record::Retained(one) => {
                 let inside = one.topic.len() + one.properties.len() + one.payload.len();
                 let payload = one.payload.len() as u64 + one.parts_bytes - one.properties_bytes;
                 all.items.retained += 1;
-                all.retained_bytes += inside as u64 + one.parts_bytes;
+                let bytes = inside as u64 + one.parts_bytes;
+                all.retained_bytes += bytes;
+                let topic = str::from_utf8(&one.topic).unwrap_or_default();
+                let group = match self.patterns.place_of(topic) {
+                    Some((_, _, owner)) if self.groups > 0 => {
+                        GroupId::of(owner.as_bytes(), self.groups)
+                    }
+                    _ => GroupId::META,
+                };
+                let sum = all.retained_by_group.entry(group).or_default();
+                *sum = (sum.0 + 1, sum.1 + bytes);
                 all.retained_payload_max = all.retained_payload_max.max(payload);
             }
             Record::Session(one) => {
@@ -110,6 +141,15 @@ impl Verifier {
 }
 
 impl Contents {
+    /// The number and the bytes of the retained messages on a node that `holds` some of the groups.
+    pub fn retained_in(&self, holds: impl Fn(GroupId) -> bool) -> (u64, u64) {
+        let held = self
+            .retained_by_group
+            .iter()
+            .filter(|(group, _)| holds(**group));
+        held.fold((0, 0), |sum, (_, one)| (sum.0 + one.0, sum.1 + one.1))
+    }
+
     fn count_queue(&mut self, size: BackupQueueSize) {
         self.queue_messages_max = self.queue_messages_max.max(size.messages);
         if size.messages > 1 {

@@ -55,8 +55,8 @@ pub enum Error {
     /// Another restore, or an undo, began later.
     #[error("another `flotte ctl restore` has taken over: see its result")]
     Superseded,
-    /// This node's disk is full.
-    #[error("the disk of this node is full: make room, then try again")]
+    /// This node's disk is full, or a group has no majority with room.
+    #[error("the disk of this node is full, or those of a group are: make room, then try again")]
     DiskFull,
     /// This node cannot write or read its copy of the file.
     #[error("this node cannot keep a copy of the backup in its data directory: {0}")]

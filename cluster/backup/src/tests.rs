@@ -1,5 +1,6 @@
 //! Tests of the file format.
 
+use flotte_cluster_base::id::GroupId;
 use flotte_proto::backup_record::Record;
 use flotte_proto::{BackupHead, BackupMessage, BackupSession, BackupSubscription};
 
@@ -105,4 +106,29 @@ fn a_missing_frame_and_wrong_records_are_damage() {
 fn a_backup_that_its_node_gave_up_says_why() {
     let file = frames(vec![head(), Record::Failed("no leader".into())]).concat();
     assert_eq!(verify(&file, 9), Err(FileError::Failed("no leader".into())));
+}
+
+#[test]
+fn messages_of_device_topics_count_only_for_the_group_of_their_owner() {
+    let head = Record::Head(BackupHead {
+        id: 7,
+        device_topics: vec!["f/{client}".to_owned()],
+        ..BackupHead::default()
+    });
+    let records = vec![
+        head,
+        retained("f/a", 0),
+        retained("t", 0),
+        Record::End(true),
+    ];
+    let file = frames(records).concat();
+    let held = |groups, group: GroupId| {
+        let mut verifier = Verifier::for_groups(groups);
+        verifier.push(&file).expect("a good file");
+        let found = verifier.finish().expect("a complete file");
+        found.retained_in(|one| one == group)
+    };
+    assert_eq!(held(8, GroupId::META), (1, 2));
+    assert_eq!(held(8, GroupId::of(b"a", 8)), (1, 4));
+    assert_eq!(held(0, GroupId::META), (2, 6));
 }

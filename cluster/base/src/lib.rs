@@ -8,6 +8,7 @@ pub mod fatal;
 pub mod glob;
 pub mod grant;
 pub mod id;
+pub mod lanes;
 pub mod level;
 pub mod log_limit;
 pub mod machine;

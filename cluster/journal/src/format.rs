@@ -16,6 +16,9 @@ pub(super) const RECORD_HEADER: usize = 48;
 /// The format this program reads and writes.
 pub(super) const VERSION: u32 = 1;
 
+/// The `term` of a `Truncate` record that resets a log. From feature level 9 on.
+pub(super) const RESET: u64 = 1;
+
 const MAGIC: [u8; 8] = *b"FLOTTEJL";
 const ALIGN: usize = 8;
 
@@ -86,7 +89,7 @@ pub(super) enum Kind {
     Entry = 2,
     /// The latest vote of a group; its bytes are the data.
     Vote = 3,
-    /// Removes all entries of the group from `index` on.
+    /// Removes all entries of the group from `index` on. If `term` is [`RESET`], it also removes the purge mark.
     Truncate = 4,
     /// Removes all entries of the group up to `index`. `term` is the term of that entry.
     Purge = 5,

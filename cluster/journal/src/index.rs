@@ -231,6 +231,11 @@ impl Index {
         Ok(())
     }
 
+    pub(super) fn reset(&mut self, id: GroupId) -> Result<(), JournalError> {
+        self.groups.entry(id).or_default().purged = None;
+        self.truncate(id, 0)
+    }
+
     /// Returns the resulting purge mark. A mark at or below the current mark changes nothing.
     pub(super) fn purge(&mut self, id: GroupId, upto: Mark) -> Result<Mark, JournalError> {
         let group = self.groups.entry(id).or_default();
@@ -358,6 +363,11 @@ impl Index {
 
     pub(super) fn replay_truncate(&mut self, id: GroupId, from: u64) {
         self.groups.entry(id).or_default().cut_back(from);
+    }
+
+    pub(super) fn replay_reset(&mut self, id: GroupId) {
+        self.groups.entry(id).or_default().purged = None;
+        self.replay_truncate(id, 0);
     }
 
     pub(super) fn replay_purge(&mut self, id: GroupId, upto: Mark) {

@@ -17,6 +17,7 @@
 //! - Part of each segment is reserved for votes, truncations and purges. On a full disk appends are rejected, but purges still
 //!   work.
 
+mod control;
 mod disk;
 mod error;
 mod format;
@@ -249,6 +250,11 @@ impl Journal {
     /// continues after `upto`. A mark below the current purge mark changes nothing.
     pub async fn purge_durably(&self, group: GroupId, upto: Mark) -> Result<(), JournalError> {
         self.request_durably(group, Op::Purge(upto)).await
+    }
+
+    /// Removes all entries and the purge mark, and waits until that is durable. The vote stays. The log can then start at any index.
+    pub async fn reset_durably(&self, group: GroupId) -> Result<(), JournalError> {
+        self.request_durably(group, Op::Reset).await
     }
 
     /// Replaces the group's vote, and waits until that is durable.

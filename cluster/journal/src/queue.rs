@@ -31,6 +31,8 @@ pub(super) enum Op {
         from: u64,
     },
     Purge(Mark),
+    /// Removes all entries and the purge mark.
+    Reset,
     Vote(Bytes),
 }
 
@@ -104,7 +106,7 @@ impl Op {
                 .map(|r| format::record_size(r.data.len()))
                 .sum(),
             Self::Vote(vote) => format::record_size(vote.len()),
-            Self::Truncate { .. } | Self::Purge(_) => format::RECORD_HEADER,
+            Self::Truncate { .. } | Self::Purge(_) | Self::Reset => format::RECORD_HEADER,
         }
     }
 
@@ -115,7 +117,7 @@ impl Op {
                 (longest.unwrap_or(0), spare::entry_max(segment_bytes))
             }
             Self::Vote(vote) => (vote.len(), spare::vote_max(segment_bytes)),
-            Self::Truncate { .. } | Self::Purge(_) => return Ok(()),
+            Self::Truncate { .. } | Self::Purge(_) | Self::Reset => return Ok(()),
         };
         if len > max {
             return Err(JournalError::TooLarge { len, max });
@@ -339,7 +341,9 @@ impl Shared {
                 (Op::Append { .. }, Err(error)) => {
                     refused.insert(request.group, error.clone());
                 }
-                (Op::Truncate { .. } | Op::Purge(_), _) => state.index.settle(request.group),
+                (Op::Truncate { .. } | Op::Purge(_) | Op::Reset, _) => {
+                    state.index.settle(request.group)
+                }
                 (Op::Vote(_), _) => {}
             }
         }
@@ -413,6 +417,7 @@ impl State {
                 self.index.append(request.group, records, *ticket)
             }
             Op::Truncate { from } => self.index.truncate(request.group, *from),
+            Op::Reset => self.index.reset(request.group),
             Op::Purge(upto) => {
                 *upto = self.index.purge(request.group, *upto)?;
                 Ok(())

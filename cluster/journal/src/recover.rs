@@ -338,6 +338,10 @@ impl Replay {
                 self.index.save_vote(group, vote.clone());
                 self.marks.entry(group).or_default().vote = Some((vote, segment));
             }
+            Kind::Truncate if header.term == format::RESET => {
+                self.index.replay_reset(group);
+                self.marks.entry(group).or_default().purged = None;
+            }
             Kind::Truncate => self.index.replay_truncate(group, header.index),
             Kind::Purge => {
                 let mark = Mark {

@@ -12,15 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use bytes::Bytes;
-
 use super::disk::write_all_at;
 use super::error::is_full;
 use super::format::{self, Kind, Label, RECORD_HEADER, SEGMENT_HEADER};
 use super::position::{GroupMarks, Position};
 use super::queue::{Finished, Op, Request, Segment, Shared};
 use super::spare::{self, Spares};
-use super::{GroupId, JournalError, Mark};
+use super::{GroupId, JournalError};
 
 /// Capacity that the buffer keeps between batches.
 const BUFFER_BYTES_MIN: usize = 1 << 20;
@@ -121,7 +119,9 @@ impl Writer {
 
     /// Processes one batch. A returned error is fatal, and all waiting callers have already received it.
     pub(super) fn turn(&mut self, batch: Vec<Request>) -> Result<(), JournalError> {
-        let removes = |request: &Request| matches!(request.op, Op::Truncate { .. } | Op::Purge(_));
+        let removes = |request: &Request| {
+            matches!(request.op, Op::Truncate { .. } | Op::Purge(_) | Op::Reset)
+        };
         let removal = batch.iter().any(removes);
         self.todo = batch.into();
         let outcome = self
@@ -206,53 +206,14 @@ impl Writer {
                 Ok(())
             }
             Op::Truncate { from } => self.put_truncate(request.group, *from),
+            Op::Reset => self.put_reset(request.group),
             Op::Purge(upto) => self.put_purge(request.group, *upto),
             Op::Vote(vote) => self.put_vote(request.group, vote),
         }
     }
 
-    fn put_truncate(&mut self, group: GroupId, from: u64) -> Result<(), JournalError> {
-        let label = Label {
-            kind: Kind::Truncate,
-            group,
-            index: from,
-            term: 0,
-        };
-        self.put(label, &[], Region::Control).map(|_| ())
-    }
-
-    pub(super) fn put_purge(&mut self, group: GroupId, upto: Mark) -> Result<(), JournalError> {
-        let label = Label {
-            kind: Kind::Purge,
-            group,
-            index: upto.index,
-            term: upto.term,
-        };
-        let (segment, _) = self.put(label, &[], Region::Control)?;
-        let marks = self.marks.entry(group).or_default();
-        if marks
-            .purged
-            .is_none_or(|(mark, _)| mark.index <= upto.index)
-        {
-            marks.purged = Some((upto, segment));
-        }
-        Ok(())
-    }
-
-    pub(super) fn put_vote(&mut self, group: GroupId, vote: &Bytes) -> Result<(), JournalError> {
-        let label = Label {
-            kind: Kind::Vote,
-            group,
-            index: 0,
-            term: 0,
-        };
-        let (segment, _) = self.put(label, vote, Region::Control)?;
-        self.marks.entry(group).or_default().vote = Some((vote.clone(), segment));
-        Ok(())
-    }
-
     /// Adds a record to the buffer, and returns its segment and offset. Rolls to the next segment if the record does not fit.
-    fn put(
+    pub(super) fn put(
         &mut self,
         label: Label,
         data: &[u8],

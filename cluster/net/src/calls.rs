@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use flotte_proto::Envelope;
 use flotte_proto::envelope::Body;
+use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -41,6 +42,10 @@ pub struct Session {
     bulk: Arc<Semaphore>,
     /// Cancelled when the peer is known to have a newer incarnation.
     expired: CancellationToken,
+    /// A request was sent after the last response.
+    asked: AtomicBool,
+    /// A response came since the last ping or [`Session::take_heard`].
+    heard: AtomicBool,
 }
 
 impl Session {
@@ -54,6 +59,8 @@ impl Session {
             permits: Arc::new(Semaphore::new(calls_max)),
             bulk: Arc::new(Semaphore::new(BULK_BYTES_MAX)),
             expired: CancellationToken::new(),
+            asked: AtomicBool::new(false),
+            heard: AtomicBool::new(true),
         }
     }
 
@@ -63,6 +70,7 @@ impl Session {
         body: Body,
         priority: Priority,
     ) -> Result<Answer, CallError> {
+        self.asked.store(true, Ordering::Relaxed);
         let _bulk = match priority {
             Priority::Bulk => self.bulk_permit(body.encoded_len()).await?,
             Priority::Now | Priority::MayWait => None,
@@ -104,8 +112,15 @@ impl Session {
         permit.await.map(Some).map_err(|_| CallError::Unreachable)
     }
 
-    /// Passes a response to its caller. Late and unexpected responses are dropped.
-    pub fn answered(&self, envelope: Envelope) {
+    /// Passes the responses of one frame to their callers.
+    pub fn answered_all(&self, envelopes: Vec<Envelope>) {
+        self.asked.store(false, Ordering::Relaxed);
+        self.heard.store(true, Ordering::Relaxed);
+        envelopes.into_iter().for_each(|one| self.answered(one));
+    }
+
+    /// Late and unexpected responses are dropped.
+    fn answered(&self, envelope: Envelope) {
         let call = match self.waiting.lock().as_mut() {
             Some(waiting) => waiting.remove(&envelope.call),
             None => None,
@@ -114,6 +129,23 @@ impl Session {
             // The caller may have just given up, which is harmless.
             let _ = call.caller.send(body);
         }
+    }
+
+    /// Sends an empty envelope, which every version answers at once. If the queue is full, a response to any request will do.
+    pub fn ping(&self) {
+        self.heard.store(false, Ordering::Relaxed);
+        let push = tokio::task::unconstrained(self.outbox.push(Envelope::default()));
+        let _ = push.now_or_never();
+    }
+
+    /// Tells whether a response came since the last ping or the last call of this method.
+    pub fn take_heard(&self) -> bool {
+        self.heard.swap(false, Ordering::Relaxed)
+    }
+
+    /// Tells whether a request was sent after the last response.
+    pub fn is_asked(&self) -> bool {
+        self.asked.load(Ordering::Relaxed)
     }
 
     /// Ends all calls as unreachable, and refuses new ones.

@@ -19,6 +19,8 @@ pub struct Identity {
     name: String,
     /// `host:port` of the cluster port, as others reach it.
     advertise: String,
+    /// Empty if the node names no zone.
+    zone: String,
     claims: watch::Sender<Claims>,
     /// The highest feature level that this node supports.
     known: FeatureLevel,
@@ -44,6 +46,7 @@ impl Identity {
             node_id,
             name: name.to_owned(),
             advertise: advertise.to_owned(),
+            zone: String::new(),
             claims: watch::Sender::new(claims),
             known: FeatureLevel::KNOWN,
             process: 0,
@@ -54,6 +57,11 @@ impl Identity {
     /// Sets the highest feature level that this node supports.
     pub fn knowing(self, known: FeatureLevel) -> Self {
         Self { known, ..self }
+    }
+
+    /// Sets the zone of this node.
+    pub fn in_zone(self, zone: String) -> Self {
+        Self { zone, ..self }
     }
 
     /// Sets the random number that identifies this process.
@@ -121,6 +129,7 @@ impl Identity {
             cluster_level: self.cluster_level.load(Ordering::Relaxed),
             meant_for: 0,
             process: self.process,
+            zone: self.zone.clone(),
         }
     }
 

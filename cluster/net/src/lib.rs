@@ -20,6 +20,7 @@ mod names;
 mod network;
 mod outbox;
 mod peer;
+mod pings;
 mod service;
 mod tls;
 
@@ -51,7 +52,7 @@ pub struct NetConfig {
     pub tls: Option<Tls>,
     /// Timeout for name resolution, connect and handshake together.
     pub connect_timeout: Duration,
-    /// Interval between pings on an idle connection.
+    /// A caller pings a peer that has been silent for this long. In a large cluster it pings unused peers less often.
     pub keep_alive_interval: Duration,
     /// A connection is closed if a ping is not answered within this time.
     pub keep_alive_timeout: Duration,

@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use tonic::Streaming;
 
 use super::network::{Shared, chain};
+use super::pings::{LinkCount, Pinger};
 use super::{CallError, NodeId, PeerIdentity, identity};
 
 /// Frames that may wait on a link stream: the link module has a bounded queue of its own before it.
@@ -23,6 +24,7 @@ pub struct OutboundLink {
     pub frames: mpsc::Sender<LinkFrame>,
     /// Acknowledgements of the peer.
     pub replies: Streaming<LinkReply>,
+    _count: LinkCount,
 }
 
 /// A link from a peer, after the handshake.
@@ -71,12 +73,16 @@ pub(super) async fn open(
     shared: &Shared,
     to: NodeId,
     address: &str,
+    count: LinkCount,
 ) -> Result<OutboundLink, CallError> {
     let unreachable = |text: String| {
         tracing::debug!(peer = %to, address, error = text, "cannot open link");
         CallError::Unreachable
     };
-    let channel = shared.connect(address).await.map_err(unreachable)?;
+    let channel = shared
+        .connect(address, Pinger::Http2)
+        .await
+        .map_err(unreachable)?;
     let ours = shared.identity.hello_to(to);
     let (frames, queue) = mpsc::channel(FRAMES_MAX);
     let hello = LinkFrame {
@@ -106,6 +112,7 @@ pub(super) async fn open(
                 peer,
                 frames,
                 replies,
+                _count: count,
             })
         }
         None => Err(CallError::Refused(first.refused)),

@@ -31,6 +31,8 @@ const STRANGERS_MAX: usize = 256;
 const STREAMS_MAX: u32 = 8;
 /// Limit for the headers of one request. Nodes send less than 1 KiB.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
+/// The caller finds a cut by its own pings. The callee pings only to free the connection of a caller that is gone.
+const PING_CALLER_AFTER: Duration = Duration::from_secs(120);
 /// Pause after a failed accept (out of file descriptors), so that the loop does not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -54,7 +56,7 @@ pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
         .buffer_unordered(usize::MAX)
         .filter_map(|stream| async { stream.map(io::Result::Ok) });
     let serving = Server::builder()
-        .http2_keepalive_interval(Some(config.keep_alive_interval))
+        .http2_keepalive_interval(Some(PING_CALLER_AFTER))
         .http2_keepalive_timeout(Some(config.keep_alive_timeout))
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)

@@ -21,6 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::connector::Connector;
 use super::peer::Peer;
+use super::pings::{LARGE_FROM, Pinger};
 use super::{
     Answer, CallError, Diagnosis, Handler, Identity, NetConfig, NetError, NodeId, OutboundLink,
     Priority, link, listener,
@@ -65,6 +66,8 @@ pub(super) struct Shared {
     pub(super) callers: Mutex<HashMap<(NodeId, Kind), CancellationToken>>,
     /// Incremented when an inbound stream opens or closes.
     caller_changes: watch::Sender<u64>,
+    /// Changes when the answer to a ping is late. All other peers are then pinged, too.
+    pub(super) alarms: watch::Sender<()>,
 }
 
 /// What a stream is for.
@@ -100,6 +103,7 @@ impl Network {
             changes: watch::Sender::new(0),
             callers: Mutex::default(),
             caller_changes: watch::Sender::new(0),
+            alarms: watch::Sender::new(()),
         });
         shared.spawn(listener::run(bound.listener, Arc::clone(&shared)));
         Self { shared }
@@ -148,6 +152,12 @@ impl Network {
         self.session_of(id).is_ok()
     }
 
+    /// How long ago the control stream to an incarnation broke. `None` if it has not, or if a later one has broken since.
+    pub fn lost_since(&self, id: NodeId, incarnation: u64) -> Option<Duration> {
+        let (lost, at) = (*self.shared.peers.read().get(&id)?.lost.lock())?;
+        (lost == incarnation).then(|| at.elapsed())
+    }
+
     /// The incarnation of a peer, from the handshake of the established control stream.
     #[cfg(test)]
     pub fn incarnation_of(&self, id: NodeId) -> Option<u64> {
@@ -164,6 +174,22 @@ impl Network {
     pub fn is_called_by(&self, id: NodeId) -> bool {
         let streams = self.shared.callers.lock();
         streams.contains_key(&(id, Kind::Control))
+    }
+
+    /// Ends the control streams of all callers. A callee notices a cut late, so only new streams prove that peers can call it.
+    pub fn drop_callers(&self) {
+        self.shared.callers.lock().retain(|(_, kind), token| {
+            if *kind == Kind::Control {
+                token.cancel();
+            }
+            *kind != Kind::Control
+        });
+        self.shared.callers_changed();
+    }
+
+    /// Tells whether this node has so many peers that idle connections must cost less.
+    pub fn is_large(&self) -> bool {
+        self.shared.is_large()
     }
 
     /// Changes whenever a stream from a peer opens or closes.
@@ -214,10 +240,14 @@ impl Network {
     ) -> BoxFuture<'a, Result<ProbeResponse, CallError>> {
         Box::pin(async move {
             let probe = async {
-                let channel = self.shared.connect(address).await.map_err(|text| {
-                    tracing::debug!(address, error = text, "cannot probe");
-                    CallError::Unreachable
-                })?;
+                let channel =
+                    self.shared
+                        .connect(address, Pinger::Http2)
+                        .await
+                        .map_err(|text| {
+                            tracing::debug!(address, error = text, "cannot probe");
+                            CallError::Unreachable
+                        })?;
                 NodeClient::new(channel)
                     .probe(request)
                     .await
@@ -246,14 +276,13 @@ impl Network {
     /// Opens a link stream to a node, on a connection of its own.
     pub fn open_link(&self, to: NodeId) -> BoxFuture<'_, Result<OutboundLink, CallError>> {
         Box::pin(async move {
-            let address = {
-                let peers = self.shared.peers.read();
-                peers.get(&to).ok_or(CallError::Unreachable)?.address()
-            };
+            let peer = self.shared.peers.read().get(&to).cloned();
+            let peer = peer.ok_or(CallError::Unreachable)?;
+            let (address, count) = (peer.address(), peer.links.clone());
             let shared = Arc::clone(&self.shared);
             let limit = shared.config.connect_timeout;
             let opening = async move {
-                timeout(limit, link::open(&shared, to, &address))
+                timeout(limit, link::open(&shared, to, &address, count))
                     .await
                     .unwrap_or(Err(CallError::Timeout))
             };
@@ -279,18 +308,25 @@ impl Network {
 
 impl Shared {
     /// Opens a new connection to `host:port`. The error is a human-readable text.
-    pub(super) async fn connect(&self, address: &str) -> Result<Channel, String> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+    pub(super) async fn connect(&self, address: &str, pinger: Pinger) -> Result<Channel, String> {
+        let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| format!("invalid address {address:?}: {}", chain(&error)))?
             .connect_timeout(self.config.connect_timeout)
-            .http2_keep_alive_interval(self.config.keep_alive_interval)
-            .keep_alive_timeout(self.config.keep_alive_timeout)
-            .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
+        if pinger == Pinger::Http2 {
+            endpoint = endpoint
+                .http2_keep_alive_interval(self.config.keep_alive_interval)
+                .keep_alive_timeout(self.config.keep_alive_timeout)
+                .keep_alive_while_idle(true);
+        }
         let connector = Connector::new(&self.config);
         let connected = endpoint.connect_with_connector(connector).await;
         connected.map_err(|error| chain(&error))
+    }
+
+    pub(super) fn is_large(&self) -> bool {
+        self.peers.read().len() >= LARGE_FROM
     }
 
     /// Starts a task of the transport.

@@ -9,6 +9,7 @@
 //!    +-------------------------------------------------------------------+
 //! ```
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -25,6 +26,7 @@ use tonic::Streaming;
 use super::backoff::Backoff;
 use super::calls::Session;
 use super::network::{Shared, chain};
+use super::pings::{LinkCount, Pinger, until_silent};
 use super::{CallError, Claims, NO_MEMBER_YET, NodeId, PeerIdentity, identity, outbox};
 
 /// A node that this one calls.
@@ -36,6 +38,8 @@ pub(super) struct Peer {
     address: watch::Sender<(u64, String)>,
     /// Written by the task alone, read by all callers.
     state: RwLock<State>,
+    /// The incarnation whose stream broke last, and when. `None` once that incarnation is connected again.
+    pub(super) lost: Mutex<Option<(u64, Instant)>>,
     /// Ends the wait before the next attempt.
     wake: Notify,
     cancel: CancellationToken,
@@ -43,6 +47,7 @@ pub(super) struct Peer {
     last_error: Mutex<Option<String>>,
     /// Limits alternating errors to one log line a minute each.
     lines: Mutex<LogLimit<String>>,
+    pub(super) links: LinkCount,
 }
 
 #[derive(Clone)]
@@ -71,6 +76,7 @@ struct Established {
     answers: Streaming<ControlFrame>,
     /// Answers that came in one frame with the handshake.
     first: Vec<Envelope>,
+    pinger: Pinger,
 }
 
 impl Peer {
@@ -85,10 +91,12 @@ impl Peer {
             name: Mutex::new(None),
             address: watch::Sender::new((incarnation, address.to_owned())),
             state: RwLock::new(State::Down),
+            lost: Mutex::new(None),
             wake: Notify::new(),
             cancel,
             last_error: Mutex::new(None),
             lines: Mutex::default(),
+            links: LinkCount::default(),
         })
     }
 
@@ -213,8 +221,13 @@ impl Peer {
 
     /// Connects and performs the handshake.
     async fn establish(&self, shared: &Shared, address: &str) -> Result<Established, Failure> {
+        let pinger = if shared.is_large() {
+            Pinger::Node
+        } else {
+            Pinger::Http2
+        };
         let channel = shared
-            .connect(address)
+            .connect(address, pinger)
             .await
             .map_err(Failure::Unreachable)?;
         let ours = shared.identity.hello_to(self.id);
@@ -245,6 +258,7 @@ impl Peer {
             session,
             answers,
             first,
+            pinger,
         })
     }
 
@@ -260,6 +274,7 @@ impl Peer {
             session,
             mut answers,
             first,
+            pinger,
         } = established;
         // No call may be left waiting, even if this future is dropped.
         let _closer = CloseOnDrop(&session);
@@ -277,13 +292,14 @@ impl Peer {
         if is_logged {
             connected();
         }
-        let stays = tokio::time::sleep(LOG_EVERY);
-        tokio::pin!(stays);
+        let mut stays = pin!(tokio::time::sleep(LOG_EVERY));
+        let mut silent = pin!(until_silent(shared, &session, &self.links));
         self.last_error.lock().take();
+        self.lost
+            .lock()
+            .take_if(|(incarnation, _)| *incarnation == peer.incarnation);
         self.set_state(shared, State::Up(Arc::clone(&session)));
-        first
-            .into_iter()
-            .for_each(|answer| session.answered(answer));
+        session.answered_all(first);
         let (retry, why) = loop {
             let frame = tokio::select! {
                 frame = answers.message() => frame,
@@ -293,16 +309,13 @@ impl Peer {
                     continue;
                 }
                 () = session.closed() => break (Retry::AfterBackoff, "the stream ended".to_owned()),
+                () = &mut silent, if pinger == Pinger::Node => break (Retry::AfterBackoff, "no answer to a ping".to_owned()),
                 () = session.expired() => break (Retry::Now, "the peer has a newer incarnation".to_owned()),
                 _ = claims.changed() => break (Retry::Now, "this node's identity changed".to_owned()),
                 _ = address.changed() => break (Retry::Now, "the address changed".to_owned()),
             };
             match frame {
-                Ok(Some(frame)) => {
-                    for answer in frame.envelopes {
-                        session.answered(answer);
-                    }
-                }
+                Ok(Some(frame)) => session.answered_all(frame.envelopes),
                 Ok(None) => break (Retry::AfterBackoff, "the peer ended the stream".to_owned()),
                 Err(status) => break (Retry::AfterBackoff, chain(&status)),
             }
@@ -310,6 +323,9 @@ impl Peer {
         self.set_state(shared, State::Down);
         // A deliberate reconnect is not logged.
         let is_lost = matches!(retry, Retry::AfterBackoff);
+        if is_lost {
+            *self.lost.lock() = Some((peer.incarnation, Instant::now()));
+        }
         if is_lost && self.should_log(&format!("{} is gone", peer.incarnation)) {
             tracing::info!(peer = self.name(), reason = why, "connection to peer ended");
         }

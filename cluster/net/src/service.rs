@@ -427,6 +427,7 @@ fn is_request(body: &Body) -> bool {
         | Body::ProposeRequest(_)
         | Body::RenewRequest(_)
         | Body::AppliedRequest(_)
+        | Body::BarrierRequest(_)
         | Body::KickRequest(_)
         | Body::ReadIndexRequest(_)
         | Body::TimeRequest(_)

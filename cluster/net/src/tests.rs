@@ -703,3 +703,57 @@ async fn non_members_evict_only_each_other() {
     assert!(links[299].message().now_or_never().is_none(), "open");
     assert!(a.network.connected(b.id), "a member was evicted");
 }
+
+/// A node with many peers that never answer their handshake.
+async fn in_a_large_cluster(peers: u64, interval: Duration) -> (TestNode, TcpListener) {
+    let config = NetConfig {
+        keep_alive_interval: interval,
+        keep_alive_timeout: Duration::from_secs(1),
+        ..NetConfig::default()
+    };
+    let node = TestNode::start_with(1, 7, 1, config).await;
+    let mute = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = mute.local_addr().unwrap().to_string();
+    (100..100 + peers).for_each(|id| node.network.set_peer(NodeId(id), &address, 0));
+    (node, mute)
+}
+
+/// Connects two nodes by a wire. After `cut`, the wire stays open and carries nothing.
+async fn wire(from: &TestNode, to: &TestNode, cut: &CancellationToken) {
+    let proxy = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let (address, cut) = (proxy.local_addr().unwrap().to_string(), cut.clone());
+    let mut far = TcpStream::connect(to.address).await.unwrap();
+    tokio::spawn(async move {
+        let (mut near, _) = proxy.accept().await.unwrap();
+        cut.run_until_cancelled(copy_bidirectional(&mut near, &mut far))
+            .await;
+        std::future::pending::<()>().await;
+    });
+    from.network.set_peer(to.id, &address, 0);
+    connected(from, to).await;
+}
+
+#[tokio::test]
+async fn a_large_cluster_finds_the_cut_of_an_unused_stream() {
+    let (a, _mute) = in_a_large_cluster(5, Duration::from_millis(50)).await;
+    let (b, cut) = (patient(2).await, CancellationToken::new());
+    wire(&a, &b, &cut).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(a.network.connected(b.id), "the pings were answered");
+    cut.cancel();
+    until("the cut is found", || !a.network.connected(b.id)).await;
+}
+
+#[tokio::test]
+async fn a_large_cluster_pings_seldom_until_one_call_finds_a_cut() {
+    // An unused stream is pinged after 12 seconds.
+    let (a, _mute) = in_a_large_cluster(118, Duration::from_millis(200)).await;
+    let (b, c, cut) = (patient(2).await, patient(3).await, CancellationToken::new());
+    wire(&a, &b, &cut).await;
+    wire(&a, &c, &cut).await;
+    cut.cancel();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(a.network.connected(b.id), "nothing was sent");
+    assert_eq!(a.ask(b.id, 0).await, Err(CallError::Unreachable));
+    until("the other cut is found", || !a.network.connected(c.id)).await;
+}

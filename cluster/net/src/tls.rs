@@ -109,7 +109,7 @@ impl Stream {
         }
     }
 
-    /// Returns the socket while the peer is trusted. The pings of HTTP/2 make an idle connection check this every second.
+    /// Returns the socket while the peer is trusted. Pings make an idle connection check this, too.
     fn socket(&mut self) -> io::Result<Pin<&mut dyn Socket>> {
         if let Some(peer) = &mut self.peer
             && peer.credentials.has_changed().unwrap_or(false)

@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::machine::{FrozenState, Machine};
+use flotte_cluster_base::machine::{Fatal, FrozenState, Machine};
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -26,6 +27,11 @@ const BACKGROUND_NICE: i32 = 10;
 const REPORT_EVERY: u64 = 256;
 /// Waiters are also notified after this much time.
 const REPORT_AFTER: Duration = Duration::from_millis(20);
+
+/// After an entry that took this long, the next one is applied on a thread of its own. Moving it there costs about 20 µs.
+const HEAVY_FROM: Duration = Duration::from_millis(2);
+/// So many light entries must follow before the group returns to the shared threads, because heavy and light ones alternate.
+const HEAVY_FOR: u32 = 4;
 
 /// The file is boxed, because a snapshot is the largest of the library's commands. Each group has capacity for 4,096 of them.
 pub type LibrarySnapshot = Snapshot<CommittedLeaderId, NodeId, NodeInfo, Box<SnapshotFile>>;
@@ -101,6 +107,8 @@ pub struct Applier {
     progress: Arc<Progress>,
     last: Option<LogId>,
     membership: StoredMembership,
+    /// How many more entries are applied on a thread of their own.
+    heavy: u32,
 }
 
 impl Applier {
@@ -116,17 +124,38 @@ impl Applier {
             progress,
             last: None,
             membership: StoredMembership::default(),
+            heavy: 0,
         }
     }
 
-    fn apply_one(&mut self, item: EntryResponder<Types>) -> io::Result<()> {
+    /// Applies a command. A busy group leaves the runtime's threads to the leases and to other groups, and uses another core.
+    async fn apply_command(&mut self, id: LogId, entry: Bytes) -> io::Result<Result<Bytes, Fatal>> {
+        let machine = Arc::clone(&self.machine);
+        let apply = move || {
+            let began = Instant::now();
+            let reply = machine.apply(id.index, *id.leader_id, entry);
+            Ok((reply, began.elapsed()))
+        };
+        let (reply, took) = match self.heavy {
+            0 => apply()?,
+            _ => blocking(apply).await?,
+        };
+        self.heavy = if took >= HEAVY_FROM {
+            HEAVY_FOR
+        } else {
+            self.heavy.saturating_sub(1)
+        };
+        Ok(reply)
+    }
+
+    async fn apply_one(&mut self, item: EntryResponder<Types>) -> io::Result<()> {
         let (entry, responder) = item;
         let id = entry.log_id;
         let (reply, bytes) = match entry.payload {
-            EntryPayload::Blank => (bytes::Bytes::new(), 0),
+            EntryPayload::Blank => (Bytes::new(), 0),
             EntryPayload::Normal(command) => {
                 let bytes = command.0.len();
-                let reply = self.machine.apply(id.index, *id.leader_id, command.0);
+                let reply = self.apply_command(id, command.0).await?;
                 let reply = reply.map_err(|error| {
                     let why = format!("entry {} cannot be applied: {error}", id.index);
                     let _ = self.progress.unreadable.set(why.clone());
@@ -136,7 +165,7 @@ impl Applier {
             }
             EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(id), membership);
-                (bytes::Bytes::new(), 0)
+                (Bytes::new(), 0)
             }
         };
         self.last = Some(id);
@@ -164,7 +193,7 @@ impl RaftStateMachine<Types> for Applier {
     {
         let (mut unreported, mut began) = (0, Instant::now());
         while let Some(item) = entries.next().await {
-            self.apply_one(item?)?;
+            self.apply_one(item?).await?;
             unreported += 1;
             if unreported == REPORT_EVERY || began.elapsed() > REPORT_AFTER {
                 self.progress.notify();

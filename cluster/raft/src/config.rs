@@ -24,7 +24,7 @@ pub struct GroupConfig {
     pub election_max_ms: u64,
     /// A snapshot is due after this many entries, or after `snapshot_bytes`.
     pub snapshot_entries: u64,
-    /// A snapshot is due after this many bytes of log. It is never due before the log is as large as the last snapshot, so the
+    /// A snapshot is due after this many bytes of log. It is never due before the log is nearly as large as the last snapshot, so the
     /// cost of snapshots stays proportional to the data written.
     pub snapshot_bytes: u64,
     /// Entries that stay in the log after a snapshot, for followers that are a little behind.

@@ -32,9 +32,20 @@ impl Host {
         }
     }
 
-    /// Removes the log of a group that this node no longer runs or belongs to. Keeps the snapshot, the vote and the id of the
-    /// last entry. If the group returns, this node continues like a member that was offline. It votes for no candidate whose log
-    /// ends before that entry, and does not stand for election until its own log is past that entry.
+    /// Removes the log and the snapshot of a group that this node no longer runs or belongs to. Keeps the vote and the id of the
+    /// last entry. If the group returns, this node votes for no candidate whose log ends before that entry, and does not stand for
+    /// election until its own log is past that entry.
+    pub async fn erase(&self, group: GroupId) -> io::Result<()> {
+        let log = LogStore::new(group, self.journal.clone());
+        log.note_seen().await?;
+        // The log goes first. A snapshot without a log is a valid replica, but a purged log without its snapshot is not.
+        let reset = self.journal.reset_durably(group).await;
+        reset.map_err(io::Error::other)?;
+        let snapshots = self.snapshots.clone();
+        blocking(move || Ok(snapshots.forget(group)?)).await
+    }
+
+    /// As [`Self::erase`], but keeps the snapshot. Versions below feature level 9 need it, because they cannot remove a purge mark.
     pub async fn clear(&self, group: GroupId) -> io::Result<()> {
         let snapshots = self.snapshots.clone();
         let newest = blocking(move || Ok(snapshots.group(group)?.current())).await?;

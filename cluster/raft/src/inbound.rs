@@ -8,6 +8,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::task::spawn;
 use flotte_cluster_journal::Journal;
 use flotte_proto as proto;
 use flotte_proto::raft_request::Request;
@@ -45,6 +46,8 @@ pub struct Inbound {
     seen: Option<LogId>,
     /// The snapshot being received. A newer transfer replaces an older one.
     transfer: Mutex<Option<Transfer>>,
+    /// The sender's vote and the last entry of the newest installed snapshot. It changes under the lock of `transfer`.
+    installed: parking_lot::Mutex<Option<(Vote, Option<LogId>)>>,
 }
 
 /// A partly received snapshot.
@@ -72,6 +75,7 @@ impl Inbound {
             raft,
             snapshots,
             transfer: Mutex::new(None),
+            installed: parking_lot::Mutex::new(None),
         }
     }
 
@@ -87,7 +91,11 @@ impl Inbound {
             Some(Request::Append(request)) => started(async move { this.append(request).await }),
             Some(Request::Vote(request)) => async move { this.vote(request).await }.boxed(),
             Some(Request::PreVote(request)) => async move { this.pre_vote(request).await }.boxed(),
-            Some(Request::Snapshot(chunk)) => async move { this.chunk(from, chunk).await }.boxed(),
+            Some(Request::Snapshot(chunk)) => {
+                // The task outlives a broken connection, so that the transfer keeps what it has.
+                let stored = spawn(async move { this.chunk(from, chunk).await });
+                async move { stored.await.map_err(text)? }.boxed()
+            }
             Some(Request::Transfer(request)) => {
                 async move { this.take_over(request).await }.boxed()
             }
@@ -157,6 +165,8 @@ impl Inbound {
     /// Stores a chunk of a snapshot. Installs the snapshot after the last chunk.
     async fn chunk(&self, from: NodeId, chunk: proto::SnapshotChunk) -> Result<Response, String> {
         let vote = codec::vote_in(chunk.vote).map_err(text)?;
+        // A repeated chunk waits here for the installation that its first copy began.
+        let mut slot = self.transfer.lock().await;
         let ours = self.raft.metrics().borrow_watched().vote;
         if ours > vote {
             return Ok(received(&ours, 0));
@@ -166,7 +176,9 @@ impl Inbound {
         if size > SNAPSHOT_BYTES_MAX || data.is_empty() {
             return Err(text(Malformed("an impossible snapshot")));
         }
-        let mut slot = self.transfer.lock().await;
+        if *self.installed.lock() == Some((vote, last)) {
+            return Ok(received(&vote, size));
+        }
         let same = |t: &Transfer| t.from == from && t.last == last && t.size == size;
         // Drop a different transfer first, to free its disk space.
         let transfer = match slot.take().filter(same) {
@@ -200,9 +212,9 @@ impl Inbound {
             });
             return Ok(received(&ours, after));
         }
-        drop(slot);
-        let vote = self.install(vote, transfer).await?;
-        Ok(received(&vote, size))
+        let ours = self.install(vote, transfer).await?;
+        *self.installed.lock() = (ours == vote).then_some((vote, last));
+        Ok(received(&ours, size))
     }
 
     async fn begin(

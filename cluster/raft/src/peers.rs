@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::replica::GroupStatus;
 use flotte_cluster_net::{CallError, Network, Priority};
 use flotte_proto as proto;
 use flotte_proto::envelope::Body;
@@ -22,21 +23,20 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2, StorageError};
+use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use tokio::sync::watch;
 
-use super::apply::{LibrarySnapshot, blocking};
+use super::apply::LibrarySnapshot;
 use super::codec::{self, Malformed};
-use super::snapshot::SnapshotFile;
+use super::holds::Holds;
+use super::learners::Heartbeats;
+use super::snapshot::{SnapshotFile, sender};
 use super::types::{NodeInfo, Types, Vote};
 
 /// Limit for append requests in flight to one member.
 const PIPELINE: usize = 32;
-/// Bytes of a snapshot in one request. Small enough for heartbeats to pass between chunks on a slow link.
-const CHUNK_BYTES: usize = 256 << 10;
 /// Timeout for entries of a session group and for snapshot chunks. On a slow link, an early retry only lengthens the queue.
-const BULK_TIMEOUT: Duration = Duration::from_secs(10);
-/// A transfer fails if the receiver makes no progress for more than this many chunks.
-const CHUNK_STALLS_MAX: u32 = 8;
+pub const BULK_TIMEOUT: Duration = Duration::from_secs(10);
 
 type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
 /// A queued append request. The future resolves to its response.
@@ -52,6 +52,8 @@ pub struct Peers {
     pub append_timeout: Duration,
     /// Number of pending urgent reads. While there are any, heartbeats are sent at once.
     pub urgent: Arc<AtomicUsize>,
+    pub status: watch::Receiver<GroupStatus>,
+    pub holds: Holds,
 }
 
 impl RaftNetworkFactory<Types> for Peers {
@@ -69,7 +71,7 @@ impl RaftNetworkFactory<Types> for Peers {
         Client {
             peers: self.clone(),
             target,
-            kind: Kind::Heartbeats,
+            kind: Kind::Heartbeats(Heartbeats::new(target, self.status.clone(), &self.network)),
         }
     }
 }
@@ -77,21 +79,21 @@ impl RaftNetworkFactory<Types> for Peers {
 /// One member, as seen by one task of the library.
 #[derive(Clone)]
 pub struct Client {
-    peers: Peers,
-    target: NodeId,
+    pub peers: Peers,
+    pub target: NodeId,
     kind: Kind,
 }
 
 /// The kind of traffic that a client sends.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone)]
 enum Kind {
     Log,
     /// Heartbeats may wait to share a frame with other groups, unless an urgent read needs them.
-    Heartbeats,
+    Heartbeats(Heartbeats),
 }
 
 impl Client {
-    async fn call(&self, request: Request, limit: Duration) -> Result<Response, CallError> {
+    pub async fn call(&self, request: Request, limit: Duration) -> Result<Response, CallError> {
         let priority = match &request {
             // The last chunk is not bulk: it is answered only after the installation, and other groups must not wait for that.
             Request::Snapshot(chunk) if chunk.offset + (chunk.data.len() as u64) < chunk.size => {
@@ -126,8 +128,10 @@ impl Client {
     async fn begin_append(self, request: AppendEntriesRequest<Types>) -> Queued {
         let body = self.envelope(Request::Append(codec::append_out(request)));
         let priority = match self.kind {
-            Kind::Heartbeats if self.peers.urgent.load(Ordering::Acquire) == 0 => Priority::MayWait,
-            Kind::Heartbeats => Priority::Now,
+            Kind::Heartbeats(_) if self.peers.urgent.load(Ordering::Acquire) == 0 => {
+                Priority::MayWait
+            }
+            Kind::Heartbeats(_) => Priority::Now,
             Kind::Log => self.data_priority(),
         };
         let limit = match priority {
@@ -151,7 +155,7 @@ impl Client {
         Ok(waiting.boxed())
     }
 
-    fn error(&self, error: CallError, action: RPCTypes, timeout: Duration) -> RPCError<Types> {
+    pub fn error(&self, error: CallError, action: RPCTypes, timeout: Duration) -> RPCError<Types> {
         match error {
             CallError::Timeout => RPCError::Timeout(Timeout {
                 action,
@@ -180,56 +184,6 @@ impl Client {
             Err(error) => Err(self.error(error, RPCTypes::Vote, limit)),
         }
     }
-
-    /// Sends a snapshot in chunks. The receiver reports its offset, so an interrupted transfer can resume.
-    async fn send_snapshot(
-        &self,
-        vote: &Vote,
-        snapshot: LibrarySnapshot,
-        install_timeout: Duration,
-    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let last = snapshot.meta.last_log_id.as_ref().map(codec::log_id_out);
-        let file = snapshot.snapshot;
-        let (mut offset, mut stalls) = (0, 0);
-        loop {
-            let source = file.clone();
-            let data = blocking(move || source.piece(offset, CHUNK_BYTES))
-                .await
-                .map_err(|error| StorageError::read_snapshot(None, source_of(&error)))?;
-            let after = offset + data.len() as u64;
-            let limit = if after < file.size {
-                BULK_TIMEOUT
-            } else {
-                install_timeout
-            };
-            let chunk = proto::SnapshotChunk {
-                vote: Some(codec::vote_out(vote)),
-                last,
-                size: file.size,
-                offset,
-                data,
-            };
-            let received = match self.call(Request::Snapshot(chunk), limit).await {
-                Ok(Response::Snapshot(received)) => received,
-                Ok(_) => return Err(malformed(Malformed("not an answer to a snapshot")).into()),
-                Err(error) => {
-                    return Err(self.error(error, RPCTypes::InstallSnapshot, limit).into());
-                }
-            };
-            let theirs = codec::vote_in(received.vote).map_err(malformed)?;
-            if received.offset >= file.size || theirs > *vote {
-                return Ok(SnapshotResponse::new(theirs));
-            }
-            if received.offset <= offset {
-                stalls += 1;
-                if stalls > CHUNK_STALLS_MAX {
-                    let error = NetworkError::from_string("the receiver makes no progress");
-                    return Err(StreamingError::Network(error));
-                }
-            }
-            offset = received.offset;
-        }
-    }
 }
 
 fn response(answer: Body) -> Result<Response, CallError> {
@@ -244,13 +198,8 @@ fn response(answer: Body) -> Result<Response, CallError> {
     }
 }
 
-fn malformed(error: Malformed) -> RPCError<Types> {
+pub fn malformed(error: Malformed) -> RPCError<Types> {
     RPCError::Network(NetworkError::new(&error))
-}
-
-fn source_of(error: &std::io::Error) -> <Types as openraft::RaftTypeConfig>::ErrorSource {
-    use openraft::errors::ErrorSource;
-    ErrorSource::from_error(error)
 }
 
 impl RaftNetworkV2<Types> for Client {
@@ -313,7 +262,7 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_snapshot(&vote, snapshot, option.hard_ttl()) => sent,
+            sent = sender::send(self, &vote, snapshot, option.hard_ttl()) => sent,
         }
     }
 
@@ -368,6 +317,7 @@ where
                 },
                 Some(answer) = self.waiting.next(), if waits => return Some(self.check(answer)),
                 request = input.next(), if has_capacity && !is_queuing => match request {
+                    Some(request) if matches!(&self.client.kind, Kind::Heartbeats(all) if !all.poll_send(&request)) => {}
                     Some(request) => self.queuing = self.client.clone().begin_append(request).boxed().fuse(),
                     None => self.input = None,
                 },
@@ -380,6 +330,8 @@ where
             self.input = None;
             self.queuing = Fuse::terminated();
             self.waiting.clear();
+        } else if let Kind::Heartbeats(heartbeats) = &self.client.kind {
+            heartbeats.handle_confirmed();
         }
         answer
     }

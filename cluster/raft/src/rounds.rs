@@ -6,17 +6,17 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The start time of the last read-index round that a quorum confirmed.
+/// The start time of the last read-index round.
 #[derive(Clone, Default)]
 pub struct Rounds(Arc<Mutex<Option<Instant>>>);
 
 impl Rounds {
-    /// Records that a quorum confirmed the round started at `began`.
+    /// Records that a round started at `began`.
     pub fn note(&self, began: Instant) {
         *self.0.lock() = Some(began);
     }
 
-    /// Tells whether a confirmed round started at most `time` ago.
+    /// Tells whether a round started at most `time` ago.
     pub fn began_within(&self, time: Duration) -> bool {
         self.0.lock().is_some_and(|began| began.elapsed() <= time)
     }

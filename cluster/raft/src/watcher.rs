@@ -31,6 +31,8 @@ use super::types::Types;
 
 /// Each entry changes the library's metrics several times, so changes are checked only once in this interval.
 const CHECK_EVERY: Duration = Duration::from_millis(10);
+/// A replica counts its log as up to this share larger than it is, so its snapshots come a little early.
+const JITTER_MAX: f64 = 0.2;
 
 /// The state of the task.
 pub struct Watcher {
@@ -61,6 +63,8 @@ impl Watcher {
         let between = Duration::from_millis(self.config.heartbeat_ms);
         let mut heartbeat = tick::interval(between);
         let mut trimmed = 0;
+        // Replicas count the same entries. Without jitter, all of them would write their snapshots at once.
+        let jitter = rand::random_range(0.0..=JITTER_MAX);
         loop {
             let (leads, fatal) = {
                 let seen = metrics.borrow_and_update();
@@ -78,7 +82,7 @@ impl Watcher {
                 break;
             }
             self.catch_up();
-            self.snapshot_if_due(&gauges).await;
+            self.snapshot_if_due(&gauges, jitter).await;
             self.trim(&mut trimmed).await;
             let next_check = Instant::now() + CHECK_EVERY;
             let changed = async {
@@ -88,15 +92,24 @@ impl Watcher {
             tokio::select! {
                 changed = changed => if changed.is_err() { break },
                 Ok(()) = connections.changed() => self.resume(&mut connected).await,
-                _ = heartbeat.tick(), if leads => if !self.rounds.began_within(between / 2) {
-                    // If the group has stopped, the metrics report it.
-                    let _ = self.raft.trigger().heartbeat().await;
-                },
+                _ = heartbeat.tick(), if leads => self.beat(between).await,
             }
         }
         self.status
             .send_modify(|status| status.role = Role::Stopped);
         self.stopped.cancel();
+    }
+
+    /// Sends a heartbeat, unless a ReadIndex has just done so.
+    async fn beat(&self, between: Duration) {
+        // The lease rounds of a large cluster begin on the same tick.
+        if !self.status.borrow().learners.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        if !self.rounds.began_within(between / 2) {
+            // If the group has stopped, the metrics report it.
+            let _ = self.raft.trigger().heartbeat().await;
+        }
     }
 
     /// Lets the replica stand for election once its log has grown past its previous end.
@@ -155,8 +168,10 @@ impl Watcher {
         }
     }
 
-    async fn snapshot_if_due(&self, gauges: &Gauges) {
+    async fn snapshot_if_due(&self, gauges: &Gauges, jitter: f64) {
         let (entries, bytes) = self.progress.log_since_snapshot();
+        let ahead = |count: u64| count + (count as f64 * jitter) as u64;
+        let (entries, bytes) = (ahead(entries), ahead(bytes));
         let config = &self.config;
         let enough = entries >= config.snapshot_entries || bytes >= config.snapshot_bytes;
         let last_bytes = self.snapshots.current_bytes();

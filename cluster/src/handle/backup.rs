@@ -1,15 +1,20 @@
 //! Backups and restores of the whole cluster. Any node can run them.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_backup::Error;
+use flotte_cluster_backup::{Contents, Error, Verifier};
+use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_state::meta::{MetaState, retained_memory};
+use flotte_mqtt::topic::DevicePattern;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
 use super::Cluster;
-use crate::runtime::{Incarnation, Restorer, write_backup};
+use crate::config::StorageLimits;
+use crate::runtime::{Incarnation, Restorer, of_cluster, write_backup};
 
 impl Cluster {
     /// Copies the retained messages and durable sessions, and returns the pieces of the backup file. An error is the last item.
@@ -30,6 +35,33 @@ impl Cluster {
         self.node.meta.read().is_restoring()
     }
 
+    /// The limits of stored sessions, lowered to what the memory of the nodes allows.
+    pub fn storage_limits(&self) -> StorageLimits {
+        of_cluster(&self.node)
+    }
+
+    /// A verifier for a file whose patterns of device topics this cluster is to add.
+    pub fn verifier(&self) -> Verifier {
+        Verifier::for_groups(self.node.meta.read().settings().session_groups)
+    }
+
+    /// The member that lacks the most memory for its retained messages of a backup: its name, its room and its need, in bytes.
+    pub fn lacking_room(&self, backup: &Contents) -> Option<(String, u64, u64)> {
+        let meta = self.node.meta.read();
+        let is_spread = takes_patterns(&meta, &backup.device_topics);
+        let lacking = meta.members().iter().filter_map(|(id, member)| {
+            let holds = |group: GroupId| {
+                let placed = meta.placement().get(&group);
+                !is_spread || placed.is_none_or(|set| set.names(*id))
+            };
+            let (count, bytes) = backup.retained_in(holds);
+            let needed = retained_memory(bytes.checked_div(count)?, 0).saturating_mul(count);
+            let room = member.retained_room;
+            (room > 0 && needed > room).then(|| (member.name.clone(), room, needed))
+        });
+        lacking.min_by_key(|(_, room, needed)| Reverse(needed - room))
+    }
+
     fn life_for_backups(&self) -> Result<Arc<Incarnation>, Error> {
         let life = self.node.life().filter(|_| self.node.lease.held());
         match (life, self.feature_level()) {
@@ -38,4 +70,15 @@ impl Cluster {
             (Some(life), _) => Ok(life),
         }
     }
+}
+
+/// Tells whether the cluster has all these patterns or can add them. The messages of a refused pattern may go to every node.
+fn takes_patterns(meta: &MetaState, patterns: &[String]) -> bool {
+    let known = meta.device_patterns().declared().topics();
+    let is_taken =
+        |one: DevicePattern| known.patterns().contains(&one) || known.check(&one).is_ok();
+    meta.feature_level() >= FeatureLevel::DEVICE_TOPICS
+        && patterns
+            .iter()
+            .all(|text| DevicePattern::parse(text).is_ok_and(is_taken))
 }

@@ -4,18 +4,21 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{Usage, usage_of_open};
 use flotte_cluster_steps::clients::commands;
-use flotte_cluster_steps::clients::open::{Arrived, KICK_WAIT, OpenAttempt, Order};
+use flotte_cluster_steps::clients::open::{KICK_WAIT, LOOK_AFTER, OpenAttempt, Order};
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::session_command::Command;
-use flotte_proto::{ChangeWill, ChangeWillReply, Close, Open, OpenReply, Purge, PurgeReply};
+use flotte_proto::{
+    ChangeWill, ChangeWillReply, Close, Limits, Open, OpenReply, Purge, PurgeReply,
+};
 use futures::future::BoxFuture;
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::{Cluster, DurableSession};
-use crate::runtime::{Opening, limits_of, publish_returned};
+use super::{Cluster, DurableSession, Survey};
+use crate::runtime::{FarUsage, Incarnation, Opening, limits_of, publish_returned};
 
 /// A committed CONNECT.
 #[derive(Debug)]
@@ -38,52 +41,37 @@ pub struct Opened {
     pub overtakes: bool,
 }
 
+/// The quota that a command holds until it is committed.
+struct Reserved {
+    opening: Option<Opening>,
+    group: GroupId,
+    /// What the command adds to the stored state.
+    usage: Usage,
+    /// A limit is near, so later commands must count this one on top of older reports.
+    is_near: bool,
+}
+
 impl Cluster {
-    /// Records the arrival of a client's CONNECT.
-    pub fn arrived(&self, client: &[u8]) -> Arrived {
-        let life = self.node.life();
-        let machine = life.and_then(|life| self.node.machine_of(life.group_of(client)));
-        Arrived {
-            displaces: machine.map_or(0, |machine| machine.last_epoch()),
-            at: Some(Instant::now()),
-        }
-    }
-
-    /// Like [`Cluster::arrived`], if this node's replica shows that the client is not connected. Of several nodes that open the
-    /// client with such a value, only the first succeeds. A node without a replica of the client's group always gets `None`.
-    pub fn vacancy(&self, client: &str) -> Option<Arrived> {
-        let client = client.as_bytes();
-        let machine = self.node.machine_of(self.node.life()?.group_of(client))?;
-        let state = machine.read();
-        let is_connected = state
-            .client(client)
-            .is_some_and(|held| held.owner().is_some());
-        (!is_connected).then(|| Arrived {
-            displaces: state.last_epoch(),
-            at: None,
-        })
-    }
-
     /// Commits a CONNECT and waits up to 500 ms for the client's previous connection to close. Once `wanted` returns false, no
     /// new proposal displaces a connection on another node. An earlier proposal may still be committed.
     pub async fn open(
         &self,
         mut open: Open,
-        arrived: Arrived,
+        survey: Survey,
         wanted: impl Fn() -> bool,
     ) -> Result<Opened, Refused> {
         let life = self.life()?;
         let group = life.group_of(&open.client);
-        open.up_index = life.up_index;
-        open.limits = Some(limits_of(&self.node, &life, group, open.user.as_deref()));
-        let mut attempt = OpenAttempt::new(group, open, arrived, self.feature_level(), &wanted);
-        let (user, usage) = (attempt.open.user.as_deref(), usage_of_open(&attempt.open));
-        let opening = Opening::begin(&life, group, user, usage);
+        self.prepare_open(&life, group, &mut open);
+        let (user, usage) = (open.user.as_deref(), usage_of_open(&open));
+        let (mut reserved, limits) = self.reserve(&life, group, user, usage, survey.far);
+        open.limits = Some(limits);
+        let mut attempt =
+            OpenAttempt::new(group, open, survey.arrived, self.feature_level(), &wanted);
         // The client may be back before its previous connection here has ended. What it has acknowledged there is not sent again.
         life.acks.flush(group);
         let (index, reply, kicked) = loop {
-            let (index, reply) = life.proposers.session(group, attempt.command()).await?;
-            let reply = OpenReply::decode(reply).map_err(|_| Refused::NotServing)?;
+            let (index, reply) = self.propose_open(&life, group, &mut attempt).await?;
             match attempt.handle_reply(&reply, &wanted, Instant::now()) {
                 Order::Propose => {}
                 Order::Refuse(why) => return Err(why),
@@ -96,7 +84,10 @@ impl Cluster {
                 }
             }
         };
-        drop(opening);
+        if reply.session_present {
+            reserved.usage.sessions = 0;
+        }
+        self.release(reserved, index, attempt.open.user.as_deref());
         if let Some(kicked) = kicked.clone() {
             let _ = tokio::time::timeout(KICK_WAIT, kicked).await;
         }
@@ -125,6 +116,73 @@ impl Cluster {
         })
     }
 
+    /// Adds what this node knows of the cluster to an Open.
+    fn prepare_open(&self, life: &Incarnation, group: GroupId, open: &mut Open) {
+        open.up_index = life.up_index;
+        if let Some(queue) = &mut open.queue {
+            let meta = self.node.meta.read();
+            queue.device_patterns =
+                meta.device_patterns().active().topics().patterns().len() as u32;
+        }
+        open.returning_only = self.is_full_for(group) && usage_of_open(open) != Usage::default();
+    }
+
+    /// Returns the log index of the Open, and its reply.
+    async fn propose_open(
+        &self,
+        life: &Incarnation,
+        group: GroupId,
+        attempt: &mut OpenAttempt,
+    ) -> Result<(u64, OpenReply), Refused> {
+        let mut proposed = life.proposers.session(group, attempt.command());
+        let (index, reply) =
+            if let Ok(reply) = tokio::time::timeout(LOOK_AFTER, &mut proposed).await {
+                reply?
+            } else {
+                self.refresh_epoch(life, group).await;
+                attempt.handle_epoch(self.last_epoch(group), Instant::now());
+                proposed.await?
+            };
+        let reply = OpenReply::decode(reply).map_err(|_| Refused::NotServing)?;
+        if reply.epoch > 0 {
+            let reads = self.node.remote.of(group);
+            reads.known.lock().handle_epoch(reply.epoch);
+        }
+        Ok((index, reply))
+    }
+
+    /// Holds quota for a command in flight. Also returns the limits that the command carries.
+    fn reserve(
+        &self,
+        life: &Incarnation,
+        group: GroupId,
+        user: Option<&str>,
+        usage: Usage,
+        far: Option<FarUsage>,
+    ) -> (Reserved, Limits) {
+        // Reserve first, so that two threads do not both take the last room.
+        let reserved = Reserved {
+            opening: Opening::begin(life, group, user, usage),
+            group,
+            usage,
+            is_near: far.is_some(),
+        };
+        let limits = limits_of(&self.node, life, group, user, &far.unwrap_or_default());
+        (reserved, limits)
+    }
+
+    /// Ends the reservation of a command that was committed at `index`.
+    fn release(&self, reserved: Reserved, index: u64, user: Option<&str>) {
+        if reserved.is_near {
+            let reads = self.node.remote.of(reserved.group);
+            reads
+                .additions
+                .lock()
+                .handle_committed(index, user, reserved.usage);
+        }
+        drop(reserved.opening);
+    }
+
     /// Commits a change of the will of a client of `user`. The cluster must have [`WILL_CHANGES`](flotte_cluster_base::level::FeatureLevel::WILL_CHANGES).
     pub async fn change_will(
         &self,
@@ -133,14 +191,17 @@ impl Cluster {
     ) -> Result<ChangeWillReply, Refused> {
         let life = self.life()?;
         let group = life.group_of(&change.client);
-        change.limits = Some(limits_of(&self.node, &life, group, user));
+        let far = self.far_usage(&life, group, user).await;
         let usage = Usage {
             sessions: 0,
             bytes: change.encoded_len() as u64,
         };
-        let _reserved = Opening::begin(&life, group, user, usage);
+        let (reserved, limits) = self.reserve(&life, group, user, usage, far);
+        change.limits = Some(limits);
         let reply = life.proposers.session(group, Command::ChangeWill(change));
-        ChangeWillReply::decode(reply.await?.1).map_err(|_| Refused::NotServing)
+        let (index, reply) = reply.await?;
+        self.release(reserved, index, user);
+        ChangeWillReply::decode(reply).map_err(|_| Refused::NotServing)
     }
 
     /// Commits the end of a connection. Retries until the commit succeeds or this incarnation ends.
@@ -152,7 +213,11 @@ impl Cluster {
         // Propose pending acknowledgements first, so that acknowledged messages are not sent again.
         life.acks.flush(group);
         if close.will_after_s.is_some() {
-            close.ended_index = self.node.meta.read().index();
+            let meta = self.node.meta.read();
+            close.ended_index = meta.index();
+            if !meta.device_patterns().declared().is_empty() {
+                close.ended_ms = self.node.meta.time().now_ms();
+            }
         }
         let close = commands::close(close, self.feature_level());
         let reply = life.proposers.session(group, close);

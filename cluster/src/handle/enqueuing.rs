@@ -7,6 +7,7 @@ use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_steps::link::Lane;
 use flotte_cluster_steps::refused::Refused;
+use flotte_mqtt::QoS;
 use flotte_proto::{Enqueue, EnqueueReply};
 use tokio::time::timeout;
 
@@ -56,10 +57,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Resolves when a lane to a session group takes messages again.
-    pub async fn group_capacity(&self, group: GroupId, lane: Lane) {
-        if let Some(life) = self.node.life() {
-            life.enqueuing.capacity(group, lane).await;
+    /// Resolves when a lane to a session group takes messages of this QoS again.
+    pub async fn group_capacity(&self, group: GroupId, lane: Lane, qos: QoS) {
+        let Some(life) = self.node.life() else { return };
+        match qos {
+            QoS::AtMostOnce => life.enqueuing.capacity_for_qos0(group, lane).await,
+            _ => life.enqueuing.capacity(group, lane).await,
         }
     }
 

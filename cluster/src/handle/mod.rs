@@ -1,10 +1,12 @@
 //! The broker's interface to the cluster. The cluster's interface to the broker is in `local`.
 
+mod arrivals;
 mod backlogs;
 mod backup;
 mod bans;
 mod checks;
 mod clients;
+mod devices;
 mod enqueuing;
 mod logins;
 mod membership;
@@ -12,16 +14,20 @@ mod operators;
 mod publishes;
 mod queue_limits;
 mod sessions;
+mod share_lane;
 mod shares;
 mod stored;
+mod subscribed;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub use arrivals::Survey;
 pub use backlogs::{BacklogRoom, GroupCopies};
 pub use clients::Opened;
+pub use devices::{AddPatternError, MetaLoad, RetainedBounds};
 pub use flotte_cluster_base::fatal::FatalError;
-use flotte_cluster_base::id::{NodeId, NodeRef};
+use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_base::level::FeatureLevel;
 pub use flotte_cluster_base::replica::Role;
 pub use flotte_cluster_journal::JournalError;
@@ -29,10 +35,11 @@ pub use flotte_cluster_state::assemblies::PART_BYTES;
 pub use flotte_cluster_state::group::{
     Backlog, Counts, NEVER_S, OutboxEntry, QueueOwner, QueueWatcher, QueuedCopy, ShareQueue,
 };
-use flotte_cluster_state::meta::{Destinations, Retained, ShareMembers};
+use flotte_cluster_state::meta::{Destinations, Retained, ShareMembers, TopicOwner};
 use flotte_cluster_steps::clients::commands;
 pub use flotte_cluster_steps::clients::member::ShareTerms;
 pub use flotte_cluster_steps::clients::open::Arrived;
+pub use flotte_cluster_steps::devices::{Found, Page as RetainedPage, branches::behind};
 use flotte_cluster_steps::lease::Lease;
 pub use flotte_cluster_steps::link::{Delivered, Unsettled};
 use flotte_cluster_steps::link::{Forwarded, Lane, Pushed};
@@ -45,10 +52,12 @@ use flotte_proto::{Forward, Retain, retain_reply};
 use futures::future::BoxFuture;
 use metrics::histogram;
 pub use publishes::{PublishAttempt, StoredPublish};
-pub use sessions::{DurableSession, Subscribed};
+pub use sessions::DurableSession;
+pub use share_lane::LaneId;
 pub use shares::ShareMembership;
 use smallvec::SmallVec;
 pub use stored::StoredClient;
+pub use subscribed::Subscribed;
 use tokio_util::sync::CancellationToken;
 
 pub use crate::config::Config;
@@ -56,9 +65,11 @@ pub use crate::disk_space::Usage as DiskUsage;
 pub use crate::link::ForwardWaiter;
 pub use crate::local::{AllEnqueued, Kick, Load, Local, Progress, Shed, Unanswered, Wanted};
 pub use crate::routings::Routing;
+use crate::runtime::devices::retaining::Retaining;
 pub use crate::runtime::{
     GroupPlan, GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, Membership, NodeStatus,
-    Obstacle, Others, RecoveryError, RecoveryPlan, Restorer, StartError, State, Status,
+    Obstacle, Others, PlacedGroup, RecoveryError, RecoveryPlan, ReshapeError, Restorer, Shape,
+    StartError, State, Status, groups_named,
 };
 use crate::runtime::{Incarnation, Node, Runtime, caught_up, retained};
 
@@ -96,6 +107,16 @@ impl Cluster {
     /// Tells whether this node's disk is full. The node then rejects requests that need disk space.
     pub fn is_full(&self) -> bool {
         self.node.disk.is_full()
+    }
+
+    /// Tells whether [`Cluster::is_full_for`] holds for any group. Takes no lock.
+    pub fn has_full_disks(&self) -> bool {
+        self.is_full() || self.node.disk.has_full_groups()
+    }
+
+    /// Tells whether new data for a group must be refused: this node's disk is full, or the group has no majority with room.
+    pub fn is_full_for(&self, group: GroupId) -> bool {
+        self.node.disk.is_full_for(group)
     }
 
     /// This node and its current incarnation, or `None` while the node is not Up.
@@ -138,19 +159,28 @@ impl Cluster {
         self.node.meta.epochs().of_topic(topic)
     }
 
-    /// The remote destinations of a topic. The result may also include this node.
-    pub fn destinations(&self, topic: &str) -> Destinations {
+    /// The remote destinations of a topic, and its owner if it is a device topic. The destinations may include this node, and
+    /// may lack the group of the owner.
+    pub fn destinations(&self, topic: &str) -> (Destinations, Option<TopicOwner>) {
+        // Read both under one lock: once a pattern is active, the routes of its owners go.
         let meta = self.node.meta.read();
+        let owner = meta.device_patterns().declared().owner_of(topic);
         if meta.routes().lead_beyond(self.node.id) {
-            meta.routes().destinations(topic)
+            (meta.routes().destinations(topic), owner)
         } else {
-            Destinations::default()
+            (Destinations::default(), owner)
         }
     }
 
-    /// All destinations of a topic according to the local replica, including this node.
+    /// All destinations of a topic according to the local replica, including this node and the group of its owner.
     pub fn routes(&self, topic: &str) -> Destinations {
-        self.node.meta.read().routes().destinations(topic)
+        let meta = self.node.meta.read();
+        let mut all = meta.routes().destinations(topic);
+        if let Some(owner) = meta.device_patterns().declared().owner_of(topic) {
+            all.groups.retain(|(group, _)| *group != owner.group);
+            all.groups.push((owner.group, true));
+        }
+        all
     }
 
     /// The nodes with members of a shared subscription, sorted. This node appears only once its route is committed.
@@ -244,7 +274,7 @@ impl Cluster {
 
     /// Proposes a retained message under this node's limits, in call order. A message above [`PART_BYTES`] starts only when the
     /// future is polled, and reports to `progress`. Resolves to the meta index and the result once this node has applied the
-    /// message. An oversized message is rejected at once.
+    /// message. For a device topic it resolves to a version, once the group has committed it. An oversized message is rejected at once.
     pub fn retain(
         &self,
         retain: Retain,
@@ -265,15 +295,31 @@ impl Cluster {
         let message = retain.message.as_ref();
         let bytes = message.map_or(0, |message| message.payload.len());
         let properties = message.map_or(0, |message| message.properties.len());
-        let needs_space = bytes > 0 && self.node.disk.is_full();
+        let needs_space =
+            bytes > 0 && self.has_full_disks() && self.is_full_for(self.holder_of(&retain));
         let is_large = bytes > config.retained_payload_max || properties > retained::PROPERTIES_MAX;
-        if is_large || needs_space {
-            retained::refuse(&self.node, &life, retain)
-        } else if bytes > PART_BYTES {
-            retained::propose_in_parts(Arc::clone(&self.node), life, retain, progress)
-        } else {
-            retained::propose(&self.node, &life, retain)
-        }
+        let retaining = Retaining {
+            node: Arc::clone(&self.node),
+            life,
+            retain,
+            is_refused: is_large || needs_space,
+            progress,
+        };
+        retaining.propose()
+    }
+
+    /// The group that stores a retained message.
+    fn holder_of(&self, retain: &Retain) -> GroupId {
+        let meta = self.node.meta.read();
+        let topic = retain
+            .message
+            .as_ref()
+            .map_or(&[][..], |message| &message.topic[..]);
+        let owner = meta
+            .device_patterns()
+            .declared()
+            .owner_of(std::str::from_utf8(topic).unwrap_or_default());
+        owner.map_or(GroupId::META, |owner| owner.group)
     }
 
     /// Sets the memory that this node has for retained messages; 0 means no limit. The cluster learns of it within seconds.
@@ -300,12 +346,12 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Returns `false` only if no retained message matches a filter. It takes a single search.
+    /// Returns `false` only if no retained message of the meta group matches a filter. It takes a single search.
     pub fn may_have_retained(&self, filter: &TopicFilter) -> bool {
         self.node.meta.read().retained().tree().may_match(filter)
     }
 
-    /// Visits up to `limit` unexpired retained messages that match a filter, in order, starting after the topic `after`. `visit`
+    /// Visits up to `limit` unexpired messages of the meta group that match a filter, in order, starting after the topic `after`. `visit`
     /// also gets the remaining lifetime in ms, or `None` for no expiry. Returns `after` for the next page.
     pub fn retained_page(
         &self,
@@ -335,18 +381,6 @@ impl Cluster {
     pub fn retained_age(&self, retained: &Retained) -> Duration {
         let now = self.node.meta.time().now_ms();
         Duration::from_millis(now.saturating_sub(retained.time_ms()))
-    }
-
-    /// Visits the retained messages in order, from the topic `start` on, while `visit` returns true. It gets the topic, and the
-    /// remaining lifetime in ms as in [`Retained::left_ms`]. The state is locked meanwhile, so the caller must stop soon.
-    pub fn scan_retained(&self, start: &str, mut visit: impl FnMut(&[u8], Option<u64>) -> bool) {
-        let now = self.node.meta.time().now_ms();
-        let meta = self.node.meta.read();
-        for one in meta.retained().tree().iter_from(start) {
-            if !visit(one.topic(), one.left_ms(now)) {
-                break;
-            }
-        }
     }
 
     /// The feature level that all members support. It never decreases. Features of higher levels must not be used yet.

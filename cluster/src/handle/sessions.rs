@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_state::group::{GroupMachine, PageSize, QueueWatcher, QueuedCopy, parse_filter};
+use flotte_cluster_state::group::{GroupMachine, PageSize, QueueWatcher, QueuedCopy};
+use flotte_cluster_state::meta::DeviceGroups;
 use flotte_cluster_steps::clients::acks::QueueKey;
-use flotte_cluster_steps::clients::commands::{group_route, set_group_route};
 use flotte_cluster_steps::proposer::Reply;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
-    Addressee, Enqueue, Fate, GroupWants, Open, OutboxKey, Publication, RefusePublish,
+    Addressee, DeviceSubscribe, Enqueue, Fate, Open, OutboxKey, Publication, RefusePublish,
     RefusePublishReply, Release, ReleaseReply, ReplayStep, Replayed, StorePublish,
     StorePublishReply, Subscribe, SubscribeReply, Subscription, Wants,
 };
@@ -21,6 +21,7 @@ use futures::future::{BoxFuture, join_all};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
+use super::subscribed::{Subscribed, route};
 use super::{PublishAttempt, StoredPublish};
 use crate::local::Progress;
 use crate::runtime::{Due, Incarnation, InitialState, Message, Node, RemoteReader};
@@ -43,21 +44,16 @@ pub struct DurableSession {
     window: u32,
     /// How many QoS 2 copies the group offers before it has recorded their outcome.
     unreceived_max: u32,
-    /// The local replica at the time of the Open.
-    near: Option<Arc<GroupMachine>>,
+    /// The local replica at the time of the Open. Weak, so that a replica that moves away frees its memory and its files.
+    near: Weak<GroupMachine>,
     /// The remote reader. Created on demand when there is no local replica.
     remote: OnceLock<Arc<RemoteReader>>,
     /// The state of the session at the time of the Open.
     beginning: InitialState,
-}
-
-/// The result of a subscription change.
-#[derive(Debug, Clone, Copy)]
-pub struct Subscribed {
-    /// The log index of the change in the session group.
-    pub index: u64,
-    /// The highest meta index of the routes for these subscriptions, if they need routes.
-    pub routed: Option<u64>,
+    /// The active patterns of device topics.
+    devices: Arc<DeviceGroups>,
+    /// How many of them the Open has named. A filter stays own, or routed, for the whole connection.
+    patterns: u32,
 }
 
 impl std::fmt::Debug for DurableSession {
@@ -80,7 +76,9 @@ impl DurableSession {
         epoch: u64,
     ) -> Result<Self, Refused> {
         let (client, group) = (&open.client, life.group_of(&open.client));
+        let devices = Arc::clone(node.meta.read().device_patterns().active());
         let near = tokio::time::timeout(NEAR_WITHIN, node.replica_at(group, index));
+        let near = near.await.ok().flatten();
         let mut durable = Self {
             node: Arc::clone(node),
             life: Arc::clone(life),
@@ -90,11 +88,13 @@ impl DurableSession {
             index,
             window: open.queue.map_or(0, |limits| limits.window),
             unreceived_max: open.queue.map_or(0, |limits| limits.unreceived_max),
-            near: near.await.ok().flatten(),
+            near: near.as_ref().map_or_else(Weak::new, Arc::downgrade),
             remote: OnceLock::new(),
             beginning: InitialState::default(),
+            devices,
+            patterns: open.queue.map_or(0, |limits| limits.device_patterns),
         };
-        durable.beginning = match &durable.near {
+        durable.beginning = match near {
             Some(machine) => {
                 let state = machine.read();
                 let session = state.client(client).and_then(|client| client.session);
@@ -206,8 +206,8 @@ impl DurableSession {
 
     /// The local replica, if it has applied the Open. The original replica may have been removed or replaced.
     fn machine(&self) -> Option<Arc<GroupMachine>> {
-        match &self.near {
-            Some(machine) if !machine.is_retired() => Some(Arc::clone(machine)),
+        match self.near.upgrade() {
+            Some(machine) if !machine.is_retired() => Some(machine),
             _ => self.node.replica_beyond(self.group, self.index),
         }
     }
@@ -297,6 +297,21 @@ impl DurableSession {
         self.group
     }
 
+    /// Tells whether a topic, or all that a filter matches, is a device topic of this client. The group serves it without a route.
+    pub fn owns(&self, text: &str) -> bool {
+        let mut patterns = self
+            .devices
+            .topics()
+            .patterns()
+            .iter()
+            .take(self.patterns as usize);
+        patterns.any(|pattern| {
+            pattern
+                .owner_of(text)
+                .is_some_and(|id| id.as_bytes() == self.client)
+        })
+    }
+
     /// Changes the subscriptions. Calls take effect in order.
     pub fn subscribe(
         &self,
@@ -311,14 +326,31 @@ impl DurableSession {
             removed,
         };
         let (node, life, group) = (Arc::clone(&self.node), Arc::clone(&self.life), self.group);
-        let reply = life.proposers.session(group, Command::Subscribe(subscribe));
+        let own = (0..).zip(&filters);
+        let own =
+            own.filter(|(_, filter)| str::from_utf8(filter).is_ok_and(|text| self.owns(text)));
+        let command = match Vec::from_iter(own.map(|(at, _)| at)) {
+            own if own.is_empty() => Command::Subscribe(subscribe),
+            own => Command::DeviceSubscribe(DeviceSubscribe {
+                subscribe: Some(subscribe),
+                own,
+            }),
+        };
+        let (reply, devices) = (
+            life.proposers.session(group, command),
+            Arc::clone(&self.devices),
+        );
         Box::pin(async move {
             let (index, reply) = reply.await?;
             let reply = SubscribeReply::decode(reply).map_err(|_| Refused::NotServing)?;
             if reply.elsewhere {
                 return Err(Refused::Overtaken);
             }
+            let unretained = reply.unretained.iter();
+            let unretained = unretained.filter_map(|at| filters.get(*at as usize).cloned());
+            let unretained = unretained.collect();
             let routes = filters.into_iter().zip(reply.wants);
+            let routes = routes.filter(|(filter, _)| !devices.leads_to(filter, group));
             let routes = routes.filter(|(_, wanted)| wanted.wants() != Wants::Nothing);
             let set = routes.map(|(filter, wanted)| route(&node, &life, group, filter, wanted));
             let indexes = join_all(set).await.into_iter();
@@ -326,6 +358,7 @@ impl DurableSession {
             Ok(Subscribed {
                 index,
                 routed: indexes.into_iter().max(),
+                unretained,
             })
         })
     }
@@ -464,20 +497,4 @@ impl Drop for DurableSession {
             remote.end();
         }
     }
-}
-
-/// Sets a filter's route to a session group if needed, and returns its meta index. This node may not have applied it yet.
-pub(super) async fn route(
-    node: &Node,
-    life: &Incarnation,
-    group: GroupId,
-    filter: Bytes,
-    wants: GroupWants,
-) -> Result<u64, Refused> {
-    let filter = parse_filter(filter).map_err(|_| Refused::NotServing)?;
-    if let Some(index) = group_route(node.meta.read().routes(), &filter, group, wants) {
-        return Ok(index);
-    }
-    let command = set_group_route(&filter, group, wants);
-    Ok(life.proposers.meta(command).await?.0)
 }

@@ -1,31 +1,30 @@
-//! Access to the replicated queue of a shared subscription from a member's node.
+//! Access to the replicated queue of a shared subscription from a member's node. The member joins in the queue's home group, and
+//! then in all other lanes that the reply names.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_state::group::{
-    GroupMachine, PageSize, QueueWatcher, QueuedCopy, ShareQueue, Shares,
-};
+use flotte_cluster_state::group::{QueueWatcher, QueuedCopy, ShareQueue, lane_window};
+use flotte_cluster_state::meta::Keeper;
 use flotte_cluster_steps::clients::acks::QueueKey;
-use flotte_cluster_steps::clients::member::{self, NOT_JOINED, ShareTerms, is_urgent};
-use flotte_cluster_steps::proposer::Reply;
+use flotte_cluster_steps::clients::member::{
+    ShareTerms, is_urgent, join_of_lanes, withdrawal_of_lanes,
+};
 use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::SubscriptionFilter;
-use flotte_proto::session_command::Command;
-use flotte_proto::{Fate, JoinShareReply, LeaveShare};
-use futures::future::BoxFuture;
-use prost::Message;
+use flotte_proto::{Fate, JoinShare, JoinShareReply, LeaveShare, ShareLane};
+use futures::future::{BoxFuture, try_join_all};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::Cluster;
-use super::sessions::route;
-use crate::runtime::{Due, Incarnation, Node, RemoteReader};
-
-/// The limits of one page: copies and bytes.
-const PAGE: PageSize = PageSize::new(256, 256 << 10);
+use super::share_lane::{LaneId, MemberLane};
+use super::subscribed::route;
+use crate::runtime::{Due, Incarnation, Node};
 
 /// Makes the names of the former members of one connection differ.
 static NEXT_FORMER: AtomicU64 = AtomicU64::new(0);
@@ -34,34 +33,33 @@ static NEXT_FORMER: AtomicU64 = AtomicU64::new(0);
 pub struct ShareMembership {
     node: Arc<Node>,
     life: Arc<Incarnation>,
-    group: GroupId,
     filter: SubscriptionFilter,
-    /// `$share/NAME/FILTER`.
-    share: Bytes,
-    client: Bytes,
-    epoch: u64,
-    /// The log index of the first join. Reads never see an older state.
-    joined: Arc<AtomicU64>,
-    /// One past the number of the last copy that was read.
-    read_end: AtomicU64,
-    /// The member has joined, so it must propose a LeaveShare at the end.
-    leaves: AtomicBool,
+    key: QueueKey,
+    lanes: Arc<MemberLanes>,
     /// After an UNSUBSCRIBE, the name under which the queue keeps the messages in flight.
     former: OnceLock<Bytes>,
     /// The client's session ends with this connection.
     is_last: AtomicBool,
-    /// The window of the latest join.
+}
+
+/// The part of a membership that the reply of the home group changes.
+struct MemberLanes {
+    home: Arc<MemberLane>,
+    /// The number of the queue's lanes, and the lanes outside the home group.
+    others: OnceLock<(u32, Vec<Arc<MemberLane>>)>,
+    /// The member has joined, so it must propose a LeaveShare at the end. Joins and leaves are proposed under this lock, so that no
+    /// lane gets the join after the leave.
+    leaves: Mutex<bool>,
+    /// The window of the latest join, in each lane.
     window: AtomicU32,
-    /// The remote reader. Created on demand when there is no local replica.
-    remote: OnceLock<Arc<RemoteReader>>,
 }
 
 impl std::fmt::Debug for ShareMembership {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut shown = f.debug_struct("SharePart");
         shown
-            .field("group", &self.group)
-            .field("epoch", &self.epoch);
+            .field("group", &self.lanes.home.group)
+            .field("epoch", &self.key.epoch);
         shown.finish_non_exhaustive()
     }
 }
@@ -74,7 +72,7 @@ impl ShareMembership {
 
     /// Tells whether the client has joined and has not left yet.
     pub fn is_member(&self) -> bool {
-        self.leaves.load(Ordering::Acquire)
+        *self.lanes.leaves.lock()
     }
 
     /// Tells whether the queue still has the messages that this client has not settled.
@@ -83,16 +81,13 @@ impl ShareMembership {
             return self.is_member();
         }
         // The queue may have ended with its last member. A queue that is newer than the join is another one.
-        let (meta, joined) = (self.node.meta.read(), self.joined.load(Ordering::Acquire));
-        let name = self.filter.share.as_ref();
-        let keeper = name.and_then(|name| meta.routes().keeper(name, &self.filter.filter));
-        keeper.is_some_and(|(_, _, version, _)| version <= joined)
+        let keeper = keeper_of(&self.node, &self.filter);
+        keeper.is_some_and(|keeper| keeper.version <= self.lanes.home.joined())
     }
 
-    /// Registers `follower` to be notified of new messages for this member.
+    /// Registers `follower` to be notified of new messages for this member. Call it before the first join.
     pub fn follow(&self, follower: Weak<dyn QueueWatcher>) {
-        let followers = self.node.remote.followers(self.group);
-        followers.insert(&self.follower(), self.epoch, follower);
+        self.lanes.home.follow(follower);
     }
 
     /// Tells whether all replicas know [`Fate::Refused`] and [`Fate::Accepted`].
@@ -100,97 +95,86 @@ impl ShareMembership {
         self.node.meta.read().feature_level() >= FeatureLevel::SHARE_REFUSALS
     }
 
-    fn machine(&self) -> Option<Arc<GroupMachine>> {
-        self.node.machine_of(self.group)
-    }
-
-    fn remote(&self) -> &Arc<RemoteReader> {
-        let joined = self.joined.load(Ordering::Acquire);
-        let reader = || RemoteReader::new(&self.node, &self.life, self.group, joined, self.key());
-        self.remote.get_or_init(|| Arc::new(reader()))
-    }
-
-    fn key(&self) -> QueueKey {
-        QueueKey {
-            client: self.client.clone(),
-            epoch: self.epoch,
-            share: self.share.clone(),
-        }
-    }
-
-    fn follower(&self) -> Arc<[u8]> {
-        Shares::follower_of(&self.share, &self.client)
-    }
-
-    /// Joins the shared subscription, or updates the terms. Resolves to the meta index of the route to the queue. Resolves to
-    /// `None` if no group keeps a queue; the nodes then serve all members directly.
+    /// Joins the shared subscription, or updates the terms. Resolves to the meta index that all nodes must apply before SUBACK.
+    /// If no group keeps a queue, the nodes serve all members directly.
     pub fn join(&self, terms: ShareTerms) -> BoxFuture<'static, Result<Option<u64>, Refused>> {
-        self.leaves.store(true, Ordering::Release);
-        self.window.store(terms.window, Ordering::Relaxed);
         let level = self.node.meta.read().feature_level();
-        let join = terms.join(self.key(), level);
-        // Messages that the member has returned must reach the group before the join.
-        self.life.acks.flush(self.group);
-        let (node, life, group) = (Arc::clone(&self.node), Arc::clone(&self.life), self.group);
-        let (joined, follower) = (Arc::clone(&self.joined), self.follower());
-        let (notified, (done, reply)) = (Arc::downgrade(&node), oneshot::channel());
+        let join = terms.join(self.key.clone(), level);
+        let (lanes, (done, reply)) = (Arc::downgrade(&self.lanes), oneshot::channel());
+        let mut leaves = self.lanes.leaves.lock();
+        *leaves = true;
         // A callback does this, because the caller may drop the future.
-        let committed = move |(index, reply): Reply| {
-            joined.fetch_min(index, Ordering::AcqRel);
-            if let Some(node) = notified.upgrade() {
-                node.remote.followers(group).note(vec![follower]);
-            }
-            let _ = done.send(reply);
-        };
-        life.proposers
-            .session_then(group, Command::JoinShare(join), committed);
-        let share = self.share.clone();
+        self.lanes.home.join(join.clone(), move |reply| {
+            let lanes = lanes.upgrade().filter(|_| !reply.elsewhere);
+            let others = lanes.and_then(|all| all.join_others(join, reply.lane));
+            let _ = done.send((reply, others));
+        });
+        drop(leaves);
+        let (node, life) = (Arc::clone(&self.node), Arc::clone(&self.life));
+        let (filter, share, home) = (
+            self.filter.clone(),
+            self.key.share.clone(),
+            self.lanes.home.group,
+        );
         Box::pin(async move {
-            let reply = reply.await.map_err(|_| Refused::NotServing)?;
-            let reply = JoinShareReply::decode(reply).map_err(|_| Refused::NotServing)?;
-            match reply.wants {
-                _ if reply.elsewhere => Err(Refused::Overtaken),
-                Some(wants) => {
-                    let index = route(&node, &life, group, share, wants).await?;
-                    node.meta_applied(index).await;
-                    Ok(Some(index))
-                }
-                None => Ok(None),
+            let (reply, others) = reply.await.map_err(|_| Refused::NotServing)?;
+            if reply.elsewhere {
+                return Err(Refused::Overtaken);
             }
+            let Some(wants) = reply.wants else {
+                return without_queue(&node, &life, &filter, &reply).await.map(Some);
+            };
+            // The member has left already.
+            let Some(others) = others else {
+                return Ok(None);
+            };
+            let replies = try_join_all(others)
+                .await
+                .map_err(|_| Refused::NotServing)?;
+            if replies.iter().any(|reply| reply.elsewhere) {
+                return Err(Refused::Overtaken);
+            }
+            // The queue has ended, or is being restored. The member joins again when a route appears.
+            if replies.iter().any(|reply| reply.absent) {
+                return Ok(None);
+            }
+            let index = route(&node, &life, home, share, wants).await?;
+            node.meta_applied(index).await;
+            Ok(Some(index))
         })
     }
 
-    /// Returns the member's unread copies. A copy without a message was moved to the client's session. One caller at a time.
-    pub fn next(&self) -> Vec<QueuedCopy> {
-        let from = self.read_end.load(Ordering::Acquire);
-        let joined = self.joined.load(Ordering::Acquire);
-        let page = match self.machine() {
-            Some(machine) => member::page(&machine.read(), &self.key(), joined, from, PAGE),
-            None if joined == NOT_JOINED => Vec::new(),
-            None => self.remote().page(from),
-        };
-        if let Some(last) = page.last() {
-            self.read_end.store(last.sequence + 1, Ordering::Release);
-        }
-        page
+    /// Makes [`ShareMembership::next`] read all lanes, without waiting for their notifications.
+    pub fn look_again(&self) {
+        self.lanes.all().for_each(MemberLane::look_again);
     }
 
-    /// The ms left until this state time. Copies read from another node already hold their remaining lifetime.
-    pub fn left_ms(&self, expires_at_ms: u64) -> u64 {
-        let now = self.machine().map_or(0, |machine| machine.time().now_ms());
-        expires_at_ms.saturating_sub(now)
+    /// Returns unread copies of one lane. A copy without a message was moved to the client's session. One caller at a time.
+    pub fn next(&self) -> Option<(LaneId, Vec<QueuedCopy>)> {
+        let mut pages = self.lanes.all().map(|lane| (lane.group, lane.next()));
+        let (group, page) = pages.find(|(_, page)| !page.is_empty())?;
+        let count = self.lanes.others.get().map_or(0, |(count, _)| *count);
+        Some((LaneId { group, count }, page))
+    }
+
+    /// The ms left until this state time of a lane. Copies read from another node already hold their remaining lifetime.
+    pub fn left_ms(&self, lane: LaneId, expires_at_ms: u64) -> u64 {
+        let machine = self.node.machine_of(lane.group);
+        expires_at_ms.saturating_sub(machine.map_or(0, |machine| machine.time().now_ms()))
     }
 
     /// Records the outcome of a copy. Does nothing if the member has left and holds no messages.
-    pub fn settle(&self, number: u64, fate: Fate) {
-        let mut key = self.key();
+    pub fn settle(&self, lane: LaneId, number: u64, fate: Fate) {
+        let mut key = self.key.clone();
+        // Ask this first: a leave sets the former name under the same lock.
+        let is_member = self.is_member();
         match self.former.get() {
             Some(name) => key.client = name.clone(),
-            None if self.is_member() => {}
+            None if is_member => {}
             None => return,
         }
-        let is_urgent = is_urgent(fate, self.window.load(Ordering::Relaxed));
-        self.life.acks.add(self.group, |acks| {
+        let is_urgent = is_urgent(fate, self.lanes.window.load(Ordering::Relaxed));
+        self.life.acks.add(lane.group, |acks| {
             acks.handle_shared(key, number, fate);
             if is_urgent { Due::Now } else { Due::Soon }
         });
@@ -207,27 +191,24 @@ impl ShareMembership {
     }
 
     fn leave(&self, completes: bool) {
-        if !self.leaves.swap(false, Ordering::AcqRel) {
-            return;
-        }
-        let followers = self.node.remote.followers(self.group);
-        followers.remove(&self.follower(), self.epoch);
-        if let Some(remote) = self.remote.get() {
-            remote.end();
-        }
         let is_kept =
             completes && self.node.meta.read().feature_level() >= FeatureLevel::EXACT_QUEUES;
+        let mut leaves = self.lanes.leaves.lock();
+        if !std::mem::take(&mut *leaves) {
+            return;
+        }
         let former = is_kept.then(|| self.new_former_name());
-        self.propose_leave(LeaveShare {
-            share: self.share.clone(),
-            client: self.client.clone(),
-            epoch: self.epoch,
+        let leave = LeaveShare {
+            share: self.key.share.clone(),
+            client: self.key.client.clone(),
+            epoch: self.key.epoch,
             ended: completes || self.is_last.load(Ordering::Acquire),
-            sent_end: Some(self.read_end.load(Ordering::Acquire)),
+            sent_end: None,
             completes,
             former: former.clone().unwrap_or_default(),
-        });
-        // The group knows the name only after that command.
+        };
+        self.lanes.all().for_each(|lane| lane.leave(leave.clone()));
+        // The groups know the name only after those commands.
         if let Some(name) = former {
             let _ = self.former.set(name);
         }
@@ -236,15 +217,8 @@ impl ShareMembership {
     /// No client id contains a null character.
     fn new_former_name(&self) -> Bytes {
         let number = NEXT_FORMER.fetch_add(1, Ordering::Relaxed);
-        let suffix = format!("\0{}.{number}", self.epoch);
-        [&self.client[..], suffix.as_bytes()].concat().into()
-    }
-
-    fn propose_leave(&self, leave: LeaveShare) {
-        // Settle first, so that acknowledged messages do not go to another member.
-        self.life.acks.flush(self.group);
-        let command = Command::LeaveShare(leave);
-        drop(self.life.proposers.session(self.group, command));
+        let suffix = format!("\0{}.{number}", self.key.epoch);
+        [&self.key.client[..], suffix.as_bytes()].concat().into()
     }
 }
 
@@ -252,13 +226,86 @@ impl Drop for ShareMembership {
     fn drop(&mut self) {
         self.leave(false);
         if let Some(name) = self.former.take() {
-            self.propose_leave(LeaveShare {
-                share: self.share.clone(),
+            let leave = LeaveShare {
+                share: self.key.share.clone(),
                 client: name,
                 ..LeaveShare::default()
-            });
+            };
+            self.lanes
+                .all()
+                .for_each(|lane| lane.propose_leave(leave.clone()));
         }
     }
+}
+
+impl MemberLanes {
+    fn all(&self) -> impl Iterator<Item = &MemberLane> {
+        let others = self.others.get().into_iter().flat_map(|(_, lanes)| lanes);
+        std::iter::once(&self.home).chain(others).map(Arc::as_ref)
+    }
+
+    /// Repeats a join in the other lanes, after the home group has named its `lane`. Returns `None` if the member has left.
+    fn join_others(
+        &self,
+        join: JoinShare,
+        lane: Option<ShareLane>,
+    ) -> Option<Vec<oneshot::Receiver<JoinShareReply>>> {
+        let leaves = self.leaves.lock();
+        if !*leaves {
+            return None;
+        }
+        let count = lane.map_or(0, |lane| lane.count);
+        self.window
+            .store(lane_window(&join, count), Ordering::Relaxed);
+        let Some(lane) = lane else {
+            return Some(Vec::new());
+        };
+        let (_, others) = self.others.get_or_init(|| {
+            let groups = Lanes {
+                home: self.home.group,
+                count,
+            }
+            .others();
+            (
+                count,
+                groups.map(|group| self.home.sibling(group)).collect(),
+            )
+        });
+        let join = join_of_lanes(join, lane);
+        let replies = others.iter().map(|other| {
+            let (done, reply) = oneshot::channel();
+            other.join(join.clone(), move |reply| {
+                let _ = done.send(reply);
+            });
+            reply
+        });
+        Some(replies.collect())
+    }
+}
+
+/// Returns a meta index from which on no route leads to the lanes of a queue that has ended.
+async fn without_queue(
+    node: &Node,
+    life: &Incarnation,
+    filter: &SubscriptionFilter,
+    reply: &JoinShareReply,
+) -> Result<u64, Refused> {
+    let (withdrawal, applied) = {
+        let meta = node.meta.read();
+        (
+            withdrawal_of_lanes(filter, reply, meta.routes()),
+            meta.index(),
+        )
+    };
+    match withdrawal {
+        Some(command) => Ok(life.proposers.meta(command).await?.0),
+        None => Ok(applied),
+    }
+}
+
+fn keeper_of(node: &Node, filter: &SubscriptionFilter) -> Option<Keeper> {
+    let meta = node.meta.read();
+    meta.routes().keeper(filter.share.as_ref()?, &filter.filter)
 }
 
 impl Cluster {
@@ -270,31 +317,54 @@ impl Cluster {
         epoch: u64,
     ) -> Option<ShareMembership> {
         let life = self.node.life()?;
-        let share: Bytes = filter.to_string().into();
-        let group = life.group_of(&share);
+        let key = QueueKey {
+            client: Bytes::copy_from_slice(client),
+            epoch,
+            share: filter.to_string().into(),
+        };
+        let home = MemberLane::new(&self.node, &life, life.group_of(&key.share), key.clone());
         Some(ShareMembership {
             node: Arc::clone(&self.node),
             life,
-            group,
             filter: filter.clone(),
-            share,
-            client: Bytes::copy_from_slice(client),
-            epoch,
-            joined: Arc::new(AtomicU64::new(NOT_JOINED)),
-            read_end: AtomicU64::new(0),
-            leaves: AtomicBool::new(false),
+            key,
+            lanes: Arc::new(MemberLanes {
+                home: Arc::new(home),
+                others: OnceLock::new(),
+                leaves: Mutex::new(false),
+                window: AtomicU32::new(0),
+            }),
             former: OnceLock::new(),
             is_last: AtomicBool::new(false),
-            window: AtomicU32::new(0),
-            remote: OnceLock::new(),
         })
     }
 
-    /// The session group that keeps the queue of a shared subscription, if any, and whether the queue also takes QoS 0.
-    pub fn share_keeper(&self, filter: &SubscriptionFilter) -> Option<(GroupId, bool)> {
+    /// The route to the queue of a shared subscription, if it has one.
+    pub fn share_keeper(&self, filter: &SubscriptionFilter) -> Option<Keeper> {
+        keeper_of(&self.node, filter)
+    }
+
+    /// The last meta index that this node has applied.
+    pub fn meta_index(&self) -> u64 {
+        self.node.meta.read().index()
+    }
+
+    /// The number of lanes that the queue of a shared subscription has, or must have if it begins again now.
+    pub fn fixed_lanes(&self, filter: &SubscriptionFilter) -> Option<u32> {
+        let now_ms = self.node.meta.time().now_ms();
+        self.node.meta.read().fixed_lanes(filter, now_ms)
+    }
+
+    /// How many lanes a new queue can have. A single node would gain nothing by them.
+    pub fn possible_lanes(&self) -> u32 {
         let meta = self.node.meta.read();
-        let keeper = meta.routes().keeper(filter.share.as_ref()?, &filter.filter);
-        keeper.map(|(group, wants, _, _)| (group, wants == flotte_proto::Wants::All))
+        let groups = meta.settings().session_groups;
+        let is_useful = groups > 1 && meta.members().len() > 1;
+        if is_useful && meta.feature_level() >= FeatureLevel::LANES {
+            groups
+        } else {
+            0
+        }
     }
 
     /// Lists the shared queues in the local replicas, each with its group and the age of its oldest message in ms.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use flotte_cluster_base::id::{NodeId, NodeRef};
 use flotte_cluster_base::log_limit::LogLimit;
 use flotte_cluster_base::task::spawn;
+use flotte_cluster_base::tick;
 use flotte_cluster_net::{Network, OutboundLink};
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::lease::Lease;
@@ -30,6 +31,8 @@ const WAITING: Duration = Duration::from_secs(1);
 /// Pause between attempts to connect.
 const RETRY: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
+/// In a large cluster, a link closes its connection after a whole period without a frame, which saves its pings.
+const IDLE_PERIOD: Duration = Duration::from_secs(20);
 
 /// A waiter for a QoS 1/2 publish that was forwarded to another node.
 pub trait ForwardWaiter: Send + Sync {
@@ -211,6 +214,12 @@ impl Peer {
         });
     }
 
+    /// Tells whether nothing waits to be sent, and no reply is due.
+    fn is_idle(&self) -> bool {
+        let queued = self.sender.lock().queued();
+        queued.messages == 0 && queued.unsettled == 0
+    }
+
     fn poll_frame(&self) -> Option<LinkFrame> {
         let mut sender = self.sender.lock();
         let frame = sender.next_frame();
@@ -270,9 +279,15 @@ async fn run(peer: Arc<Peer>, network: Network) {
         loop {
             match network.open_link(peer.node.node).await {
                 Ok(stream) => {
-                    let why = converse(&peer, stream, &mut pause).await;
+                    let why = converse(&peer, &network, stream, &mut pause).await;
                     peer.sender.lock().handle_disconnected();
                     peer.meter.disconnected();
+                    let Some(why) = why else {
+                        while peer.is_idle() {
+                            peer.work.notified().await;
+                        }
+                        continue;
+                    };
                     if let Some(times) = lines.handle((), Instant::now()) {
                         info!(times, %why, "link lost");
                     }
@@ -288,44 +303,52 @@ async fn run(peer: Arc<Peer>, network: Network) {
     peer.end();
 }
 
-/// Sends frames and handles replies until the stream fails. Returns the reason for the failure.
-async fn converse(peer: &Peer, mut stream: OutboundLink, pause: &mut Duration) -> String {
+/// Sends frames and handles replies. Returns the reason why the stream failed, or `None` if it is idle and must close.
+async fn converse(
+    peer: &Peer,
+    network: &Network,
+    mut stream: OutboundLink,
+    pause: &mut Duration,
+) -> Option<String> {
     if stream.peer.incarnation != peer.node.incarnation {
-        return format!(
-            "the node is in its incarnation {} now",
-            stream.peer.incarnation
-        );
+        let incarnation = stream.peer.incarnation;
+        return Some(format!("the node is in its incarnation {incarnation} now"));
     }
     let first = LinkFrame {
         to_incarnation: peer.node.incarnation,
         ..LinkFrame::default()
     };
     if stream.frames.send(first).await.is_err() {
-        return "closed".into();
+        return Some("closed".into());
     }
     match stream.replies.message().await {
-        Ok(Some(reply)) if !reply.refused.is_empty() => return reply.refused,
+        Ok(Some(reply)) if !reply.refused.is_empty() => return Some(reply.refused),
         Ok(Some(reply)) => peer.settle(&reply, Sender::handle_first_reply),
-        Ok(None) => return "closed".into(),
-        Err(status) => return status.message().to_owned(),
+        Ok(None) => return Some("closed".into()),
+        Err(status) => return Some(status.message().to_owned()),
     }
     *pause = RETRY;
-    let OutboundLink {
-        frames,
-        mut replies,
-        ..
-    } = stream;
-    let mut pace = Pace::new();
+    let (mut pace, mut periods, mut was_used) = (Pace::new(), tick::interval(IDLE_PERIOD), true);
     loop {
         tokio::select! {
-            reply = replies.message() => match reply {
+            reply = stream.replies.message() => match reply {
                 Ok(Some(reply)) => peer.settle(&reply, Sender::handle_reply),
-                Ok(None) => return "closed".into(),
-                Err(status) => return status.message().to_owned(),
+                Ok(None) => return Some("closed".into()),
+                Err(status) => return Some(status.message().to_owned()),
             },
-            sent = send_waiting(peer, &frames, &mut pace) => if !sent {
-                return "closed".into();
-            },
+            sent = send_waiting(peer, &stream.frames, &mut pace) => {
+                if !sent {
+                    return Some("closed".into());
+                }
+                was_used = true;
+            }
+            _ = periods.tick() => {
+                // QoS 0 has no reply. Its frames may still wait in the stream, if the peer does not read.
+                let is_flushed = stream.frames.capacity() == stream.frames.max_capacity();
+                if !std::mem::take(&mut was_used) && is_flushed && peer.is_idle() && network.is_large() {
+                    return None;
+                }
+            }
         }
     }
 }

@@ -84,6 +84,13 @@ impl Proposers {
         })
     }
 
+    /// Tells whether a group leaves the commands of one stream unanswered.
+    pub fn is_stalled(&self, group: GroupId, stream: BatchStream) -> bool {
+        self.0
+            .get(&(group, stream))
+            .is_none_or(Proposer::is_stalled)
+    }
+
     /// The unanswered proposals of each group, for metrics.
     pub fn pending(&self) -> Vec<(GroupId, Pending)> {
         let mut sums = BTreeMap::<GroupId, Pending>::new();

@@ -186,6 +186,7 @@ mod tests {
         };
         let propose = |incarnation| {
             Body::ProposeRequest(ProposeRequest {
+                first: false,
                 group: 1,
                 batch: Some(batch(incarnation)),
             })

@@ -8,6 +8,7 @@ use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::task::spawn;
 use flotte_cluster_state::backup::message::Records;
 use flotte_cluster_state::group::{Captured, GroupMachine, Watch};
+use flotte_cluster_state::meta::Retained;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -36,6 +37,8 @@ pub struct Capture {
 pub struct Held {
     pub watch: Option<Watch>,
     pub captured: Vec<Captured>,
+    /// The retained messages of device topics.
+    pub retained: Vec<Retained>,
     pub records: Option<Records>,
 }
 

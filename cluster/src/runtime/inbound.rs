@@ -1,9 +1,11 @@
 //! Handles requests from other nodes.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_net::{Handler, InboundLink, PeerIdentity, Priority};
+use flotte_cluster_steps::barrier::GATHER_TIMEOUT;
 use flotte_cluster_steps::clients::kicks::target;
 use flotte_proto::envelope::Body;
 use flotte_proto::{
@@ -19,10 +21,14 @@ use super::callers::{Access, CallerKind, STRANGER, accept, becomes_member, calle
 use super::clients::remote_read_server::read_sessions;
 use super::incoming_links::receive;
 use super::lifecycle::Runtime;
+use super::members::unfit_groups::refuses_snapshot;
 use super::node::Node;
 use super::proposals::submit;
 use super::time_sync::time_of;
 use crate::local::Shed;
+
+/// Delay before the refusal of a snapshot, so that the leader does not retry at once.
+const UNFIT_PAUSE: Duration = Duration::from_millis(300);
 
 /// The request handler. It is created before the node and rejects requests until the node is set.
 #[derive(Default)]
@@ -106,6 +112,7 @@ fn answer(runtime: Arc<Runtime>, from: &PeerIdentity, request: Body) -> BoxFutur
         Body::ProposeRequest(request) => propose(&node, request),
         Body::RenewRequest(request) => Box::pin(renew(runtime, request)),
         Body::AppliedRequest(request) => Box::pin(applied(node, request)),
+        Body::BarrierRequest(request) => Box::pin(barrier(node, request)),
         Body::KickRequest(request) => Box::pin(kick(node, request)),
         Body::ReadIndexRequest(request) => Box::pin(read_index(node, request)),
         Body::TimeRequest(request) => {
@@ -148,15 +155,21 @@ fn raft(node: &Node, from: NodeId, request: RaftRequest) -> BoxFuture<'static, B
     let Some(group) = node.group(id) else {
         return Box::pin(async move { no_replica(id) });
     };
+    if refuses_snapshot(node, &group, &request) {
+        return Box::pin(async {
+            tokio::time::sleep(UNFIT_PAUSE).await;
+            error("no space for a new replica on the disk of this node")
+        });
+    }
     let response = group.handle(from, request);
     Box::pin(async move { Body::RaftResponse(response.await) })
 }
 
 fn propose(node: &Node, request: ProposeRequest) -> BoxFuture<'static, Body> {
-    let Some(batch) = request.batch else {
+    if request.batch.is_none() {
         return Box::pin(async { error("a proposal without a batch") });
-    };
-    let response = submit(node, GroupId(request.group), batch);
+    }
+    let response = submit(node, request);
     Box::pin(async move {
         response
             .await
@@ -179,6 +192,26 @@ async fn applied(node: Arc<Node>, request: AppliedRequest) -> Body {
         life.routings.wait().await;
     }
     Body::AppliedResponse(AppliedResponse { index })
+}
+
+/// Passes the barrier for another node.
+async fn barrier(node: Arc<Node>, request: AppliedRequest) -> Body {
+    let (Some(life), index) = (node.life(), request.index) else {
+        return error("this node is not up");
+    };
+    let barrier = if request.routed {
+        &life.routed
+    } else {
+        &life.barrier
+    };
+    let passed = async {
+        node.meta_applied(index).await;
+        barrier.gather(index).await
+    };
+    match tokio::time::timeout(GATHER_TIMEOUT, passed).await {
+        Ok(Ok(())) => Body::AppliedResponse(AppliedResponse { index }),
+        Ok(Err(_)) | Err(_) => error("not all nodes have answered"),
+    }
 }
 
 async fn kick(node: Arc<Node>, request: KickRequest) -> Body {

@@ -9,7 +9,7 @@ use flotte_cluster_base::task::spawn_until;
 use flotte_cluster_base::tick;
 use flotte_cluster_net::Priority;
 use flotte_cluster_raft::{Group, ReadError};
-use flotte_cluster_steps::lease::{LeaseLeader, Renewed, Renewer, Sightings, boot_ns};
+use flotte_cluster_steps::lease::{LeaseLeader, Renewed, Renewer, Sightings, boot_ns, full_groups};
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Down, RenewRequest, RenewResponse, renew_response};
@@ -60,9 +60,12 @@ impl Leases {
     pub async fn answer(&self, request: RenewRequest) -> Option<RenewResponse> {
         let (caller, response) = oneshot::channel();
         self.sightings.lock().handle_report(&request.sightings);
+        let is_voter = self.is_voter(NodeId(request.node_id));
         self.queue.try_send((request, caller)).ok()?;
         let mut response = response.await.ok()?;
-        if let Some(renew_response::Result::Lease(lease)) = &mut response.result {
+        if let Some(renew_response::Result::Lease(lease)) = &mut response.result
+            && is_voter
+        {
             lease.sightings = self.sightings.lock().report();
         }
         Some(response)
@@ -77,8 +80,11 @@ impl Leases {
         let is_up = || node.meta.read().is_up(life.me);
         // This is false before an incarnation's first lease and during shutdown.
         let is_lost = || node.lease.lost_for_ns().is_some() && !node.leaving.is_cancelled();
+        let mut asked = None;
         loop {
-            let applied = status.borrow_and_update().applied;
+            let GroupStatus {
+                applied, leader, ..
+            } = *status.borrow_and_update();
             if let Some(deadline) = renewer.poll_deadline(applied, is_up) {
                 let was_lost = is_lost();
                 node.lease.extend(deadline);
@@ -88,8 +94,16 @@ impl Leases {
                     (false, _) => {}
                 }
             }
+            // A new leader is asked at once, because its election has used up most of the lease.
+            let is_new = leader.is_some() && leader != asked;
+            let due = async {
+                if !is_new {
+                    tick.tick().await;
+                }
+            };
             tokio::select! {
-                _ = tick.tick() => {
+                () = due => {
+                    asked = leader;
                     if is_lost() {
                         outages.note_lease(false);
                     }
@@ -98,7 +112,7 @@ impl Leases {
                     let unreached = node.meta.read().unreached(node.id, |id| node.network.connected(id));
                     if can_apply && let Some((to, mut request)) = renewer.poll_request(group.leader(), group.applied(), &unreached) {
                         life.kicks.step(|kicks| kicks.attach_to(&mut request));
-                        request.sightings = self.sightings.lock().report();
+                        self.describe(&mut request);
                         let sent_ns = boot_ns();
                         let call = timeout(node.config.node_down_after, self.call(to, request));
                         calls.push(call.map(move |response| (sent_ns, response.ok().flatten())));
@@ -107,6 +121,9 @@ impl Leases {
                 Some((sent_ns, response)) = calls.next() => match renewer.handle_response(sent_ns, response, is_up) {
                     Renewed::Granted(lease) => {
                         self.note_sightings(&lease);
+                        let voters = Arc::clone(&status.borrow().voters);
+                        let full = full_groups(node.id, &node.meta.read(), &voters, &lease.full);
+                        node.disk.set_full_groups(full);
                         life.barrier.handle_lowest(lease.lowest_applied);
                         life.kicks.handle_lease(lease);
                     }
@@ -116,6 +133,21 @@ impl Leases {
                 Ok(()) = status.changed() => {}
             }
         }
+    }
+
+    fn describe(&self, request: &mut RenewRequest) {
+        request.full = self.node.disk.is_full();
+        let (is_voter, sightings) = (self.is_voter(self.node.id), self.sightings.lock());
+        request.sightings = if is_voter {
+            sightings.report()
+        } else {
+            sightings.report_of(self.node.id)
+        };
+    }
+
+    /// Only a voter can become the next leader, so only voters keep the sightings of all nodes.
+    fn is_voter(&self, id: NodeId) -> bool {
+        self.node.meta_group.status().voters.contains(&id)
     }
 
     fn note_sightings(&self, lease: &flotte_proto::Lease) {

@@ -39,8 +39,10 @@ use super::members::leader_balance::spread_leaders;
 use super::members::meta_leader::maintain_members;
 use super::members::probes::Membership;
 use super::members::replicas::run_groups;
+use super::members::zone::name_zone;
 use super::node::Node;
 use super::proposals::ToLeader;
+use super::route_sweep::sweep_routes;
 use super::status::outages::Outages;
 use super::status::quorums::probe_quorums;
 use super::status::reporter::Reporter;
@@ -101,6 +103,7 @@ impl Runtime {
         spawn_until(end, spread_leaders(Arc::clone(node)));
         spawn_until(end, probe_quorums(Arc::clone(node)));
         spawn_until(end, run_upkeep(Arc::clone(node)));
+        spawn_until(end, sweep_routes(Arc::clone(&node.meta)));
         spawn_until(end, async move {
             join(
                 this.outages.watch_quorums(),
@@ -200,6 +203,10 @@ impl Runtime {
     /// After a Down for a cut link, waits until every other node is either Down or connected in both directions. With only one
     /// direction, this node would be declared Down again after T.
     async fn reach_all(&self) {
+        let awaited = self.node.meta.read().awaited_by(self.node.id, |_| false);
+        if awaited.is_some() {
+            self.node.network.drop_callers();
+        }
         let mut connections = self.node.network.changes();
         let mut callers = self.node.network.caller_changes();
         let mut membership = self.node.meta.membership();
@@ -241,6 +248,8 @@ impl Runtime {
             process: self.node.identity.process(),
             down_after_ms: self.node.config.down_after_ms(),
             seen_index: self.node.meta_group.last_log_at_start(),
+            zone: node.config.zone.clone().unwrap_or_default(),
+            keeps_zone: node.config.zone.is_none(),
             retained_room: node.retained_room.load(Ordering::Relaxed),
         };
         let (up_index, _) = proposers.meta(meta_command::Command::Up(up)).await?;
@@ -301,6 +310,8 @@ impl Runtime {
         duties.start();
         life.tasks
             .spawn(catch_up(Arc::clone(&self.node), Arc::clone(&life)));
+        life.tasks
+            .spawn(name_zone(Arc::clone(&self.node), Arc::clone(&life)));
         tokio::select! {
             () = self.leases.renew(&life, &self.outages) => {}
             () = life.tasks.end.cancelled() => {}

@@ -1,6 +1,6 @@
 //! The tasks, timers and calls that drive the pure cores. This module does the IO and ordering; the cores decide.
 //!
-//! Each layer uses only the layers before it: `incarnation`, `node`, then `members`, `clients` and `backup`, then `status`,
+//! Each layer uses only the layers before it: `incarnation`, `node`, then `members`, `clients`, `devices` and `backup`, then `status`,
 //! `recovery`, `lifecycle`, `inbound` and `start`.
 
 mod backlog_limits;
@@ -8,6 +8,7 @@ mod backup;
 mod callers;
 mod captures;
 mod clients;
+pub mod devices;
 mod disk;
 mod inbound;
 mod incarnation;
@@ -19,6 +20,7 @@ mod node;
 mod proposals;
 mod recovery;
 mod remote_replicas;
+mod route_sweep;
 mod start;
 mod status;
 #[cfg(test)]
@@ -29,7 +31,7 @@ pub use backup::restorer::Restorer;
 pub use backup::writer::write_backup;
 pub use clients::outbox::publish_returned;
 pub use clients::queries::ask_clients;
-pub use clients::quotas::{Opening, limits_of};
+pub use clients::quotas::{FarUsage, Opening, far_groups, is_near_a_limit, limits_of, of_cluster};
 pub use clients::remote_reader::{InitialState, RemoteReader};
 pub use clients::retained;
 pub use clients::session_listing::{LedSessions, led, summary_page, usage};
@@ -45,8 +47,10 @@ pub use members::draining::{
 };
 pub use members::leaving::LeaveError;
 pub use members::probes::Membership;
+pub use members::shape::{PlacedGroup, ReshapeError, Shape};
 pub use members::switch_cluster::{JoinError, JoinPlan};
 pub use node::Node;
 pub use recovery::plan::{GroupPlan, Obstacle, Others, RecoveryError, RecoveryPlan};
 pub use start::{StartError, start};
 pub use status::model::{GroupStatus, NodeStatus, State, Status};
+pub use status::problems::groups_named;

@@ -22,7 +22,9 @@ use tracing::warn;
 
 use super::backlog_limits::Backlogs;
 use super::captures::Captures;
+use super::devices::Devices;
 use super::incarnation::Incarnation;
+use super::members::unfit_groups::Unfit;
 use super::remote_replicas::RemoteReads;
 use crate::config::Config;
 use crate::disk_space::Usage;
@@ -60,6 +62,8 @@ pub enum LogKey {
     Rival,
     /// A retained message does not fit into the memory of the smallest member.
     RetainedRoom,
+    /// No replica of a group answers a read of its retained messages.
+    SilentGroup(GroupId),
 }
 
 /// What a node keeps for the recovery from a lost majority.
@@ -92,12 +96,33 @@ pub struct Disk {
     /// This node is sending its clients to other nodes that have disk space.
     pub sheds: AtomicBool,
     pub usage: Mutex<Usage>,
+    /// The session groups that were to move here, but do not fit.
+    pub unfit: Mutex<BTreeMap<GroupId, Unfit>>,
+    /// The groups whose disks are full, on whichever nodes, as of the last lease.
+    full_groups: RwLock<Vec<GroupId>>,
+    /// Each publish asks this, so it takes no lock.
+    has_full_groups: AtomicBool,
 }
 
 impl Disk {
     /// Tells whether requests that need disk space must be rejected.
     pub fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
+    }
+
+    pub fn has_full_groups(&self) -> bool {
+        self.has_full_groups.load(Ordering::Relaxed)
+    }
+
+    /// Tells whether this node must give a group no new data.
+    pub fn is_full_for(&self, group: GroupId) -> bool {
+        self.is_full() || self.has_full_groups() && self.full_groups.read().contains(&group)
+    }
+
+    pub fn set_full_groups(&self, groups: Vec<GroupId>) {
+        self.has_full_groups
+            .store(!groups.is_empty(), Ordering::Relaxed);
+        *self.full_groups.write() = groups;
     }
 
     pub fn usage(&self) -> Usage {
@@ -123,7 +148,8 @@ pub struct Node {
     pub life: RwLock<Option<Arc<Incarnation>>>,
     pub groups: RwLock<BTreeMap<GroupId, Replica>>,
     /// Lets local clients read their durable sessions.
-    pub remote: RemoteReads,
+    pub remote: Arc<RemoteReads>,
+    pub devices: Devices,
     /// What running backups have copied from the local replicas.
     pub captures: Captures,
     /// What the node is doing or waiting for, as text for operators.

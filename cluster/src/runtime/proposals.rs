@@ -1,6 +1,7 @@
 //! Carries batches to the leader of their group, on this node or on another one.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use flotte_cluster_base::fatal::FatalError;
 use flotte_cluster_base::id::{GroupId, NodeId};
@@ -25,6 +26,8 @@ pub struct ToLeader {
     node: Arc<Node>,
     group: GroupId,
     target: Arc<Mutex<Target>>,
+    /// The highest sequence that was sent.
+    sent: AtomicU64,
     /// Cancelling this token ends the proposer's incarnation.
     end: CancellationToken,
 }
@@ -35,13 +38,13 @@ impl ToLeader {
             node: Arc::clone(node),
             group,
             target: Arc::default(),
+            sent: AtomicU64::new(0),
             end,
         }
     }
 
-    fn call(&self, to: NodeId, batch: Batch, replica: Option<Group>) -> Response {
-        let (group, batch, network) = (self.group.0, Some(batch), self.node.network.clone());
-        let request = Body::ProposeRequest(ProposeRequest { group, batch });
+    fn call(&self, to: NodeId, request: ProposeRequest, replica: Option<Group>) -> Response {
+        let (request, network) = (Body::ProposeRequest(request), self.node.network.clone());
         let replaced = async move {
             let mut status = replica?.watch();
             let replaced = status.wait_for(|status| Target::is_replaced(to, status.leader));
@@ -63,14 +66,19 @@ impl Route for ToLeader {
     fn send(&self, batch: Batch) -> BoxFuture<'static, Option<BatchReply>> {
         let (node, id, target) = (&self.node, self.group, Arc::clone(&self.target));
         let replica = node.group(id);
+        let request = ProposeRequest {
+            group: id.0,
+            first: self.sent.fetch_max(batch.sequence, Ordering::Relaxed) < batch.sequence,
+            batch: Some(batch),
+        };
         let guess = || {
             target
                 .lock()
                 .guess(node.id, id, &node.meta.read(), random())
         };
         let response = match replica.as_ref().and_then(Group::leader).or_else(guess) {
-            Some(to) if to == node.id => submit(node, id, batch),
-            Some(to) => self.call(to, batch, replica),
+            Some(to) if to == node.id => submit(node, request),
+            Some(to) => self.call(to, request, replica),
             None => return Box::pin(async { None }),
         };
         Box::pin(response.map(move |response| target.lock().handle_response(response)))
@@ -87,10 +95,15 @@ impl Route for ToLeader {
 }
 
 /// Passes a batch to the local replica of its group, in call order.
-pub fn submit(node: &Node, group: GroupId, batch: Batch) -> Response {
+pub fn submit(node: &Node, request: ProposeRequest) -> Response {
+    let (group, Some(batch)) = (GroupId(request.group), request.batch) else {
+        return Box::pin(async { None });
+    };
     let parts = |replica: &Replica| (replica.leader.clone(), Arc::clone(&replica.machine));
     let replica = node.groups.read().get(&group).map(parts);
     let (leader, stored) = match replica {
+        // A busy replica is locked most of the time. Waiting for it would delay all that the caller sends, also its renewals.
+        Some((leader, _)) if request.first => (leader, None),
         Some((leader, machine)) => (leader, machine.read().stored_reply(&batch)),
         None if group == GroupId::META => (node.meta_leader.clone(), None),
         None => return Box::pin(async { Some(not_leader(None)) }),

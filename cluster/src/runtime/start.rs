@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use flotte_cluster_base::fatal::FatalSignal;
 use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::task::Tasks;
 use flotte_cluster_journal::{Journal, JournalError};
 use flotte_cluster_net::{Claims, Identity, NameError, Names, NetConfig, NetError, Network};
 use flotte_cluster_raft::{Group, GroupConfig, Host, SnapshotError, SnapshotStore};
@@ -86,6 +87,8 @@ pub async fn start(
     };
     let meta_group = Group::start(GroupId::META, GroupConfig::meta(), meta.clone(), &host).await?;
     let bootstrap = Bootstrap::new(id, config.expect(), store.grant()?, store.attempt()?);
+    let tasks = Tasks::new(shutdown.clone());
+    let remote = RemoteReads::new(id, network.clone(), Arc::clone(&meta), tasks);
     let node = Arc::new(Node {
         meta_leader: Leader::start(
             meta_group.clone(),
@@ -97,7 +100,8 @@ pub async fn start(
         lease: Arc::new(Lease::default()),
         life: RwLock::default(),
         groups: RwLock::default(),
-        remote: RemoteReads::new(id, network.clone(), Arc::clone(&meta)),
+        remote: Arc::new(remote),
+        devices: Default::default(),
         captures: Default::default(),
         progress: Mutex::new("starting".into()),
         without_quorum: Mutex::default(),
@@ -143,6 +147,7 @@ async fn open_network(
     };
     let identity = Identity::new(store.node_id()?, &config.node_name, &advertise, claims);
     let identity = identity.knowing(config.feature_level);
+    let identity = identity.in_zone(config.zone.clone().unwrap_or_default());
     let identity = Arc::new(identity.of_process(rand::random_range(1..=u64::MAX)));
     let network = Network::start(
         NetConfig {

@@ -19,6 +19,7 @@ use crate::handle::{Cluster, OutboxEntry, Unsettled};
 use crate::local::{AllEnqueued, Kick, Load, Local, Shed, Wanted};
 use crate::runtime::members::catching_up::caught_up;
 use crate::runtime::members::replicas::clear_leftovers;
+use crate::runtime::{FarUsage, far_groups, limits_of};
 
 const MB: u64 = 1 << 20;
 const LIMIT: Duration = Duration::from_secs(30);
@@ -74,6 +75,7 @@ fn limits() -> DiskLimits {
 fn config(dir: &std::path::Path) -> Config {
     Config {
         node_name: "alone".to_owned(),
+        zone: None,
         data_dir: dir.to_owned(),
         bind: ([127, 0, 0, 1], 0).into(),
         tls: None,
@@ -85,8 +87,10 @@ fn config(dir: &std::path::Path) -> Config {
         bootstrap_expect: None,
         voters: 3,
         session_groups: 4,
+        device_topics: Vec::new(),
         replication_factor: 3,
         node_down_after: Duration::from_secs(2),
+        replace_after: Duration::from_secs(600),
         forget_after: None,
         rejoin: false,
         retained: RetainedLimits {
@@ -96,6 +100,8 @@ fn config(dir: &std::path::Path) -> Config {
         retained_payload_max: usize::MAX,
         retained_room: 0,
         storage: StorageLimits {
+            node_room: Usage::MAX,
+            node_room_of_user: Usage::MAX,
             all: Usage::MAX,
             user: Usage::MAX,
         },
@@ -179,6 +185,30 @@ async fn a_placement_of_long_ago_removes_no_log() {
         "the log is gone"
     );
     node.groups.write().insert(id, not_started);
+    alone.shutdown().await;
+}
+
+/// The test uses one thread, so that no task marks the replica as caught up again.
+#[tokio::test]
+async fn quotas_do_not_trust_a_replica_that_waits_for_its_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let alone = node(dir.path(), &CancellationToken::new()).await;
+    let (node, own, new) = (alone.node(), GroupId(1), GroupId(2));
+    tokio::time::timeout(LIMIT, caught_up(node)).await.unwrap();
+    let life = node.life().unwrap();
+    let room = || {
+        let limits = limits_of(node, &life, own, None, &FarUsage::new());
+        Usage::from(limits.all.unwrap()).sessions
+    };
+    let before = room();
+    node.remote.of(new).known.lock().usage = Some(Usage {
+        sessions: 7,
+        bytes: 0,
+    });
+    assert_eq!(room(), before, "a replica knows better than a report");
+    life.caught_up.send_if_modified(|all| all.remove(&new));
+    assert_eq!(room(), before - 7);
+    assert_eq!(far_groups(&life, own), [new]);
     alone.shutdown().await;
 }
 

@@ -103,6 +103,11 @@ impl Draft {
         self.bytes < ENTRY_BYTES_MAX && self.commands < ENTRY_COMMANDS_MAX
     }
 
+    /// Tells whether the fixed cost of an entry would outweigh the work of its commands.
+    pub fn is_small(&self) -> bool {
+        self.bytes < ENTRY_BYTES_MAX / 16 && self.commands < ENTRY_COMMANDS_MAX / 8
+    }
+
     /// Limits the copies of a session group while the entry is applied. Replicas below level 8 would ignore that.
     pub fn limit_copies(&mut self, copies_max: u64, level: FeatureLevel) {
         if level >= FeatureLevel::EXACT_QUEUES {

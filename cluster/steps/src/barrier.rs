@@ -3,11 +3,15 @@
 //!
 //! A node is relevant if the local replica shows it Up at the awaited index and it has not gone Down since. The fast path queries
 //! each node over its link, once per batch. The slow path uses the lowest applied index from lease replies.
+//!
+//! In a large cluster, one node *gathers* the answers for all others, so the queries do not grow with the square of the nodes. The
+//! index chooses that node. If it fails, each node queries all others itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotte_cluster_base::id::NodeRef;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::meta::MetaState;
 
 /// Longest election timeout of the meta group, in ms.
@@ -16,6 +20,12 @@ const META_ELECTION_MS_MAX: u64 = 600;
 pub const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a failed request.
 pub const RETRY: Duration = Duration::from_millis(50);
+/// How long the gathering node may take.
+pub const GATHER_TIMEOUT: Duration = Duration::from_millis(500);
+/// The barrier is shared from this many Up nodes on. In a smaller cluster, the second round trip would cost more than it saves.
+const SHARED_FROM: usize = 6;
+/// One node gathers for this many consecutive indexes. Then the next one does, so that all nodes share the work.
+const TURN_INDEXES: u64 = 128;
 
 /// The pending waits of one node. `T` is the ticket used to notify a waiter.
 #[derive(Debug)]
@@ -30,6 +40,14 @@ pub struct Barrier<T> {
     /// Keyed by index and a counter, which separates waiters for the same index.
     waiters: BTreeMap<(u64, u64), T>,
     next_number: u64,
+    /// The nodes that take turns to gather. Empty unless the barrier is shared.
+    gatherers: Vec<NodeRef>,
+    shared_from: usize,
+    turn_indexes: u64,
+    /// The request to a gathering node that is in flight.
+    delegated: Option<(NodeRef, u64)>,
+    /// This node queries all others itself while an index up to this one is awaited.
+    direct: u64,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -49,13 +67,35 @@ impl<T> Barrier<T> {
             lowest: 0,
             waiters: BTreeMap::new(),
             next_number: 0,
+            gatherers: Vec::new(),
+            shared_from: SHARED_FROM,
+            turn_indexes: TURN_INDEXES,
+            delegated: None,
+            direct: 0,
         }
+    }
+
+    /// Lets the few nodes and entries of a simulation share the barrier.
+    #[cfg(test)]
+    pub fn shared_from(mut self, nodes: usize) -> Self {
+        (self.shared_from, self.turn_indexes) = (nodes, 4);
+        self
+    }
+
+    /// Tells whether one node gathers for all.
+    pub fn is_shared(&self) -> bool {
+        !self.gatherers.is_empty()
     }
 
     /// Reads the members from the local replica.
     pub fn handle_meta(&mut self, meta: &MetaState) {
         let up = meta.up_members().map(|(up, one)| (up, one.since_index));
-        self.handle_members(&up.collect::<Vec<_>>(), meta.index());
+        let up: Vec<_> = up.collect();
+        self.handle_members(&up, meta.index());
+        self.gatherers.clear();
+        if up.len() >= self.shared_from && meta.feature_level() >= FeatureLevel::SHARED_REQUESTS {
+            self.gatherers.extend(up.iter().map(|(node, _)| *node));
+        }
     }
 
     /// Sets the nodes that are Up in the local replica at `index`, each with the index of its Up entry.
@@ -74,6 +114,23 @@ impl<T> Barrier<T> {
     pub fn handle_wait(&mut self, index: u64, ticket: T) {
         self.next_number += 1;
         self.waiters.insert((index, self.next_number), ticket);
+    }
+
+    /// Adds a waiter for another node, like [`Self::handle_wait`]. It is never passed on, so requests cannot go in a circle.
+    pub fn handle_gather(&mut self, index: u64, ticket: T) {
+        self.direct = self.direct.max(index);
+        self.handle_wait(index, ticket);
+    }
+
+    /// The gathering node answered that all nodes meet the condition for this index. `None` if the request failed.
+    pub fn handle_gathered(&mut self, answer: Option<u64>) {
+        let Some((_, asked)) = self.delegated.take() else {
+            return;
+        };
+        match answer {
+            Some(index) if index >= asked => self.handle_lowest(index),
+            Some(_) | None => self.direct = self.direct.max(asked),
+        }
     }
 
     /// A node answered that it has applied an index.
@@ -96,12 +153,43 @@ impl<T> Barrier<T> {
         self.lowest = self.lowest.max(index);
     }
 
+    /// Returns the node that must gather the answers for an index. Call it after [`Self::poll_passed`] and before
+    /// [`Self::poll_asks`]. At most one such request is in flight.
+    pub fn poll_gatherer(&mut self) -> Option<(NodeRef, u64)> {
+        let (&(highest, _), _) = self.waiters.last_key_value()?;
+        if self.asks_directly() {
+            return None;
+        }
+        if let Some((gatherer, _)) = self.delegated {
+            if !self.nodes.contains_key(&gatherer) {
+                self.direct = highest;
+            }
+            return None;
+        }
+        let turn = highest / self.turn_indexes % self.gatherers.len() as u64;
+        let gatherer = self.gatherers[turn as usize];
+        if self.nodes.contains_key(&gatherer) {
+            self.delegated = Some((gatherer, highest));
+        } else {
+            self.direct = highest;
+        }
+        self.delegated
+    }
+
+    fn asks_directly(&self) -> bool {
+        let first = self.waiters.first_key_value();
+        !self.is_shared() || first.is_some_and(|((index, _), _)| *index <= self.direct)
+    }
+
     /// Returns the queries to send now, for the highest awaited index. At most one query per node is in flight.
     pub fn poll_asks(&mut self) -> Vec<(NodeRef, u64)> {
         let Some(highest) = self.waiters.last_key_value().map(|((index, _), _)| *index) else {
             return Vec::new();
         };
         let mut asks = Vec::new();
+        if !self.asks_directly() {
+            return asks;
+        }
         for (node, peer) in &mut self.nodes {
             if peer.applied < highest && peer.asked.is_none() && self.lowest < highest {
                 peer.asked = Some(highest);
@@ -263,5 +351,57 @@ mod tests {
         barrier.handle_applied(node(3), 10);
         assert_eq!(barrier.poll_passed(), ["a", "b"]);
         assert_eq!(barrier.waiting(), 1);
+    }
+
+    /// A barrier of node 1, in which node 2 gathers for the indexes 4 to 7, and node 3 for 8 to 11.
+    fn shared() -> Barrier<&'static str> {
+        let mut barrier = barrier().shared_from(3);
+        barrier.gatherers = vec![node(1), node(2), node(3)];
+        barrier
+    }
+
+    #[test]
+    fn a_shared_barrier_asks_one_node_for_all_waiters() {
+        let mut barrier = shared();
+        barrier.handle_wait(7, "a");
+        barrier.handle_wait(9, "b");
+        assert_eq!(barrier.poll_gatherer(), Some((node(3), 9)));
+        barrier.handle_wait(10, "later");
+        assert_eq!(barrier.poll_gatherer(), None);
+        assert!(barrier.poll_asks().is_empty() && barrier.poll_passed().is_empty());
+        barrier.handle_gathered(Some(9));
+        assert_eq!(barrier.poll_passed(), ["a", "b"]);
+        assert_eq!(barrier.poll_gatherer(), Some((node(3), 10)));
+    }
+
+    #[test]
+    fn a_node_asks_all_others_if_the_gatherer_fails() {
+        for answer in [None, Some(8)] {
+            let mut barrier = shared();
+            barrier.handle_wait(9, "w");
+            barrier.poll_gatherer();
+            barrier.handle_gathered(answer);
+            assert!(barrier.poll_passed().is_empty());
+            assert_eq!(barrier.poll_gatherer(), None);
+            assert_eq!(barrier.poll_asks(), [(node(2), 9), (node(3), 9)]);
+        }
+    }
+
+    #[test]
+    fn nobody_waits_for_a_gatherer_that_is_down() {
+        let mut barrier = shared();
+        barrier.handle_wait(9, "w");
+        barrier.poll_gatherer();
+        barrier.handle_members(&[(node(1), 1), (node(2), 2)], 100);
+        assert_eq!(barrier.poll_gatherer(), None);
+        assert_eq!(barrier.poll_asks(), [(node(2), 9)]);
+    }
+
+    #[test]
+    fn a_gatherer_passes_no_request_on() {
+        let mut barrier = shared();
+        barrier.handle_gather(9, "for another node");
+        assert_eq!(barrier.poll_gatherer(), None);
+        assert_eq!(barrier.poll_asks(), [(node(2), 9), (node(3), 9)]);
     }
 }

@@ -3,6 +3,7 @@
 
 pub mod barrier;
 pub mod clients;
+pub mod devices;
 pub mod duties;
 pub mod lease;
 pub mod link;

@@ -17,7 +17,8 @@ pub enum Refused {
     /// Another user's client is connected with the same client id.
     #[error("the client identifier is in use by another user")]
     Taken,
-    /// A limit on stored sessions or wills is reached, for the client's user or for all clients.
+    /// A limit on stored sessions or wills is reached, for the client's user or for all clients. Or the group's disks
+    /// are full.
     #[error("the limit for sessions or wills is reached")]
     Full(StorageLimit),
 }

@@ -17,6 +17,14 @@
   {{- /* A new pod may still read this file. It must not take itself for the one node. */}}
   {{- $_ := set $cluster "founders" (list (printf "%s-0" $name)) }}
 {{- end }}
+{{- /* Only the founding node reads this key. 8 is its default. */}}
+{{- $groups := max $replicas ($values.growsTo | default 12 | int) }}
+{{- if and $replicas (gt $groups 8) }}
+  {{- $_ := set $cluster "session_groups" $groups }}
+{{- end }}
+{{- with $values.deviceTopics }}
+  {{- $_ := set $cluster "device_topics" . }}
+{{- end }}
 {{- if $values.scaleIn.enabled }}
   {{- $_ := set $cluster "rejoin" true }}
 {{- end }}

@@ -10,6 +10,12 @@
 {{ include "flotte.name" . }}-headless
 {{- end }}
 
+{{/* The service account of the nodes. Empty: the default of the namespace. */}}
+{{- define "flotte.account" -}}
+{{- $searchesZone := eq (include "flotte.plan" . | fromJson).zoneSource "endpoints" }}
+{{- .Values.serviceAccountName | default (ternary (printf "%s-zone" (include "flotte.name" .)) "" $searchesZone) }}
+{{- end }}
+
 {{/* The alternative name in the node certificate from cert-manager. The issuer may also sign for other releases. */}}
 {{- define "flotte.nodeDnsName" -}}
 node.{{ include "flotte.name" . }}.{{ .Release.Namespace }}.svc

@@ -5,6 +5,7 @@ What follows from the values, as JSON. Every template reads it, so each one also
              clients inside Kubernetes send no PROXY header
   gateways   the enabled listeners with mqtt-sn. `own` has the keys that follow from their values, as TOML text
   snService  that value with its defaults, which `helm upgrade --reuse-values` leaves out for a release that never had them
+  zoneSource podLabel, endpoints or none
   secrets    the Secrets that the nodes mount, by the name of their volume
   hooks      the Secrets that hooks create
 */}}
@@ -104,7 +105,26 @@ What follows from the values, as JSON. Every template reads it, so each one also
 {{- $snService := dict "type" "ClusterIP" "externalTrafficPolicy" "Local" "affinitySeconds" 86400 }}
 {{- $snService = mergeOverwrite $snService ($values.snService | default dict) }}
 
+{{- $zoneSource := ($values.zones | default dict).source | default "auto" }}
+{{- if eq $zoneSource "auto" }}
+  {{- $zoneSource = ternary "podLabel" "endpoints" (semverCompare ">=1.35.0-0" .Capabilities.KubeVersion.Version) }}
+  {{- /* The images before 0.3.0 know no zones, and would not start. */}}
+  {{- if regexMatch `^v?0\.[12](\.|$)` $values.image.tag }}
+    {{- $zoneSource = "none" }}
+  {{- end }}
+{{- end }}
+{{- /* A zone that the user names must not be overridden. */}}
+{{- if has "node.zone" $extra.paths }}
+  {{- $zoneSource = "none" }}
+{{- end }}
+{{- range $values.extraEnv }}
+  {{- if eq .name "FLOTTE_NODE__ZONE" }}
+    {{- $zoneSource = "none" }}
+  {{- end }}
+{{- end }}
+
 {{- $plan := dict "extra" $extra "listeners" $listeners "gateways" $gateways "snService" $snService "secrets" $secrets "hooks" $hooks }}
-{{- $_ := include "flotte.check" (list . $plan) }}
+{{- $_ := set $plan "zoneSource" $zoneSource }}
+{{- $_ = include "flotte.check" (list . $plan) }}
 {{- toJson $plan }}
 {{- end }}

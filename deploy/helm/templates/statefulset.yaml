@@ -1,5 +1,6 @@
 {{- $plan := include "flotte.plan" . | fromJson }}
 {{- $selector := dict "matchLabels" (include "flotte.selector" . | fromYaml) }}
+{{- $searchesZone := eq $plan.zoneSource "endpoints" }}
 {{- $scheme := ternary "HTTPS" "HTTP" (hasKey $plan.secrets "admin-tls") -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -34,7 +35,7 @@ spec:
       # On SIGTERM a node drains and tells new clients where to go, so it needs no preStop hook. It stays a member.
       terminationGracePeriodSeconds: {{ int .Values.terminationGracePeriodSeconds }}
       automountServiceAccountToken: false
-      {{- with .Values.serviceAccountName }}
+      {{- with include "flotte.account" . }}
       serviceAccountName: {{ quote . }}
       {{- end }}
       {{- include "flotte.pod" . | nindent 6 }}
@@ -57,6 +58,26 @@ spec:
         {{- list (set (deepCopy .) "labelSelector" (.labelSelector | default $selector)) | toYaml | nindent 8 }}
         {{- end }}
       {{- end }}
+      {{- if $searchesZone }}
+      initContainers:
+        - name: zone
+          {{- include "flotte.container" . | nindent 10 }}
+          args: [kubernetes, zone, {{ include "flotte.headless" . | quote }}, $(MACHINE), /etc/flotte/zone/zone, --timeout=30]
+          env:
+            - name: MACHINE
+              valueFrom:
+                fieldRef:
+                  fieldPath: spec.nodeName
+          # Those of the node, so that the pod keeps its class of service.
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - name: zone
+              mountPath: /etc/flotte/zone
+            - name: zone-token
+              mountPath: /var/run/secrets/kubernetes.io/serviceaccount
+              readOnly: true
+      {{- end }}
       containers:
         - name: flotte
           {{- include "flotte.container" . | nindent 10 }}
@@ -64,6 +85,9 @@ spec:
             - serve
             - --config
             - /etc/flotte/config/flotte.toml
+            {{- if $searchesZone }}
+            - --zone-file=/etc/flotte/zone/zone
+            {{- end }}
           env:
             {{- range list "POD_NAME" "FLOTTE_NODE__NAME" }}
             - name: {{ . }}
@@ -73,6 +97,13 @@ spec:
             {{- end }}
             - name: FLOTTE_CLUSTER__ADVERTISE
               value: $(POD_NAME).{{ include "flotte.headless" . }}:7883
+            {{- if eq $plan.zoneSource "podLabel" }}
+            # Empty, and so no zone, if the machine has no such label.
+            - name: FLOTTE_NODE__ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -109,6 +140,11 @@ spec:
             - name: config
               mountPath: /etc/flotte/config
               readOnly: true
+            {{- if $searchesZone }}
+            - name: zone
+              mountPath: /etc/flotte/zone
+              readOnly: true
+            {{- end }}
             {{- range $volume, $_ := $plan.secrets }}
             - name: {{ $volume }}
               mountPath: /etc/flotte/{{ ternary "auth" $volume (eq $volume "passwords") }}
@@ -131,6 +167,17 @@ spec:
         - name: config
           configMap:
             name: {{ include "flotte.name" . }}-config
+        {{- if $searchesZone }}
+        - name: zone
+          emptyDir: {}
+        # Only the init container mounts it.
+        - name: zone-token
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, expirationSeconds: 600}
+              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
+              - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
+        {{- end }}
         {{- $secrets := deepCopy $plan.secrets }}
         {{- range $index, $secret := .Values.extraSecrets }}
         {{- $_ := set $secrets (printf "extra-secret-%d" $index) $secret }}

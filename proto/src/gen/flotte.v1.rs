@@ -263,7 +263,7 @@ pub mod backup_record {
         Failed(::prost::alloc::string::String),
     }
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupHead {
     /// Random. Tells backups apart.
     #[prost(fixed64, tag = "1")]
@@ -273,6 +273,9 @@ pub struct BackupHead {
     /// When the backup began.
     #[prost(uint64, tag = "3")]
     pub time_ms: u64,
+    /// The patterns of the cluster.
+    #[prost(string, repeated, tag = "60")]
+    pub device_topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupMessage {
@@ -369,6 +372,22 @@ pub struct BackupShare {
     pub strategy: i32,
     #[prost(message, optional, tag = "5")]
     pub size: ::core::option::Option<BackupQueueSize>,
+    /// Set if the queue has lanes. Each lane has its own records, and only the first record of the home group is not `continued`.
+    #[prost(message, optional, tag = "55")]
+    pub lane: ::core::option::Option<ShareLane>,
+}
+/// The part of a shared subscription's queue that one session group keeps. From feature level 9 on.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShareLane {
+    /// The groups from 1 to this number take messages.
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// The log index at which the home group created the queue. 0 after a restore or a recovery.
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    /// The group is the home group, which decides whether the queue exists.
+    #[prost(bool, tag = "3")]
+    pub home: bool,
 }
 /// A member with a durable session.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -412,6 +431,9 @@ pub struct BackupCopy {
     /// Without a message: the copy is settled and only keeps its sequence number. Otherwise PUBREL is due.
     #[prost(bool, tag = "7")]
     pub done: bool,
+    /// With `shared`: the session group that held the copy.
+    #[prost(uint32, tag = "55")]
+    pub group: u32,
 }
 /// One Raft entry of a group: the batches of several proposers, with one timestamp.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -530,6 +552,12 @@ pub struct Member {
     /// The last meta index that the latest ended incarnation saw; 0 = unknown. From feature level 8 on.
     #[prost(uint64, tag = "42")]
     pub ended_index: u64,
+    /// The member's `node.zone`; empty = none. From feature level 9 on.
+    #[prost(string, tag = "43")]
+    pub zone: ::prost::alloc::string::String,
+    /// The session groups for which the member's disk has no room. It gets no new replica of them. From feature level 9 on.
+    #[prost(uint32, repeated, tag = "44")]
+    pub unfit_groups: ::prost::alloc::vec::Vec<u32>,
     /// The memory that the member has for retained messages, in bytes; 0 = no limit. From feature level 8 on.
     #[prost(uint64, tag = "60")]
     pub retained_room: u64,
@@ -551,7 +579,7 @@ pub struct Endpoint {
 pub struct MetaCommand {
     #[prost(
         oneof = "meta_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 30, 50, 60, 61, 62"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 30, 40, 41, 42, 50, 60, 61, 62, 63"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -587,6 +615,12 @@ pub mod meta_command {
         SetGroupRoute(super::SetGroupRoute),
         #[prost(message, tag = "30")]
         RetainPart(super::RetainPart),
+        #[prost(message, tag = "40")]
+        SetZone(super::SetZone),
+        #[prost(message, tag = "41")]
+        Reshape(super::Reshape),
+        #[prost(message, tag = "42")]
+        SetUnfitGroups(super::SetUnfitGroups),
         #[prost(message, tag = "50")]
         Restore(super::Restore),
         #[prost(message, tag = "60")]
@@ -595,6 +629,8 @@ pub mod meta_command {
         RemoveBan(super::RemoveBan),
         #[prost(message, tag = "62")]
         SetRetainedRoom(super::SetRetainedRoom),
+        #[prost(message, tag = "63")]
+        ChangeDeviceTopics(super::ChangeDeviceTopics),
     }
 }
 /// The first command of a cluster.
@@ -608,6 +644,9 @@ pub struct Found {
     pub settings: ::core::option::Option<ClusterSettings>,
     #[prost(message, repeated, tag = "4")]
     pub placement: ::prost::alloc::vec::Vec<Placement>,
+    /// The patterns count only if all founders have feature level 9.
+    #[prost(string, repeated, tag = "60")]
+    pub device_topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterSettings {
@@ -631,6 +670,12 @@ pub struct Placement {
     /// The group has not changed to these members yet.
     #[prost(bool, tag = "4")]
     pub moving: bool,
+    /// The members before the move. Empty if the group does not move, or if its move began below feature level 9.
+    #[prost(uint64, repeated, tag = "40")]
+    pub former: ::prost::alloc::vec::Vec<u64>,
+    /// Rises when a move begins, is taken back, or ends. From feature level 9 on.
+    #[prost(uint64, tag = "41")]
+    pub number: u64,
 }
 /// Declares the proposing node Up.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -656,6 +701,12 @@ pub struct Up {
     #[prost(uint64, tag = "42")]
     pub seen_index: u64,
     /// As in Member.
+    #[prost(string, tag = "43")]
+    pub zone: ::prost::alloc::string::String,
+    /// The node does not know its zone, so `Member.zone` stays as it is.
+    #[prost(bool, tag = "44")]
+    pub keeps_zone: bool,
+    /// As in Member.
     #[prost(uint64, tag = "60")]
     pub retained_room: u64,
 }
@@ -664,6 +715,18 @@ pub struct Up {
 pub struct SetRetainedRoom {
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
+}
+/// Sets `Member.zone` of the proposing node, which came Up before the cluster reached feature level 9. From that level on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetZone {
+    #[prost(string, tag = "1")]
+    pub zone: ::prost::alloc::string::String,
+}
+/// Sets `Member.unfit_groups` of the proposing node. From feature level 9 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetUnfitGroups {
+    #[prost(uint32, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<u32>,
 }
 /// Sets whether the proposing node is draining. The next Up overwrites this.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -715,6 +778,9 @@ pub struct SetGroupRoute {
     /// The group's log index of this change.
     #[prost(uint64, tag = "5")]
     pub version: u64,
+    /// As in GroupWants.
+    #[prost(uint32, tag = "55")]
+    pub lanes: u32,
 }
 /// Sets the number of live members of a shared subscription on the proposing node; 0 withdraws the route.
 /// `away`: all members are durable sessions whose clients are offline.
@@ -756,6 +822,9 @@ pub struct Retain {
     /// As in OutboxMessage. Nothing changes if the will yields, and the result is OVERTAKEN. From feature level 8 on.
     #[prost(uint64, tag = "32")]
     pub ended_index: u64,
+    /// As in OutboxMessage. Only a session group reads it.
+    #[prost(uint64, tag = "60")]
+    pub ended_ms: u64,
 }
 /// The connection that published a message. Messages delayed in a frozen node must not arrive after messages that the client sent
 /// later through another node.
@@ -840,6 +909,8 @@ pub struct Join {
     pub advertise: ::prost::alloc::string::String,
     #[prost(uint32, tag = "4")]
     pub feature_level: u32,
+    #[prost(string, tag = "40")]
+    pub zone: ::prost::alloc::string::String,
 }
 /// Marks a member as leaving; `stays` cancels this. `expel`: remove the member by force.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -857,7 +928,8 @@ pub struct Forget {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
 }
-/// Adds, removes or replaces one replica of a session group. Ignored if the members differ from `from` or a move is pending.
+/// Changes the members of a session group. Below feature level 9, it adds, removes or replaces one replica, and is ignored if the
+/// members differ from `from` or a move is pending. From that level on, it is ignored unless `number` is that of the placement.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Place {
     #[prost(uint32, tag = "1")]
@@ -866,14 +938,26 @@ pub struct Place {
     pub from: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint64, repeated, tag = "3")]
     pub members: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, optional, tag = "40")]
+    pub number: ::core::option::Option<u64>,
 }
-/// The members of a session group now match its placement.
+/// The members of a session group now match its placement of this `number`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Settled {
     #[prost(uint32, tag = "1")]
     pub group: u32,
     #[prost(uint64, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, tag = "40")]
+    pub number: u64,
+}
+/// Changes the settings of the cluster; 0 = keep the value. The reply is RefusedReply. From feature level 9 on.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Reshape {
+    #[prost(uint32, tag = "1")]
+    pub voters: u32,
+    #[prost(uint32, tag = "2")]
+    pub replication_factor: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RefusedReply {
@@ -884,6 +968,9 @@ pub struct RefusedReply {
 pub struct RetainReply {
     #[prost(enumeration = "retain_reply::Result", tag = "1")]
     pub result: i32,
+    /// From a session group: what it holds afterwards.
+    #[prost(message, optional, tag = "60")]
+    pub usage: ::core::option::Option<RetainedUsage>,
 }
 /// Nested message and enum types in `RetainReply`.
 pub mod retain_reply {
@@ -905,6 +992,10 @@ pub mod retain_reply {
         Quota = 2,
         /// Nothing changed: the publisher has since sent messages on a newer connection.
         Overtaken = 3,
+        /// From a session group: stored or deleted, and none of its sessions has subscribed to the topic.
+        Unmatched = 60,
+        /// From the meta group: nothing changed, because the topic has become a device topic.
+        Moved = 61,
     }
     impl Result {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -917,6 +1008,8 @@ pub mod retain_reply {
                 Self::Deleted => "DELETED",
                 Self::Quota => "QUOTA",
                 Self::Overtaken => "OVERTAKEN",
+                Self::Unmatched => "UNMATCHED",
+                Self::Moved => "MOVED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -926,10 +1019,134 @@ pub mod retain_reply {
                 "DELETED" => Some(Self::Deleted),
                 "QUOTA" => Some(Self::Quota),
                 "OVERTAKEN" => Some(Self::Overtaken),
+                "UNMATCHED" => Some(Self::Unmatched),
+                "MOVED" => Some(Self::Moved),
                 _ => None,
             }
         }
     }
+}
+/// One step of adding a pattern. The reply is RefusedReply.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeDeviceTopics {
+    #[prost(enumeration = "change_device_topics::Step", tag = "1")]
+    pub step: i32,
+    #[prost(string, tag = "2")]
+    pub pattern: ::prost::alloc::string::String,
+    /// For WITHDRAW and DECLARE: the index of the PROPOSE.
+    #[prost(uint64, tag = "3")]
+    pub proposed_index: u64,
+}
+/// Nested message and enum types in `ChangeDeviceTopics`.
+pub mod change_device_topics {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Step {
+        /// Changes nothing.
+        None = 0,
+        /// Replaces any other proposal. A Retain on a topic that fits the pattern ends the proposal.
+        Propose = 1,
+        Withdraw = 2,
+        /// From now on, messages that fit the proposed pattern go to the groups of their owners.
+        Declare = 3,
+        /// All nodes know this pattern and the earlier ones, so their own filters need no routes.
+        Activate = 4,
+    }
+    impl Step {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::None => "NONE",
+                Self::Propose => "PROPOSE",
+                Self::Withdraw => "WITHDRAW",
+                Self::Declare => "DECLARE",
+                Self::Activate => "ACTIVATE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "NONE" => Some(Self::None),
+                "PROPOSE" => Some(Self::Propose),
+                "WITHDRAW" => Some(Self::Withdraw),
+                "DECLARE" => Some(Self::Declare),
+                "ACTIVATE" => Some(Self::Activate),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeviceTopicsRecord {
+    #[prost(string, repeated, tag = "1")]
+    pub declared: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How many of them are active.
+    #[prost(uint32, tag = "2")]
+    pub active: u32,
+    /// Empty = none.
+    #[prost(string, tag = "3")]
+    pub proposed: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub proposed_index: u64,
+}
+/// The position of a topic's pattern among all patterns, and that of the client id among the levels. Both count from 0.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeviceOwner {
+    #[prost(uint32, tag = "1")]
+    pub pattern: u32,
+    #[prost(uint32, tag = "2")]
+    pub level: u32,
+}
+/// Retains a message in the session group of its topic's owner. The reply is RetainReply.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeviceRetain {
+    #[prost(message, optional, tag = "1")]
+    pub retain: ::core::option::Option<Retain>,
+    #[prost(message, optional, tag = "2")]
+    pub assembled: ::core::option::Option<Assembled>,
+    /// The state time of the meta group at the proposing node. Wills that were held back are compared with it.
+    #[prost(uint64, tag = "3")]
+    pub time_ms: u64,
+    /// What the meta group and the other session groups hold, as far as the proposing node knows.
+    #[prost(message, optional, tag = "4")]
+    pub others: ::core::option::Option<RetainedUsage>,
+    /// The memory that the nodes of the group have for its retained messages; unset = no limit.
+    #[prost(uint64, optional, tag = "5")]
+    pub memory_max: ::core::option::Option<u64>,
+}
+/// What a group holds of retained messages at a log index.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetainedUsage {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(uint64, tag = "2")]
+    pub messages: u64,
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub memory: u64,
+}
+/// A Subscribe with filters whose retained messages are all in this group. The reply is SubscribeReply.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeviceSubscribe {
+    #[prost(message, optional, tag = "1")]
+    pub subscribe: ::core::option::Option<Subscribe>,
+    /// The positions of those filters in `set`.
+    #[prost(uint32, repeated, tag = "2")]
+    pub own: ::prost::alloc::vec::Vec<u32>,
 }
 /// Adds a ban, or replaces the ban of the same target. The reply is BanReply, without a ban if there is no capacity.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1102,11 +1319,17 @@ pub struct RestoreReply {
     /// For a record: how many were left out because a client has used the client id or the topic since, or their session is left out.
     #[prost(uint32, tag = "6")]
     pub displaced: u32,
+    /// For a step in a session group: its retained messages.
+    #[prost(uint64, tag = "60")]
+    pub retained: u64,
 }
 /// ---- snapshots: a sequence of length-delimited records ----
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MetaRecord {
-    #[prost(oneof = "meta_record::Record", tags = "1, 2, 3, 4, 5, 6, 7, 8, 30, 31, 60")]
+    #[prost(
+        oneof = "meta_record::Record",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 30, 31, 60, 61, 62"
+    )]
     pub record: ::core::option::Option<meta_record::Record>,
 }
 /// Nested message and enum types in `MetaRecord`.
@@ -1136,7 +1359,23 @@ pub mod meta_record {
         PayloadPart(::prost::bytes::Bytes),
         #[prost(message, tag = "60")]
         Ban(super::BanRecord),
+        #[prost(message, tag = "61")]
+        DeviceTopics(super::DeviceTopicsRecord),
+        #[prost(message, tag = "62")]
+        EndedQueue(super::EndedQueueRecord),
     }
+}
+/// `$share/NAME/FILTER` had no queue at log index `version` of its home group. Its last route led to `lanes` lanes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndedQueueRecord {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub share: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    #[prost(uint32, tag = "3")]
+    pub lanes: u32,
+    #[prost(uint64, tag = "4")]
+    pub lanes_until_ms: u64,
 }
 /// An incomplete payload. The `held_bytes` received so far follow as parts.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1235,6 +1474,8 @@ pub struct GroupRouteRecord {
     pub version: u64,
     #[prost(uint64, tag = "5")]
     pub index: u64,
+    #[prost(uint32, tag = "55")]
+    pub lanes: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShareRecord {
@@ -1268,7 +1509,7 @@ pub struct RetainedRecord {
 pub struct SessionCommand {
     #[prost(
         oneof = "session_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 22, 23, 24, 25, 26, 29, 30, 40, 41, 42, 50, 70"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 22, 23, 24, 25, 26, 29, 30, 40, 41, 42, 50, 55, 56, 60, 61, 70"
     )]
     pub command: ::core::option::Option<session_command::Command>,
 }
@@ -1324,6 +1565,14 @@ pub mod session_command {
         Moved(super::Moved),
         #[prost(message, tag = "50")]
         Restore(super::Restore),
+        #[prost(message, tag = "55")]
+        AskLane(super::AskLane),
+        #[prost(message, tag = "56")]
+        SetLane(super::SetLane),
+        #[prost(message, tag = "60")]
+        DeviceRetain(super::DeviceRetain),
+        #[prost(message, tag = "61")]
+        DeviceSubscribe(super::DeviceSubscribe),
         #[prost(message, tag = "70")]
         RefusePublish(super::RefusePublish),
     }
@@ -1351,6 +1600,9 @@ pub struct OutboxMessage {
     /// higher index. 0 = it never yields. From feature level 8 on.
     #[prost(uint64, tag = "8")]
     pub ended_index: u64,
+    /// The same moment in the state time of the meta group, for a will on a device topic. 0 = before the cluster had patterns.
+    #[prost(uint64, tag = "60")]
+    pub ended_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MessageAuthor {
@@ -1401,6 +1653,9 @@ pub struct Open {
     /// level 4 on.
     #[prost(message, optional, tag = "11")]
     pub queue: ::core::option::Option<QueueLimits>,
+    /// The group's disks are full, so the Open is rejected unless its client has a durable session. From feature level 9 on.
+    #[prost(bool, tag = "63")]
+    pub returning_only: bool,
 }
 /// The limits of a queue that a group stores.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1423,6 +1678,10 @@ pub struct QueueLimits {
     /// The owner may send at most this many QoS 2 messages whose receipt is not recorded. 0 for no limit, as before feature level 8.
     #[prost(uint32, tag = "7")]
     pub unreceived_max: u32,
+    /// How many patterns of device topics were active at the Open. On its own topics of these, the connection gets every QoS from
+    /// the queue. A later pattern does not change the way of QoS 0 during a connection, because messages could overtake each other.
+    #[prost(uint32, tag = "60")]
+    pub device_patterns: u32,
 }
 /// Gives each queue of the group the limits of the first rule that matches it. From feature level 8 on.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1499,7 +1758,7 @@ pub struct OpenReply {
     /// With `owned`: nothing changed, because another user is connected with this client id.
     #[prost(bool, tag = "8")]
     pub taken: bool,
-    /// With `limits`: nothing changed, because this limit is reached.
+    /// With `limits` or `returning_only`: nothing changed, because this limit is reached.
     #[prost(enumeration = "StorageLimit", tag = "9")]
     pub full: i32,
     /// With `queue`: the group stores the session, whether new or resumed.
@@ -1586,6 +1845,8 @@ pub struct Close {
     /// With `will_after_s`: as in OutboxMessage. From feature level 8 on.
     #[prost(uint64, tag = "8")]
     pub ended_index: u64,
+    #[prost(uint64, tag = "60")]
+    pub ended_ms: u64,
 }
 /// Marks a client as offline because its owner is Down or superseded.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1597,6 +1858,8 @@ pub struct Offline {
     /// As in OutboxMessage. From feature level 8 on.
     #[prost(uint64, tag = "3")]
     pub ended_index: u64,
+    #[prost(uint64, tag = "60")]
+    pub ended_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FireWill {
@@ -1730,6 +1993,9 @@ pub struct Enqueue {
     /// For No Local.
     #[prost(bytes = "bytes", tag = "2")]
     pub publisher: ::prost::bytes::Bytes,
+    /// Set for a device topic. Its owner may get QoS 0 from its queue: see `QueueLimits.device_patterns`.
+    #[prost(message, optional, tag = "60")]
+    pub owner: ::core::option::Option<DeviceOwner>,
     /// Deduplication key: a repeat with the same key is dropped.
     #[prost(message, optional, tag = "3")]
     pub key: ::core::option::Option<OutboxKey>,
@@ -1960,6 +2226,9 @@ pub struct SubscribeReply {
     /// For each filter in `set`: which messages the group wants, and since which group index.
     #[prost(message, repeated, tag = "2")]
     pub wants: ::prost::alloc::vec::Vec<GroupWants>,
+    /// For a DeviceSubscribe: the own filters that match no retained message. They get no replay.
+    #[prost(uint32, repeated, tag = "60")]
+    pub unretained: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GroupWants {
@@ -1967,6 +2236,9 @@ pub struct GroupWants {
     pub wants: i32,
     #[prost(uint64, tag = "2")]
     pub version: u64,
+    /// Since level 9, for a shared subscription: the number of its lanes. 0 = its home group takes all messages.
+    #[prost(uint32, tag = "55")]
+    pub lanes: u32,
 }
 /// Reports the outcomes of messages that were sent or will never be sent.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2139,6 +2411,39 @@ pub struct JoinShare {
     /// Since level 8: only unsettled messages count against the window, and their bytes are bounded, too.
     #[prost(bool, tag = "75")]
     pub counts_open: bool,
+    /// Since level 9: the number of lanes of the queue, if this command creates it.
+    #[prost(uint32, tag = "55")]
+    pub lanes: u32,
+    /// Since level 9: the client has joined in the home group, and now joins this lane. The lane is created if needed.
+    #[prost(message, optional, tag = "56")]
+    pub lane: ::core::option::Option<ShareLane>,
+    /// The number of packet ids that the member has for all lanes together. In a snapshot: for this lane, or 0 without lanes.
+    #[prost(uint32, tag = "57")]
+    pub ids: u32,
+}
+/// Asks the home group of a shared subscription what its lanes must be. Changes nothing. The reply is SetLane. From level 9 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskLane {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub share: ::prost::bytes::Bytes,
+}
+/// Brings a lane in line with its home group. The reply is SetLaneReply. From level 9 on.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetLane {
+    /// The name is always set. `lane`, the strategy and some durable members are set if the lane must exist.
+    #[prost(message, optional, tag = "1")]
+    pub share: ::core::option::Option<BackupShare>,
+    #[prost(message, optional, tag = "2")]
+    pub limits: ::core::option::Option<QueueLimits>,
+    /// All lower generations have ended.
+    #[prost(uint64, tag = "3")]
+    pub generation: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetLaneReply {
+    /// The group has a lane of that generation.
+    #[prost(bool, tag = "1")]
+    pub exists: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinShareReply {
@@ -2151,6 +2456,12 @@ pub struct JoinShareReply {
     /// The required values for the route to the queue.
     #[prost(message, optional, tag = "3")]
     pub wants: ::core::option::Option<GroupWants>,
+    /// Set if the queue has lanes.
+    #[prost(message, optional, tag = "55")]
+    pub lane: ::core::option::Option<ShareLane>,
+    /// With `absent`, for a join that expected lanes: all queues that began below this log index have ended.
+    #[prost(uint64, tag = "56")]
+    pub ended_below: u64,
 }
 /// A member disconnected or unsubscribed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2211,7 +2522,7 @@ pub struct HomeGone {
 pub struct GroupRecord {
     #[prost(
         oneof = "group_record::Record",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61"
     )]
     pub record: ::core::option::Option<group_record::Record>,
 }
@@ -2252,6 +2563,10 @@ pub mod group_record {
         Queue(super::QueueRecord),
         #[prost(message, tag = "41")]
         Moves(super::MovesRecord),
+        #[prost(message, tag = "60")]
+        Retained(super::RetainedRecord),
+        #[prost(message, tag = "61")]
+        RetainedKeys(super::OutboxKeysRecord),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2413,6 +2728,9 @@ pub struct QueueRecord {
     /// Since level 8.
     #[prost(message, repeated, tag = "90")]
     pub former: ::prost::alloc::vec::Vec<FormerMemberRecord>,
+    /// Since level 9.
+    #[prost(message, optional, tag = "55")]
+    pub lane: ::core::option::Option<ShareLane>,
 }
 /// A client that has unsubscribed, with the QoS 1 messages that it has still to acknowledge.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2796,6 +3114,8 @@ pub enum StorageLimit {
     Bytes = 2,
     SessionsOfUser = 3,
     BytesOfUser = 4,
+    /// See `Open.returning_only`.
+    Disk = 63,
 }
 impl StorageLimit {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2809,6 +3129,7 @@ impl StorageLimit {
             Self::Bytes => "BYTES",
             Self::SessionsOfUser => "SESSIONS_OF_USER",
             Self::BytesOfUser => "BYTES_OF_USER",
+            Self::Disk => "DISK",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2819,6 +3140,7 @@ impl StorageLimit {
             "BYTES" => Some(Self::Bytes),
             "SESSIONS_OF_USER" => Some(Self::SessionsOfUser),
             "BYTES_OF_USER" => Some(Self::BytesOfUser),
+            "DISK" => Some(Self::Disk),
             _ => None,
         }
     }
@@ -2961,6 +3283,9 @@ pub struct Hello {
     /// Random id of the process. If two processes have the same incarnation, one runs on an older copy of the other's disk.
     #[prost(uint64, tag = "10")]
     pub process: u64,
+    /// The node's `node.zone`; empty = none.
+    #[prost(string, tag = "40")]
+    pub zone: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ControlFrame {
@@ -2977,7 +3302,7 @@ pub struct Envelope {
     pub may_wait: bool,
     #[prost(
         oneof = "envelope::Body",
-        tags = "2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43, 60, 61, 50, 51"
+        tags = "2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43, 60, 61, 50, 51, 52"
     )]
     pub body: ::core::option::Option<envelope::Body>,
 }
@@ -3041,6 +3366,9 @@ pub mod envelope {
         BackupRequest(super::BackupRequest),
         #[prost(message, tag = "51")]
         BackupResponse(super::BackupResponse),
+        /// Answered by `applied_response` when all nodes that are Up meet the request. From feature level 9 on.
+        #[prost(message, tag = "52")]
+        BarrierRequest(super::AppliedRequest),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3049,6 +3377,9 @@ pub struct ProposeRequest {
     pub group: u32,
     #[prost(message, optional, tag = "2")]
     pub batch: ::core::option::Option<Batch>,
+    /// The batch was never sent before, so the callee need not look for a stored reply.
+    #[prost(bool, tag = "3")]
+    pub first: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeResponse {
@@ -3085,7 +3416,10 @@ pub struct RenewRequest {
     /// Kicks that this node received in lease responses and has executed.
     #[prost(message, repeated, tag = "6")]
     pub kicked: ::prost::alloc::vec::Vec<Kick>,
-    /// What this node knows about each member.
+    /// The disk of this node is full.
+    #[prost(bool, tag = "50")]
+    pub full: bool,
+    /// What this node knows about each member. A learner of the meta group names only itself.
     #[prost(message, repeated, tag = "81")]
     pub sightings: ::prost::alloc::vec::Vec<Sighting>,
 }
@@ -3127,7 +3461,10 @@ pub struct Lease {
     pub kicks: ::prost::alloc::vec::Vec<Kick>,
     #[prost(message, repeated, tag = "4")]
     pub kicked: ::prost::alloc::vec::Vec<Kick>,
-    /// What the leader knows about each member.
+    /// The members whose disk was full at their last renewal.
+    #[prost(uint64, repeated, tag = "50")]
+    pub full: ::prost::alloc::vec::Vec<u64>,
+    /// What the leader knows about each member. Only voters of the meta group get it.
     #[prost(message, repeated, tag = "82")]
     pub sightings: ::prost::alloc::vec::Vec<Sighting>,
 }
@@ -3459,7 +3796,7 @@ pub struct SessionsRequest {
     /// The callee answers once its replica has applied this index.
     #[prost(uint64, tag = "2")]
     pub index: u64,
-    #[prost(oneof = "sessions_request::Ask", tags = "3, 4, 5, 6")]
+    #[prost(oneof = "sessions_request::Ask", tags = "3, 4, 5, 6, 60, 50, 51, 52")]
     pub ask: ::core::option::Option<sessions_request::Ask>,
 }
 /// Nested message and enum types in `SessionsRequest`.
@@ -3474,7 +3811,135 @@ pub mod sessions_request {
         Copies(super::CopiesAsked),
         #[prost(message, tag = "6")]
         Subscribers(super::SubscribersAsked),
+        #[prost(message, tag = "60")]
+        Retained(super::RetainedAsked),
+        /// From feature level 9 on, like the requests below.
+        #[prost(message, tag = "50")]
+        Many(super::ManyAsked),
+        #[prost(message, tag = "51")]
+        Usage(super::UsageAsked),
+        /// Asks whether this client is connected.
+        #[prost(bytes, tag = "52")]
+        Client(::prost::bytes::Bytes),
     }
+}
+/// Several requests for the same group. None of them is a long poll, or holds further requests.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ManyAsked {
+    #[prost(message, repeated, tag = "1")]
+    pub all: ::prost::alloc::vec::Vec<SessionsRequest>,
+}
+/// Asks what the clients of a user store in the group; unset = the clients without a user.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsageAsked {
+    #[prost(string, optional, tag = "1")]
+    pub user: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// What all clients and the user store once the log is applied up to `index`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsageAnswer {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(message, optional, tag = "2")]
+    pub all: ::core::option::Option<Usage>,
+    #[prost(message, optional, tag = "3")]
+    pub user: ::core::option::Option<Usage>,
+}
+/// The state of a group, as far as a CONNECT at another node needs it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupSummary {
+    #[prost(uint64, tag = "1")]
+    pub last_epoch: u64,
+    /// What all its clients store.
+    #[prost(message, optional, tag = "2")]
+    pub usage: ::core::option::Option<Usage>,
+}
+/// Asks about the retained messages of device topics. Without `kind`, only for the usage. From feature level 9 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetainedAsked {
+    #[prost(oneof = "retained_asked::Kind", tags = "1, 2, 3, 63")]
+    pub kind: ::core::option::Option<retained_asked::Kind>,
+}
+/// Nested message and enum types in `RetainedAsked`.
+pub mod retained_asked {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        #[prost(message, tag = "1")]
+        Matching(super::MatchingAsked),
+        #[prost(message, tag = "2")]
+        Piece(super::PieceAsked),
+        #[prost(message, tag = "3")]
+        Branches(super::BranchesAsked),
+        /// Asks whether a session of the group subscribes to this topic.
+        #[prost(string, tag = "63")]
+        Subscribed(::prost::alloc::string::String),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MatchingAsked {
+    #[prost(string, tag = "1")]
+    pub filter: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "2")]
+    pub after: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+}
+/// Asks for one message, with a piece of its payload.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PieceAsked {
+    #[prost(string, tag = "1")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+}
+/// Asks for the levels that follow `prefix`, from the topic `start` on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BranchesAsked {
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub start: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RetainedAnswer {
+    #[prost(message, optional, tag = "1")]
+    pub usage: ::core::option::Option<RetainedUsage>,
+    #[prost(message, repeated, tag = "2")]
+    pub messages: ::prost::alloc::vec::Vec<ReadRetained>,
+    #[prost(message, repeated, tag = "3")]
+    pub branches: ::prost::alloc::vec::Vec<RetainedBranch>,
+    /// The topic or the level after which the next page begins; unset = this is the last page.
+    #[prost(string, optional, tag = "4")]
+    pub next: ::core::option::Option<::prost::alloc::string::String>,
+    /// For `subscribed`: no session of the group subscribes.
+    #[prost(bool, tag = "63")]
+    pub unmatched: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadRetained {
+    /// With `payload_bytes`, the message holds only a piece of its payload, or none of it.
+    #[prost(message, optional, tag = "1")]
+    pub record: ::core::option::Option<RetainedRecord>,
+    /// The remaining lifetime; unset = never expires.
+    #[prost(uint64, optional, tag = "2")]
+    pub left_ms: ::core::option::Option<u64>,
+}
+/// One level of the retained topics, with all below it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetainedBranch {
+    #[prost(string, tag = "1")]
+    pub level: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub messages: u64,
+    /// There are more messages than were counted.
+    #[prost(bool, tag = "3")]
+    pub capped: bool,
+    #[prost(bool, tag = "4")]
+    pub has_message: bool,
+    #[prost(bool, tag = "5")]
+    pub has_children: bool,
 }
 /// Long poll for clients with new messages. Answered when there are such clients, or after a timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3561,6 +4026,27 @@ pub struct SessionsResponse {
     /// With subscriptions: the session is older than the last recovery from a lost majority, or comes from a backup.
     #[prost(bool, tag = "20")]
     pub recovered: bool,
+    /// With copies: a request for the copies after them would have found none.
+    #[prost(bool, tag = "11")]
+    pub drained: bool,
+    /// The answers to the first requests of `many`, as many as fit. The caller asks the others again.
+    #[prost(message, repeated, tag = "50")]
+    pub many: ::prost::alloc::vec::Vec<SessionsResponse>,
+    /// Unset within `many`, and from older versions.
+    #[prost(message, optional, tag = "51")]
+    pub summary: ::core::option::Option<GroupSummary>,
+    #[prost(message, optional, tag = "52")]
+    pub usage: ::core::option::Option<UsageAnswer>,
+    /// The result of `client`, and the newest epoch of the group at that moment.
+    #[prost(bool, tag = "53")]
+    pub connected: bool,
+    #[prost(uint64, tag = "12")]
+    pub last_epoch: u64,
+    /// Within `many`: this request has failed.
+    #[prost(bool, tag = "54")]
+    pub failed: bool,
+    #[prost(message, optional, tag = "60")]
+    pub retained: ::core::option::Option<RetainedAnswer>,
 }
 /// A message queued for a client.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

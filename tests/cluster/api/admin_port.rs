@@ -14,7 +14,7 @@ use flotte_tests::{Authority, Broker, Launch, admin, skip};
 use serde_json::json;
 
 /// The routes that a viewer may use.
-const READING: [&str; 15] = [
+const READING: [&str; 16] = [
     "status",
     "nodes",
     "clients",
@@ -30,9 +30,10 @@ const READING: [&str; 15] = [
     "retained",
     "why?client=x&topic=a",
     "rebalance",
+    "cluster/shape",
 ];
 /// The routes that need an operator, and one that does not exist.
-const CHANGING: [&str; 13] = [
+const CHANGING: [&str; 14] = [
     "DELETE clients/x",
     "DELETE sessions/x",
     "DELETE retained?topic=a",
@@ -42,6 +43,7 @@ const CHANGING: [&str; 13] = [
     "POST rebalance",
     "POST cluster/join",
     "POST cluster/leave",
+    "POST cluster/shape",
     "GET backup",
     "POST restore",
     "GET recover",

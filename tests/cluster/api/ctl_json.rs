@@ -60,6 +60,8 @@ const STEPS: &[(&str, i32, &str)] = &[
     ("sessions purge --user u", 0, "/ended"),
     ("restore FILE", 0, "/backup"),
     ("rebalance", 0, "/even"),
+    ("reshape", 0, "/done"),
+    ("reshape --replication-factor 5", 1, "/detail"),
     ("reload", 0, "/parts/0/name"),
     ("log info", 0, "/level"),
     ("log loud", 1, "/detail"),

@@ -1,6 +1,7 @@
 //! Backups and restores: what a backup holds, and that it fits into a cluster of another shape.
 
 mod failures;
+mod lanes;
 mod load;
 
 use std::fs::{self, File};

@@ -69,11 +69,14 @@ fn nothing_is_published_after_the_end_of_the_load() {
 #[test]
 fn a_restart_with_an_empty_disk_is_detected() {
     let mut node = Launch::new("forgetful").start();
-    let verify = Verify::start(&[node.mqtt()], &["--rate", "200", "--publishers", "8"]);
-    std::thread::sleep(WHILE);
+    // With empty queues, a restart loses a message only if a publisher is back before a subscriber.
+    let verify = with_a_banned_subscriber(&node, 5);
     node.kill9();
     node.restart_empty();
-    std::thread::sleep(WHILE);
+    until_blocking(START_LIMIT, "the subscriber is back", || {
+        let page = admin::json(node.admin(), "/api/v1/clients?contains=-s0&state=connected")?;
+        page["items"].get(0).cloned()
+    });
     verify.settle();
     let (code, result) = verify.result();
     assert_eq!(code, Some(1), "{result:#}");

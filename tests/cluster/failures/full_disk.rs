@@ -156,3 +156,52 @@ fn deleting_retained_messages_frees_a_full_disk() {
         wait_node_ready(&node);
     });
 }
+
+#[test]
+fn device_topics_on_a_full_disk_take_what_needs_no_room() {
+    let Some(volume) = Volume::mount(VOLUME_MIB) else {
+        skip!("nothing may be mounted here");
+    };
+    block_on(async {
+        let node = Launch::new("full")
+            .data_dir(&volume.data())
+            .env("FLOTTE_CLUSTER__DEVICE_TOPICS", "fleet/{client}/#")
+            .start();
+        let mut device = reconnect(node.mqtt(), Version::V5, durable(Version::V5, "d")).await;
+        device.subscribe("fleet/d/cmd", 1).await;
+        let mut live = Client::connect(node.mqtt(), Version::V5, connect(fresh("l"))).await;
+        live.subscribe("fleet/d/live", 0).await;
+        let mut client = Client::connect(node.mqtt(), Version::V5, connect(fresh("c"))).await;
+        let status = || publish("fleet/d/status").retain();
+        client.publish(status().payload("online").qos1(1)).await;
+        volume.fill();
+        wait_full(&node, 1.0);
+        let sent = [
+            (publish("fleet/d/cmd").payload("no"), 0x97),
+            (publish("fleet/d/live").payload("first"), 0),
+            (publish("fleet/d/other").payload("x"), 0x10),
+            (status().payload("away"), 0x97),
+            (status(), 0x10),
+        ];
+        for (id, (message, _)) in (1..).zip(&sent) {
+            client.send(message.clone().qos1(id)).await;
+        }
+        client.send(publish("fleet/d/live").payload("second")).await;
+        for (id, (_, reason)) in (1_u16..).zip(&sent) {
+            let answer = client.recv_kind(4).await;
+            assert_eq!((answer.packet_id(), answer.reason()), (id, *reason));
+        }
+        live.take("first").await;
+        live.take("second").await;
+        for (topic, is_refused) in [("fleet/d/cmd", true), ("fleet/d/other", false)] {
+            let body = serde_json::json!({ "topic": topic, "qos": 1, "payload": "x" });
+            let (code, said) =
+                admin::post(node.admin(), "/api/v1/publish", &body).expect("an answer");
+            assert_eq!(code == 507, is_refused, "{code} {said}");
+        }
+        // The status is deleted, and the device has no message.
+        live.subscribe("fleet/d/status", 0).await;
+        live.fence().await;
+        device.fence().await;
+    });
+}

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use flotte_tests::broker::START_LIMIT;
 use flotte_tests::cluster::steady;
 use flotte_tests::run::until_blocking;
-use flotte_tests::{Client, Cluster, Version, admin, block_on, connect, fresh, publish};
+use flotte_tests::{Client, Cluster, Publish, Version, admin, block_on, connect, fresh, publish};
 
 use crate::common::durable;
 
@@ -37,11 +37,13 @@ fn homes(cluster: &Cluster) -> Option<Vec<(u32, usize)>> {
 }
 
 /// Returns a cluster and two publishers at one node. The topic "lost" goes to a group whose node is killed, and "busy" to another.
-async fn lose_a_group() -> (Cluster, Client, Client) {
+/// The last result is a device topic of the lost group.
+async fn lose_a_group() -> (Cluster, Client, Client, String) {
     let mut cluster = Cluster::start_with(|launch| {
         steady(launch)
             .env("FLOTTE_CLUSTER__REPLICATION_FACTOR", 1)
             .env("FLOTTE_CLUSTER__SESSION_GROUPS", GROUPS)
+            .env("FLOTTE_CLUSTER__DEVICE_TOPICS", "fleet/{client}")
             .env("FLOTTE_MQTT__PUBLISH_TIMEOUT_MS", TIMEOUT.as_millis())
     });
     let here = cluster.leader();
@@ -66,13 +68,13 @@ async fn lose_a_group() -> (Cluster, Client, Client) {
     let publisher = Client::connect(address, Version::V5, connect(id_in(busy))).await;
     let other = Client::connect(address, Version::V311, connect(id_in(busy))).await;
     cluster.nodes[killed].kill9();
-    (cluster, publisher, other)
+    (cluster, publisher, other, format!("fleet/{}", id_in(lost)))
 }
 
 #[test]
 fn publish_to_a_lost_group_times_out_while_its_client_goes_on_publishing() {
     block_on(async {
-        let (_cluster, mut publisher, _) = lose_a_group().await;
+        let (_cluster, mut publisher, ..) = lose_a_group().await;
         publisher.send(publish("lost").qos1(1)).await;
         publisher.patience = Duration::from_millis(10);
         let (began, mut ids) = (Instant::now(), 2..publisher.server_receive_maximum());
@@ -96,8 +98,40 @@ fn publish_to_a_lost_group_times_out_while_its_client_goes_on_publishing() {
 
 #[test]
 fn publish_to_a_lost_group_times_out_while_another_group_has_a_backlog() {
+    times_out_beside_a_backlog(|_| publish("lost").qos1(1));
+}
+
+#[test]
+fn retained_message_of_a_lost_group_times_out_while_another_group_has_a_backlog() {
+    times_out_beside_a_backlog(|topic| publish(topic).qos1(1).retain().payload("online"));
+}
+
+#[test]
+fn retained_qos_0_message_of_a_lost_group_times_out() {
+    times_out_beside_a_backlog(|topic| publish(topic).retain().payload("online"));
+}
+
+#[test]
+fn qos_0_messages_for_a_lost_group_do_not_hold_up_their_publisher() {
     block_on(async {
-        let (_cluster, mut publisher, mut other) = lose_a_group().await;
+        let (_cluster, mut publisher, _, topic) = lose_a_group().await;
+        let message = publish(&topic).payload(vec![7; 32 << 10]);
+        let flood = async {
+            for _ in 0..128 {
+                publisher.send(message.clone()).await;
+            }
+            publisher.patience = TIMEOUT_MAX;
+            publisher.publish(publish("busy").qos1(1)).await;
+        };
+        let ended = tokio::time::timeout(TIMEOUT_MAX, flood).await;
+        assert!(ended.is_ok(), "the node reads no more from the publisher");
+    });
+}
+
+/// `stuck` gets a device topic of the lost group.
+fn times_out_beside_a_backlog(stuck: fn(&str) -> Publish) {
+    block_on(async {
+        let (_cluster, mut publisher, mut other, topic) = lose_a_group().await;
         let message = publish("busy").payload(vec![7; 32 << 10]);
         let flood = async {
             for id in (1..=u16::MAX).cycle() {
@@ -105,7 +139,7 @@ fn publish_to_a_lost_group_times_out_while_another_group_has_a_backlog() {
             }
         };
         let time_out = async {
-            publisher.send(publish("lost").qos1(1)).await;
+            publisher.send(stuck(&topic)).await;
             (publisher.patience, publisher.wants_reasons) = (TIMEOUT_MAX, true);
             publisher.expect_refused(&[0x83]).await;
         };

@@ -23,26 +23,29 @@ fn with_three_of(node_down_after: Duration, test: impl AsyncFnOnce(&Netns, &Clus
     }
     block_on(async {
         let netns = Netns::new(3);
-        let cluster = start_in_namespaces(&netns, node_down_after);
+        let cluster = start_in_namespaces(&netns, 3, node_down_after);
         let leader = leader_inside(&netns);
         test(&netns, &cluster, leader).await;
     });
 }
 
-fn start_in_namespaces(netns: &Netns, node_down_after: Duration) -> Cluster {
+fn start_in_namespaces(netns: &Netns, count: u8, node_down_after: Duration) -> Cluster {
     let launch = |number| {
-        let launch = netns.launch(number, 3).arg("--bootstrap-expect").arg("3");
+        let launch = netns
+            .launch(number, count)
+            .arg("--bootstrap-expect")
+            .arg(count.to_string());
         let millis = node_down_after.as_millis();
         launch.env("FLOTTE_CLUSTER__NODE_DOWN_AFTER_MS", millis)
     };
     let mut cluster = Cluster {
-        nodes: (1..=3).map(|number| launch(number).spawn()).collect(),
+        nodes: (1..=count).map(|number| launch(number).spawn()).collect(),
     };
     cluster
         .nodes
         .iter_mut()
         .for_each(flotte_tests::Broker::wait_ready);
-    for number in 1..=3 {
+    for number in 1..=count {
         let what = format!("/readyz in namespace {number}");
         until_blocking(Duration::from_secs(30), &what, || {
             ready_inside(netns, number)
@@ -186,6 +189,35 @@ fn a_cut_between_two_followers_takes_one_down_until_it_heals() {
         netns.heal(one);
         assert!(wait_is_up(netns, leader, gone));
     });
+}
+
+/// The nodes of a large cluster ping each other seldom. They still find the node at fault, and it stays Down until the cut heals.
+#[test]
+fn among_six_nodes_the_one_that_reaches_only_the_leader_goes_down() {
+    if let Some(reason) = netns::missing() {
+        skip!(reason);
+    }
+    let netns = Netns::new(6);
+    let _cluster = start_in_namespaces(&netns, 6, NODE_DOWN_AFTER);
+    let leader = leader_inside(&netns);
+    let state = |number| {
+        until_blocking(Duration::from_secs(5), "the status of a node", || {
+            state_at_leader(&netns, leader, number)
+        })
+    };
+    // In a tie, the node with the higher id would go.
+    let mut others: Vec<u8> = (1..=6).filter(|number| *number != leader).collect();
+    others.sort_by_key(|number| state(*number).0);
+    let lonely = others.remove(0);
+    let before: Vec<_> = others.iter().map(|number| state(*number)).collect();
+    others.iter().for_each(|other| netns.cut(*other, lonely));
+    until_blocking(Duration::from_secs(30), "it says why it waits", || {
+        let (_, why) = netns.inside(lonely, || admin::get(netns::ADMIN_INSIDE, "/readyz"))?;
+        why.contains("for a cut link").then_some(())
+    });
+    others.iter().for_each(|other| netns.heal(*other));
+    assert!(wait_is_up(&netns, leader, lonely));
+    assert!(others.iter().map(|number| state(*number)).eq(before));
 }
 
 /// The leader's view of a node: its id, whether it is up, and its incarnation.

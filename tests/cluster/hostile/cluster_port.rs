@@ -109,7 +109,11 @@ impl Control {
             messages: false,
         };
         let batch = Some(batch);
-        let request = Body::ProposeRequest(ProposeRequest { group, batch });
+        let request = Body::ProposeRequest(ProposeRequest {
+            group,
+            batch,
+            first: false,
+        });
         self.requests.send(frame(request)).await.ok()?;
         self.answer().await
     }

@@ -1,8 +1,11 @@
 //! Large messages between nodes arrive whole, once and in order. Other traffic continues, and memory stays bounded.
 
 mod durable;
+mod moves;
+mod pauses;
 mod retained;
 pub mod wire;
+pub mod without_replica;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -8,7 +8,7 @@ use flotte_tests::{Broker, Cluster, admin};
 /// The value of `flotte_raft_role` at a leader.
 const LEADER: f64 = 3.0;
 
-fn groups_led(node: &Broker) -> Option<usize> {
+pub fn groups_led(node: &Broker) -> Option<usize> {
     let series: [String; 8] =
         std::array::from_fn(|at| format!("flotte_raft_role{{group=\"{}\"}}", at + 1));
     let roles = admin::metrics(node.admin(), series.each_ref().map(String::as_str))?;

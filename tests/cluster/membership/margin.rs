@@ -67,8 +67,7 @@ fn a_node_that_restarts_runs_the_replica_that_it_is_giving_up() {
     let leader = cluster.leader();
     let mut followers = (0..4).filter(|node| *node != leader);
     let lacks_one = |node: &usize| replicas(&cluster.nodes[*node]).len() < 9;
-    // In 1 of 65,536 clusters, the leader lacks all replicas. They all can move to it then.
-    let paused = followers.find(lacks_one).unwrap_or(leader);
+    let paused = followers.find(lacks_one).expect("each node lacks two");
     let is_spare = |node: &usize| ![leader, paused].contains(node);
     let leaving = (0..4).find(is_spare).expect("there are four nodes");
     cluster.nodes[paused].pause();

@@ -10,3 +10,4 @@ mod margin;
 mod members;
 pub mod node_tls;
 pub mod recovery;
+mod zones;

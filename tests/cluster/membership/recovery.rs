@@ -100,6 +100,11 @@ async fn client(node: &Broker) -> Client {
     reconnect(node.mqtt(), V5, connect(fresh("c"))).await
 }
 
+/// Always the same publisher, because a shared queue keeps the order only for each publisher.
+async fn sensor(node: &Broker) -> Client {
+    reconnect(node.mqtt(), V5, connect("sensor")).await
+}
+
 async fn retain(node: &Broker, topic: &str, payload: &str) {
     let message = publish(topic).qos1(1).retain().payload(payload);
     client(node).await.publish(message).await;
@@ -211,7 +216,7 @@ async fn a_survivor_keeps_all_and_grows_back_and_is_recovered_again() {
     let dying = connect("dying").will(will("will", "0").qos(1));
     let _dying = reconnect(nodes[2].mqtt(), V5, dying).await;
     retain(&nodes[2], "kept", "before").await;
-    publish_numbers(&mut client(&nodes[2]).await, "q", 0..20).await;
+    publish_numbers(&mut sensor(&nodes[2]).await, "q", 0..20).await;
     let before = status(&nodes[2]);
     nodes[2].kill9();
 
@@ -239,7 +244,7 @@ async fn a_survivor_keeps_all_and_grows_back_and_is_recovered_again() {
     assert_eq!(status(&nodes[0])["cluster_id"], before["cluster_id"]);
     run(&nodes[0], &[], "yes\n", 0);
     assert_raised(&before, &status(&nodes[0]));
-    publish_numbers(&mut client(&nodes[0]).await, "q", 20..30).await;
+    publish_numbers(&mut sensor(&nodes[0]).await, "q", 20..30).await;
 
     nodes[2].restart_empty();
     wait_node_ready(&nodes[1]);
@@ -248,7 +253,7 @@ async fn a_survivor_keeps_all_and_grows_back_and_is_recovered_again() {
     assert_retained(&nodes[1], "kept", "before").await;
     assert_queued(&nodes[2], "member", 0..30).await;
     assert_queued(&nodes[1], "heir", 0..1).await;
-    publish_numbers(&mut client(&nodes[1]).await, "q", 30..40).await;
+    publish_numbers(&mut sensor(&nodes[1]).await, "q", 30..40).await;
 
     let before = status(&nodes[1]);
     nodes[1].kill9();

@@ -4,6 +4,7 @@ use flotte_tests::cluster::launches;
 use flotte_tests::release::Release;
 
 use super::*;
+use crate::large::without_replica::{sparse, start};
 
 const TOPIC_TAKEN: &[u8] = b"\x03\x1b\x00";
 const TOPIC_REFUSED: &[u8] = b"\x03\x1b\x03";
@@ -76,6 +77,34 @@ fn the_rules_of_its_user_apply_to_an_updated_will() {
         device.ask(b"\x0e\x1a\x20meters/will", TOPIC_TAKEN).await;
         Device::connected(device.gateway, CLEAN, &id).await;
         far.take("").await;
+    });
+}
+
+/// Two wills of this size fit into the quota of their user, in whichever groups they are.
+#[test]
+fn the_quota_of_an_updated_will_counts_the_groups_of_other_nodes() {
+    const CONGESTION: &[u8] = b"\x03\x1d\x01";
+    let cluster = start(3, |_, launch| {
+        let launch = sparse(launch, 8).env("FLOTTE_SESSION__WILLS_MAX_BYTES_PER_USER", 6_000);
+        launch.arg("--sn-bind").arg("127.0.0.1:0")
+    });
+    block_on(async {
+        let (mut devices, large) = (
+            Vec::new(),
+            [&b"\x01\x07\xd4\x1c"[..], &[b'l'; 2_000]].concat(),
+        );
+        for number in 0..9 {
+            let (at, id) = (gateway(&cluster, number % 3), format!("d{number}"));
+            devices.push(Device::with_will(at, CLEAN, 60, &id, "will").await);
+        }
+        for (number, device) in devices.iter().enumerate() {
+            let answer = if number < 2 {
+                MESSAGE_TAKEN
+            } else {
+                CONGESTION
+            };
+            device.ask(&large, answer).await;
+        }
     });
 }
 

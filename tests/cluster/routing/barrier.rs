@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use flotte_tests::cluster::{NODE_DOWN_AFTER, wait_node_ready};
+use flotte_tests::cluster::{NODE_DOWN_AFTER, launches, steady, wait_node_ready};
 use flotte_tests::wire::prop;
 use flotte_tests::{
     Client, Cluster, Packet, Version, block_on, connect, disconnect, fresh, pingreq, pingresp,
@@ -51,6 +51,45 @@ fn suback_waits_for_a_paused_node_that_resumes() {
             "SUBACK {late:?} after the node ran again"
         );
         client.fence().await;
+    });
+}
+
+/// Among six nodes, one gathers the answers for the others. Each node subscribes, so the paused node holds up both kinds.
+#[test]
+fn a_shared_barrier_waits_for_a_paused_node() {
+    block_on(async {
+        let nodes = launches(6).into_iter().map(|launch| steady(launch).spawn());
+        let mut cluster = Cluster {
+            nodes: nodes.collect(),
+        };
+        cluster.wait_ready();
+        let paused = cluster.follower();
+        let mut clients = Vec::new();
+        for step in 1..6 {
+            clients.push(cluster.client((paused + step) % 6, Version::V5).await);
+        }
+        let mut publisher = cluster.client(paused, Version::V5).await;
+        cluster.nodes[paused].pause();
+        let waiting = clients.into_iter().map(|mut client| {
+            tokio::spawn(async move { (suback_time(&mut client, "shared").await, client) })
+        });
+        let waiting: Vec<_> = waiting.collect();
+        // This is longer than a node waits for the gathering one.
+        tokio::time::sleep(Duration::from_millis(800)).await;
+        let resumed = Instant::now();
+        cluster.nodes[paused].resume();
+        let mut clients = Vec::new();
+        for one in waiting {
+            let (came, client) = one.await.expect("the SUBACK came");
+            assert!(came >= resumed, "SUBACK before the node ran again");
+            clients.push(client);
+        }
+        for number in 0..200 {
+            let (topic, client) = (format!("shared/{number}"), &mut clients[number % 5]);
+            suback_time(client, &topic).await;
+            publisher.send(publish(&topic).payload("x")).await;
+            client.take("x").await;
+        }
     });
 }
 

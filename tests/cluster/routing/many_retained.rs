@@ -169,14 +169,9 @@ fn assert_alike(nodes: &[&Broker], model: &Model) {
     }
 }
 
-/// Raises the limit to fit a million messages plus the changes during the test.
-fn with_capacity(launch: Launch) -> Launch {
-    launch.env("FLOTTE_RETAINED__MAX_MESSAGES", 2_000_000)
-}
-
 /// Starts an empty node, and waits until it serves.
 async fn join(first: &Broker) -> Broker {
-    let launch = with_capacity(Launch::new("n4"))
+    let launch = Launch::new("n4")
         .bind("cluster", free_address())
         .arg("--join")
         .arg(first.cluster().to_string());
@@ -194,7 +189,7 @@ async fn join(first: &Broker) -> Broker {
 #[test]
 fn very_many_retained_messages_reach_a_subscriber_and_an_empty_node_while_they_change() {
     let count = if is_long() { 1_000_000 } else { 20_000 };
-    let cluster = Cluster::start_with(with_capacity);
+    let cluster = Cluster::start();
     block_on(async {
         let before = cluster.nodes[0].resident_kib();
         let begin = Instant::now();

@@ -3,6 +3,7 @@
 pub mod barrier;
 mod bridges;
 mod durable_shares;
+pub mod lanes;
 mod many_retained;
 mod messages;
 mod packet_order;

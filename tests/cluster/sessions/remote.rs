@@ -84,7 +84,6 @@ fn clients_of_five_nodes_get_every_message_when_one_node_is_killed() {
 #[test]
 fn deliveries_continue_while_replicas_move_away() {
     block_on(async {
-        // Placement follows random ids. With three replicas the first node would keep all groups in one run of sixty.
         let launch = |name| {
             Launch::new(name)
                 .bind("cluster", free_address())

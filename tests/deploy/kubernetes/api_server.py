@@ -1,4 +1,4 @@
-"""Plays the Kubernetes API for the hooks: Secrets, the scale of a StatefulSet, and exec. It enforces the rendered Roles."""
+"""Plays the Kubernetes API for the hooks: Secrets, the scale of a StatefulSet, endpoints and exec. It enforces the Roles."""
 
 import base64
 import hashlib
@@ -13,7 +13,8 @@ import urllib.parse
 from helm import FLOTTE, NAMESPACE, of_kind, run
 from kubelet import HOST, WORKDIR
 
-PATH = re.compile(rf"/(?:api|apis/(\w+))/v1/namespaces/{NAMESPACE}/(\w+)(?:/([^/]+)(/\w+))?")
+PATH = re.compile(rf"/(?:api|apis/([\w.]+))/v1/namespaces/{NAMESPACE}/(\w+)(?:/([^/]+)(/\w+))?")
+VERBS = {"secrets": ["create"], "statefulsets/scale": ["get"], "pods/exec": ["get", "create"], "endpointslices": ["list"]}
 WEBSOCKET_GUID = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 
 
@@ -57,7 +58,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         url = urllib.parse.urlsplit(self.path)
         group, resource, name, part = PATH.fullmatch(url.path).groups("")
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        verbs = {"secrets": ["create"], "statefulsets/scale": ["get"], "pods/exec": ["get", "create"]}[resource + part]
+        verbs = VERBS[resource + part]
         account = self.headers["Authorization"].removeprefix("Bearer ")
         objects, pods = self.server.kubelet.objects, self.server.kubelet.pods
         if not all(self.server.allows(account, verb, group, resource + part, name) for verb in verbs):
@@ -68,6 +69,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
             self.answer(201 if is_new else 409, {})
         elif resource == "statefulsets" and ("StatefulSet", name) in objects:
             self.answer(200, {"spec": {"replicas": objects["StatefulSet", name]["spec"]["replicas"]}})
+        elif resource == "endpointslices":
+            service = urllib.parse.parse_qs(url.query)["labelSelector"][0].removeprefix("kubernetes.io/service-name=")
+            listed = [pod for pod in list(pods.values()) if pod.spec.get("subdomain") == service]
+            self.answer(200, {"items": [{"endpoints": [self.server.kubelet.machine_of(pod.name) for pod in listed]}]})
         elif resource == "pods" and name in pods:
             self.execute(pods[name], urllib.parse.parse_qs(url.query))
         else:

@@ -28,7 +28,8 @@ def run(*command, **options):
     return done.stdout
 
 
-def template(values, *flags, helm=HELMS[-1], release="flotte", chart=CHART):
+def template(values, *flags, helm=HELMS[-1], release="flotte", chart=CHART, kubernetes="1.34.0"):
+    flags = ("--kube-version", kubernetes, *flags)
     return run(helm, "template", release, chart, "--namespace", NAMESPACE, "--values", "-", *flags, input=json.dumps(values))
 
 

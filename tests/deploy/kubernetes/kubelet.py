@@ -22,6 +22,7 @@ from helm import FLOTTE, NAMESPACE, run
 WORKDIR = pathlib.Path("/run/kubelet")
 HOST = "10.88.0.1"
 ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
+ZONE_LABEL = "metadata.labels['topology.kubernetes.io/zone']"
 PATIENCE_S = int(os.environ.get("FLOTTE_TEST_PATIENCE_S", 90))
 numbers = itertools.count(2)
 
@@ -52,6 +53,10 @@ def until(what, condition):
     return result
 
 
+def expanded(text, variables):
+    return re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], text)
+
+
 def files_of(one):
     """The files of a Secret or a ConfigMap."""
     decode = base64.b64decode if one["kind"] == "Secret" else str.encode
@@ -66,6 +71,12 @@ class Kubelet:
         self.objects, self.account_files = objects, account_files
         self.pods, self.all_pods = {}, []
         self.claims = WORKDIR / f"claims-{next(numbers)}"
+        # The zone label of the machine of each pod, by the pod's name.
+        self.zones = {}
+
+    def machine_of(self, pod):
+        """Each pod has a machine of its own. This is what an endpoint says about it."""
+        return {"nodeName": f"machine-of-{pod}"} | ({"zone": self.zones[pod]} if pod in self.zones else {})
 
     def start(self, name, template, claim=None):
         pod = self.pods[name] = Pod(self, name, template, claim)
@@ -117,9 +128,27 @@ class Pod:
             volume.chmod(0o2775)
             self.bind(volume, next(mount["mountPath"] for mount in self.container["volumeMounts"] if mount["name"] == claim))
         if self.spec.get("automountServiceAccountToken", True):
-            files = kubelet.account_files(self.spec.get("serviceAccountName", "default"))
-            self.project(ACCOUNT, files | {"namespace": NAMESPACE.encode()}, 0o644)
+            self.project_account(ACCOUNT)
         self.sync_volumes()
+
+    def project_account(self, path):
+        files = self.kubelet.account_files(self.spec.get("serviceAccountName", "default"))
+        self.project(path, files | {"namespace": NAMESPACE.encode()}, 0o644)
+
+    def initialize(self, container):
+        """Runs an init container. Its token is gone afterwards, and its empty directories stay."""
+        paths = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
+        (token,) = [paths[volume["name"]] for volume in self.spec["volumes"] if "projected" in volume]
+        self.project_account(token)
+        for path in (self.root / paths[volume["name"]][1:] for volume in self.spec["volumes"] if "emptyDir" in volume):
+            path.mkdir(parents=True)
+            path.chmod(0o777)
+        variables = self.environment(container)
+        with self.log.open("ab") as log:
+            words = [expanded(word, variables) for word in container["args"]]
+            code = self.spawn(["/flotte", *words], container, stdout=log, stderr=log).wait()
+        assert code == 0, self.log.read_text()
+        shutil.rmtree(self.root / token[1:])
 
     def bind(self, source, path):
         (self.root / path[1:]).mkdir()
@@ -128,6 +157,8 @@ class Pod:
     def sync_volumes(self):
         paths = {mount["name"]: mount["mountPath"] for mount in self.container.get("volumeMounts", [])}
         for volume in self.spec.get("volumes", []):
+            if "emptyDir" in volume or "projected" in volume:
+                continue
             kind, source = ("Secret", volume["secret"]) if "secret" in volume else ("ConfigMap", volume["configMap"])
             one = self.kubelet.objects[kind, source.get("secretName") or source["name"]]
             self.project(paths[volume["name"]], files_of(one), source.get("defaultMode", 0o644))
@@ -148,22 +179,25 @@ class Pod:
         (volume / "..next").symlink_to(version)
         (volume / "..next").rename(volume / "..data")
 
-    def environment(self):
+    def environment(self, container):
         variables = {"FLOTTE_NODE__DATA_DIR": "/data", "KUBERNETES_SERVICE_HOST": HOST, "KUBERNETES_SERVICE_PORT": "443"}
-        for one in self.container.get("env", []):
+        for one in container.get("env", []):
             if "value" in one:
-                variables[one["name"]] = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], one["value"])
+                variables[one["name"]] = expanded(one["value"], variables)
             elif secret := one["valueFrom"].get("secretKeyRef"):
                 variables[one["name"]] = files_of(self.kubelet.objects["Secret", secret["name"]])[secret["key"]].decode()
             else:
-                variables[one["name"]] = {"metadata.name": self.name}[one["valueFrom"]["fieldRef"]["fieldPath"]]
+                machine = self.kubelet.machine_of(self.name)
+                fields = {"metadata.name": self.name, "spec.nodeName": machine["nodeName"], ZONE_LABEL: machine.get("zone", "")}
+                variables[one["name"]] = fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
         return variables
 
-    def spawn(self, command, **streams):
+    def spawn(self, command, container=None, **streams):
         user = f"--userspec={self.context['runAsUser']}:{self.context['runAsGroup']}"
         enter = [shutil.which("nsenter"), f"--net=/run/netns/{self.network}"]
         enter += [shutil.which("chroot"), user, f"--groups={self.context['fsGroup']}", self.root]
-        return subprocess.Popen(enter + list(command), env=self.environment(), stdin=subprocess.DEVNULL, **streams)
+        variables = self.environment(container or self.container)
+        return subprocess.Popen(enter + list(command), env=variables, stdin=subprocess.DEVNULL, **streams)
 
     def execute(self, *command):
         """Returns the exit code, stdout and stderr of a command in the container."""
@@ -172,6 +206,8 @@ class Pod:
         return process.returncode, *output
 
     def supervise(self):
+        for container in self.spec.get("initContainers", []):
+            self.initialize(container)
         while True:
             with self.lock, self.log.open("ab") as log:
                 if self.stopping.is_set():

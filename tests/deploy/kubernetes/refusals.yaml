@@ -41,6 +41,8 @@
 - [bindAddress, {bindAddress: 127.0.0.1}]
 - [podLabels.a, {podLabels: {a: true}}]
 - [fullnameOverride, {fullnameOverride: 1st}]
+- [zones.source, {zones: {source: label}}]
+- [growsTo, {growsTo: 65}]
 
 # By templates/_checks.tpl
 - [auth.users and auth.existingSecret, {auth: {existingSecret: a, users: {a: $7$1$a$b}}}]

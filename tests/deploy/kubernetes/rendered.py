@@ -115,13 +115,13 @@ class Chart(unittest.TestCase):
     def test_every_pod_is_restricted_and_has_a_read_only_root(self):
         self.assertEqual(len(pods(RENDERED["default"])), 5)
         for pod in (pod["spec"] for objects in RENDERED.values() for pod in pods(objects)):
-            self.assertFalse({"hostNetwork", "hostPID", "hostIPC", "initContainers"} & set(pod))
+            self.assertFalse({"hostNetwork", "hostPID", "hostIPC"} & set(pod))
             context = pod["securityContext"]
             self.assertTrue(context["runAsNonRoot"] and context["runAsUser"] and "sysctls" not in context)
             self.assertEqual(context["seccompProfile"], {"type": "RuntimeDefault"})
             for volume in pod.get("volumes", []):
-                self.assertLess(set(volume), {"name", "configMap", "secret", "emptyDir"})
-            for container in pod["containers"]:
+                self.assertLess(set(volume), {"name", "configMap", "secret", "emptyDir", "projected"})
+            for container in pod["containers"] + pod.get("initContainers", []):
                 wanted = {"allowPrivilegeEscalation": False, "privileged": False, "readOnlyRootFilesystem": True}
                 self.assertEqual(container["securityContext"], {**wanted, "capabilities": {"drop": ["ALL"]}})
                 self.assertNotRegex(json.dumps(container), "hostPort|subPath")
@@ -257,6 +257,44 @@ class Chart(unittest.TestCase):
         objects = render({"replicas": 5, "podDisruptionBudget": {"maxUnavailable": 2}, "extraConfig": extra})
         self.assertEqual(objects["PodDisruptionBudget", "flotte"]["spec"]["maxUnavailable"], 2)
 
+    def test_the_zone_comes_from_the_pod_or_the_endpoints_unless_the_user_or_the_image_forbids_it(self):
+        def source(values, kubernetes):
+            objects = render(values, kubernetes=kubernetes)
+            pod = workload(objects)["template"]["spec"]
+            searches = "initContainers" in pod
+            self.assertEqual([("Role", "flotte-zone") in objects, "serviceAccountName" in pod], [searches] * 2)
+            self.assertNotIn("zone-token", json.dumps(pod["containers"]))
+            has_label = "metadata.labels['topology.kubernetes.io/zone']" in json.dumps(pod["containers"])
+            return "endpoints" * searches + "podLabel" * has_label
+
+        for values, kubernetes, expected in (
+            ({"zones": None}, "v1.34.9-eks-1", "endpoints"),
+            ({}, "v1.35.0-gke.1", "podLabel"),
+            ({"zones": {"source": "endpoints"}}, "1.36.0", "endpoints"),
+            ({"image": {"tag": "0.2.0"}}, "1.36.0", ""),
+            ({"extraConfig": "node.zone = 'mine'"}, "1.34.0", ""),
+            ({"extraEnv": [{"name": "FLOTTE_NODE__ZONE", "value": "mine"}]}, "1.36.0", ""),
+        ):
+            self.assertEqual(source(values, kubernetes), expected, values)
+        objects = render({"serviceAccountName": "mine"})
+        self.assertEqual([one["name"] for one in objects["RoleBinding", "flotte-zone"]["subjects"]], ["mine"])
+        self.assertNotIn(("ServiceAccount", "flotte-zone"), objects)
+
+    def test_a_new_cluster_gets_a_group_for_each_node_that_it_may_have(self):
+        for values, groups in (
+            ({"growsTo": None}, 12),
+            ({"growsTo": 3}, None),
+            ({"replicas": 15}, 15),
+            ({"growsTo": 48, "extraConfig": "cluster.session_groups = 4"}, 4),
+        ):
+            self.assertEqual(config(render(values))["cluster"].get("session_groups"), groups, values)
+
+    def test_device_topics_are_in_the_configuration_only_if_there_are_some(self):
+        patterns = ["fleet/{client}/cmd/#", "+/{client}/status"]
+        objects = render({"deviceTopics": patterns})
+        self.assertEqual(config(objects)["cluster"]["device_topics"], patterns)
+        self.assertNotIn("device_topics", config(render({"deviceTopics": None}))["cluster"])
+
     def test_scaling_never_deletes_a_volume(self):
         policy = workload(RENDERED["everything"])["persistentVolumeClaimRetentionPolicy"]
         self.assertEqual(policy, {"whenDeleted": "Delete", "whenScaled": "Retain"})
@@ -307,7 +345,7 @@ class Chart(unittest.TestCase):
     def test_only_changes_that_need_a_restart_change_the_pods(self):
         before = workload(RENDERED["everything"])["template"]
         for change, restarts in (
-            ({"replicas": 1}, False),
+            ({"replicas": 1, "growsTo": 48}, False),
             ({"auth": {"certificate": True, "users": {"bob": "$7$1$a$b"}}, "acl": {"rules": "# none"}}, False),
             ({"extraConfig": "[log]\nlevel = 'debug'"}, True),
         ):

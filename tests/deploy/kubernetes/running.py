@@ -73,11 +73,16 @@ class Case(unittest.TestCase):
 class Short(Case):
     def test_install_roll_and_scale_under_load(self):
         release = self.release
-        release.upgrade({})
+        release.kubelet.zones = dict(zip(names(3), "abc"))
+        # As an earlier chart: no zones, and eight groups.
+        release.upgrade({"zones": {"source": "none"}, "growsTo": 8})
         self.assertEqual(self.transports(), {"tls"})
         members, certs, before = release.members(), release.objects[NODE_TLS], release.nodes()
         with self.nothing_is_lost():
             release.upgrade(RESTART)
+            until("any zone may fail", lambda: release.ctl("status")["survives"]["any_zone"])
+            self.assertEqual([node["zone"] for node in release.ctl("status")["nodes"]], ["a", "b", "c"])
+            self.assertEqual(len(release.ctl("groups")["items"]), 8)
             self.assertEqual([pod.exits for pod in before], [[0]] * 3, "each node was stopped once")
             self.assertEqual(release.members(), members, "no node has left")
             first = release.pods["flotte-0"]
@@ -88,6 +93,23 @@ class Short(Case):
             self.assertEqual(first.exits, [], "scaling restarts no node")
         self.assertEqual(release.objects[NODE_TLS], certs)
         self.helm_test()
+
+    def test_a_node_starts_without_a_zone_if_its_machine_has_none_or_the_search_fails(self):
+        release = self.release
+
+        def zone_after(source):
+            release.upgrade({"replicas": 1, "zones": {"source": source}})
+            return release.ctl("status")["nodes"][0]["zone"]
+
+        self.assertIsNone(zone_after("podLabel"))
+        self.assertEqual(len(release.ctl("groups")["items"]), 12)
+        self.assertIsNone(zone_after("endpoints"))
+        release.kubelet.zones = {"flotte-0": "a"}
+        del release.objects["RoleBinding", "flotte-zone"]
+        release.objects[SET]["spec"]["template"]["spec"]["initContainers"][0]["args"][-1] = "--timeout=1"
+        release.reconcile()
+        self.assertRegex(release.pods["flotte-0"].log.read_text(), "403.*\n.*keeps its last zone")
+        self.assertEqual(zone_after("podLabel"), "a")
 
     def test_a_birth_from_mqtt_sn_is_stored_and_crosses_a_bridge_whose_files_are_in_a_secret(self):
         release, certs, workdir = self.release, certificates(HOST), WORKDIR / "remote"

@@ -6,8 +6,10 @@ mod moves;
 mod one_way;
 mod outages;
 mod versions;
+mod zones;
 
 pub use outages::Cause;
+pub use zones::zone_of;
 
 use std::io::Write as _;
 use std::net::SocketAddr;

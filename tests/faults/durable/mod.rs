@@ -7,6 +7,7 @@ mod record;
 mod report;
 mod roamer;
 mod world;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -27,7 +28,7 @@ use crate::arena::{Arena, Cause, Disks};
 use crate::history::{Kind, Phase};
 use crate::schedule::Length;
 use plan::{Fault, Turn};
-use record::{Record, Role};
+use record::{ADDRESSEE, Record, Role};
 use report::{explain, summary};
 use roamer::{Roamer, Session, TICK};
 use world::World;
@@ -82,6 +83,8 @@ pub enum Setting<'a> {
     Three,
     /// Most clients are at a node without a replica of their group.
     Seven,
+    /// Nine nodes in three zones, with repair and device topics.
+    Zones,
     Single,
     /// Three nodes that start with this older binary and are then upgraded.
     UpgradedFrom(&'a Path),
@@ -93,6 +96,7 @@ impl Setting<'_> {
             Self::Single => 1,
             Self::Three | Self::UpgradedFrom(_) => 3,
             Self::Seven => 7,
+            Self::Zones => 9,
         }
     }
 }
@@ -116,6 +120,10 @@ pub async fn run(seed: u64, length: Length, setting: Setting<'_>) {
     let mut run = Run::start(seed, length, setting).await;
     let mut rng = StdRng::seed_from_u64(seed);
     run.invite(&RECEIVERS, &mut rng).await;
+    if matches!(setting, Setting::Zones) {
+        run.invite(&[(ADDRESSEE, Role::Addressee, V5)], &mut rng)
+            .await;
+    }
     run.invite(&SENDERS, &mut rng).await;
     run.world.order(|orders| orders.load = true);
     let plan = plan::plan(seed, length, setting, run.arena.possible());
@@ -142,7 +150,11 @@ pub async fn run(seed: u64, length: Length, setting: Setting<'_>) {
             .faults
             .push((turn.fault, began..=run.world.now()));
     }
-    let situations = run.await_situations().await;
+    let situations = match (length, setting) {
+        // They take longer than this run may, and the other runs have them.
+        (Length::Short, Setting::Zones) => Vec::new(),
+        _ => run.await_situations().await,
+    };
     run.world.order(|orders| orders.load = false);
     let violations = run.settle().await;
     let (seconds, summary) = (run.world.now() / 1_000, summary(&run.world.record()));
@@ -163,7 +175,15 @@ impl<'a> Run<'a> {
     async fn start(seed: u64, length: Length, setting: Setting<'a>) -> Self {
         let rules = fresh_dir("rules").join("rules.toml");
         std::fs::write(&rules, ALLOW_ALL).expect("the file can be written");
-        let mut arena = Arena::start(setting.nodes(), Disks::Ext4, |node, launch| {
+        let disks = match (length, setting) {
+            (Length::Short, Setting::Zones) => Disks::Shared,
+            _ => Disks::Ext4,
+        };
+        let mut arena = Arena::start(setting.nodes(), disks, |node, launch| {
+            let launch = match setting {
+                Setting::Zones => zones::launch(node, launch),
+                _ => launch,
+            };
             let launch = launch
                 .env("FLOTTE_ACL__FILE", rules.display())
                 .env("FLOTTE_MQTT__MAX_PACKET_SIZE", "8 MiB")
@@ -183,9 +203,9 @@ impl<'a> Run<'a> {
         for address in arena.addresses() {
             far_links.push(SlowLink::start(address, FAR, seed).await);
         }
-        // Debug builds on a busy machine have to keep up, and so have seven nodes on two cores.
+        // Debug builds on a busy machine have to keep up, and so have many nodes on two cores.
         let tick = match (length, setting) {
-            (Length::Short, _) | (_, Setting::Seven) => 3 * TICK,
+            (Length::Short, _) | (_, Setting::Seven | Setting::Zones) => 3 * TICK,
             (Length::Long, _) => TICK,
         };
         Self {
@@ -284,6 +304,9 @@ impl<'a> Run<'a> {
                         .expect("it was throttled");
                 }
             }
+            Fault::ZoneLoss(cause) => self.lose_zone(first, cause, &[], hold).await,
+            Fault::ZoneCut => self.cut_zone(first, hold).await,
+            Fault::Repair => self.repair(first, hold).await,
             Fault::Rules => self.forbid_secrets().await,
             Fault::Downgrade => {
                 let Setting::UpgradedFrom(old) = self.setting else {

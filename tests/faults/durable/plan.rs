@@ -21,6 +21,12 @@ pub enum Fault {
     KillsInTurn,
     /// Limits a node's outgoing traffic to this many kbit/s.
     SlowLink(u32),
+    /// All nodes of a zone stop at once, and the others must serve.
+    ZoneLoss(Cause),
+    /// The nodes of a zone reach only each other, and the others must serve.
+    ZoneCut,
+    /// A node is killed. When its replicas have been made anew, another zone is killed, too.
+    Repair,
     /// A subscriber temporarily loses the permission for some of its queued messages.
     Rules,
     /// A node is started as the release that the cluster was upgraded from.
@@ -54,9 +60,9 @@ impl Fault {
     pub fn may_send_away(self) -> bool {
         match self {
             Self::One(step) => step.kind.drains() || step.aim.needs_guest(),
-            Self::Outage(cause, _) => cause == Cause::Term,
-            Self::SlowLink(_) => true,
-            Self::KillsInTurn | Self::Rules | Self::Downgrade => false,
+            Self::Outage(cause, _) | Self::ZoneLoss(cause) => cause == Cause::Term,
+            Self::SlowLink(_) | Self::ZoneCut => true,
+            Self::KillsInTurn | Self::Repair | Self::Rules | Self::Downgrade => false,
         }
     }
 
@@ -67,9 +73,37 @@ impl Fault {
 
 /// A long plan has every fault that its setting allows.
 pub fn plan(seed: u64, length: Length, setting: Setting<'_>, possible: Possible) -> Vec<Turn> {
-    use Cause::{FailedSync, Kill, PowerCut, Term};
-    use Fault::{Downgrade, KillsInTurn, One, Outage, Rules, SlowLink};
     let mut rng = StdRng::seed_from_u64(seed);
+    let mut faults = faults(seed, length, setting, possible);
+    faults.shuffle(&mut rng);
+    let turn = |fault| {
+        const T: u64 = NODE_DOWN_AFTER_MS;
+        let mut nodes: Vec<u8> = (1..=setting.nodes()).collect();
+        nodes.shuffle(&mut rng);
+        let hold_ms = match (fault, length) {
+            (Fault::ZoneCut, Length::Long) => 0..4 * T,
+            (Fault::SlowLink(_), _) => 2 * T..5 * T,
+            (Fault::KillsInTurn, _) => T..2 * T,
+            (_, Length::Short) => 0..T / 4,
+            (_, Length::Long) => 0..2 * T,
+        };
+        Turn {
+            fault,
+            nodes,
+            hold: Duration::from_millis(rng.random_range(hold_ms)),
+            rest: Duration::from_millis(rng.random_range(500..2_000)),
+        }
+    };
+    let mut turns: Vec<Turn> = faults.into_iter().map(turn).collect();
+    if length == Length::Long && setting.nodes() > 1 {
+        turns.extend(finale(seed, possible).into_iter().map(Turn::of));
+    }
+    turns
+}
+
+fn faults(seed: u64, length: Length, setting: Setting<'_>, possible: Possible) -> Vec<Fault> {
+    use Cause::{FailedSync, Kill, PowerCut, Term};
+    use Fault::{Downgrade, KillsInTurn, One, Outage, Repair, Rules, SlowLink, ZoneCut, ZoneLoss};
     let steps = Schedule::new(seed, Length::Long, possible).round();
     let (mut faults, all) = (Vec::new(), usize::from(setting.nodes()));
     match (setting, length) {
@@ -89,6 +123,7 @@ pub fn plan(seed: u64, length: Length, setting: Setting<'_>, possible: Possible)
             faults.extend(steps.map(|step| One(Step { node: 1, ..step })));
             faults.push(Rules);
         }
+        (Setting::Zones, Length::Short) => {}
         (_, Length::Short) => {
             faults.extend(steps.filter(|step| step.kind == Kind::PauseLong).map(One));
             faults.extend([KillsInTurn, Outage(PowerCut, all)]);
@@ -106,29 +141,15 @@ pub fn plan(seed: u64, length: Length, setting: Setting<'_>, possible: Possible)
     if matches!(setting, Setting::UpgradedFrom(_)) {
         faults.extend([Downgrade; 2]);
     }
-    faults.shuffle(&mut rng);
-    let turn = |fault| {
-        const T: u64 = NODE_DOWN_AFTER_MS;
-        let mut nodes: Vec<u8> = (1..=setting.nodes()).collect();
-        nodes.shuffle(&mut rng);
-        let hold_ms = match (fault, length) {
-            (SlowLink(_), _) => 2 * T..5 * T,
-            (KillsInTurn, _) => T..2 * T,
-            (_, Length::Short) => 0..T / 4,
-            (_, Length::Long) => 0..2 * T,
-        };
-        Turn {
-            fault,
-            nodes,
-            hold: Duration::from_millis(rng.random_range(hold_ms)),
-            rest: Duration::from_millis(rng.random_range(500..2_000)),
+    if matches!(setting, Setting::Zones) {
+        let rounds = if length == Length::Long { 3 } else { 1 };
+        faults.extend([Repair].repeat(rounds));
+        faults.extend([ZoneCut].repeat(if possible.cuts { rounds } else { 0 }));
+        if length == Length::Long {
+            faults.extend([Kill, Term, PowerCut].map(ZoneLoss));
         }
-    };
-    let mut turns: Vec<Turn> = faults.into_iter().map(turn).collect();
-    if length == Length::Long && all > 1 {
-        turns.extend(finale(seed, possible).into_iter().map(Turn::of));
     }
-    turns
+    faults
 }
 
 #[cfg(test)]

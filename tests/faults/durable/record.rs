@@ -12,6 +12,9 @@ use crate::checker::view::matches;
 /// The padding of the largest messages.
 pub const HUGE_BYTES: usize = 4_000_000;
 
+/// The client id of the [`Role::Addressee`].
+pub const ADDRESSEE: &str = "addressee";
+
 /// What a client does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
@@ -23,6 +26,8 @@ pub enum Role {
     Streamer,
     /// Subscribes to the topics of the publishers except the members' jobs, and to those of mortals and devices.
     Subscriber,
+    /// Subscribes only to its own device topics, so it needs no route. If it exists, the publishers send it commands.
+    Addressee,
     /// Subscribes to the topics of the streamer, and repeats its SUBSCRIBE at each tick.
     Resubscriber,
     /// Subscribes to the plain topics. It sends PUBACKs late and out of order, and leaves one message open for long.
@@ -60,7 +65,8 @@ impl Role {
     /// The filters with which the client subscribes, and their QoS.
     pub fn filters(self) -> (&'static [&'static str], u8) {
         match self {
-            Self::Subscriber | Self::Guarded => (&["load/#", "last/#", "state/#"], 2),
+            Self::Subscriber | Self::Guarded => (&["load/#", "last/#", "state/#", "cmd/#"], 2),
+            Self::Addressee => (&["cmd/addressee/#"], 2),
             Self::Resubscriber => (&["flow/#"], 1),
             Self::Laggard => (&["load/#"], 2),
             Self::Latecomer(qos) => (&["last/#"], qos),

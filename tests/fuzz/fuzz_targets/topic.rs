@@ -57,7 +57,7 @@ struct World {
 }
 
 /// A value stored under a topic name.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Kept(String, usize);
 
 impl Named for Kept {

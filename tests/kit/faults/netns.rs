@@ -129,13 +129,23 @@ impl Netns {
 
     /// Drops all packets between two nodes, both ways.
     pub fn cut(&self, one: u8, other: u8) {
-        let peer = self.address(other);
+        self.cut_from(one, &[other]);
+    }
+
+    /// As [`Netns::cut`], for all of `others` at once.
+    pub fn cut_from(&self, one: u8, others: &[u8]) {
+        let peers = self.listed(others);
         let rules = format!(
             "table inet cut {{\n\
-             chain in {{ type filter hook input priority 0; ip saddr {peer} drop; }}\n\
-             chain out {{ type filter hook output priority 0; ip daddr {peer} drop; }}\n}}\n"
+             chain in {{ type filter hook input priority 0; ip saddr {{ {peers} }} drop; }}\n\
+             chain out {{ type filter hook output priority 0; ip daddr {{ {peers} }} drop; }}\n}}\n"
         );
         self.drop_by(one, &rules);
+    }
+
+    fn listed(&self, nodes: &[u8]) -> String {
+        let addresses = nodes.iter().map(|node| self.address(*node).to_string());
+        addresses.collect::<Vec<_>>().join(", ")
     }
 
     /// Drops what `other` sends to `deaf`; what `deaf` sends still arrives.
@@ -150,10 +160,7 @@ impl Netns {
 
     /// Blocks old and new connections from `callers` to a port of `callee`, all at once. Connections that `callee` opened still work.
     pub fn bar(&self, callee: u8, callers: &[u8], port: u16) {
-        let peers = callers
-            .iter()
-            .map(|caller| self.address(*caller).to_string());
-        let peers = peers.collect::<Vec<_>>().join(", ");
+        let peers = self.listed(callers);
         let rules = format!(
             "table inet cut {{\n\
              chain in {{ type filter hook input priority 0; ip saddr {{ {peers} }} tcp dport {port} drop; }}\n}}\n"

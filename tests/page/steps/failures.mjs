@@ -24,6 +24,7 @@ export const steps = {
         own.expected = live.expected = /net::ERR_|WebSocket connection/;
         await Promise.all([other.go(""), own.go("clients"), live.go("live", { filter: "plant/#" })]);
         await other.sees("main", "Restarted last");
+        await other.sees(".problems", "would survive the loss of any one node");
         await own.sees("tbody", "archiver");
         await live.sees("main", "watching");
 
@@ -38,7 +39,7 @@ export const steps = {
         await other.sees(".problems", /^n1[^:]*: .*n2/m);
         await other.sees(".problems", /^(?![^]*leave --force)[^]*start it again/);
         await other.go("nodes");
-        await other.sees("main", "n2 is down", /n2\s+down/);
+        await other.sees("main", "n2 is down", /n2\s+down/, "would survive no loss of a node", "node n1 or n3");
 
         await n2.start();
         await own.sees("main", /^(?![^]*(old data|does not answer))[^]*archiver/);

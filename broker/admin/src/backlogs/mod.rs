@@ -93,12 +93,10 @@ impl Estimates {
             .full_in_s
     }
 
-    /// The seconds until the queue of this shared subscription is full.
+    /// The seconds until the queue of this shared subscription is full, or the first of its lanes.
     pub(crate) fn of_share(&self, filter: &str) -> Option<u64> {
-        self.0
-            .iter()
-            .find(|one| one.shared && one.name == filter)?
-            .full_in_s
+        let lanes = self.0.iter().filter(|one| one.shared && one.name == filter);
+        lanes.filter_map(|one| one.full_in_s).min()
     }
 }
 

@@ -161,6 +161,7 @@ pub(crate) mod tests {
             id: NodeId(1),
             name: name.into(),
             address: format!("{name}.example:7883"),
+            zone: None,
             incarnation: 1,
             up: true,
             since_ms: 0,

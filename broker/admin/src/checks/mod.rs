@@ -1,7 +1,10 @@
-//! The checks of `flotte ctl doctor`. Only `measurements` uses the disk and the network. The others judge the facts that they get.
+//! The checks of `flotte ctl doctor`. Only `measurements` uses the disk and the network, and `device_topics` reads the meta
+//! group. The others judge the facts that they get.
 
+pub(crate) mod device_topics;
 pub(crate) mod judgement;
 pub(crate) mod machine;
 pub(crate) mod measurements;
 pub(crate) mod members;
 pub(crate) mod network;
+pub(crate) mod survival;

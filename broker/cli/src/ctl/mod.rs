@@ -6,6 +6,7 @@ mod backup;
 mod bans;
 mod bridges;
 mod cluster;
+mod device_topics;
 mod filters;
 mod http;
 mod publish;
@@ -30,7 +31,7 @@ use serde_json::{Value, json};
 use acl::AclCommand;
 use backup::restore;
 use cluster::health::{alive, ready};
-use cluster::{join, leave, nodes, rebalance, recover};
+use cluster::{join, leave, nodes, rebalance, recover, reshape};
 use filters::{ClientFilters, SubscriptionFilters};
 pub use http::CtlError;
 use http::credentials::Credentials;
@@ -135,6 +136,11 @@ enum Command {
         #[command(subcommand)]
         command: Option<RetainedCommand>,
     },
+    /// The patterns of the topics that live in the session group of their device.
+    DeviceTopics {
+        #[command(subcommand)]
+        command: Option<device_topics::DeviceTopicsCommand>,
+    },
     /// The Sparkplug edge nodes and devices of each group, with their state and last birth.
     Sparkplug(sparkplug::Arguments),
     /// Publish a message.
@@ -166,6 +172,8 @@ enum Command {
     /// Move clients from busy nodes to less busy nodes. Waits until no two nodes differ by 10%, or until the balance stops
     /// improving.
     Rebalance,
+    /// Change the number of meta voters or of replicas. Waits until no replica moves, and shows where the replicas are.
+    Reshape(reshape::Arguments),
     /// Write the retained messages and durable sessions of the whole cluster to a file. Clients go on meanwhile.
     Backup(backup::Arguments),
     /// Load a backup into an empty cluster of any size. Clients cannot connect meanwhile. An interrupted restore can be repeated.
@@ -287,6 +295,9 @@ impl Arguments {
             Command::Retained { command } => return retained(&api, self.json, command),
             Command::Sparkplug(arguments) => return arguments.run(&api, self.json),
             Command::Publish(arguments) => return arguments.run(&api, self.json),
+            Command::DeviceTopics { command } => {
+                return device_topics::run(&api, self.json, command);
+            }
             Command::Bans { command } => return bans::run(&api, self.json, command),
             Command::Join { address, force } => {
                 return join::join(&api, self.json, address, force);
@@ -294,6 +305,7 @@ impl Arguments {
             Command::Leave { node, force, stay } => {
                 return leave::leave(&api, self.json, node, force, stay);
             }
+            Command::Reshape(arguments) => return arguments.run(&api, self.json),
             Command::Rebalance => return rebalance::rebalance(&api, self.json),
             Command::Backup(arguments) => return arguments.run(&api, self.json),
             Command::Restore(arguments) => return arguments.run(&api, self.json),

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use flotte_api::clients::{Client, WaitsFor};
 use flotte_api::operations::Reload;
 use flotte_api::retained::Retained;
-use flotte_api::status::{Group, Node, SessionGroup, Status};
+use flotte_api::status::{Group, Node, SessionGroup, Status, Zone};
 use flotte_api::subscriptions::{Receiver, Routes, Share, Subscription};
 use flotte_api::why::{Stage, Verdict, Why};
 
@@ -101,6 +101,15 @@ pub fn status(status: &Status) -> String {
     if status.feature_level > 0 {
         fact("feature level", feature_level(status));
     }
+    if let Some(survival) = &status.survives {
+        fact("survives", survival.summary.clone());
+        if !survival.zones.is_empty() {
+            fact("zones", zones(&survival.zones));
+        }
+        for warning in &survival.warnings {
+            fact("warning", warning.clone());
+        }
+    }
     let mut text = problems(&status.problems);
     text.push_str(&facts.text());
     if status.may_be_old {
@@ -136,6 +145,11 @@ pub fn status(status: &Status) -> String {
     text.push('\n');
     text.push_str(&groups.text());
     text
+}
+
+fn zones(zones: &[Zone]) -> String {
+    let zone = |zone: &Zone| format!("{} ({} of {} up)", zone.name, zone.up, zone.nodes);
+    zones.iter().map(zone).collect::<Vec<_>>().join(", ")
 }
 
 /// The cluster's feature level, and the nodes that prevent a higher level.
@@ -177,7 +191,7 @@ fn list(names: &[String]) -> Option<String> {
 }
 
 /// The columns of [`node_cells`].
-pub(super) const NODE_COLUMNS: [&str; 8] = [
+pub(super) const NODE_COLUMNS: [&str; 9] = [
     "NODE",
     "STATE",
     "META",
@@ -186,6 +200,7 @@ pub(super) const NODE_COLUMNS: [&str; 8] = [
     "SINCE",
     "LEVEL",
     "ID",
+    "ZONE",
 ];
 
 /// The members of the cluster.
@@ -211,6 +226,7 @@ pub(super) fn node_cells(node: &Node) -> Vec<String> {
         or_dash(since(node.since.as_deref(), SystemTime::now()).as_deref()),
         or_dash(level.as_deref()),
         node.id.clone(),
+        or_dash(node.zone.as_deref()),
     ]
 }
 

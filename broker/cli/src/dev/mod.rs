@@ -1,8 +1,9 @@
 //! `flotte dev`: a local cluster. It runs `serve` processes of its own executable, shows their logs on one console, and stops
-//! them on a signal. It never restarts a node, because a user who kills a node wants to see the others continue.
+//! them on a signal. It restarts a node only on request, because a user who kills a node wants to see the others continue.
 
 mod console;
 mod nodes;
+mod orders;
 mod plan;
 mod ready;
 
@@ -28,9 +29,12 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// How many nodes.
+    /// How many nodes. With more than five, each further node adds 10 to the ports instead of 10,000.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
     nodes: u8,
+    /// Spread the nodes over this many zones, named a, b, c and so on. Then type `kill a` or `start a` for all nodes of a zone.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
+    zones: Option<u8>,
     /// The data directory, with one subdirectory per node. Default: a temporary directory.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -67,13 +71,16 @@ pub struct Arguments {
 #[derive(Debug, thiserror::Error)]
 pub enum DevError {
     #[error(
-        "{flag} {port} is too high for {nodes} nodes: each further node adds 10000, and the highest port is 65535"
+        "{flag} {port} is too high for {nodes} nodes: each further node adds {step}, and the highest port is 65535"
     )]
     PortsTooHigh {
         flag: &'static str,
         port: u16,
         nodes: u8,
+        step: u16,
     },
+    #[error("--zones {zones} needs a node for each zone, but --nodes is {nodes}")]
+    TooManyZones { zones: u8, nodes: u8 },
     #[error("{flag} and {other} both use port {port}")]
     PortsClash {
         flag: &'static str,
@@ -100,7 +107,9 @@ pub enum DevError {
 impl Failure for DevError {
     fn exit(&self) -> Exit {
         match self {
-            Self::PortsTooHigh { .. } | Self::PortsClash { .. } => Exit::Usage,
+            Self::PortsTooHigh { .. } | Self::PortsClash { .. } | Self::TooManyZones { .. } => {
+                Exit::Usage
+            }
             Self::Certificates(error) => error.exit(),
             Self::PortBusy { .. } => Exit::CannotBind,
             Self::DataDirectory { .. } => Exit::DataDirectory,
@@ -154,6 +163,7 @@ async fn supervise(plan: &Plan) -> Result<Exit, DevError> {
     // Install the handlers before the first node starts, so no signal ends this process without stopping the nodes.
     let mut signals = Signals::listen().map_err(DevError::Setup)?;
     let mut nodes = Nodes::start(plan)?;
+    let mut lines = orders::lines(plan);
     let mut readiness = std::pin::pin!(ready::all(plan));
     let mut deadline = std::pin::pin!(sleep(READY_TIMEOUT));
     let (mut is_ready, mut is_late) = (false, false);
@@ -169,6 +179,7 @@ async fn supervise(plan: &Plan) -> Result<Exit, DevError> {
                 }
                 report(plan, &ended);
             }
+            Some(line) = lines.recv() => orders::obey(&line, plan, &mut nodes),
             () = &mut readiness, if !is_ready => {
                 is_ready = true;
                 announce(plan, &nodes);
@@ -224,9 +235,11 @@ fn announce(plan: &Plan, nodes: &Nodes) {
         let mqtts = node.mqtts.map(|mqtts| format!("  mqtts {mqtts}"));
         let ws = node.ws.map(|ws| format!("  ws://{ws}/mqtt"));
         let sn = node.sn.map(|sn| format!("  mqtt-sn {sn}"));
+        let zone = node.zone.as_ref().map(|zone| format!("  zone {zone}"));
         text.push_str(&format!(
-            "  {}  mqtt {}{}{}{}  admin http://{}  {pid}\n",
+            "  {}{}  mqtt {}{}{}{}  admin http://{}  {pid}\n",
             node.name,
+            zone.unwrap_or_default(),
             node.mqtt,
             mqtts.unwrap_or_default(),
             ws.unwrap_or_default(),
@@ -259,6 +272,9 @@ fn announce(plan: &Plan, nodes: &Nodes) {
              Kill a node (kill -9 PID) and the others continue. Ctrl-C stops all.\n\n",
             admin = first.admin
         ));
+    }
+    if plan.has_zones() {
+        text.push_str(&format!("{}\n\n", orders::USAGE));
     }
     let _ = print(&text);
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use super::plan::{NodePlan, Plan};
 use super::{DevError, console};
 use crate::serve::DEV_PARENT_VARIABLE;
 
-/// The colours of names on a terminal, one for each node.
+/// The colours of names on a terminal, which the nodes take in turn.
 const COLORS: [u8; 5] = [36, 33, 35, 32, 34];
 /// How long to wait for the last log lines after the nodes have exited.
 const LOGS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,6 +25,7 @@ const LOGS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The nodes that run.
 #[derive(Debug)]
 pub struct Nodes {
+    executable: PathBuf,
     running: Vec<Running>,
     /// One task per node. The task owns the process and finishes when it exits.
     ends: JoinSet<Ended>,
@@ -72,30 +73,28 @@ impl Nodes {
     pub fn start(plan: &Plan) -> Result<Self, DevError> {
         let executable = std::env::current_exe().map_err(DevError::Setup)?;
         let mut nodes = Self {
+            executable,
             running: Vec::new(),
             ends: JoinSet::new(),
             logs: JoinSet::new(),
             first_failure: None,
         };
-        for (node, color) in plan.nodes.iter().zip(COLORS) {
+        for node in &plan.nodes {
             // On an error, dropping the tasks kills the nodes that have already started.
-            nodes.start_one(plan, node, color, &executable)?;
+            nodes.start_one(plan, node)?;
         }
         Ok(nodes)
     }
 
-    fn start_one(
-        &mut self,
-        plan: &Plan,
-        node: &NodePlan,
-        color: u8,
-        executable: &Path,
-    ) -> Result<(), DevError> {
+    /// Starts a node of the plan that does not run.
+    pub fn start_one(&mut self, plan: &Plan, node: &NodePlan) -> Result<(), DevError> {
+        let place = plan.nodes.iter().position(|other| other.name == node.name);
+        let color = COLORS[place.unwrap_or_default() % COLORS.len()];
         let failed = |source| DevError::Start {
             node: node.name.clone(),
             source,
         };
-        let mut child = Command::new(executable)
+        let mut child = Command::new(&self.executable)
             .args(plan.arguments_of(node))
             .env(DEV_PARENT_VARIABLE, std::process::id().to_string())
             // The shell's configuration file is meant for `serve`, not for these nodes.
@@ -176,6 +175,13 @@ impl Nodes {
     /// Sends SIGKILL to all nodes.
     pub fn kill(&self) {
         self.signal(Signal::KILL);
+    }
+
+    /// Sends SIGKILL to one node, if it runs.
+    pub fn kill_one(&self, name: &str) {
+        for node in self.running.iter().filter(|node| node.name == name) {
+            let _ = pidfd_send_signal(&node.process, Signal::KILL);
+        }
     }
 
     fn signal(&self, signal: Signal) {

@@ -11,10 +11,13 @@ use std::path::{Path, PathBuf};
 use super::{Arguments, DevError};
 use crate::dev_certs;
 
-/// More would need ports above 65,535.
-pub const NODES_MAX: u8 = 5;
+/// One machine has no use for more.
+pub const NODES_MAX: u8 = 24;
 /// The port offset from one node to the next.
 const PORT_STEP: u16 = 10_000;
+/// More nodes would need ports above 65,535, so they get the small offset.
+const WIDE_NODES_MAX: u8 = 5;
+const SMALL_PORT_STEP: u16 = 10;
 /// The name of the node that `--bridge` adds. It is not a member of the cluster.
 const REMOTE: &str = "remote";
 
@@ -32,6 +35,7 @@ pub struct Plan {
 #[derive(Debug)]
 pub struct NodePlan {
     pub name: String,
+    pub zone: Option<String>,
     pub mqtt: SocketAddr,
     pub mqtts: Option<SocketAddr>,
     pub ws: Option<SocketAddr>,
@@ -44,38 +48,19 @@ pub struct NodePlan {
 impl Plan {
     /// Gives every node its name, addresses and directory.
     pub fn make(arguments: &Arguments) -> Result<Self, DevError> {
-        let mqtts_port = arguments.tls.then_some(arguments.mqtts_port);
-        let bases = [
-            ("--mqtt-port", Some(arguments.mqtt_port)),
-            ("--cluster-port", Some(arguments.cluster_port)),
-            ("--admin-port", Some(arguments.admin_port)),
-            ("--ws-port", arguments.ws_port),
-            ("--sn-port", arguments.sn_port),
-            ("--mqtts-port", mqtts_port),
-        ];
-        let bases = bases.map(|(flag, port)| Some((flag, port?)));
-        let bases: Vec<_> = bases.into_iter().flatten().collect();
-        let count = arguments.nodes + u8::from(arguments.bridge);
-        for (at, &(flag, port)) in bases.iter().enumerate() {
-            if address(port, count - 1).is_none() {
-                return Err(DevError::PortsTooHigh {
-                    flag,
-                    port,
-                    nodes: count,
-                });
-            }
-            for (other, taken) in &bases[..at] {
-                // Base ports also clash if they differ by the port offset between any two nodes.
-                let apart = port.abs_diff(*taken);
-                if apart % PORT_STEP == 0 && apart / PORT_STEP < u16::from(count) {
-                    return Err(DevError::PortsClash {
-                        flag,
-                        other,
-                        port: port.max(*taken),
-                    });
-                }
-            }
+        let (nodes, zones) = (arguments.nodes, arguments.zones);
+        if let Some(zones) = zones.filter(|zones| *zones > nodes) {
+            return Err(DevError::TooManyZones { zones, nodes });
         }
+        let count = nodes + u8::from(arguments.bridge);
+        let step = if nodes <= WIDE_NODES_MAX {
+            PORT_STEP
+        } else {
+            SMALL_PORT_STEP
+        };
+        check_bases(arguments, count, step)?;
+        let mqtts_port = arguments.tls.then_some(arguments.mqtts_port);
+        let address = |base, index| address(base, index, step);
         let (data_dir, scratch) = match &arguments.data_dir {
             Some(path) => (absolute(path)?, None),
             None => {
@@ -90,7 +75,9 @@ impl Plan {
             } else {
                 REMOTE.to_owned()
             };
+            let zone = zones.map(|zones| char::from(b'a' + index % zones).to_string());
             Some(NodePlan {
+                zone: zone.filter(|_| is_member),
                 mqtt: address(arguments.mqtt_port, index)?,
                 mqtts: mqtts_port
                     .filter(|_| is_member)
@@ -140,6 +127,10 @@ impl Plan {
         Ok(())
     }
 
+    pub fn has_zones(&self) -> bool {
+        self.nodes.iter().any(|node| node.zone.is_some())
+    }
+
     /// The broker on the other side of the bridge.
     pub fn remote(&self) -> Option<&NodePlan> {
         self.nodes.last().filter(|node| node.name == REMOTE)
@@ -184,6 +175,9 @@ impl Plan {
             flag("--config", path.into());
         }
         flag("--node-name", node.name.clone().into());
+        if let Some(zone) = &node.zone {
+            flag("--zone", zone.into());
+        }
         flag("--data-dir", node.data_dir.clone().into());
         flag("--mqtt-bind", node.mqtt.to_string().into());
         if let Some(ws) = node.ws {
@@ -216,8 +210,47 @@ impl Plan {
     }
 }
 
-fn address(base: u16, index: u8) -> Option<SocketAddr> {
-    let port = base.checked_add(u16::from(index).checked_mul(PORT_STEP)?)?;
+/// Checks that the ports of `count` nodes exist, and that no two are the same.
+fn check_bases(arguments: &Arguments, count: u8, step: u16) -> Result<(), DevError> {
+    let bases = [
+        ("--mqtt-port", Some(arguments.mqtt_port)),
+        ("--cluster-port", Some(arguments.cluster_port)),
+        ("--admin-port", Some(arguments.admin_port)),
+        ("--ws-port", arguments.ws_port),
+        ("--sn-port", arguments.sn_port),
+        (
+            "--mqtts-port",
+            arguments.tls.then_some(arguments.mqtts_port),
+        ),
+    ];
+    let bases = bases.map(|(flag, port)| Some((flag, port?)));
+    let bases: Vec<_> = bases.into_iter().flatten().collect();
+    for (at, &(flag, port)) in bases.iter().enumerate() {
+        if address(port, count - 1, step).is_none() {
+            return Err(DevError::PortsTooHigh {
+                flag,
+                port,
+                nodes: count,
+                step,
+            });
+        }
+        for (other, taken) in &bases[..at] {
+            // Base ports also clash if they differ by the port offset between any two nodes.
+            let apart = port.abs_diff(*taken);
+            if apart.is_multiple_of(step) && apart / step < u16::from(count) {
+                return Err(DevError::PortsClash {
+                    flag,
+                    other,
+                    port: port.max(*taken),
+                });
+            }
+        }
+    }
+    Ok(())
+}
+
+fn address(base: u16, index: u8, step: u16) -> Option<SocketAddr> {
+    let port = base.checked_add(u16::from(index).checked_mul(step)?)?;
     Some((Ipv4Addr::LOCALHOST, port).into())
 }
 
@@ -377,6 +410,26 @@ mod tests {
             second.data_dir.display()
         );
         assert_eq!(plan.command_line(second), expected);
+    }
+
+    #[test]
+    fn many_nodes_get_close_ports_and_take_turns_in_the_zones() {
+        let nine =
+            plan("--nodes 9 --zones 3 --bridge --tls --ws-port 8083 --sn-port 1884").unwrap();
+        let zones = nine
+            .nodes
+            .iter()
+            .map(|node| node.zone.as_deref().unwrap_or("-"));
+        assert_eq!(zones.collect::<String>(), "abcabcabc-");
+        let line = nine.command_line(&nine.nodes[8]);
+        assert!(
+            line.contains(" --zone c ") && line.contains(" --mqtt-bind 127.0.0.1:1963 "),
+            "{line}"
+        );
+        assert_eq!(plan("--nodes 24 --zones 24").unwrap().nodes.len(), 24);
+        assert_eq!(plan("--zones 4").unwrap_err().exit(), Exit::Usage);
+        let clash = plan("--nodes 9 --admin-port 1903").unwrap_err();
+        assert!(matches!(clash, DevError::PortsClash { port: 1903, .. }));
     }
 
     #[test]

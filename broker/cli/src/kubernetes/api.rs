@@ -1,4 +1,4 @@
-//! A blocking client for the three calls of the Kubernetes API that the hooks need. It works in the namespace of its pod.
+//! A blocking client for the four calls of the Kubernetes API that the hooks need. It works in the namespace of its pod.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -101,6 +101,18 @@ impl ApiServer {
         let scale = self.read(answer, StatusCode::NOT_FOUND)?;
         // The API omits a zero.
         Ok(scale.map(|scale| scale["spec"]["replicas"].as_u64().unwrap_or(0)))
+    }
+
+    /// The list of the endpoint slices of a Service.
+    pub fn endpoint_slices(&self, service: &str) -> Result<Value, HookError> {
+        let path = format!("endpointslices?labelSelector=kubernetes.io%2Fservice-name%3D{service}");
+        let request = self
+            .agent()
+            .get(self.url("https", "apis/discovery.k8s.io/v1", &path));
+        let answer = request.header("Authorization", bearer()?).call();
+        Ok(self
+            .read(answer, StatusCode::NOT_FOUND)?
+            .unwrap_or_default())
     }
 
     /// Runs `flotte ctl` in the node of a pod, and returns its stdout. `limit` is the longest time without any output.

@@ -1,10 +1,12 @@
-//! `flotte kubernetes`: the hooks of the Helm chart. The image has no shell and no kubectl, so the binary calls the Kubernetes
-//! API itself. Every hook can be repeated. A node never uses this module.
+//! `flotte kubernetes`: the hooks and the init container of the Helm chart. The image has no shell and no kubectl, so the binary
+//! calls the Kubernetes API itself. Every hook can be repeated. A node never uses this module.
 
 mod api;
 mod scale;
+mod zone;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -46,24 +48,47 @@ pub enum Command {
         #[arg(long, value_name = "SECONDS")]
         timeout: u32,
     },
+    /// Write the zone of this pod's machine to a file for `serve --zone-file`. It holds `?` if the search fails.
+    Zone {
+        /// The name of a Service that lists this pod before it is ready.
+        service: String,
+        /// The name of the Kubernetes node that runs this pod.
+        machine: String,
+        /// The file to write.
+        file: PathBuf,
+        /// How long to search.
+        #[arg(long, value_name = "SECONDS")]
+        timeout: u32,
+    },
 }
 
 impl Command {
     /// Runs the hook with the service account of this pod.
     pub fn run(self) -> Result<Exit, HookError> {
-        let api = ApiServer::of_this_pod()?;
+        let api = ApiServer::of_this_pod;
         match self {
             Self::NodeCerts { secret, days } => {
-                create(&api, &secret, "kubernetes.io/tls", &node_certs(days)?)?;
+                create(&api()?, &secret, "kubernetes.io/tls", &node_certs(days)?)?;
             }
             Self::FirstUser { secret, user } => {
-                create(&api, &secret, "Opaque", &first_user(&user)?)?;
+                create(&api()?, &secret, "Opaque", &first_user(&user)?)?;
             }
             Self::Scale {
                 set,
                 replicas,
                 timeout,
-            } => scale::prepare(&api, &set, replicas, Duration::from_secs(timeout.into()))?,
+            } => scale::prepare(&api()?, &set, replicas, Duration::from_secs(timeout.into()))?,
+            Self::Zone {
+                service,
+                machine,
+                file,
+                timeout,
+            } => zone::write(
+                &service,
+                &machine,
+                &file,
+                Duration::from_secs(timeout.into()),
+            )?,
         }
         Ok(Exit::Done)
     }

@@ -43,13 +43,18 @@ section! {
         /// it has handed over, and moves other data to `left-SECONDS`. After leaving, its process waits until it is stopped, so that
         /// a supervisor does not bring it back at once.
         rejoin: bool = false;
-        /// The maximum number of nodes that vote on membership, routes and retained messages: 3 or 5. The founding node fixes the
-        /// value when it creates the cluster.
+        /// The maximum number of nodes that vote on membership, routes and retained messages: 3 or 5. The value counts when the
+        /// cluster is created; `flotte ctl reshape` changes it later.
         voters: u8 = 3, in 3..=5;
         /// The number of session groups. Fixed when the cluster is created. Unset: 8.
         session_groups: Option<u16> = None, in 1..=64;
-        /// The number of replicas of each session group. Fixed when the cluster is created.
+        /// The number of replicas of each session group. The value counts when the cluster is created; `flotte ctl reshape` changes
+        /// it later.
         replication_factor: u8 = 3, in 1..=7;
+        /// The device topics of a new cluster: patterns such as `fleet/{client}/cmd/#`, in which one level is a client id. Their
+        /// retained messages, and the device's own subscriptions, live in its session group instead of on every node. A running
+        /// cluster gets more by `flotte ctl device-topics add`.
+        device_topics: Vec<String> = Vec::new();
         /// A node that is silent for this time is declared Down. Its lease to serve clients lasts three quarters of this time.
         node_down_after_ms: u32 = 2_000, in NODE_DOWN_AFTER_MS_MIN..=600_000;
         /// A node without a quorum disconnects its clients after this time.
@@ -57,6 +62,9 @@ section! {
         /// The time limit for disconnecting clients when a node drains or stops. Each client first receives its queued messages.
         /// After the limit, the remaining connections are closed.
         drain_timeout_s: u32 = 10, in 0..=3_600;
+        /// The replicas of a node that is Down for this time are made anew on other nodes. The node stays a member and may return.
+        /// Use the same value on all nodes.
+        replace_after_s: u64 = 600, in 1..=315_360_000;
         /// A node that is Down for this time is removed from the cluster, unless a group would lose its majority. Unset: never.
         /// Use the same value on all nodes.
         forget_after_s: Option<u64> = None, in 1..=315_360_000;

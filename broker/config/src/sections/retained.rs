@@ -9,7 +9,7 @@ section! {
     /// subscribers, and its topic is left without a retained message.
     "retained" {
         /// The maximum number of retained messages. Checked when a client of this node adds one.
-        max_messages: u64 = 1_000_000, in 1..=1_000_000_000;
+        max_messages: u64 = 10_000_000, in 1..=1_000_000_000;
         /// The largest payload that is retained. Unset: only `mqtt.max_packet_size` applies.
         max_payload: Option<Size> = None, in 1..=268_435_455;
         /// The maximum total size of topics, properties and payloads. Checked when a client of this node adds data. Unset: retained

@@ -305,6 +305,9 @@ impl Checked<'_> {
         if cluster.voters.is_multiple_of(2) {
             self.refuse("cluster.voters", "expected 3 or 5");
         }
+        if let Err(why) = flotte_mqtt::topic::DeviceTopics::parse(&cluster.device_topics) {
+            self.refuse("cluster.device_topics", &why);
+        }
         let finds_none = cluster.join.is_empty() && cluster.discover_dns.is_none();
         let only_joins = !cluster.may_found(&self.config.node.effective_name());
         for (key, joins) in [

@@ -241,6 +241,35 @@ impl Setting for NodeName {
     }
 }
 
+/// The name of a zone. It follows the rules of a node's name, but may be empty, which means no zone: a template can then always
+/// set the key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ZoneName(String);
+
+impl ZoneName {
+    /// Stands for the zone of a node whose look-up has failed.
+    pub const UNKNOWN: &str = "?";
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl Setting for ZoneName {
+    fn allowed() -> Cow<'static, str> {
+        "at most 64 letters, digits, `.`, `_` and `-`, or `?`".into()
+    }
+    fn parse(raw: &Raw) -> Result<Self, Invalid> {
+        match raw.text() {
+            Some(text @ ("" | Self::UNKNOWN)) => Ok(Self(text.to_owned())),
+            _ => NodeName::parse(raw).map(|name| Self(name.as_str().to_owned())),
+        }
+    }
+    fn to_toml(&self) -> Option<String> {
+        Some(quoted(self.as_str()))
+    }
+}
+
 /// The name of a listener or bridge. It appears in metrics, so it is limited to 1 to 32 lower-case letters, digits, `_` and `-`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ListenerName(String);
@@ -442,6 +471,10 @@ mod tests {
         }
         assert!(ListenerName::parse(&word("mqtt-2")).is_ok());
         assert_eq!(ListenerName::parse(&word("MQTT")), Err(Invalid));
+        assert_eq!(ZoneName::parse(&word("")).unwrap().as_str(), "");
+        assert_eq!(ZoneName::parse(&word("eu-1a")).unwrap().as_str(), "eu-1a");
+        assert_eq!(ZoneName::parse(&word("?")).unwrap().as_str(), "?");
+        assert_eq!(ZoneName::parse(&word("eu 1")), Err(Invalid));
         assert!(!NodeName::of_this_host().as_str().is_empty());
     }
 }

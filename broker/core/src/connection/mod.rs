@@ -49,6 +49,7 @@ use crate::router::MatchCache;
 use crate::session::{Session, Signal, Wake, mark_dirty, now_ms};
 use events::label_of;
 use input::Input;
+use publish::full_disk::DiskCheck;
 use publish::throttle::Throttle;
 use publish::unflushed::Unflushed;
 use publish::wait_queue::WaitQueue;
@@ -71,6 +72,8 @@ enum Event {
     /// The wait of a SUBSCRIBE or UNSUBSCRIBE is over.
     Released(Box<Held>),
     Capacity,
+    /// A full group has said whether it has subscribers for a publish.
+    DiskChecked(Box<DiskCheck>),
 }
 
 /// A client after its CONNECT was accepted.
@@ -118,6 +121,8 @@ struct Rare {
     rights: Option<Box<Rights>>,
     /// Set when a publish finds a link or session group full. Resolves when there is room again.
     full: Option<LocalBoxFuture<'static, ()>>,
+    /// A publish that waits for the answer of a full group. Reading pauses meanwhile.
+    disk_check: Option<Box<DiskCheck>>,
     /// The session groups that have got messages of this connection since their last flush.
     unflushed: Unflushed,
     /// The state of the publish rate limits. `None` without limits.
@@ -227,6 +232,9 @@ impl Connection {
         {
             return Poll::Ready(Event::Capacity);
         }
+        if let Poll::Ready(check) = self.poll_disk_check(cx) {
+            return Poll::Ready(Event::DiskChecked(check));
+        }
         self.poll_socket(cx)
     }
 
@@ -254,7 +262,8 @@ impl Connection {
 
     /// Tells whether reading waits for this node or for the cluster.
     fn is_paused(&self) -> bool {
-        self.rare.as_ref().is_some_and(|rare| rare.full.is_some())
+        let rare = self.rare.as_ref();
+        rare.is_some_and(|rare| rare.full.is_some() || rare.disk_check.is_some())
             || self.is_held()
             || self.waiting.is_long()
             || self.is_behind_publishes()
@@ -341,6 +350,7 @@ impl Connection {
                 self.process()
             }
             Event::Capacity => self.process(),
+            Event::DiskChecked(check) => self.finish_disk_check(*check),
         }
     }
 

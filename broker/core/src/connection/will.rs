@@ -62,6 +62,7 @@ pub(super) fn checked(
         delay_s: will.properties.will_delay().unwrap_or(0),
         author: None,
         ended_index: 0,
+        ended_ms: 0,
     };
     let bytes = will.topic.len() + will.properties.len() + will.payload.len();
     if bytes > shared.config.session.will_max_bytes.as_usize() {

@@ -119,7 +119,8 @@ async fn commit(
     if matches!(&change, Some(WillChange::Payload(payload)) if payload.len() > bytes_max) {
         return rejected(Code::NotSupported, Refusal::Will.why());
     }
-    if cluster.is_full() && change.is_some() {
+    let group = cluster.group_of(subject.client.as_bytes());
+    if group.is_some_and(|group| cluster.is_full_for(group)) && change.is_some() {
         return rejected(Code::Congestion, "the disk is full");
     }
     let command = ChangeWill {

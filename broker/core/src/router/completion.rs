@@ -36,6 +36,8 @@ pub struct Completion {
     notify: AckTarget,
     /// A full session rejected the message, and the publisher must be told.
     refused: AtomicBool,
+    /// The only destination is the group of a device topic, and it has not reported a subscriber.
+    unmatched: AtomicBool,
     /// The cluster stores the message under this key until it is enqueued.
     key: Option<OutboxKey>,
     /// Ends when the publish is enqueued.
@@ -56,12 +58,18 @@ impl Completion {
             left: AtomicU32::new(1),
             notify,
             refused: AtomicBool::new(false),
+            unmatched: AtomicBool::new(false),
         })
     }
 
     /// Adds a destination to wait for.
     pub fn add(&self) {
         self.left.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Makes the result "no matching subscribers", unless a session group reports one.
+    pub(super) fn assume_unmatched(&self) {
+        self.unmatched.store(true, Ordering::Relaxed);
     }
 
     /// Handles the reply of a session group and marks that group as done.
@@ -79,10 +87,16 @@ impl Completion {
         if reply.refused {
             self.refused.store(true, Ordering::Relaxed);
         }
+        self.unmatched.fetch_and(reply.unmatched, Ordering::Relaxed);
     }
 
     /// Returns the reason code for the publisher. MQTT 3.x can only report success.
     fn reason(&self, session: &Session) -> ReasonCode {
+        if self.unmatched.load(Ordering::Relaxed)
+            && session.output().lock().version() == Some(Version::V5)
+        {
+            return ReasonCode::NoMatchingSubscribers;
+        }
         if !self.refused.load(Ordering::Relaxed) {
             return ReasonCode::Success;
         }
@@ -104,9 +118,10 @@ impl Completion {
         if self.left.fetch_sub(1, Ordering::AcqRel) != 1 {
             return false;
         }
+        let is_unmatched = self.unmatched.load(Ordering::Relaxed);
         self.span.end(match self.refused.load(Ordering::Relaxed) {
             true => Outcome::QuotaExceeded,
-            false => Outcome::Enqueued,
+            false => Outcome::of_routing(!is_unmatched),
         });
         match (&self.notify, lease) {
             (AckTarget::Session(session, ticket), Some(lease)) if self.key.is_none() => {
@@ -119,6 +134,7 @@ impl Completion {
                 if let Some(task) = task.lock().take() {
                     let _ = task.send(match self.refused.load(Ordering::Relaxed) {
                         true => ReasonCode::QuotaExceeded,
+                        false if is_unmatched => ReasonCode::NoMatchingSubscribers,
                         false => ReasonCode::Success,
                     });
                 }

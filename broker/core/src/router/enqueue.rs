@@ -17,7 +17,32 @@ use super::{Outgoing, Router};
 use crate::metrics::Count;
 use crate::session::now_ms;
 
+/// Whether the disks of the session groups have room for a QoS 1 or 2 message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskRoom {
+    Enough,
+    Lacking,
+    /// Only the group of the topic's owner is full. The message needs no room if that group has no subscriber for it.
+    OwnerFull(GroupId),
+}
+
 impl Matched {
+    /// Judges the groups that would store a message. `is_full` tells which groups take no new data.
+    pub fn disk_room(&self, message: &Outgoing, is_full: impl Fn(GroupId) -> bool) -> DiskRoom {
+        let storing = self.storing_groups(message.qos);
+        let mut full = storing.filter(|group| is_full(*group));
+        let owner = self.owner.map(|owner| owner.group);
+        let is_deletion = message.retain && message.payload.is_empty();
+        // The owner's group occurs a second time if it also holds a shared queue for the message.
+        match (full.next(), full.next()) {
+            (None, _) => DiskRoom::Enough,
+            // A deletion frees room in that group.
+            (first, None) if first == owner && is_deletion => DiskRoom::Enough,
+            (Some(group), None) if Some(group) == owner => DiskRoom::OwnerFull(group),
+            _ => DiskRoom::Lacking,
+        }
+    }
+
     /// Tells whether any session group stores a message of this QoS.
     pub fn is_stored(&self, qos: QoS) -> bool {
         self.storing_groups(qos).next().is_some()
@@ -59,10 +84,23 @@ impl Router {
         completion: Option<&Arc<Completion>>,
     ) -> Option<(GroupId, Lane)> {
         let is_reliable = message.qos > QoS::AtMostOnce;
-        let wanting = matched.groups.iter();
+        let skipped = matched
+            .owner
+            .filter(|_| message.skips_owner)
+            .map(|owner| owner.group);
+        let wanting = matched
+            .groups
+            .iter()
+            .filter(|(group, _)| Some(*group) != skipped);
         let mut wanting = wanting.filter(|(_, wants_all)| is_reliable || *wants_all);
         let first = wanting.next()?;
+        // A publisher whose own subscription has No Local does not hear "no subscribers".
+        let is_in_doubt = matched.has_only_owner() && !matched.is_own;
+        if let Some(completion) = completion.filter(|_| is_in_doubt) {
+            completion.assume_unmatched();
+        }
         let enqueue = Enqueue {
+            owner: matched.owner.map(|owner| owner.place),
             message: Some(message.publication(now_ms())),
             publisher: message.publisher.as_bytes().clone(),
             key: message.dedup_key,
@@ -85,6 +123,7 @@ impl Router {
             let routing = message.routing.clone();
             let done = move |reply: EnqueueReply| {
                 drop(routing);
+                Count::UNMATCHED.add((is_in_doubt && reply.unmatched).into());
                 span.end(Outcome::of_enqueue(&reply));
                 if let Some(completion) = completion {
                     completion.handle_enqueued(&reply);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_cluster::id::{GroupId, NodeId, NodeRef};
-use flotte_cluster::meta::{ShareMembers, ShareTarget};
+use flotte_cluster::meta::{ShareMembers, ShareTarget, TopicOwner};
 use flotte_mqtt::ClientId;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
 use foldhash::quality::RandomState;
@@ -38,6 +38,8 @@ pub struct Matched {
     pub shares: Vec<MatchedShare>,
     /// `targets` is empty because No Local excludes the publisher's own subscription.
     pub is_own: bool,
+    /// Set for a device topic. The group of the owner is among `groups`, and the owner's durable session is not in `targets`.
+    pub owner: Option<TopicOwner>,
 }
 
 /// A matching shared subscription. The member is chosen separately for each message.
@@ -46,7 +48,7 @@ pub struct MatchedShare {
     /// The subscription and its load-balancing state.
     pub share: Arc<Share>,
     pub members: SmallVec<[(NodeRef, ShareMembers); 2]>,
-    /// The session group that has its durable queue. The flag is set if the group also queues QoS 0.
+    /// The session group whose durable queue takes this publisher's messages. The flag is set if the group also queues QoS 0.
     pub queue: Option<(GroupId, bool)>,
 }
 
@@ -96,10 +98,22 @@ impl Matched {
         }
     }
 
+    /// Tells whether the only destination is the group of the topic's owner. Only that group knows whether anybody subscribes.
+    pub(super) fn has_only_owner(&self) -> bool {
+        let has_nodes = !self.nodes.is_empty() || !self.qos0_nodes.is_empty();
+        let has_others = has_nodes || !self.targets.is_empty() || !self.shares.is_empty();
+        self.owner.is_some() && self.groups.len() == 1 && !has_others
+    }
+
     /// Tells whether the topic has no receiver.
     pub fn is_empty(&self) -> bool {
         self.targets.is_empty() && self.qos0_nodes.is_empty() && !self.is_remote()
     }
+}
+
+/// Removes the durable session of a device topic's owner. Its group serves it at every QoS, for all its filters together.
+pub(super) fn leave_to_group(targets: &mut Vec<Target>, topic: &TopicName) {
+    targets.retain(|one| !one.session.owns(topic.as_str()));
 }
 
 /// The cached matches of one publisher. An entry is valid until an epoch of its topic branch changes.
@@ -160,9 +174,16 @@ impl Router {
         let mut targets = subscriptions.targets(topic.as_str(), publisher);
         let is_own = targets.is_empty() && subscriptions.is_own(topic.as_str(), publisher);
         drop(subscriptions);
+        let (mut destinations, owner) = self.cluster.destinations(topic.as_str());
+        if let Some(owner) = owner {
+            leave_to_group(&mut targets, topic);
+            destinations
+                .groups
+                .retain(|(group, _)| *group != owner.group);
+            destinations.groups.push((owner.group, true));
+        }
         let denied = self.keep_allowed(topic, &mut targets);
         let me = self.cluster.node_id();
-        let mut destinations = self.cluster.destinations(topic.as_str());
         destinations.nodes.retain(|node| node.node != me);
         destinations.qos0_nodes.retain(|node| node.node != me);
         Matched {
@@ -174,13 +195,14 @@ impl Router {
             shares: destinations
                 .shares
                 .into_iter()
-                .map(|target| self.matched_share(target))
+                .map(|target| self.matched_share(target, publisher))
                 .collect(),
             is_own,
+            owner,
         }
     }
 
-    fn matched_share(&self, target: ShareTarget) -> MatchedShare {
+    fn matched_share(&self, target: ShareTarget, publisher: &ClientId) -> MatchedShare {
         let filter = SubscriptionFilter {
             share: Some(target.group),
             filter: target.filter,
@@ -188,7 +210,9 @@ impl Router {
         MatchedShare {
             share: self.share(&filter),
             members: target.members,
-            queue: target.keeper,
+            queue: target
+                .keeper
+                .map(|keeper| keeper.queue_of(publisher.as_bytes())),
         }
     }
 
@@ -243,6 +267,7 @@ mod tests {
             groups: SmallVec::new(),
             shares: Vec::new(),
             is_own: false,
+            owner: None,
         })
     }
 

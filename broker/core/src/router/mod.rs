@@ -4,6 +4,7 @@
 mod access;
 mod announce;
 mod completion;
+mod device_replay;
 mod durable_replay;
 mod enqueue;
 mod feed;
@@ -19,6 +20,7 @@ mod subscriptions;
 
 use announce::Announcements;
 pub use completion::{AckTarget, Completion};
+pub use enqueue::DiskRoom;
 pub use matched::{MatchCache, Matched, MatchedShare, Share};
 pub(crate) use outgoing::encode_properties;
 pub use outgoing::{Outgoing, properties_from, qos_from, topic_from};
@@ -77,6 +79,8 @@ pub struct Router {
     permits: Permits,
     /// How the member of a shared subscription is chosen.
     strategy: Strategy,
+    /// `shared.lanes`.
+    has_lanes: bool,
     /// What an acknowledgement promises.
     durability: durability::Config,
     /// The shared subscriptions that this node publishes to. Before the map grows, entries that no publisher has cached are
@@ -125,6 +129,7 @@ impl Router {
             announcements: Mutex::default(),
             permits: Permits::default(),
             strategy: config.shared.strategy,
+            has_lanes: config.shared.lanes,
             durability: config.durability.clone(),
             shares: Mutex::default(),
             consumers: Mutex::default(),
@@ -184,7 +189,9 @@ impl Router {
         let change = subscriptions.insert(session, filter, options, id);
         self.epochs.touch(&filter.filter);
         // Under the lock, so that changes of one filter are announced in the order in which they were made.
-        self.announce(filter, change, routing);
+        if filter.share.is_some() || !session.owns(filter.filter.as_str()) {
+            self.announce(filter, change, routing);
+        }
         drop(subscriptions);
         let joined = self.join_share(session, filter, options, id, Joining::Subscribes);
         routing.joins.extend(joined);
@@ -210,8 +217,13 @@ impl Router {
     pub async fn routed(self: &Arc<Self>, session: &Session) -> Result<(), Refused> {
         let filters: Vec<SubscriptionFilter> = {
             let held = session.subscriptions().lock();
-            held.iter().map(|(filter, _)| filter).collect()
+            let all = held.iter().map(|(filter, _)| filter);
+            all.filter(|one| one.share.is_some() || !session.owns(one.filter.as_str()))
+                .collect()
         };
+        if filters.is_empty() {
+            return Ok(());
+        }
         let mut last = None;
         // One route at a time: thousands of clients may return at once, and no permit limits them here.
         for filter in &filters {

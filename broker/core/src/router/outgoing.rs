@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use flotte_cluster::handle::Routing;
-use flotte_cluster::wire::{Forward, Origin, OutboxKey, Publication};
+use flotte_cluster::wire::{Forward, Origin, OutboxKey, Publication, RetainResult};
 use flotte_mqtt::property::{Context, Properties};
 use flotte_mqtt::session::Message;
 use flotte_mqtt::topic::TopicName;
@@ -20,8 +20,10 @@ const COPY_BYTES_MAX: usize = 16 << 10;
 pub struct Outgoing {
     /// The message as subscribers get it. Its topic includes any mountpoint.
     pub content: Message,
-    /// The meta index of its Retain command; 0 if the message is not retained.
+    /// The meta index of its Retain command, or its version in a session group; 0 if the message is not retained.
     pub retain_index: u64,
+    /// The group of the topic's owner has reported that it has no subscriber, so the message need not go there.
+    pub skips_owner: bool,
     /// Set before a retained message is proposed. Links and groups hold it until they have enqueued the message.
     pub routing: Option<Arc<Routing>>,
     /// The deduplication key of a message that may be published again: a will, or QoS 2 from a durable session.
@@ -35,6 +37,7 @@ impl From<Message> for Outgoing {
         Outgoing {
             content,
             retain_index: 0,
+            skips_owner: false,
             routing: None,
             dedup_key: None,
             origin: None,
@@ -51,6 +54,11 @@ impl Deref for Outgoing {
 }
 
 impl Outgoing {
+    /// Takes the outcome of a Retain command that has stored or deleted the message.
+    pub fn handle_retained(&mut self, index: u64, result: RetainResult) {
+        (self.retain_index, self.skips_owner) = (index, result == RetainResult::Unmatched);
+    }
+
     /// A copy that pins no read buffer, and for which no replay waits.
     pub fn compact(&self) -> Outgoing {
         let content = Message {

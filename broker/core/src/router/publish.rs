@@ -14,7 +14,7 @@ use flotte_mqtt::session::{Borrowed, Delivery, Message, TAIL_BYTES};
 use flotte_mqtt::{QoS, Version, codec};
 
 use super::completion::{Completion, RetainedWaiter};
-use super::matched::Matched;
+use super::matched::{Matched, leave_to_group};
 use super::subscriptions::Target;
 use super::{Outgoing, Router};
 use crate::metrics::Count;
@@ -71,11 +71,15 @@ impl Router {
         completion: Option<&Arc<Completion>>,
     ) -> PublishOutcome {
         self.show(message, matched);
+        let is_declined = message.skips_owner && matched.has_only_owner();
         let mut outcome = PublishOutcome {
-            matched: !matched.is_empty(),
+            matched: !matched.is_empty() && !is_declined,
             ..PublishOutcome::default()
         };
         if !outcome.matched {
+            if let Some(completion) = completion.filter(|_| is_declined) {
+                completion.assume_unmatched();
+            }
             Count::UNMATCHED.add(1);
             return outcome;
         }
@@ -131,6 +135,7 @@ impl Router {
             .subscriptions
             .read()
             .targets(message.topic.as_str(), &message.publisher);
+        leave_to_group(&mut targets, &message.topic);
         let denied = self.keep_allowed(&message.topic, &mut targets);
         self.trace_denied(message, denied);
         self.deliver_once(message, &targets);

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster::handle::Refused;
+use flotte_cluster::handle::{Found, Refused, RetainedBounds};
 use flotte_cluster::wire::RetainedMessage;
 use flotte_mqtt::session::{Delivery, Message};
 use flotte_mqtt::topic::{TopicFilter, TopicName};
@@ -43,6 +43,10 @@ pub struct Replay {
     /// The last meta index to replay: a ReadIndex taken between the subscription's barrier and its SUBACK. It is 0 at first in a
     /// replay that a new connection resumes.
     pub upto: u64,
+    /// The same for each session group that holds device topics of the filter.
+    pub bounds: RetainedBounds,
+    /// The live copies of all messages within `bounds` have reached the session's queue.
+    pub has_live_copies: bool,
     /// The subscription is older than the replay. So the session must get all live messages, even those older than a replayed one.
     pub is_renewal: bool,
     /// The progress that the cluster records. `None` if the replay ends with the connection.
@@ -66,8 +70,8 @@ pub struct ReplayProgress {
 
 /// Retained messages that were read under one lock.
 struct Page {
-    /// Each with the index at which it was retained.
-    messages: VecDeque<(u64, Message)>,
+    /// Each with the index at which it was retained, and the last index to replay from its group.
+    messages: VecDeque<(u64, u64, Message)>,
     /// How long ago the newest of them was retained.
     age: Duration,
     /// The topic after which the next page begins. `None` for the last page.
@@ -90,6 +94,7 @@ impl Router {
     pub fn is_worth_replaying(&self, replay: &Replay) -> bool {
         // The cluster waits for the end of a replay that it records.
         replay.progress.is_some()
+            || !replay.bounds.is_empty()
             || super::is_sys_filter(&replay.filter)
             || self.cluster().may_have_retained(&replay.filter)
     }
@@ -98,6 +103,9 @@ impl Router {
     /// its end must be reported to the cluster.
     pub async fn replay(&self, mut replay: Replay) -> Result<Option<Replay>, Refused> {
         if replay.upto == 0 && !self.resume(&mut replay).await? {
+            return Ok(None);
+        }
+        if !self.wait_for_bounds(&mut replay).await {
             return Ok(None);
         }
         if replay.is_renewal && !replay.wait_for_backlog().await {
@@ -111,7 +119,11 @@ impl Router {
         if cursor.is_none() && super::is_sys_filter(&replay.filter) {
             // Send this node's `$SYS` values. The status messages of bridges are ordinary retained messages.
             let values = self.sys.get().map(|sys| sys(&replay.filter));
-            let values = values.into_iter().flatten().map(|one| (0, one)).collect();
+            let values = values
+                .into_iter()
+                .flatten()
+                .map(|one| (0, replay.upto, one))
+                .collect();
             if !self.deliver(&mut replay, values).await? {
                 return Ok(None);
             }
@@ -120,18 +132,12 @@ impl Router {
             PAGE.min(rate.get().div_ceil(PAGES_A_SECOND) as usize)
         });
         loop {
-            let mut page = self.read_page(&replay, cursor.as_deref(), page_max);
-            let is_recent = page.age < self.cluster().barrier_max();
-            if (is_recent || !replay.has_read_queue()) && replay.shares_topic_of(&page) {
-                if is_recent {
-                    self.wait_for_live(&replay).await;
-                }
-                let end = replay.session.stored_end();
-                if !until(&replay, |session| session.has_read_before(end)).await {
-                    return Ok(None);
-                }
-                page = self.read_page(&replay, cursor.as_deref(), page_max);
-            }
+            let Some(page) = self
+                .next_page(&mut replay, cursor.as_deref(), page_max)
+                .await
+            else {
+                return Ok(None);
+            };
             cursor = page.next;
             let count = page.messages.len();
             let before = replay
@@ -158,9 +164,34 @@ impl Router {
         }
     }
 
+    /// Reads a page that overtakes no live message of an earlier subscription. Returns `None` if the replay is cancelled.
+    async fn next_page(
+        &self,
+        replay: &mut Replay,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Option<Page> {
+        let mut page = self.read_page(replay, after, limit).await?;
+        let is_recent = page.age < self.cluster().barrier_max();
+        if (is_recent || !replay.has_read_queue()) && replay.shares_topic_of(&page) {
+            if is_recent {
+                self.wait_for_live(replay).await;
+            }
+            let end = replay.session.stored_end();
+            if !until(replay, |session| session.has_read_before(end)).await {
+                return None;
+            }
+            page = self.read_page(replay, after, limit).await?;
+        }
+        Some(page)
+    }
+
     /// Waits until the live copies of all messages of the replay are in the session's queue, but not longer than a barrier.
-    async fn wait_for_live(&self, replay: &Replay) {
+    async fn wait_for_live(&self, replay: &mut Replay) {
         let enqueued = async {
+            if !replay.bounds.is_empty() {
+                return self.wait_for_device_copies(replay).await;
+            }
             self.cluster().routed(replay.upto).await?;
             match replay.session.stored() {
                 Some(stored) => stored.catch_up(replay.upto).await,
@@ -171,34 +202,38 @@ impl Router {
         let _ = tokio::time::timeout(self.cluster().barrier_max(), enqueued).await;
     }
 
-    /// Reads up to `limit` messages of the replay that follow the topic `after`.
-    fn read_page(&self, replay: &Replay, after: Option<&str>, limit: usize) -> Page {
-        let (cluster, mut found) = (self.cluster(), Vec::new());
-        let next = cluster.retained_page(&replay.filter, after, limit, &mut |retained, left_ms| {
-            if retained.index() <= replay.upto && !is_stored_death(retained.topic()) {
-                found.push((retained.clone(), left_ms));
-            }
+    /// Reads up to `limit` messages of the replay that follow the topic `after`. Returns `None` if the replay is cancelled.
+    async fn read_page(&self, replay: &Replay, after: Option<&str>, limit: usize) -> Option<Page> {
+        let cluster = self.cluster();
+        let read = cluster.read_retained(&replay.filter, &replay.bounds, after, limit);
+        let mut page = replay.unless_cancelled(read).await?;
+        let upto = |one: &Found| replay.bounds.version_of(one.group).unwrap_or(replay.upto);
+        page.found.retain(|one| {
+            one.retained.index() <= upto(one) && !is_stored_death(one.retained.topic())
         });
-        let ages = found.iter().map(|(one, _)| cluster.retained_age(one));
+        let ages = page
+            .found
+            .iter()
+            .map(|one| cluster.retained_age(&one.retained));
         let (age, now) = (ages.min().unwrap_or(Duration::MAX), now_ms());
-        let messages = found.into_iter().filter_map(|(retained, left_ms)| {
+        let messages = page.found.iter().filter_map(|one| {
             // The remaining lifetime is the same in state time and on this node's clock.
-            let expires_at_ms = left_ms.map(|left| now.saturating_add(left));
-            let message = message_of(retained.message(), expires_at_ms)?;
-            Some((retained.index(), message))
+            let expires_at_ms = one.left_ms.map(|left| now.saturating_add(left));
+            let message = message_of(one.retained.message(), expires_at_ms)?;
+            Some((one.retained.index(), upto(one), message))
         });
-        Page {
+        Some(Page {
             messages: messages.collect(),
             age,
-            next,
-        }
+            next: page.next,
+        })
     }
 
     /// Puts a page into the session's queue, and waits for room if needed. Returns `false` if the replay is cancelled.
     async fn deliver(
         &self,
         replay: &mut Replay,
-        mut page: VecDeque<(u64, Message)>,
+        mut page: VecDeque<(u64, u64, Message)>,
     ) -> Result<bool, Refused> {
         let (mut pause, mut queued) = (BACKLOG_PAUSE, VecDeque::new());
         loop {
@@ -225,7 +260,7 @@ impl Router {
     fn deliver_some(
         &self,
         replay: &Replay,
-        page: &mut VecDeque<(u64, Message)>,
+        page: &mut VecDeque<(u64, u64, Message)>,
         queued: &mut VecDeque<(u64, Delivery)>,
     ) -> bool {
         if !replay.is_subscribed() {
@@ -237,8 +272,8 @@ impl Router {
         if !replay.is_same_session() {
             return false;
         }
-        while let Some((index, message)) =
-            page.pop_front_if(|(_, message)| output.can_take_replayed(message.held_bytes()))
+        while let Some((index, upto, message)) =
+            page.pop_front_if(|(.., message)| output.can_take_replayed(message.held_bytes()))
         {
             let allowed = match &rules {
                 None => Some(replay.qos),
@@ -250,9 +285,9 @@ impl Router {
             let Some(allowed) = allowed else { continue };
             let replayed = Replayed {
                 index,
-                upto: replay.upto,
+                upto,
                 is_alone: !replay.is_renewal
-                    && Replayed::is_recent(index, replay.upto)
+                    && Replayed::is_recent(index, upto)
                     && is_alone(others.as_deref(), &message.topic),
             };
             let qos = message.qos.min(allowed);
@@ -300,7 +335,7 @@ impl Replay {
     /// Tells whether an earlier subscription reads a topic of the page. The page must not overtake its live messages.
     fn shares_topic_of(&self, page: &Page) -> bool {
         let others = self.others();
-        let mut topics = page.messages.iter().map(|(_, message)| &message.topic);
+        let mut topics = page.messages.iter().map(|(.., message)| &message.topic);
         topics.any(|topic| self.is_renewal || !is_alone(others.as_deref(), topic))
     }
 

@@ -36,18 +36,20 @@ pub enum Change {
 }
 
 /// The subscriptions of a filter as the tree stores them. Most filters have one ordinary subscriber, which needs no allocation.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum Stored {
     One(Subscriber),
     Other(Box<FilterSubscribers>),
 }
 
 /// The subscriptions of a filter in their general form.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct FilterSubscribers {
     subscribers: SmallVec<[Subscriber; 1]>,
     /// How many subscribers need messages of every QoS routed to this node, because no session group delivers them.
     wanting_all: u32,
+    /// How many subscribers need any route. The owner of a device topic needs none.
+    routed: u32,
     shares: BTreeMap<ShareName, Members>,
 }
 
@@ -90,7 +92,7 @@ impl Subscriptions {
         change(&mut self.tree, &filter.filter, |entry| {
             let Some(name) = &filter.share else {
                 let before = entry.wants();
-                let new = usize::from(entry.put(subscriber));
+                let new = usize::from(entry.put(subscriber, &filter.filter));
                 self.count += new;
                 if new > 0 && super::is_sys_filter(&filter.filter) {
                     self.sys += 1;
@@ -115,7 +117,7 @@ impl Subscriptions {
         let change = change(&mut self.tree, &filter.filter, |entry| {
             let Some(name) = &filter.share else {
                 let before = entry.wants();
-                entry.take(session)?;
+                entry.take(session, &filter.filter)?;
                 return Some(entry.change_since(before));
             };
             let share = entry.shares.get_mut(name)?;
@@ -222,9 +224,9 @@ impl Stored {
 
 impl FilterSubscribers {
     fn wants(&self) -> NodeWants {
-        match (self.wanting_all, self.subscribers.is_empty()) {
-            (_, true) => NodeWants::Nothing,
-            (0, false) => NodeWants::Qos0,
+        match (self.wanting_all, self.routed) {
+            (_, 0) => NodeWants::Nothing,
+            (0, _) => NodeWants::Qos0,
             _ => NodeWants::All,
         }
     }
@@ -237,18 +239,24 @@ impl FilterSubscribers {
     }
 
     /// Adds or replaces a subscriber. Returns whether it is new.
-    fn put(&mut self, subscriber: Subscriber) -> bool {
-        let previous = self.take(&subscriber.session);
-        self.wanting_all += u32::from(subscriber.wants_all());
+    fn put(&mut self, subscriber: Subscriber, filter: &TopicFilter) -> bool {
+        let previous = self.take(&subscriber.session, filter);
+        if !subscriber.session.owns(filter.as_str()) {
+            self.routed += 1;
+            self.wanting_all += u32::from(subscriber.wants_all());
+        }
         self.subscribers.push(subscriber);
         previous.is_none()
     }
 
-    fn take(&mut self, session: &Arc<Session>) -> Option<Subscriber> {
+    fn take(&mut self, session: &Arc<Session>, filter: &TopicFilter) -> Option<Subscriber> {
         let mut all = self.subscribers.iter();
         let at = all.position(|one| Arc::ptr_eq(&one.session, session))?;
         let taken = self.subscribers.swap_remove(at);
-        self.wanting_all -= u32::from(taken.wants_all());
+        if !session.owns(filter.as_str()) {
+            self.routed -= 1;
+            self.wanting_all -= u32::from(taken.wants_all());
+        }
         Some(taken)
     }
 }
@@ -283,7 +291,7 @@ fn change<R>(
     tree.update(filter, |stored| {
         let (mut few, mut boxed) = (FilterSubscribers::default(), None);
         match stored.take() {
-            Some(Stored::One(one)) => _ = few.put(one),
+            Some(Stored::One(one)) => _ = few.put(one, filter),
             Some(Stored::Other(entry)) => boxed = Some(entry),
             None => {}
         }

@@ -5,7 +5,9 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use flotte_cluster::handle::{DurableSession, QueueWatcher, QueuedCopy, Refused, ShareMembership};
+use flotte_cluster::handle::{
+    DurableSession, LaneId, QueueWatcher, QueuedCopy, Refused, ShareMembership,
+};
 use flotte_cluster::lease::expires_at_ms;
 use flotte_cluster::wire::{Fate, OutboxKey};
 use flotte_mqtt::reason::ReasonCode;
@@ -82,6 +84,13 @@ impl Durable {
         Ok(())
     }
 
+    /// Waits until the queue shows all that its group has committed.
+    pub async fn catch_up_now(&self) -> Result<(), Refused> {
+        let end = self.session.catch_up().await?;
+        self.caught_up.lock().1 = end;
+        Ok(())
+    }
+
     /// Tells whether a copy needs its own ACL check.
     pub fn needs_check(&self, copy: &QueuedCopy) -> bool {
         copy.sequence < self.check_before.load(Ordering::Relaxed)
@@ -99,11 +108,15 @@ impl Durable {
         consumers.push(Arc::downgrade(consumer));
     }
 
-    /// Returns the packet ids of a shared subscription, and chooses them if it has none.
-    pub fn id_block(&self, filter: &SubscriptionFilter) -> IdBlock {
+    /// Returns the packet ids of a shared subscription, and chooses them if it has none. `lanes` is the number of its queue's lanes.
+    pub fn id_block(&self, filter: &SubscriptionFilter, lanes: u32) -> IdBlock {
         let mut blocks = self.id_blocks.lock();
         blocks.get(filter).copied().unwrap_or_else(|| {
-            let block = IdBlock::choose(key_of(&filter.to_string()), blocks.values().copied());
+            let (hash, others) = (key_of(&filter.to_string()), blocks.values().copied());
+            let block = match lanes {
+                0 => IdBlock::choose(hash, others),
+                _ => IdBlock::choose_wide(hash, others),
+            };
             blocks.insert(filter.clone().compact(), block);
             block
         })
@@ -165,8 +178,8 @@ impl Durable {
 #[derive(Debug)]
 pub struct ShareMember {
     pub(crate) part: ShareMembership,
-    /// Numbers of QoS 2 messages that moved to the client's session and are not known to be received. Bounded by the window.
-    pub(crate) moved: Mutex<VecDeque<u64>>,
+    /// Lanes and numbers of QoS 2 messages that moved to the client's session and are not known to be received. Bounded by the windows.
+    pub(crate) moved: Mutex<VecDeque<(LaneId, u64)>>,
 }
 
 impl ShareMember {
@@ -174,14 +187,21 @@ impl ShareMember {
     pub fn release(&self, left: usize) {
         let mut moved = self.moved.lock();
         while moved.len() > left {
-            if let Some(number) = moved.pop_front() {
-                self.part.settle(number, Fate::Handed);
+            if let Some((lane, number)) = moved.pop_front() {
+                self.part.settle(lane, number, Fate::Handed);
             }
         }
     }
 }
 
 impl Session {
+    /// Tells whether a topic, or all that an ordinary filter matches, is a device topic of this durable session. Its group then
+    /// serves it at every QoS, without a route.
+    pub fn owns(&self, text: &str) -> bool {
+        let owns = |stored: &Durable| stored.session().owns(text);
+        self.stored().is_some_and(owns)
+    }
+
     /// Tells whether all messages that waited in the durable queue before this connection were read from it.
     pub fn has_read_backlog(&self) -> bool {
         let next = self.output().lock().next_stored();

@@ -2,6 +2,8 @@
 //! filters that match a name (routing); [`NameTree`] finds the names that a filter matches
 //! (retained messages). Nothing here knows sessions, connections or packets.
 
+mod buckets;
+mod devices;
 mod filter;
 mod mountpoint;
 mod name;
@@ -15,13 +17,14 @@ mod slab;
 mod strategies;
 mod tree;
 
+pub use devices::{DevicePattern, DeviceTopics, PatternError};
 pub use filter::TopicFilter;
 pub use mountpoint::Mountpoint;
 pub use name::TopicName;
-pub use names::{NameTree, Named};
+pub use names::{NameTree, Named, level_order};
 pub use packed::PackedFilter;
 pub use share::{ShareName, SubscriptionFilter};
-pub use tree::TopicTree;
+pub use tree::{FrozenTree, TopicTree};
 
 use crate::reason::ReasonCode;
 

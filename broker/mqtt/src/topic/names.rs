@@ -3,42 +3,41 @@
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
-use std::collections::btree_set::Range;
 use std::ops::Bound;
 
 use smallvec::SmallVec;
 
 use super::{TopicFilter, TopicName};
+use crate::cow_map::{CowMap, Iter};
 
 /// A page ends early after examining this many names per requested item.
 const STEPS_PER_ITEM: usize = 8;
 const STEPS_MIN: usize = 256;
 
 /// A value in a [`NameTree`]. It holds its own name, so the tree needs no separate key.
-pub trait Named: 'static {
+pub trait Named: Clone + 'static {
     /// The bytes of the topic name. They must not change while the value is in the tree.
     fn name(&self) -> &[u8];
 }
 
 /// A set of values under their topic names, ordered so that a topic is directly followed by all
 /// topics below it. Getters and commands only; iteration order depends on the content alone, so
-/// replicas agree.
+/// replicas agree. A clone is cheap: it shares its memory with the original.
 #[derive(Debug, Clone)]
 pub struct NameTree<V> {
-    set: BTreeSet<Item<V>>,
+    set: CowMap<Item<V>, ()>,
 }
 
 impl<V: Named> NameTree<V> {
     pub fn new() -> Self {
         Self {
-            set: BTreeSet::new(),
+            set: CowMap::default(),
         }
     }
 
     /// Inserts a value and returns the previous value with the same name.
     pub fn insert(&mut self, value: V) -> Option<V> {
-        let previous = self.set.replace(Item(value))?;
+        let (previous, ()) = self.set.insert(Item(value), ())?;
         Some(previous.0)
     }
 
@@ -52,7 +51,7 @@ impl<V: Named> NameTree<V> {
     }
 
     fn take(&mut self, name: &[u8]) -> Option<V> {
-        let previous = self.set.take(probe(&name))?;
+        let (previous, ()) = self.set.remove(probe(&name))?;
         Some(previous.0)
     }
 
@@ -66,7 +65,7 @@ impl<V: Named> NameTree<V> {
     }
 
     fn find(&self, name: &[u8]) -> Option<&V> {
-        let found = self.set.get(probe(&name))?;
+        let (found, ()) = self.set.get_key_value(probe(&name))?;
         Some(&found.0)
     }
 
@@ -79,14 +78,14 @@ impl<V: Named> NameTree<V> {
     }
 
     /// All values, in the order of their names.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &V> {
-        self.set.iter().map(|item| &item.0)
+    pub fn iter(&self) -> impl Iterator<Item = &V> {
+        self.set.iter().map(|(item, ())| &item.0)
     }
 
     /// The values from the name `start` on, in order. The name need not exist.
     pub fn iter_from(&self, start: &str) -> impl Iterator<Item = &V> {
         let range = self.range(Bound::Included(&start.as_bytes()));
-        range.map(|item| &item.0)
+        range.map(|(item, ())| &item.0)
     }
 
     /// Returns `false` only if no name matches `filter`. It takes a single search, and checks only the levels before the first
@@ -94,7 +93,7 @@ impl<V: Named> NameTree<V> {
     pub fn may_match(&self, filter: &TopicFilter) -> bool {
         let prefix = literal_prefix(filter);
         let first = self.range(Bound::Included(&prefix)).next();
-        let rest = first.and_then(|Item(value)| value.name().strip_prefix(prefix));
+        let rest = first.and_then(|(Item(value), ())| value.name().strip_prefix(prefix));
         rest.is_some_and(|rest| rest.is_empty() || filter.is_wildcard())
     }
 
@@ -117,7 +116,7 @@ impl<V: Named> NameTree<V> {
             None => self.range(Bound::Included(&literal_prefix(filter))),
         };
         loop {
-            let Item(value) = range.next()?;
+            let (Item(value), ()) = range.next()?;
             match classify(&levels, value.name(), &mut seek) {
                 Verdict::Match => {
                     visit(value);
@@ -134,10 +133,8 @@ impl<V: Named> NameTree<V> {
         }
     }
 
-    fn range<'a>(&self, start: Bound<&&'a [u8]>) -> Range<'_, Item<V>> {
-        let start = start.map(probe);
-        self.set
-            .range::<dyn Leveled + 'a, _>((start, Bound::Unbounded))
+    fn range<'a>(&self, start: Bound<&&'a [u8]>) -> Iter<'_, Item<V>, ()> {
+        self.set.iter_from::<dyn Leveled + 'a>(start.map(probe))
     }
 }
 
@@ -221,7 +218,7 @@ fn seek_behind(seek: &mut Vec<u8>, name: &[u8], plus_end: Option<usize>) -> Verd
 }
 
 /// Compares topic names by level: a slash sorts before any other character. MQTT text has no NUL, so the slash can count as 0.
-fn level_order(a: &[u8], b: &[u8]) -> Ordering {
+pub fn level_order(a: &[u8], b: &[u8]) -> Ordering {
     let weight = |byte: u8| if byte == b'/' { 0 } else { byte };
     match a.iter().zip(b).find(|(a, b)| a != b) {
         Some((a, b)) => weight(*a).cmp(&weight(*b)),

@@ -1,12 +1,13 @@
 //! The nodes of the matching tree, and the hash table that finds their children. Nothing here matches topics.
 
 use std::hash::{BuildHasher, Hasher};
-use std::mem;
+use std::{iter, mem};
 
 use foldhash::quality::RandomState;
 
+use super::buckets::Buckets;
 use super::segment::Segment;
-use super::slab::{Slab, release_spare};
+use super::slab::Slab;
 
 pub(super) const ROOT: u32 = 0;
 /// No node.
@@ -31,7 +32,7 @@ const COMPACT_SLOTS_MIN: usize = 512;
 pub(super) struct Nodes<V> {
     pub(super) slab: Slab<Node<V>>,
     /// The first node of each chain, or `NONE`. There is at least one bucket.
-    buckets: Vec<u32>,
+    buckets: Buckets,
     /// Clients choose the levels, so the seed is random.
     hasher: RandomState,
 }
@@ -51,21 +52,20 @@ pub(super) struct Node<V> {
     pub(super) value: Option<V>,
 }
 
-impl<V> Nodes<V> {
+impl<V: Clone> Nodes<V> {
     pub(super) fn new() -> Self {
         let mut slab = Slab::new();
         slab.insert(Node::new(NONE, b""));
         Self {
             slab,
-            buckets: vec![NONE],
+            buckets: Buckets::from_iter([NONE]),
             hasher: RandomState::default(),
         }
     }
 
     pub(super) fn allocated_bytes(&self) -> usize {
         let labels = self.slab.ids().map(|id| self.slab[id].label.heap_bytes());
-        let buckets = self.buckets.capacity() * size_of::<u32>();
-        self.slab.allocated_bytes() + buckets + labels.sum::<usize>()
+        self.slab.allocated_bytes() + self.buckets.allocated_bytes() + labels.sum::<usize>()
     }
 
     /// Finds the child whose first level is `level`.
@@ -139,7 +139,7 @@ impl<V> Nodes<V> {
                 ..node
             });
         }
-        self.buckets = vec![NONE; BUCKETS_PER_NODE * len];
+        self.buckets = iter::repeat_n(NONE, BUCKETS_PER_NODE * len).collect();
         (1..len as u32).for_each(|id| self.link(id));
     }
 
@@ -160,7 +160,7 @@ impl<V> Nodes<V> {
             assert_eq!((node.children, node.children_xor), children[id as usize]);
         }
         let chained = self.buckets.iter().flat_map(|first| {
-            std::iter::successors(self.slab.get(*first), |node| self.slab.get(node.next))
+            iter::successors(self.slab.get(*first), |node| self.slab.get(node.next))
         });
         assert_eq!(chained.count(), self.slab.len() - 1);
     }
@@ -185,7 +185,6 @@ impl<V> Nodes<V> {
         {
             self.rehash(chain);
         }
-        release_spare(&mut self.buckets);
         node
     }
 

@@ -1,12 +1,16 @@
-//! Stores items under 32-bit ids. The slab grows and shrinks by small chunks, so it never copies its items.
+//! Stores items under 32-bit ids. The slab grows and shrinks by small chunks, so it never moves its items. A clone
+//! shares the chunks, and a change copies a shared chunk first.
 
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
+use std::sync::Arc;
 
-/// Slots in a chunk.
-const CHUNK: usize = u128::BITS as usize;
+/// Slots in a chunk. One less than a power of two leaves room for the counters of the `Arc` in the allocator's block.
+const CHUNK: usize = u128::BITS as usize - 1;
+/// The bits of a full chunk.
+const FULL: u128 = u128::MAX >> 1;
 
-type Chunk<T> = Box<[Option<T>; CHUNK]>;
+type Chunk<T> = Arc<[Option<T>; CHUNK]>;
 
 /// A new item gets the lowest free id. So the last chunks drain when items come and go.
 #[derive(Debug, Clone)]
@@ -57,11 +61,6 @@ impl<T> Slab<T> {
         chunk[id as usize % CHUNK].as_ref()
     }
 
-    pub(super) fn get_mut(&mut self, id: u32) -> Option<&mut T> {
-        let chunk = self.chunks.get_mut(id as usize / CHUNK)?.as_mut()?;
-        chunk[id as usize % CHUNK].as_mut()
-    }
-
     /// The ids in use, in ascending order.
     pub(super) fn ids(&self) -> impl Iterator<Item = u32> {
         self.ids_from(0)
@@ -78,6 +77,13 @@ impl<T> Slab<T> {
             });
         ids.skip_while(move |id| (*id as usize) < first)
     }
+}
+
+impl<T: Clone> Slab<T> {
+    pub(super) fn get_mut(&mut self, id: u32) -> Option<&mut T> {
+        let chunk = self.chunks.get_mut(id as usize / CHUNK)?.as_mut()?;
+        Arc::make_mut(chunk)[id as usize % CHUNK].as_mut()
+    }
 
     /// Returns the id of the item. It is never `u32::MAX`.
     pub(super) fn insert(&mut self, item: T) -> u32 {
@@ -90,12 +96,12 @@ impl<T> Slab<T> {
         });
         let chunk = self.chunks[number].get_or_insert_with(|| {
             self.capacity += CHUNK;
-            Box::new([const { None }; CHUNK])
+            Arc::new([const { None }; CHUNK])
         });
         let slot = self.used[number].trailing_ones() as usize;
-        chunk[slot] = Some(item);
+        Arc::make_mut(chunk)[slot] = Some(item);
         self.used[number] |= 1 << slot;
-        if self.used[number] == u128::MAX {
+        if self.used[number] == FULL {
             self.not_full.remove(&number);
         }
         self.len += 1;
@@ -106,8 +112,8 @@ impl<T> Slab<T> {
     pub(super) fn remove(&mut self, id: u32) -> T {
         let (number, slot) = (id as usize / CHUNK, id as usize % CHUNK);
         let chunk = self.chunks[number].as_mut();
-        let item = chunk.and_then(|chunk| chunk[slot].take());
-        if self.used[number] == u128::MAX {
+        let item = chunk.and_then(|chunk| Arc::make_mut(chunk)[slot].take());
+        if self.used[number] == FULL {
             self.not_full.insert(number);
         }
         self.used[number] &= !(1 << slot);
@@ -134,7 +140,7 @@ impl<T> Index<u32> for Slab<T> {
     }
 }
 
-impl<T> IndexMut<u32> for Slab<T> {
+impl<T: Clone> IndexMut<u32> for Slab<T> {
     fn index_mut(&mut self, id: u32) -> &mut T {
         self.get_mut(id).expect("the id is in use")
     }

@@ -4,6 +4,7 @@
 use smallvec::SmallVec;
 
 use super::nodes::{Node, Nodes, ROOT, first_level, is_level_end};
+use super::slab::Slab;
 use super::{TopicFilter, is_hidden};
 
 /// A map from topic filters to `V`, matched by topic.
@@ -20,6 +21,10 @@ pub struct TopicTree<V> {
     len: usize,
 }
 
+/// The filters and values that a [`TopicTree`] had at one moment.
+#[derive(Debug)]
+pub struct FrozenTree<V>(Slab<Node<V>>);
+
 /// The position of a walk: a node whose label matched, and the levels of the topic that are left.
 struct Cursor<'a, V> {
     id: u32,
@@ -28,7 +33,7 @@ struct Cursor<'a, V> {
     levels: Option<&'a [u8]>,
 }
 
-impl<V> TopicTree<V> {
+impl<V: Clone> TopicTree<V> {
     pub fn new() -> Self {
         Self {
             nodes: Nodes::new(),
@@ -79,14 +84,31 @@ impl<V> TopicTree<V> {
         result
     }
 
-    /// Lets `change` modify or remove every value.
-    pub fn update_all(&mut self, mut change: impl FnMut(&mut Option<V>)) {
-        for id in 0..self.nodes.slab.end() as u32 {
-            if self.value(id).is_some() {
-                self.update_node(id, &mut change);
-            }
+    /// Lets `change` modify or remove the values that `is_meant` selects, in steps like [`TopicTree::for_some`].
+    pub fn update_some(
+        &mut self,
+        from: usize,
+        count: usize,
+        is_meant: impl Fn(&V) -> bool,
+        mut change: impl FnMut(&mut Option<V>),
+    ) -> Option<usize> {
+        let mut ids = self.nodes.slab.ids_from(from);
+        let some = ids.by_ref().take(count);
+        let meant: Vec<u32> = some
+            .filter(|id| self.value(*id).is_some_and(&is_meant))
+            .collect();
+        let next = ids.next().map(|id| id as usize);
+        drop(ids);
+        for id in meant {
+            self.update_node(id, &mut change);
         }
         self.nodes.compact_if_sparse();
+        next
+    }
+
+    /// Returns a point-in-time copy. It costs one pointer for about a hundred nodes, and shares them until they change.
+    pub fn freeze(&self) -> FrozenTree<V> {
+        FrozenTree(self.nodes.slab.clone())
     }
 
     /// Visits the value of every filter that matches a topic, each once. At each level, `#` comes before the literal, and `+`
@@ -140,7 +162,7 @@ impl<V> TopicTree<V> {
         let (mut ids, mut text) = (self.nodes.slab.ids_from(from), Vec::new());
         for id in ids.by_ref().take(count) {
             if let Some(value) = self.value(id) {
-                visit(self.write_filter(id, &mut text), value);
+                visit(write_filter(&self.nodes.slab, id, &mut text), value);
             }
         }
         ids.next().map(|id| id as usize)
@@ -207,28 +229,42 @@ impl<V> TopicTree<V> {
         }
         result
     }
-
-    fn write_filter<'a>(&self, mut id: u32, text: &'a mut Vec<u8>) -> &'a str {
-        let mut labels: SmallVec<[&[u8]; 16]> = SmallVec::new();
-        while id != ROOT {
-            let node = &self.nodes.slab[id];
-            labels.push(node.label());
-            id = node.parent();
-        }
-        text.clear();
-        for label in labels.into_iter().rev() {
-            text.extend_from_slice(label);
-            text.push(b'/');
-        }
-        text.pop();
-        str::from_utf8(text).expect("labels are cut from filters at slashes")
-    }
 }
 
-impl<V> Default for TopicTree<V> {
+impl<V: Clone> Default for TopicTree<V> {
     fn default() -> Self {
         Self::new()
     }
+}
+
+impl<V> FrozenTree<V> {
+    /// Visits all filters in no particular order, until a visit fails.
+    pub fn try_for_each<E>(
+        &self,
+        mut visit: impl FnMut(&str, &V) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut text = Vec::new();
+        self.0.ids().try_for_each(|id| match &self.0[id].value {
+            Some(value) => visit(write_filter(&self.0, id, &mut text), value),
+            None => Ok(()),
+        })
+    }
+}
+
+fn write_filter<'a, V>(nodes: &Slab<Node<V>>, mut id: u32, text: &'a mut Vec<u8>) -> &'a str {
+    let mut labels: SmallVec<[&[u8]; 16]> = SmallVec::new();
+    while id != ROOT {
+        let node = &nodes[id];
+        labels.push(node.label());
+        id = node.parent();
+    }
+    text.clear();
+    for label in labels.into_iter().rev() {
+        text.extend_from_slice(label);
+        text.push(b'/');
+    }
+    text.pop();
+    str::from_utf8(text).expect("labels are cut from filters at slashes")
 }
 
 /// Matches a part of a label against a part of a topic. Both start at the end of a level. Returns what is left of the topic.
@@ -260,11 +296,11 @@ mod tests {
         TopicFilter::try_from(text).unwrap()
     }
 
-    fn insert<V>(tree: &mut TopicTree<V>, text: &str, value: V) -> Option<V> {
+    fn insert<V: Clone>(tree: &mut TopicTree<V>, text: &str, value: V) -> Option<V> {
         tree.update(&filter(text), |known| known.replace(value))
     }
 
-    fn remove<V>(tree: &mut TopicTree<V>, text: &str) -> Option<V> {
+    fn remove<V: Clone>(tree: &mut TopicTree<V>, text: &str) -> Option<V> {
         tree.update(&filter(text), Option::take)
     }
 
@@ -415,19 +451,24 @@ mod tests {
         let wild = format!("{}+", "+/".repeat(32_767));
         let mut tree = tree(&[&deep, &wild, "#", "+/#", "/+/#"]);
         assert_eq!(matches(&tree, &deep).len(), 5);
-        tree.update_all(|value| *value = None);
+        tree.update_some(0, usize::MAX, |_| true, |value| *value = None);
         tree.check_invariants();
         assert_eq!((tree.len(), tree.nodes.slab.len()), (0, 1));
     }
 
     #[test]
-    fn update_all_sees_each_value_once_and_prunes() {
+    fn update_some_sees_each_value_once_and_prunes() {
         let mut tree = tree(&["a/+/#", "a", "b//c", "/", "#"]);
         let mut seen = Vec::new();
-        tree.update_all(|value| {
-            seen.extend(value.clone());
-            value.take_if(|text| !text.starts_with('a'));
-        });
+        tree.update_some(
+            0,
+            usize::MAX,
+            |_| true,
+            |value| {
+                seen.extend(value.clone());
+                value.take_if(|text| !text.starts_with('a'));
+            },
+        );
         tree.check_invariants();
         seen.sort();
         assert_eq!(seen, ["#", "/", "a", "a/+/#", "b//c"]);
@@ -494,7 +535,7 @@ mod tests {
                         }
                     }
                     Op::KeepEven => {
-                        tree.update_all(|value| *value = value.filter(|value| value % 2 == 0));
+                        tree.update_some(0, usize::MAX, |_| true, |value| *value = value.filter(|value| value % 2 == 0));
                         model.retain(|_, value| *value % 2 == 0);
                     }
                 }

@@ -13,6 +13,7 @@ pub(super) enum Step {
     Append(Vec<Record>),
     Truncate { from: u64 },
     Purge(Mark),
+    Reset,
     Vote(Bytes),
 }
 
@@ -33,6 +34,7 @@ impl Step {
             Self::Append(records) => Op::Append { records, ticket: 0 },
             Self::Truncate { from } => Op::Truncate { from },
             Self::Purge(mark) => Op::Purge(mark),
+            Self::Reset => Op::Reset,
             Self::Vote(vote) => Op::Vote(vote),
         }
     }
@@ -103,6 +105,7 @@ impl World {
                     log.purged = Some(*mark);
                 }
             }
+            Step::Reset => (log.entries, log.purged) = (Vec::new(), None),
             Step::Vote(vote) => log.vote = Some(vote.clone()),
         }
         if *log == Log::default() {
@@ -117,6 +120,7 @@ impl World {
         let first = log.entries.first().map_or(next, |entry| entry.index);
         match dice.below(12) {
             0 => Step::Vote(Bytes::from(dice.next().to_string())),
+            1 if dice.below(4) == 0 => Step::Reset,
             1 => Step::Truncate {
                 from: first.max(next.saturating_sub(dice.below(4))),
             },

@@ -1,49 +1,11 @@
 //! Log compaction and snapshot sizes of a group.
 
-use std::time::Duration;
-
 use futures::future::BoxFuture;
-use tokio::time::timeout;
 
 use super::Group;
 use crate::status::Stopped;
 
-/// How long [`Group::compact`] waits for its snapshot.
-const COMPACT_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Retry interval for a snapshot that did not start.
-const AGAIN: Duration = Duration::from_millis(500);
-
 impl Group {
-    /// Snapshots the applied state and purges the whole log before it. Meant for a group that pins old journal segments.
-    pub fn compact(&self) -> BoxFuture<'_, Result<(), Stopped>> {
-        Box::pin(async move {
-            let target = self.applied();
-            let mut status = self.watch();
-            let snapshot = async {
-                loop {
-                    let reached = status.borrow_and_update().snapshot;
-                    if reached >= target {
-                        return Ok(reached);
-                    }
-                    // The trigger does nothing while a snapshot is being written, so the loop repeats it.
-                    let trigger = self.inner.raft.trigger();
-                    trigger.snapshot().await.map_err(|_| Stopped)?;
-                    if let Ok(changed) = timeout(AGAIN, status.changed()).await {
-                        changed.map_err(|_| Stopped)?;
-                    }
-                }
-            };
-            let reached = match timeout(COMPACT_TIMEOUT, snapshot).await {
-                Ok(reached) => reached?,
-                // The snapshot continues in the background. The next call purges the log.
-                Err(_) => return Ok(()),
-            };
-            let trigger = self.inner.raft.trigger();
-            trigger.purge_log(reached).await.map_err(|_| Stopped)
-        })
-    }
-
     /// Starts a snapshot of the applied state, unless one is being written.
     pub fn snapshot(&self) -> BoxFuture<'_, Result<(), Stopped>> {
         Box::pin(async move {
@@ -78,5 +40,26 @@ impl Group {
     pub fn live_bytes(&self) -> u64 {
         let live = self.inner.machine.live_bytes();
         self.inner.snapshots.next_bytes(live)
+    }
+}
+
+#[cfg(test)]
+impl Group {
+    /// Snapshots the applied state and purges the whole log before it.
+    pub async fn compact(&self) -> Result<(), Stopped> {
+        let (target, mut status) = (self.applied(), self.watch());
+        loop {
+            let reached = status.borrow_and_update().snapshot;
+            if reached >= target {
+                let trigger = self.inner.raft.trigger();
+                return trigger.purge_log(reached).await.map_err(|_| Stopped);
+            }
+            // The trigger does nothing while a snapshot is being written, so the loop repeats it.
+            self.snapshot().await?;
+            let again = std::time::Duration::from_millis(500);
+            if let Ok(changed) = tokio::time::timeout(again, status.changed()).await {
+                changed.map_err(|_| Stopped)?;
+            }
+        }
     }
 }

@@ -146,13 +146,10 @@ impl Group {
     pub fn read_index(&self, priority: Priority) -> BoxFuture<'_, Result<u64, ReadError>> {
         Box::pin(async move {
             let _urgent = (priority == Priority::Now).then(|| Urgent::new(&self.inner.urgent));
-            let began = Instant::now();
+            self.inner.rounds.note(Instant::now());
             let linearizer = self.inner.raft.get_read_linearizer(ReadPolicy::ReadIndex);
             match linearizer.await {
-                Ok(linearizer) => {
-                    self.inner.rounds.note(began);
-                    Ok(linearizer.read_log_id().index())
-                }
+                Ok(linearizer) => Ok(linearizer.read_log_id().index()),
                 Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
                     Err(ReadError::NotLeader(to.leader_id))
                 }

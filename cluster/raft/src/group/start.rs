@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::Inner;
 use crate::apply::{Applier, Progress, Raft};
 use crate::config::GroupConfig;
+use crate::holds::Holds;
 use crate::host::Host;
 use crate::inbound::Inbound;
 use crate::log::LogStore;
@@ -38,11 +39,15 @@ impl Inner {
             Arc::clone(&progress),
         );
         let urgent = Arc::new(AtomicUsize::new(0));
+        let holds = Holds::default();
+        let (status_sender, status) = watch::channel(GroupStatus::default());
         let peers = Peers {
+            status: status.clone(),
             group: id,
             network: host.network.clone(),
             append_timeout: Duration::from_millis(2 * config.election_max_ms),
             urgent: Arc::clone(&urgent),
+            holds: holds.clone(),
         };
         let log = LogStore::new(id, host.journal.clone());
         let seen = log.seen().map_err(|error| unstored(id, error))?;
@@ -53,10 +58,9 @@ impl Inner {
         let raft = Raft::new(host.node_id, Arc::new(library), peers, log, applier)
             .await
             .map_err(|error| unstored(id, error))?;
-        let (status_sender, status) = watch::channel(GroupStatus::default());
         let stopped = CancellationToken::new();
         let rounds = Rounds::default();
-        let purges = Purges::new(raft.clone());
+        let purges = Purges::new(raft.clone(), host, id, holds, Arc::clone(&snapshots));
         let watcher = Watcher {
             group: id,
             rounds: rounds.clone(),

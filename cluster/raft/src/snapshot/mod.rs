@@ -3,7 +3,9 @@
 //! Such a file causes an error that names it, and is never skipped. This module does not interpret the state.
 
 mod file;
+pub mod sender;
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
@@ -61,6 +63,8 @@ struct Dir {
     handle: File,
     /// Lets only one group at a time write a snapshot.
     turn: tokio::sync::Mutex<()>,
+    /// The groups that have a snapshot.
+    groups: Mutex<BTreeSet<GroupId>>,
 }
 
 impl SnapshotStore {
@@ -71,16 +75,20 @@ impl SnapshotStore {
             source,
         };
         dirs::create(dir).map_err(failed)?;
+        let mut groups = BTreeSet::new();
         for entry in retry_on_shortage(|| fs::read_dir(dir)).map_err(failed)? {
             let path = entry.map_err(failed)?.path();
             if path.extension().is_some_and(|extension| extension == "tmp") {
                 fs::remove_file(&path).map_err(failed)?;
+            } else {
+                groups.extend(group_of(&path));
             }
         }
         let dir = Dir {
             path: dir.to_owned(),
             handle: retry_on_shortage(|| File::open(dir)).map_err(failed)?,
             turn: tokio::sync::Mutex::default(),
+            groups: Mutex::new(groups),
         };
         Ok(Self { dir: Arc::new(dir) })
     }
@@ -88,12 +96,7 @@ impl SnapshotStore {
     /// Total bytes of the selected groups' files, including files that are being written or received, or were just replaced.
     pub fn bytes_of(&self, is_one: impl Fn(GroupId) -> bool) -> u64 {
         let entries = fs::read_dir(&self.dir.path).into_iter().flatten().flatten();
-        let theirs = entries.filter(|entry| {
-            let name = entry.file_name();
-            let number = name.to_str().and_then(|name| name.split_once('-'));
-            let number = number.and_then(|(number, _)| number.parse().ok());
-            number.is_some_and(|number| is_one(GroupId(number)))
-        });
+        let theirs = entries.filter(|entry| group_of(&entry.path()).is_some_and(&is_one));
         // A file that was deleted in the meantime counts as 0.
         let bytes = theirs.map(|entry| entry.metadata().map_or(0, |file| file.len()));
         bytes.sum()
@@ -121,9 +124,14 @@ impl SnapshotStore {
         Ok(snapshots)
     }
 
-    /// Removes all snapshots of a group that no longer has a replica on this node.
-    #[cfg(test)]
-    pub fn forget(&self, group: GroupId) -> Result<(), SnapshotError> {
+    /// Tells whether the group has a snapshot here. Does not read the disk.
+    pub fn has(&self, group: GroupId) -> bool {
+        self.dir.groups.lock().contains(&group)
+    }
+
+    /// Removes all snapshots of a group that no longer has a replica on this node. Blocks.
+    pub(super) fn forget(&self, group: GroupId) -> Result<(), SnapshotError> {
+        self.dir.groups.lock().remove(&group);
         let snapshots = GroupSnapshots::new(&self.dir, group);
         for index in snapshots.indices()? {
             snapshots.remove(index);
@@ -347,6 +355,7 @@ impl GroupSnapshots {
         }
         let path = self.path(index);
         fs::rename(temporary, &path).map_err(|source| SnapshotError::Io { path, source })?;
+        self.dir.groups.lock().insert(self.group);
         self.sync_dir()?;
         self.bytes.store(stored.file.size, Ordering::Relaxed);
         if let Some(older) = current.replace(stored.clone())
@@ -400,6 +409,11 @@ impl GroupSnapshots {
                 source,
             })
     }
+}
+
+fn group_of(file: &Path) -> Option<GroupId> {
+    let (number, _) = file.file_name()?.to_str()?.split_once('-')?;
+    number.parse().ok().map(GroupId)
 }
 
 fn index_of(meta: &SnapshotMeta) -> u64 {

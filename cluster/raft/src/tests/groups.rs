@@ -10,7 +10,10 @@ use flotte_cluster_base::replica::{ProposeError, Role};
 use flotte_cluster_net::Priority;
 use flotte_proto as proto;
 
-use super::nodes::{Cluster, GROUP, LIMIT, Node, POISON, is_follower, propose_at, quick, until};
+use super::nodes::{
+    Cluster, GROUP, HEAVY, LIMIT, Node, POISON, is_follower, propose_at, quick, until,
+};
+use crate::log::LogStore;
 use crate::{GroupConfig, InitializeError, ReadError, SubmitError, TransferError};
 
 /// Submits `count` entries without waiting, then checks that they were applied in order.
@@ -398,6 +401,32 @@ async fn a_failed_log_stops_the_node_with_a_reason() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_replica_loses_its_log_and_can_return() {
+    remove_and_return(async |node| node.host.clear(GROUP).await.unwrap()).await;
+}
+
+/// The leader still has its whole log, so the replica gets entries from before its former purge mark.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_erased_replica_keeps_only_its_vote_and_can_return() {
+    remove_and_return(async |node| {
+        assert!(node.host.snapshots.has(GROUP));
+        node.host.erase(GROUP).await.unwrap();
+        assert_eq!(node.host.snapshots.bytes_of(|_| true), 0);
+        assert!(!node.host.snapshots.has(GROUP));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_returns_after_a_crash_between_its_log_and_its_snapshot() {
+    remove_and_return(async |node| {
+        let log = LogStore::new(GROUP, node.journal.clone());
+        log.note_seen().await.unwrap();
+        node.journal.reset_durably(GROUP).await.unwrap();
+    })
+    .await;
+}
+
+async fn remove_and_return(remove: impl AsyncFnOnce(&Node)) {
     let mut cluster = Cluster::founded(quick()).await;
     for number in 0..30 {
         cluster.propose(&number.to_string()).await;
@@ -427,7 +456,7 @@ async fn a_removed_replica_loses_its_log_and_can_return() {
         "nobody purged it"
     );
     let (last, term) = node.journal.last(GROUP).unwrap();
-    node.host.clear(GROUP).await.unwrap();
+    remove(node).await;
     assert_eq!(node.journal.first_index(GROUP), None);
     cluster.kill(former).await;
     cluster.run(former).await;
@@ -516,5 +545,24 @@ async fn a_log_is_released_up_to_an_entry_though_a_member_is_offline() {
     }
     cluster.run(away).await;
     cluster.agree(51).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_busy_group_leaves_the_thread_to_other_tasks() {
+    const ENTRIES: usize = 6;
+    let cluster = Cluster::start(1, quick()).await;
+    cluster.found(&[1]).await;
+    let node = cluster.leader().await;
+    let mut waiting = Vec::new();
+    for _ in 0..ENTRIES {
+        waiting.push(node.group.submit(Bytes::from_static(HEAVY)).await.unwrap());
+    }
+    let mut turns = 0;
+    while node.machine.len() < ENTRIES {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        turns += usize::from(node.machine.len() > 0);
+    }
+    assert!(turns > 3 * ENTRIES, "only {turns} turns");
     cluster.stop().await;
 }

@@ -8,3 +8,5 @@ pub mod nodes;
 mod restarts;
 #[cfg(test)]
 mod storage;
+#[cfg(test)]
+mod transfers;

@@ -5,6 +5,7 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use flotte_cluster_net::{
     Claims, Handler, Identity, InboundLink, NetConfig, Network, PeerIdentity, Priority,
 };
 use flotte_proto::envelope::Body;
+use flotte_proto::raft_request::Request;
 use flotte_proto::raft_response::Response;
 use flotte_proto::{Hello, ProbeRequest, ProbeResponse, RaftResponse};
 use futures::FutureExt;
@@ -38,6 +40,9 @@ pub struct Ledger {
 
 /// Stops the node, as an unknown command does.
 pub const POISON: &[u8] = b"poison";
+/// Takes [`HEAVY_TIME`] to apply.
+pub const HEAVY: &[u8] = b"heavy";
+pub const HEAVY_TIME: Duration = Duration::from_millis(100);
 
 impl Ledger {
     pub fn entries(&self) -> Vec<Bytes> {
@@ -53,6 +58,9 @@ impl Machine for Ledger {
     fn apply(&self, _: u64, _: u64, entry: Bytes) -> Result<Bytes, Fatal> {
         if entry == POISON {
             return Err(Fatal("an unknown command".to_owned()));
+        }
+        if entry == HEAVY {
+            std::thread::sleep(HEAVY_TIME);
         }
         let mut entries = self.entries.lock();
         entries.push(entry);
@@ -98,16 +106,38 @@ impl FrozenState for Frozen {
 #[derive(Default)]
 struct Router {
     group: RwLock<Option<Group>>,
+    chunks: Arc<Chunks>,
+}
+
+/// Counts and delays the snapshot chunks that arrive at a node.
+#[derive(Default)]
+pub struct Chunks {
+    pub bytes: AtomicU64,
+    pub arrived: tokio::sync::Notify,
+    /// Answers wait while a test holds the write lock.
+    pub gate: tokio::sync::RwLock<()>,
 }
 
 impl Handler for Router {
     fn handle(&self, from: &PeerIdentity, request: Body) -> BoxFuture<'static, Body> {
         let group = self.group.read().clone();
         match (request, group) {
-            (Body::RaftRequest(request), Some(group)) => group
-                .handle(from.node_id, request)
-                .map(Body::RaftResponse)
-                .boxed(),
+            (Body::RaftRequest(request), Some(group)) => {
+                let Some(Request::Snapshot(chunk)) = &request.request else {
+                    return group
+                        .handle(from.node_id, request)
+                        .map(Body::RaftResponse)
+                        .boxed();
+                };
+                let (chunks, bytes) = (Arc::clone(&self.chunks), chunk.data.len() as u64);
+                chunks.bytes.fetch_add(bytes, Ordering::Relaxed);
+                chunks.arrived.notify_one();
+                let answer = group.handle(from.node_id, request);
+                Box::pin(async move {
+                    drop(chunks.gate.read().await);
+                    Body::RaftResponse(answer.await)
+                })
+            }
             _ => {
                 let response = RaftResponse {
                     group: GROUP.0,
@@ -216,6 +246,10 @@ impl Node {
         self.router.group.write().take();
         self.network.stopped().await;
         self.journal.shutdown();
+    }
+
+    pub fn chunks(&self) -> Arc<Chunks> {
+        Arc::clone(&self.router.chunks)
     }
 
     /// From now on nothing can be written.

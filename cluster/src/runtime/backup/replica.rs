@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
-use flotte_cluster_state::backup::message::{PIECE_BYTES, Records};
+use flotte_cluster_state::backup::message::{PIECE_BYTES, Records, split};
 use flotte_cluster_state::group::{GroupMachine, Watch, records_of};
+use flotte_cluster_state::meta::Retained;
 use flotte_cluster_state::outbox_keys::OutboxKeys;
 use flotte_cluster_state::state_time::StateTime;
 use flotte_proto::backup_record::Record;
@@ -142,7 +143,8 @@ async fn blocking<T: Send + 'static>(
 fn copy_sessions(machine: &GroupMachine, held: &mut Held) -> Result<BackupResponse, String> {
     let state = machine.read();
     let (captured, keys) = state.capture_sessions(&unbroken(held.watch.clone())?);
-    held.captured = captured;
+    drop(state);
+    held.captured = captured.capture();
     Ok(BackupResponse {
         keys,
         ..BackupResponse::default()
@@ -163,8 +165,11 @@ fn copy_shares(
     };
     let state = machine.read();
     let watch = unbroken(held.watch.take())?;
-    let shares = state.sessions().shares().capture(&watch, has_arrived);
-    held.captured.extend(shares);
+    let shares = state.sessions().shares().capture(&watch);
+    let retained = state.retained().tree().clone();
+    drop(state);
+    held.captured.extend(shares.capture(has_arrived));
+    held.retained = retained.iter().cloned().collect();
     Ok(())
 }
 
@@ -176,9 +181,46 @@ fn unbroken(watch: Option<Watch>) -> Result<Watch, &'static str> {
 
 fn next_page(machine: &GroupMachine, held: &mut Held) -> Result<BackupResponse, String> {
     let captured = std::mem::take(&mut held.captured);
-    let records = held.records.get_or_insert_with(|| records_of(captured));
+    let retained = std::mem::take(&mut held.retained).into_iter();
+    let group = machine.group();
+    let all = || {
+        let queues = records_of(captured).map(move |record| Ok(placed(record?, group)));
+        Box::new(retained.flat_map(retained_records).chain(queues)) as Records
+    };
+    let records = held.records.get_or_insert_with(all);
     Ok(BackupResponse {
         records: page(records, machine.time()).map_err(|error| error.to_string())?,
         ..BackupResponse::default()
     })
+}
+
+/// Names the group in the copies of shared subscriptions. A restore needs it to find their lanes.
+fn placed(mut record: Record, group: GroupId) -> Record {
+    if let Record::Queued(queued) = &mut record {
+        let shared = queued.copies.iter_mut().filter(|copy| copy.shared);
+        shared.for_each(|copy| copy.group = group.0);
+    }
+    record
+}
+
+/// The record of a retained message, and the parts of a large payload.
+pub fn retained_records(retained: Retained) -> Records {
+    let message = retained.message();
+    let head = BackupMessage {
+        topic: message.topic,
+        qos: message.qos,
+        retain: true,
+        properties: message.properties,
+        publisher: message.publisher,
+        expires_at_ms: message.expires_at_ms,
+        since_ms: retained.time_ms(),
+        ..BackupMessage::default()
+    };
+    let payload = message.payload;
+    split(
+        head,
+        payload.len(),
+        move |range| Ok(payload.slice(range)),
+        Record::Retained,
+    )
 }

@@ -23,6 +23,7 @@ use flotte_proto::{
 use futures::future::{BoxFuture, try_join_all};
 use prost::Message as _;
 
+use super::lanes::RestoredLanes;
 use super::large::Large;
 use super::steps::{Attempt, Proposed, Survey, committed};
 use crate::runtime::incarnation::Incarnation;
@@ -105,11 +106,15 @@ impl Restorer {
             let (file, mut left_out) = (Arc::new(file), None);
             if self.survey.meta.stage() != Stage::Sealed {
                 let epochs = self.begin().await?;
+                // No pattern is declared during a restore, so this replica now learns all of them.
+                let (index, _) = self.attempt.step(GroupId::META, RestoreStep::Look).await?;
+                self.node.meta_applied(index).await;
                 let loader = Loader {
                     node: &self.node,
                     attempt: &self.attempt,
                     limits,
                     epochs,
+                    lanes: self.lanes(),
                     pending: VecDeque::new(),
                     pending_bytes: 0,
                     left_out: LeftOut::default(),
@@ -121,6 +126,13 @@ impl Restorer {
             self.attempt.finish().await?;
             Ok(left_out)
         })
+    }
+
+    fn lanes(&self) -> RestoredLanes {
+        RestoredLanes::new(
+            self.attempt.life.session_groups,
+            self.node.meta.read().feature_level(),
+        )
     }
 
     /// Closes all groups, or none. Returns the last epoch of each session group.
@@ -146,8 +158,10 @@ impl Restorer {
         let life = &self.attempt.life;
         let sealed = self.attempt.step_all(RestoreStep::Seal).await?;
         let mut pending: Vec<BoxFuture<'_, Result<(u64, ()), Error>>> = Vec::new();
+        let devices = Arc::clone(self.node.meta.read().device_patterns().active());
+        let mut shares = self.lanes();
         while let Some(record) = reader.next().await? {
-            let (group, filters) = routed(life, record, limits);
+            let (group, filters, lanes) = routed(life, record, limits, &mut shares);
             let (version, reply) = sealed[group.0 as usize - 1];
             // A group that an earlier attempt has opened has its routes, and its clients may have changed them.
             if reply.state.unwrap_or_default().stage() == Stage::Idle {
@@ -161,8 +175,11 @@ impl Restorer {
                 }
                 .into(),
                 version,
+                lanes,
             };
-            for filter in filters.into_iter().flat_map(parse_filter) {
+            let filters = filters.into_iter();
+            let filters = filters.filter(|filter| !devices.leads_to(filter, group));
+            for filter in filters.flat_map(parse_filter) {
                 if group_route(self.node.meta.read().routes(), &filter, group, wants).is_none() {
                     let reply = life.proposers.meta(set_group_route(&filter, group, wants));
                     pending.push(Box::pin(committed(GroupId::META, reply)));
@@ -180,18 +197,26 @@ impl Restorer {
     }
 }
 
-/// The session group of a record, and the filters that need a route to it.
-fn routed(life: &Incarnation, record: Record, limits: QueueLimits) -> (GroupId, Vec<Bytes>) {
+/// The session group of a record, the filters that need a route to it, and the number of lanes in that route.
+fn routed(
+    life: &Incarnation,
+    record: Record,
+    limits: QueueLimits,
+    shares: &mut RestoredLanes,
+) -> (GroupId, Vec<Bytes>, u32) {
     match record {
-        Record::Share(share) => (life.group_of(&share.share), vec![share.share]),
+        Record::Share(share) => match shares.learn(&share) {
+            Some(lanes) => (lanes.home, vec![share.share], lanes.count),
+            None => (GroupId(1), Vec::new(), 0),
+        },
         Record::Session(session) => {
             let all = session.subscriptions.into_iter();
             let queued = all.filter(|one| limits.qos0 || one.options & 3 > 0);
             let own = queued.filter(|one| !one.filter.starts_with(b"$share/"));
             let filters = own.map(|one| one.filter).collect();
-            (life.group_of(&session.client), filters)
+            (life.group_of(&session.client), filters, 0)
         }
-        _ => (GroupId(1), Vec::new()),
+        _ => (GroupId(1), Vec::new(), 0),
     }
 }
 
@@ -218,6 +243,7 @@ struct Loader<'a> {
     limits: QueueLimits,
     /// The last epoch of each session group.
     epochs: Vec<u64>,
+    lanes: RestoredLanes,
     /// The commands in flight, each with its size. Bounded by [`WINDOW`].
     pending: VecDeque<(Proposed, usize, Kind)>,
     pending_bytes: usize,
@@ -227,7 +253,7 @@ struct Loader<'a> {
 impl Loader<'_> {
     async fn run(mut self, mut reader: Reader<'_>) -> Result<LeftOut, Error> {
         while let Some(record) = reader.next().await? {
-            if self.node.disk.is_full() {
+            if self.node.disk.is_full() || self.node.disk.has_full_groups() {
                 return Err(Error::DiskFull);
             }
             let (commands, message, kind) = self.commands(record);
@@ -258,11 +284,19 @@ impl Loader<'_> {
     }
 
     /// The commands for a record with their groups, its message, and its kind.
-    fn commands(&self, record: Record) -> (Vec<(GroupId, Command)>, Option<BackupMessage>, Kind) {
+    fn commands(
+        &mut self,
+        record: Record,
+    ) -> (Vec<(GroupId, Command)>, Option<BackupMessage>, Kind) {
         let life = &self.attempt.life;
         match record {
             Record::Retained(one) => {
-                let command = (GroupId::META, Command::Retained(one.clone()));
+                let meta = self.node.meta.read();
+                let group = meta.device_patterns().declared().group_of(&one.topic);
+                let command = (
+                    group.unwrap_or(GroupId::META),
+                    Command::Retained(one.clone()),
+                );
                 (vec![command], Some(one), |items| &mut items.retained)
             }
             Record::Session(one) => {
@@ -273,13 +307,14 @@ impl Loader<'_> {
                 for member in &mut one.members {
                     member.epoch = self.epochs[life.group_of(&member.client).0 as usize - 1] + 1;
                 }
-                let command = (life.group_of(&one.share), Command::Share(one));
-                (vec![command], None, |items| &mut items.sessions)
+                let records = self.lanes.spread(&one).into_iter();
+                let commands = records.map(|(group, one)| (group, Command::Share(one)));
+                (commands.collect(), None, |items| &mut items.sessions)
             }
             Record::Queued(BackupQueued { message, copies }) => {
                 let mut by_group: BTreeMap<GroupId, Vec<_>> = BTreeMap::new();
                 for copy in copies {
-                    let group = life.group_of(&copy.queue);
+                    let group = self.lanes.group_of(&copy);
                     by_group.entry(group).or_default().push(copy);
                 }
                 let commands = by_group.into_iter().map(|(group, copies)| {

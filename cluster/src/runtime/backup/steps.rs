@@ -55,7 +55,7 @@ impl Attempt {
             meta: meta.state.unwrap_or_default(),
             last_attempt: states().map(|state| state.attempt).max().unwrap_or(0),
             is_unfinished: states().any(|state| state.stage() != Stage::Idle),
-            retained: meta.held,
+            retained: meta.held + groups().map(|reply| reply.retained).sum::<u64>(),
             sessions: groups().map(|reply| reply.held).sum(),
         })
     }

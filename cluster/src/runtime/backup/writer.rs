@@ -2,7 +2,8 @@
 //!
 //! 1. One replica of each session group starts a watch, and waits until its outbox has enqueued what it holds.
 //! 2. Each copies its sessions, and reports which moves from shared subscriptions they hold.
-//! 3. Each copies its shared subscriptions, with the messages that those moves do not cover. Then the retained messages are copied.
+//! 3. Each copies its shared subscriptions, with the messages that those moves do not cover, and its retained messages.
+//!    Then those of the meta group are copied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,20 +13,20 @@ use bytes::Bytes;
 use flotte_cluster_backup::{Encoder, Error};
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::task::spawn;
-use flotte_cluster_state::backup::message::{Records, split};
+use flotte_cluster_state::backup::message::Records;
 use flotte_cluster_state::group::MOVES;
 use flotte_cluster_state::meta::Retained;
 use flotte_proto::backup_record::Record;
 use flotte_proto::backup_request::Step;
 use flotte_proto::envelope::Body;
-use flotte_proto::{BackupHead, BackupMessage, BackupRequest, BackupResponse, OutboxKeysRecord};
+use flotte_proto::{BackupHead, BackupRequest, BackupResponse, OutboxKeysRecord};
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
-use super::replica::{page, serve_backup};
+use super::replica::{page, retained_records, serve_backup};
 use crate::runtime::captures::IDLE_MAX;
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::Node;
@@ -46,7 +47,9 @@ pub async fn write_backup(
         id: rand::random::<u64>().max(1),
         cluster_id: node.identity.cluster_id(),
         time_ms: node.meta.time().date_ms(node.meta.time().now_ms()),
+        device_topics: Vec::new(),
     };
+    let id = format!("{:016x}", head.id);
     let writer = Writer {
         node: Arc::clone(node),
         life: Arc::clone(life),
@@ -56,7 +59,7 @@ pub async fn write_backup(
     let retained = writer.keeping(writer.capture()).await?;
     let (out, pieces) = mpsc::channel(PIECES);
     spawn(async move {
-        let (mut encoder, id) = (Encoder::default(), format!("{:016x}", head.id));
+        let mut encoder = Encoder::default();
         let written = writer.keeping(writer.write(retained, &mut encoder, &out));
         let written = tokio::select! {
             biased;
@@ -126,7 +129,10 @@ impl Writer {
         try_join_all(shares).await?;
         self.check_no_restore().await?;
         let meta = Arc::clone(&self.node.meta);
-        let copy = move || meta.read().retained().tree().iter().cloned().collect();
+        let copy = move || {
+            let retained = meta.read().retained().tree().clone();
+            retained.iter().cloned().collect()
+        };
         spawn_blocking(copy).await.map_err(|_| Error::NotServing)
     }
 
@@ -176,7 +182,17 @@ impl Writer {
             let sent = out.send(Ok(encoder.take()));
             async { sent.await.map_err(|_| Error::NotServing) }
         };
-        send(&[Record::Head(self.head).into_bytes()]).await?;
+        let devices = Arc::clone(self.node.meta.read().device_patterns().declared());
+        let head = BackupHead {
+            device_topics: devices
+                .topics()
+                .patterns()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            ..self.head
+        };
+        send(&[Record::Head(head).into_bytes()]).await?;
         let mut retained: Records = Box::new(retained.into_iter().flat_map(retained_records));
         loop {
             let time = Arc::clone(self.node.meta.time());
@@ -261,25 +277,4 @@ async fn call(
         Ok(_) => Err("its answer is of another kind".into()),
         Err(error) => Err(error.to_string()),
     }
-}
-
-fn retained_records(retained: Retained) -> Records {
-    let message = retained.message();
-    let head = BackupMessage {
-        topic: message.topic,
-        qos: message.qos,
-        retain: true,
-        properties: message.properties,
-        publisher: message.publisher,
-        expires_at_ms: message.expires_at_ms,
-        since_ms: retained.time_ms(),
-        ..BackupMessage::default()
-    };
-    let payload = message.payload;
-    split(
-        head,
-        payload.len(),
-        move |range| Ok(payload.slice(range)),
-        Record::Retained,
-    )
 }

@@ -11,6 +11,7 @@ use futures::future::join;
 
 use super::backlogs::{keep_room, spread_rules};
 use super::session_leader::GroupLeader;
+use crate::runtime::devices;
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::Node;
 
@@ -32,6 +33,10 @@ impl ClientDuties {
         }
         tasks.spawn(spread_rules(Arc::clone(&this.node), Arc::clone(&this.life)));
         tasks.spawn(keep_room(Arc::clone(&this.node), Arc::clone(&this.life)));
+        tasks.spawn(devices::maintain(
+            Arc::clone(&this.node),
+            Arc::clone(&this.life),
+        ));
         tasks.spawn(async move { this.lead_groups().await });
     }
 

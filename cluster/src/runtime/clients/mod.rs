@@ -2,6 +2,7 @@
 
 mod backlogs;
 pub mod duties;
+mod lane_leader;
 pub mod outbox;
 pub mod queries;
 pub mod quotas;

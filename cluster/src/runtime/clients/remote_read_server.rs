@@ -9,15 +9,19 @@ use flotte_cluster_steps::clients::remote::{APPLIED_WITHIN, NEWS_EVERY, encode_c
 use flotte_proto::envelope::Body;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{
-    CopiesAsked, ReadCopy, SessionsRequest, SessionsResponse, Subscriber, SubscribersAsked,
-    SubscriptionsAsked,
+    CopiesAsked, GroupSummary, ManyAsked, ReadCopy, SessionsRequest, SessionsResponse, Subscriber,
+    SubscribersAsked, SubscriptionsAsked, UsageAnswer,
 };
 use prost::Message;
 
+use crate::runtime::devices::reading;
 use crate::runtime::node::{Node, Replica};
 
 /// The limits of one response: copies and bytes. Responses share the stream with consensus.
 const COPIES: PageSize = PageSize::new(256, 64 << 10);
+const ONE_COPY: PageSize = PageSize::new(1, u64::MAX);
+/// The byte limit for the answers in one response, not counting the last answer.
+const MANY_BYTES: usize = 128 << 10;
 /// Larger payloads are sent in pieces of this size, one piece per response.
 const PIECE_BYTES: usize = 256 << 10;
 /// The byte limit for the subscriptions in one response, not counting the last subscription.
@@ -51,17 +55,76 @@ pub async fn read_sessions(node: Arc<Node>, from: NodeId, request: SessionsReque
                 ..SessionsResponse::default()
             }
         }
-        Some(Ask::Subscriptions(asked)) => subscriptions(&replica, &asked),
-        Some(Ask::Copies(asked)) => match copies(&replica, &asked) {
-            Ok(copies) => copies,
+        Some(Ask::Retained(asked)) => SessionsResponse {
+            retained: Some(reading::answer(Arc::clone(&replica.machine), asked).await),
+            ..SessionsResponse::default()
+        },
+        Some(Ask::Many(asked)) => many(&replica, asked),
+        ask => match read(&replica, ask) {
+            Ok(response) => response,
             Err(error) => return Body::Error(error.to_string()),
         },
-        Some(Ask::Subscribers(asked)) => former_subscribers(&replica, &asked),
-        None => return Body::Error("unknown kind of query".into()),
+    };
+    let machine = &replica.machine;
+    let summary = GroupSummary {
+        last_epoch: machine.last_epoch(),
+        usage: Some(machine.users().all().into()),
     };
     Body::SessionsResponse(SessionsResponse {
-        index: replica.machine.read().index(),
+        index: machine.read().index(),
+        summary: Some(summary),
         ..response
+    })
+}
+
+fn many(replica: &Replica, asked: ManyAsked) -> SessionsResponse {
+    let (mut response, mut bytes) = (SessionsResponse::default(), 0);
+    for request in asked.all {
+        let answer = read(replica, request.ask).unwrap_or_else(|_| SessionsResponse {
+            failed: true,
+            ..SessionsResponse::default()
+        });
+        bytes += answer.encoded_len();
+        response.many.push(answer);
+        if bytes >= MANY_BYTES {
+            break;
+        }
+    }
+    response
+}
+
+/// Answers a request that needs no wait.
+fn read(replica: &Replica, ask: Option<Ask>) -> io::Result<SessionsResponse> {
+    Ok(match ask {
+        Some(Ask::Subscriptions(asked)) => subscriptions(replica, &asked),
+        Some(Ask::Copies(asked)) => copies(replica, &asked)?,
+        Some(Ask::Subscribers(asked)) => former_subscribers(replica, &asked),
+        Some(Ask::Usage(asked)) => {
+            let state = replica.machine.read();
+            let users = state.users();
+            let usage = UsageAnswer {
+                index: state.index(),
+                all: Some(users.all().into()),
+                user: Some(users.of(asked.user.as_deref()).into()),
+            };
+            SessionsResponse {
+                usage: Some(usage),
+                ..SessionsResponse::default()
+            }
+        }
+        Some(Ask::Client(client)) => {
+            let state = replica.machine.read();
+            SessionsResponse {
+                connected: state
+                    .client(&client)
+                    .is_some_and(|held| held.owner().is_some()),
+                last_epoch: state.last_epoch(),
+                ..SessionsResponse::default()
+            }
+        }
+        Some(Ask::News(_) | Ask::Many(_) | Ask::Retained(_)) | None => {
+            return Err(io::Error::other("unknown kind of query"));
+        }
     })
 }
 
@@ -107,20 +170,33 @@ fn subscriptions(replica: &Replica, asked: &SubscriptionsAsked) -> SessionsRespo
 }
 
 fn copies(replica: &Replica, asked: &CopiesAsked) -> io::Result<SessionsResponse> {
-    let (page, more) = {
+    let (page, more, is_last) = {
         let state = replica.machine.read();
-        if asked.share.is_empty() {
-            let Some(session) = state.session_of(&asked.client, asked.epoch) else {
-                return Ok(elsewhere());
-            };
-            let page = state.sessions().page(session, asked.from, COPIES);
-            (page, state.sessions().holds_back(session))
-        } else {
-            let (shares, share) = (state.sessions().shares(), &asked.share);
-            let page = shares.page(share, &asked.client, asked.epoch, asked.from, COPIES);
-            (page, false)
+        let (sessions, session) = (
+            state.sessions(),
+            state.session_of(&asked.client, asked.epoch),
+        );
+        let own = session.filter(|_| asked.share.is_empty());
+        if asked.share.is_empty() && own.is_none() {
+            return Ok(elsewhere());
         }
+        let read = |from, size| match own {
+            Some(session) => sessions.page(session, from, size),
+            None => sessions
+                .shares()
+                .page(&asked.share, &asked.client, asked.epoch, from, size),
+        };
+        let page = read(asked.from, COPIES);
+        let is_last = page
+            .last()
+            .is_none_or(|last| read(last.sequence + 1, ONE_COPY).is_empty());
+        (
+            page,
+            own.is_some_and(|session| sessions.holds_back(session)),
+            is_last,
+        )
     };
+    let count = page.len();
     let now_ms = replica.machine.time().now_ms();
     let mut copies: Vec<ReadCopy> = Vec::with_capacity(page.len());
     for copy in page {
@@ -141,6 +217,7 @@ fn copies(replica: &Replica, asked: &CopiesAsked) -> io::Result<SessionsResponse
         break;
     }
     Ok(SessionsResponse {
+        drained: is_last && copies.len() == count,
         copies,
         more,
         ..SessionsResponse::default()

@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{QueuedCopy, Shares};
 use flotte_cluster_steps::clients::acks::QueueKey;
-use flotte_cluster_steps::clients::remote::{AGAIN, APPLIED_WITHIN, Fetched, Reading, decode_copy};
+use flotte_cluster_steps::clients::remote::{AGAIN, Fetched, Reading, Rest, decode_copy};
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{CopiesAsked, ReadCopy, SessionsResponse, Subscription, SubscriptionsAsked};
@@ -141,37 +141,37 @@ impl RemoteReader {
     async fn read(self: Arc<Self>, from: u64) {
         while !self.is_over.load(Ordering::Acquire) {
             let before = self.notifications();
-            let Some((copies, is_held_back)) = self.copies(from).await else {
+            let Some((copies, rest)) = self.copies(from).await else {
                 tokio::time::sleep(AGAIN).await;
                 continue;
             };
             let fetched = {
                 let mut reading = self.reading.lock();
-                reading.handle_page(copies, is_held_back, before, self.notifications())
+                reading.handle_page(copies, rest, before, self.notifications())
             };
             match fetched {
                 Fetched::Outdated => {}
                 Fetched::Nothing => return,
                 Fetched::Copies => {
                     let followers = self.node.remote.followers(self.group);
-                    return followers.note(vec![Arc::clone(&self.follower)]);
+                    return followers.note_page(Arc::clone(&self.follower));
                 }
             }
         }
     }
 
-    /// Fetches one page, and whether the group holds copies back. Returns `None` if the replica did not answer.
-    async fn copies(&self, from: u64) -> Option<(Vec<QueuedCopy>, bool)> {
-        // This cannot fail: the semaphore is never closed.
-        let _place = self.node.remote.pages.acquire().await.ok()?;
+    /// Fetches one page, and what follows it. Returns `None` if the replica did not answer.
+    async fn copies(&self, from: u64) -> Option<(Vec<QueuedCopy>, Rest)> {
         let response = self.ask(self.copies_from(from, 0)).await?;
-        let mut copies = response.copies;
+        let (rest, mut copies) = (Rest::of(&response), response.copies);
         if let [only] = &mut copies[..]
             && only.payload_bytes > 0
         {
+            // This cannot fail: the semaphore is never closed.
+            let _place = self.node.remote.large.acquire().await.ok()?;
             self.complete(only).await?;
         }
-        Some((copies.into_iter().map(decode_copy).collect(), response.more))
+        Some((copies.into_iter().map(decode_copy).collect(), rest))
     }
 
     fn copies_from(&self, from: u64, offset: u64) -> Ask {
@@ -207,9 +207,6 @@ impl RemoteReader {
             .source
             .lock()
             .page_index(self.index.load(Ordering::Acquire));
-        self.node
-            .remote
-            .ask_replica(self.group, index, ask, APPLIED_WITHIN)
-            .await
+        self.node.remote.ask_replica(self.group, index, ask).await
     }
 }

@@ -97,6 +97,7 @@ impl GroupLeader {
             open_ms,
             is_gone: &|node| self.is_gone(node),
             ended_index: &|node| meta.read().ended_index(node),
+            ended_ms: &|gone| crate::runtime::devices::ended_ms(&self.node, gone),
         })
     }
 
@@ -104,6 +105,7 @@ impl GroupLeader {
         let now_ms = self.replica.machine.time().now_ms();
         let state = self.replica.machine.read();
         let meta = self.node.meta.read();
+        duties.handle_device_topics(meta.device_patterns().active());
         duties.poll_tick(&state, meta.routes(), now_ms)
     }
 

@@ -2,7 +2,7 @@
 //! of the chosen members, removes members whose session has ended in another group, and maintains the routes. The work restarts
 //! after each election.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,6 @@ use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::task::spawn;
 use flotte_cluster_base::tick;
 use flotte_cluster_state::group::Absent;
-use flotte_cluster_steps::clients::remote::APPLIED_WITHIN;
 use flotte_cluster_steps::duties::shares::{self, MOVES_MAX, ShareDuties};
 use flotte_proto::session_command::Command;
 use flotte_proto::sessions_request::Ask;
@@ -32,6 +31,8 @@ use crate::runtime::node::Node;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The maximum number of members in one request to another node.
 const ASKED_MAX: usize = 500;
+/// The maximum number of shares whose lanes are being mended at a time.
+const MENDED_MAX: usize = 512;
 
 /// The leader's work in progress.
 struct InFlight {
@@ -52,6 +53,7 @@ impl GroupLeader {
             asking: None,
         };
         let mut reports = FuturesUnordered::new();
+        let (mut mending, mut mended) = (FuturesUnordered::new(), BTreeSet::new());
         let mut led = false;
         loop {
             let leads = self.serves();
@@ -75,9 +77,14 @@ impl GroupLeader {
                 Some(keys) = reports.next() => for key in keys {
                     in_flight.duties.handle_reported(key);
                 },
+                Some(share) = mending.next() => drop(mended.remove::<Bytes>(&share)),
                 _ = look.tick() => if leads {
                     self.end_former(&mut in_flight);
-                    self.set_missing();
+                    let mut begins = |share: &Bytes| mended.len() < MENDED_MAX && mended.insert(share.clone());
+                    let unrouted = self.set_missing().into_iter().filter(|(share, _)| begins(share));
+                    mending.extend(unrouted.map(|(share, route)| self.route_lanes(share, route)));
+                    let doubtful = self.check_lanes().into_iter().filter(begins);
+                    mending.extend(doubtful.map(|share| self.follow_home(share)));
                 },
             }
         }
@@ -140,8 +147,8 @@ impl GroupLeader {
         }
     }
 
-    /// Sets missing routes.
-    fn set_missing(&self) {
+    /// Sets missing routes. Returns those of the shares with lanes, which need [`GroupLeader::route_lanes`].
+    fn set_missing(&self) -> Vec<(Bytes, meta_command::Command)> {
         let all: Vec<(String, GroupWants)> = {
             let state = self.replica.machine.read();
             let shares = state.sessions().shares().iter();
@@ -149,11 +156,16 @@ impl GroupLeader {
                 .map(|(text, wants)| (text.to_owned(), wants))
                 .collect()
         };
+        let mut with_lanes = Vec::new();
         for (text, wants) in all {
             let route =
                 shares::missing_route(self.group, &text, wants, self.node.meta.read().routes());
-            self.set_route(route);
+            match wants.lanes {
+                0 => self.set_route(route),
+                _ => with_lanes.extend(route.map(|route| (text.into(), route))),
+            }
         }
+        with_lanes
     }
 
     fn set_route(&self, command: Option<meta_command::Command>) {
@@ -201,7 +213,7 @@ async fn end_former_remotely(
                 filter: one.share.clone(),
             });
             let ask = Ask::Subscribers(SubscribersAsked { all: all.collect() });
-            let answer = node.remote.ask_replica(their_group, 0, ask, APPLIED_WITHIN);
+            let answer = node.remote.ask_replica(their_group, 0, ask);
             let answer = life.tasks.end.run_until_cancelled(answer).await;
             // If there is no answer, a later check asks about these members again.
             let former = answer.flatten().map_or(Vec::new(), |answer| answer.former);

@@ -1,7 +1,7 @@
 //! Sends messages to the session groups. A small message is a single command. A large message is sent in parts, followed by its
 //! command. Later messages from the same publisher to the same group wait here behind it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,17 +9,22 @@ use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::task::Tasks;
 use flotte_cluster_state::assemblies::PART_BYTES;
+use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::clients::commands::split;
 use flotte_cluster_steps::link::Lane;
 use flotte_cluster_steps::proposer::Reply;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::message_part_reply::Result as Answer;
 use flotte_proto::session_command::Command;
-use flotte_proto::{Assembled, Enqueue, EnqueueReply, MessagePart, MessagePartReply, StorePublish};
+use flotte_proto::{
+    Assembled, DeviceRetain, Enqueue, EnqueueReply, MessagePart, MessagePartReply, StorePublish,
+};
 use futures::future::BoxFuture;
+use metrics::counter;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
 
 use super::large_messages::{Transfers, detach};
 use crate::local::Progress;
@@ -29,6 +34,8 @@ use crate::proposer::Proposers;
 const WAITING_MAX: (usize, usize) = (1 << 16, 256 << 20);
 /// The retry delay when a group has no capacity for a large message.
 const AGAIN: Duration = Duration::from_millis(100);
+/// How long a publisher of QoS 0 waits for a group that does not answer.
+const QOS0_PATIENCE: Duration = Duration::from_secs(3);
 
 /// A message for the sessions of a group.
 pub struct Message {
@@ -50,6 +57,12 @@ impl Message {
 
     fn is_large(&self) -> bool {
         self.bytes() > PART_BYTES
+    }
+
+    /// A will has a key, and is never given up.
+    fn may_be_dropped(&self) -> bool {
+        let message = self.enqueue.message.as_ref();
+        message.is_some_and(|message| message.qos == 0) && self.enqueue.key.is_none()
     }
 
     /// Copies a small message, so that it does not keep the whole read buffer alive while it waits.
@@ -91,6 +104,8 @@ struct Lines {
     /// Totals over all messages that are queued or being sent in parts.
     messages: usize,
     bytes: usize,
+    /// The groups for which a publisher of QoS 0 has waited in vain. They get no QoS 0 until they answer.
+    silent: BTreeSet<GroupId>,
 }
 
 impl Lines {
@@ -157,6 +172,15 @@ impl Enqueuer {
     /// Sends a message to a session group, in order per publisher. Returns the lane if it is now full.
     pub fn enqueue(self: &Arc<Self>, group: GroupId, message: Message) -> Option<Lane> {
         let mut lines = self.lines.lock();
+        if lines.silent.contains(&group) {
+            if !self.proposers.is_stalled(group, BatchStream::Messages) {
+                lines.silent.remove(&group);
+            } else if message.may_be_dropped() {
+                drop(lines);
+                counter!("flotte_silent_group_dropped_total").increment(1);
+                return None;
+            }
+        }
         let is_large = message.is_large();
         if !is_large && lines.all.is_empty() {
             drop(lines);
@@ -215,6 +239,20 @@ impl Enqueuer {
         }
     }
 
+    /// Like [`Enqueuer::capacity`], but gives up if the group is silent. No timeout ends a publish at QoS 0, so a lost group would
+    /// hold up all other messages of the publisher.
+    pub async fn capacity_for_qos0(&self, group: GroupId, lane: Lane) {
+        while timeout(QOS0_PATIENCE, self.capacity(group, lane))
+            .await
+            .is_err()
+        {
+            if self.proposers.is_stalled(group, BatchStream::Messages) {
+                self.lines.lock().silent.insert(group);
+                return;
+            }
+        }
+    }
+
     /// Commits a QoS 2 publish in a session group. A large publish continues even if the future is dropped.
     pub fn store_publish(
         self: &Arc<Self>,
@@ -237,6 +275,34 @@ impl Enqueuer {
             this.proposers
                 .session(group, Command::StorePublish(store_publish))
                 .await
+        })
+    }
+
+    /// Commits a retained message of a device topic, like [`Enqueuer::store_publish`].
+    pub fn retain(
+        self: &Arc<Self>,
+        group: GroupId,
+        mut command: DeviceRetain,
+        progress: Option<Arc<dyn Progress>>,
+    ) -> BoxFuture<'static, Result<Reply, Refused>> {
+        let message = command
+            .retain
+            .get_or_insert_default()
+            .message
+            .get_or_insert_default();
+        if message.properties.len() + message.payload.len() <= PART_BYTES {
+            return self
+                .proposers
+                .session(group, Command::DeviceRetain(command));
+        }
+        let held = [&mut message.properties, &mut message.payload].map(std::mem::take);
+        let this = Arc::clone(self);
+        detach(&self.tasks, async move {
+            let progressed = || progress.iter().for_each(|progress| progress.progressed());
+            let (number, _turn) = this.parting.turn(progressed).await;
+            command.assembled = Some(this.assemble(group, number, held, &progressed).await?);
+            let command = Command::DeviceRetain(command);
+            this.proposers.session(group, command).await
         })
     }
 

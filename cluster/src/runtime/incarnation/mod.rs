@@ -67,4 +67,9 @@ impl Incarnation {
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
         (1..=self.session_groups).map(GroupId)
     }
+
+    /// Tells whether this node has a replica of a group that has caught up. A new replica is empty until its snapshot has come.
+    pub fn has_caught_up(&self, group: GroupId) -> bool {
+        self.caught_up.borrow().contains(&group)
+    }
 }

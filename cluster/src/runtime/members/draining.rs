@@ -147,7 +147,11 @@ fn successor(node: &Node, group: &Group, successors: Successors) -> Option<NodeI
     let is_able = |id: &NodeId| *id != node.id && node.network.connected(*id);
     let able = status.voters.iter().copied().filter(is_able);
     let able: Vec<NodeId> = able.filter(|id| member(id).is_some()).collect();
-    let is_staying = |id: &NodeId| member(id).is_some_and(stays);
+    // A voter that a move removes would hand the group back, and a draining node would pass it on again without end.
+    let assigned = meta.placement().get(&group.id());
+    let assigned = assigned.filter(|_| node.is_draining());
+    let is_placed = |id: &NodeId| assigned.is_none_or(|one| one.members.contains(id));
+    let is_staying = |id: &NodeId| member(id).is_some_and(stays) && is_placed(id);
     let staying: Vec<NodeId> = able.iter().copied().filter(is_staying).collect();
     let best: Vec<NodeId> = staying
         .iter()

@@ -8,7 +8,9 @@ use flotte_cluster_base::grant::Grant;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_net::check;
 use flotte_cluster_raft::NodeInfo;
-use flotte_cluster_steps::membership::{Bootstrap, GrantOrder, Probed, Step, place, voter_count};
+use flotte_cluster_steps::membership::{
+    Bootstrap, GrantOrder, Probed, Step, first_placement, first_voters,
+};
 use flotte_cluster_store::StoreError;
 use flotte_proto::probe_request::Ask;
 use flotte_proto::{
@@ -264,8 +266,11 @@ impl Membership {
                 .network
                 .set_peer(NodeId(hello.node_id), &hello.advertise, hello.incarnation);
         }
-        let voters = voter_count(ids.len(), self.node.config.voters);
-        let first: BTreeMap<NodeId, NodeInfo> = founders.iter().take(voters).map(info_of).collect();
+        let members: Vec<Member> = founders.iter().map(member_of).collect();
+        let voters = first_voters(&members, self.node.id, self.node.config.voters);
+        let first = members.iter().map(|one| (NodeId(one.node_id), one.into()));
+        let first: BTreeMap<NodeId, NodeInfo> =
+            first.filter(|(id, _)| voters.contains(id)).collect();
         if !self.node.meta_group.is_initialized().await.unwrap_or(true)
             && let Err(e) = self.node.meta_group.initialize(first).await
         {
@@ -274,32 +279,30 @@ impl Membership {
             )));
             return Ok(());
         }
-        self.commit_found(founders, &ids).await;
+        self.commit_found(members).await;
         self.node.store.set_founders(&[])
     }
 
     /// Commits the founding as incarnation 0, which no other batch of this node uses. A duplicate has no effect.
-    async fn commit_found(&self, founders: &[Hello], ids: &[NodeId]) {
+    async fn commit_found(&self, members: Vec<Member>) {
         let config = &self.node.config;
         let (groups, factor) = (config.session_groups, config.replication_factor);
+        let placement = first_placement(&members, groups, factor).into_iter();
+        let placement = placement.map(|(GroupId(group), members)| Placement {
+            group,
+            members: members.iter().map(|id| id.0).collect(),
+            ..Placement::default()
+        });
         let found = Found {
             cluster_id: self.node.id.0,
-            members: founders.iter().map(member_of).collect(),
+            members,
             settings: Some(ClusterSettings {
                 voters: config.voters,
                 session_groups: groups,
                 replication_factor: factor,
             }),
-            placement: (1..=groups)
-                .map(|group| Placement {
-                    group,
-                    members: place(GroupId(group), ids, factor)
-                        .iter()
-                        .map(|n| n.0)
-                        .collect(),
-                    ..Placement::default()
-                })
-                .collect(),
+            placement: placement.collect(),
+            device_topics: config.device_topics.clone(),
         };
         let command = meta_command::Command::Found(found).into_bytes();
         let batch = Batch {
@@ -326,16 +329,13 @@ impl Membership {
     }
 }
 
-fn info_of(hello: &Hello) -> (NodeId, NodeInfo) {
-    (NodeId(hello.node_id), NodeInfo::from(&member_of(hello)))
-}
-
 fn member_of(hello: &Hello) -> Member {
     Member {
         node_id: hello.node_id,
         name: hello.name.clone(),
         advertise: hello.advertise.clone(),
         feature_level: hello.feature_level,
+        zone: hello.zone.clone(),
         ..Member::default()
     }
 }

@@ -123,6 +123,7 @@ impl Membership {
             name: hello.name.clone(),
             advertise: hello.advertise.clone(),
             feature_level: hello.feature_level,
+            zone: hello.zone.clone(),
         };
         // Check before proposing: a rejected node keeps retrying and would fill the log.
         if let Some(why) = self.node.meta.read().refuses_join(&join) {
@@ -161,6 +162,11 @@ fn check_newcomer<'a>(
             "a node has a name of 1 to {NAME_BYTES_MAX} letters, digits, `.`, `_` and `-`"
         ));
     }
+    if hello.zone.len() > NAME_BYTES_MAX || !hello.zone.bytes().all(fits) {
+        return Err(format!(
+            "a zone has a name of at most {NAME_BYTES_MAX} letters, digits, `.`, `_` and `-`"
+        ));
+    }
     if hello.advertise.is_empty() || hello.advertise.len() > ADDRESS_BYTES_MAX {
         return Err(format!(
             "a node has an address of 1 to {ADDRESS_BYTES_MAX} bytes"
@@ -192,6 +198,10 @@ mod tests {
         assert_eq!(judge(&new, MEMBERS_MAX - 1), Ok(()));
         assert!(judge(&new, MEMBERS_MAX).is_err());
         assert_eq!(judge(&hello("n1", "new:7883"), MEMBERS_MAX), Ok(()));
+        for zone in ["a b".to_owned(), "z".repeat(NAME_BYTES_MAX + 1)] {
+            let new = new.clone();
+            assert!(judge(&Hello { zone, ..new }, 1).is_err());
+        }
         let long = "x".repeat(ADDRESS_BYTES_MAX + 1);
         for (name, advertise) in [
             ("", "n1:7883"),

@@ -1,5 +1,6 @@
 //! Hands session groups to their preferred leaders. Without it a restarted node would lead nothing.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,13 +8,13 @@ use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::tick;
 use flotte_cluster_raft::Group;
-use flotte_cluster_steps::membership::{Handovers, preferred_leader};
+use flotte_cluster_state::meta::can_take;
+use flotte_cluster_steps::membership::{Handovers, preferred_leader, preferred_leaders};
 use flotte_proto::envelope::Body;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{SessionsRequest, SubscribersAsked};
 use tracing::debug;
 
-use super::draining::serving;
 use super::voter_change::LAG_MAX;
 use crate::runtime::node::Node;
 
@@ -24,10 +25,24 @@ const APPLIED_WITHIN: Duration = Duration::from_millis(250);
 /// Runs until the process ends.
 pub async fn spread_leaders(node: Arc<Node>) {
     let (mut handovers, mut look) = (Handovers::default(), tick::interval(LOOK_EVERY));
+    let (mut membership, mut meta_leader) = (node.meta.membership(), None);
+    let mut preferred = BTreeMap::new();
     loop {
         look.tick().await;
-        let groups = node.session_groups();
-        let fit = groups.iter().filter_map(|group| fit_leader(&node, group));
+        let mut groups = node.session_groups();
+        groups.retain(Group::is_leader);
+        // The choice takes a search, so it is made again only after a change.
+        let leader = node.meta_group.status().leader;
+        let is_stale = membership.has_changed().unwrap_or(false) || leader != meta_leader;
+        if is_stale && !groups.is_empty() {
+            membership.mark_unchanged();
+            meta_leader = leader;
+            preferred = choose(&node, leader);
+        }
+        let fit = groups.iter().filter_map(|group| {
+            let successor = *preferred.get(&group.id())?;
+            is_fit(&node, group, successor).then_some((group.id(), successor))
+        });
         for (id, successor) in handovers.handle_look(fit.collect()) {
             if let Some(group) = groups.iter().find(|group| group.id() == id)
                 && keeps_up(&node, group, successor).await
@@ -39,21 +54,41 @@ pub async fn spread_leaders(node: Arc<Node>) {
     }
 }
 
-/// If this node leads a group in place of its preferred leader, returns that leader once it serves and has caught up.
-fn fit_leader(node: &Node, group: &Group) -> Option<(GroupId, NodeId)> {
-    let successor = preferred_leader(group.id(), group.status().voters.iter().copied())?;
-    let is_settled = || {
+/// The preferred leader of each group.
+fn choose(node: &Node, meta_leader: Option<NodeId>) -> BTreeMap<GroupId, NodeId> {
+    // The search runs on copies, so that apply does not wait for it.
+    let (level, members, placement) = {
         let meta = node.meta.read();
-        let assigned = meta.placement().get(&group.id());
-        meta.feature_level() >= FeatureLevel::DURABLE_SESSIONS
-            && assigned.is_some_and(|assigned| !assigned.moving)
+        (
+            meta.feature_level(),
+            meta.members().clone(),
+            meta.placement().clone(),
+        )
     };
-    let is_fit = group.is_leader()
-        && successor != node.id
-        && is_settled()
-        && serving(node).iter().any(|(id, _)| *id == successor)
-        && group.caught_up(LAG_MAX).contains(&successor);
-    is_fit.then_some((group.id(), successor))
+    if level >= FeatureLevel::ZONES {
+        return preferred_leaders(&members, &placement, meta_leader);
+    }
+    let placed = placement.into_iter();
+    let placed = placed.filter(|_| level >= FeatureLevel::DURABLE_SESSIONS);
+    let leaders = placed.filter_map(|(id, one)| Some((id, preferred_leader(id, one.members)?)));
+    leaders.collect()
+}
+
+/// Tells whether another voter can take over a group that this node leads. A group that moves keeps its leader, because a new one
+/// would send the snapshot again.
+fn is_fit(node: &Node, group: &Group, successor: NodeId) -> bool {
+    let serves = || {
+        let meta = node.meta.read();
+        let (assigned, member) = (
+            meta.placement().get(&group.id()),
+            meta.members().get(&successor),
+        );
+        assigned.is_some_and(|assigned| !assigned.moving) && member.is_some_and(can_take)
+    };
+    successor != node.id
+        && serves()
+        && group.status().voters.contains(&successor)
+        && group.caught_up(LAG_MAX).contains(&successor)
 }
 
 /// Sends an empty query as a test: a replica answers only after it has applied the index in the query.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_steps::barrier::barrier_max;
-use flotte_cluster_steps::membership::{holds_nothing, needed_by};
+use flotte_cluster_steps::membership::{holds_nothing, leave_waits, needed_by};
 use flotte_proto::{Forget, Leaving, Member, RefusedReply, meta_command};
 use futures::future::BoxFuture;
 use prost::Message;
@@ -159,7 +159,8 @@ impl Membership {
         }
     }
 
-    /// Waits until this node is leaving and has neither a replica nor a vote.
+    /// Waits until this node is leaving and has neither a replica nor a vote. A node that is removed by force gets no answers any
+    /// more, so it cannot leave in order, and waits for the refusal instead.
     pub fn may_go(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let mut membership = self.node.meta.membership();
@@ -167,7 +168,7 @@ impl Membership {
             loop {
                 membership.borrow_and_update();
                 let votes = status.borrow_and_update().voters.contains(&self.node.id);
-                if !votes && self.holds_nothing() {
+                if !votes && self.holds_nothing() && !self.is_expelled() {
                     return;
                 }
                 tokio::select! {
@@ -195,11 +196,25 @@ impl Membership {
         })
     }
 
+    /// The leaving members that cannot hand over a replica or their vote now, each with the reason.
+    pub(crate) fn held_back(&self) -> Vec<(NodeId, String)> {
+        let (status, meta) = (self.node.meta_group.status(), self.node.meta.read());
+        let leaving = meta.members().iter().filter(|(_, one)| one.leaving);
+        let held = leaving.filter_map(|(id, _)| Some((*id, leave_waits(*id, &meta, &status)?)));
+        held.collect()
+    }
+
     pub fn is_leaving(&self) -> bool {
         let meta = self.node.meta.read();
         meta.members()
             .get(&self.node.id)
             .is_some_and(|me| me.leaving)
+    }
+
+    fn is_expelled(&self) -> bool {
+        let meta = self.node.meta.read();
+        let me = meta.members().get(&self.node.id);
+        me.is_some_and(|me| me.expelled)
     }
 
     fn holds_nothing(&self) -> bool {

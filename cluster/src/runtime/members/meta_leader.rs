@@ -7,7 +7,7 @@ use std::time::Duration;
 use flotte_cluster_base::replica::GroupStatus;
 use flotte_cluster_base::task::spawn;
 use flotte_cluster_base::tick;
-use flotte_cluster_steps::membership::{Goal, member_to_forget, next_move};
+use flotte_cluster_steps::membership::{Goal, member_to_forget, next_moves};
 use flotte_proto::{Forget, RefusedReply, meta_command};
 use prost::Message;
 use tracing::{info, warn};
@@ -69,27 +69,26 @@ async fn adjust_voters(node: &Node, status: &GroupStatus) {
     change_members(node, &node.meta_group, &goal, &members).await;
 }
 
-/// Moves the replicas of session groups after membership changes, one replica at a time.
+/// Begins the moves of session groups that the planner asks for.
 fn move_replicas(node: &Node) {
     let Some(life) = node.life() else { return };
-    let moved = {
-        let meta = node.meta.read();
-        let factor = meta.settings().replication_factor.max(1);
-        next_move(meta.members(), meta.placement(), factor)
-    };
-    let Some(moved) = moved else { return };
-    if node
-        .is_due(LogKey::Moves(moved.group, moved.to.clone()))
-        .is_some()
-    {
-        let (from, to) = (node.names_of(&moved.from), node.names_of(&moved.to));
-        info!(group = %moved.group, from, to, "a replica moves");
-    }
-    // A duplicate proposal for the same move has no effect.
-    drop(
-        life.proposers
-            .meta(meta_command::Command::Place(moved.into())),
+    let now_ms = node.meta.time().now_ms();
+    let moves = next_moves(
+        node.id,
+        &node.meta.read(),
+        now_ms,
+        node.config.replace_after,
     );
+    for moved in moves {
+        let line = LogKey::Moves(moved.group, moved.to.clone());
+        if node.is_due(line).is_some() {
+            let (from, to) = (node.names_of(&moved.from), node.names_of(&moved.to));
+            info!(group = %moved.group, from, to, "a replica moves");
+        }
+        // A duplicate proposal for the same move has no effect.
+        let place = meta_command::Command::Place(moved.into());
+        drop(life.proposers.meta(place));
+    }
 }
 
 /// Removes a Down member whose time has come.

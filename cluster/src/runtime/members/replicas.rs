@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use flotte_cluster_base::fatal::FatalError;
 use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_net::Priority;
 use flotte_cluster_raft::{Group, GroupConfig, InitializeError, NodeInfo, Replicas};
 use flotte_cluster_state::group::{GroupMachine, PayloadDir};
 use flotte_cluster_state::meta::{MetaState, ReplicaSet};
-use flotte_cluster_steps::membership::{Goal, LogEnds, starts_replica, stops_replica};
+use flotte_cluster_steps::membership::{Goal, LogEnds, starts_replica, stops_replica, taken_back};
 use flotte_proto::{Member, Settled, meta_command};
 use tracing::{info, warn};
 
@@ -168,12 +169,6 @@ async fn hold(
                 life.caught_up.send_if_modified(|all| all.remove(&id));
             }
             replica.stop.cancel();
-            // A fresh snapshot helps the replica catch up if it returns. Its log is deleted after it has stopped.
-            if !node.disk.is_full()
-                && let Err(error) = replica.group.compact().await
-            {
-                warn!(group = %id, %error, "cannot write a last snapshot");
-            }
             replica.group.shutdown().await;
             Ok(())
         }
@@ -247,24 +242,32 @@ pub fn log_ends(replicas: &Replicas, meta: &MetaState, me: NodeId) -> LogEnds {
         .collect()
 }
 
-/// Deletes the logs of replicas that have moved away. Nothing else would ever purge them.
+/// Deletes the logs and snapshots of replicas that have moved away. Nothing else would ever purge them.
 pub async fn clear_leftovers(node: &Node, placement: &BTreeMap<GroupId, ReplicaSet>) {
     // Before this node is Up, its meta replica may be far out of date.
     if node.life().is_none() {
         return;
     }
+    let erases = node.meta.read().feature_level() >= FeatureLevel::ERASED_REPLICAS;
     for (id, assigned) in placement {
+        let has_log = node.host.journal.first_index(*id).is_some();
+        let has_files = has_log || erases && node.host.snapshots.has(*id);
         let is_here = assigned.moving
             || assigned.members.contains(&node.id)
             || node.groups.read().contains_key(id);
-        if is_here || node.host.journal.first_index(*id).is_none() {
+        if is_here || !has_files {
             continue;
         }
         // The caller may have read the placement before this node was Up, from a time before the replica came here.
         if node.meta.read().placement().get(id) != Some(assigned) {
             continue;
         }
-        match node.host.clear(*id).await {
+        let removed = if erases {
+            node.host.erase(*id).await
+        } else {
+            node.host.clear(*id).await
+        };
+        match removed {
             Ok(()) => info!(group = %id, "removed the log of a moved replica"),
             Err(error) => warn!(group = %id, %error, "cannot remove the log of a moved replica"),
         }
@@ -293,9 +296,25 @@ async fn follow(
     if is_current.await != Ok(true) {
         return false;
     }
+    let status = replica.group.status();
+    let back = taken_back(id, &node.meta.read(), &status);
+    if let Some(back) = back {
+        let (from, to) = (node.names_of(&back.from), node.names_of(&back.to));
+        let place = meta_command::Command::Place(back.into());
+        let is_reported = report(node, &replica.group, status.term, place).await;
+        if is_reported {
+            info!(group = %id, from, to, "a move cannot be completed, and is taken back");
+        }
+        return is_reported;
+    }
     let is_done = change_members(node, &replica.group, &goal, members).await;
     if is_done == Some(true) && assigned.moving {
-        settle(node, id, assigned).await;
+        let settled = meta_command::Command::Settled(Settled {
+            group: id.0,
+            members: assigned.members.iter().map(|id| id.0).collect(),
+            number: assigned.number,
+        });
+        report(node, &replica.group, status.term, settled).await;
     }
     is_done.is_some()
 }
@@ -312,17 +331,19 @@ async fn is_still_assigned(node: &Node, id: GroupId, assigned: &ReplicaSet) -> b
     node.meta.read().placement().get(&id) == Some(assigned)
 }
 
-async fn settle(node: &Node, id: GroupId, assigned: &ReplicaSet) {
-    let Some(life) = node.life() else { return };
-    let settled = Settled {
-        group: id.0,
-        members: assigned.members.iter().map(|id| id.0).collect(),
-    };
-    let proposed = life.proposers.meta(meta_command::Command::Settled(settled));
-    if let Ok(Ok((index, _))) = tokio::time::timeout(node.config.barrier_max(), proposed).await {
+/// Commits to the meta group what this node knows as the leader of a group in `term`. It first confirms that it still leads,
+/// because a deposed leader does not know the voters. Returns whether the command is applied here.
+async fn report(node: &Node, group: &Group, term: u64, command: meta_command::Command) -> bool {
+    let reported = async {
+        let life = node.life()?;
+        group.read_index(Priority::Now).await.ok()?;
+        (group.status().term == term).then_some(())?;
+        let (index, _) = life.proposers.meta(command).await.ok()?;
         // Wait for the local replica, so that the next check does not propose this again.
         node.meta_applied(index).await;
-    }
+        Some(())
+    };
+    tokio::time::timeout(node.config.barrier_max(), reported).await == Ok(Some(()))
 }
 
 #[cfg(test)]

@@ -88,12 +88,14 @@ impl Membership {
                 why,
             })?;
             let plan = judge(address, &hello, self.node.identity.cluster_id(), &answer)?;
+            let machines = self.node.machines().into_iter();
+            let of_devices: usize = machines.map(|one| one.read().retained().len()).sum();
             let meta = self.node.meta.read();
             if meta.members().len() > 1 {
                 return Err(JoinError::NotAlone(meta.members().len()));
             }
             Ok(JoinPlan {
-                retained: meta.retained().len(),
+                retained: meta.retained().len() + of_devices,
                 ..plan
             })
         })

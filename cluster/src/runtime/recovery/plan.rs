@@ -278,6 +278,7 @@ fn read_local(node: &Node) -> Result<Local, RecoveryError> {
             let (machine, voters) = newest(node, id, running, empty)?;
             let state = machine.read();
             local.is_restoring |= state.is_restoring();
+            local.retained += state.retained().len() as u64;
             plan.sessions = state.sessions().len() as u64;
             plan.messages = state.sessions().counts().queued();
             (plan.time_ms, plan.bytes, plan.voters) = (state.time_ms(), state.bytes(), voters);

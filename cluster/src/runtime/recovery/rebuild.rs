@@ -77,6 +77,7 @@ async fn build(config: &Config, old_store: &Store, staging: &Path) -> Result<(),
     let start = old.start_above();
     meta.recover(founder, start.index);
     let groups: Vec<GroupId> = meta.read().placement().keys().copied().collect();
+    let (mut machines, mut lanes) = (Vec::new(), Vec::new());
     let (dir, memory) = (staging.join("payloads"), config.queue_memory_bytes);
     let payloads = PayloadDir::open(dir, memory, FatalSignal::new())?;
     for group in groups {
@@ -85,6 +86,11 @@ async fn build(config: &Config, old_store: &Store, staging: &Path) -> Result<(),
             old.replay(group, &machine).map_err(failed(group))?;
         }
         machine.recover(start.index);
+        lanes.extend(machine.read().wanted_lanes());
+        machines.push((group, machine));
+    }
+    for (group, machine) in machines {
+        machine.recover_lanes(group, &lanes);
         let nodes = machine.read().proposers();
         meta.recover_group(group, nodes, machine.read().wanted_routes());
         let seeded = new.seed(group, start, id, info.clone(), &machine).await;

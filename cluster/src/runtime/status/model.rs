@@ -32,6 +32,8 @@ pub struct NodeStatus {
     pub name: String,
     /// The member's advertised address.
     pub address: String,
+    /// The zone that the member names, if the cluster has zones.
+    pub zone: Option<String>,
     /// The member's latest incarnation.
     pub incarnation: u64,
     /// Up or Down.
@@ -102,6 +104,8 @@ pub struct Status {
     pub nodes: Vec<NodeStatus>,
     /// All groups with a local replica.
     pub groups: Vec<GroupStatus>,
+    /// The voters of every group. While they change, a group has two entries, and needs a majority of each.
+    pub voters: Vec<(GroupId, Vec<NodeId>)>,
     /// The groups whose local replica has not caught up in this incarnation.
     pub behind: Vec<GroupId>,
     /// The groups that have lacked a voter since this node came Up, and are getting one.

@@ -35,6 +35,8 @@ pub struct View<'a> {
     /// The session groups for which no node confirms a quorum.
     pub without_quorum: &'a [GroupId],
     pub placement: &'a BTreeMap<GroupId, ReplicaSet>,
+    /// The leaving members that cannot go on, each with the reason.
+    pub held_back: &'a [(NodeId, String)],
     /// Set if this node's disk is full: the free bytes and the required free bytes.
     pub full: Option<(u64, u64)>,
 }
@@ -290,9 +292,13 @@ impl View<'_> {
             if node.leaving {
                 let sets = self.placement.values();
                 let left = sets.filter(|set| set.members.contains(&node.id)).count();
-                let how_far = match left {
-                    0 => "it holds no replica any more, and ends when its clients are gone".into(),
-                    _ => format!("{left} of its replicas have to move first"),
+                let held_back = self.held_back.iter().find(|(id, _)| *id == node.id);
+                let how_far = match (held_back, left) {
+                    (Some((_, why)), _) => why.clone(),
+                    (None, 0) => {
+                        "it holds no replica any more, and ends when its clients are gone".into()
+                    }
+                    (None, _) => format!("{left} of its replicas have to move first"),
                 };
                 problems.push(format!(
                     "node {name} is leaving the cluster: {how_far}; keep it running, or cancel with `flotte ctl leave --stay {name}`"
@@ -384,6 +390,7 @@ mod tests {
             id: NodeId(id),
             name: format!("n{id}"),
             address: format!("n{id}.example:7883"),
+            zone: None,
             incarnation: 1,
             up: true,
             since_ms: NOW - 3_723_000,
@@ -438,6 +445,7 @@ mod tests {
                 ..ReplicaSet::default()
             };
             let view = View {
+                held_back: &[],
                 me: NodeId(3),
                 now_ms: NOW,
                 state: self.state,

@@ -9,7 +9,8 @@ use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
 
 use super::model::{GroupStatus, NodeStatus, State, Status};
-use super::problems::View;
+use super::problems::{View, groups_named};
+use crate::runtime::devices;
 use crate::runtime::members::catching_up::{behind, growing};
 use crate::runtime::members::probes::Membership;
 use crate::runtime::members::voter_change::LAG_MAX;
@@ -26,6 +27,8 @@ impl Reporter {
     pub fn status(&self) -> Status {
         let (node, life) = (&self.node, self.node.life());
         let (nodes, groups) = (self.node_statuses(), self.group_statuses());
+        let (devices, devices_memory) = devices::usage(node);
+        let voters = self.voters();
         let meta = node.meta.read();
         let (to_nodes, to_members) = meta.routes().counts();
         let mut status = Status {
@@ -43,10 +46,14 @@ impl Reporter {
             lease_left: Duration::from_nanos(node.lease.left_ns()),
             nodes,
             groups,
+            voters,
             routes: (to_nodes, to_members, meta.routes().count_group()),
-            retained: (meta.retained().len(), meta.retained().bytes()),
+            retained: (
+                meta.retained().len() + devices.messages as usize,
+                meta.retained().bytes() + devices.bytes,
+            ),
             retained_coming: meta.assembling(),
-            retained_memory: meta.retained().memory(),
+            retained_memory: meta.retained().memory() + devices_memory,
             retained_room: meta
                 .retained_room()
                 .map(|room| (meta.name_of(room.node), room.bytes)),
@@ -74,6 +81,7 @@ impl Reporter {
             id: *id,
             name: member.name.clone(),
             address: member.advertise.clone(),
+            zone: meta.zone_of(*id).map(str::to_owned),
             incarnation: member.incarnation,
             up: member.up,
             since_ms: self.node.meta.time().date_ms(member.since_ms),
@@ -88,6 +96,22 @@ impl Reporter {
         let mut nodes: Vec<NodeStatus> = meta.members().iter().map(node).collect();
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
         nodes
+    }
+
+    /// The voters of a session group come from the placement, because this node may have no replica of it.
+    fn voters(&self) -> Vec<(GroupId, Vec<NodeId>)> {
+        let status = self.node.meta_group.status();
+        let mut all: Vec<(GroupId, Vec<NodeId>)> = match &status.joint {
+            Some(joint) => [&joint.old, &joint.new]
+                .map(|ids| (GroupId::META, ids.iter().copied().collect()))
+                .into(),
+            None => vec![(GroupId::META, status.voters.to_vec())],
+        };
+        for (group, assigned) in self.node.meta.read().placement() {
+            all.extend([&assigned.members, &assigned.former].map(|ids| (*group, ids.clone())));
+        }
+        all.retain(|(_, ids)| !ids.is_empty());
+        all
     }
 
     fn group_statuses(&self) -> Vec<GroupStatus> {
@@ -115,6 +139,7 @@ impl Reporter {
     fn problems(&self, status: &Status) -> Vec<String> {
         let placement = self.node.meta.read().placement().clone();
         let view = View {
+            held_back: &self.membership.held_back(),
             me: self.node.id,
             now_ms: wall_ms(),
             state: status.state,
@@ -140,7 +165,24 @@ impl Reporter {
         let failure =
             failure.map(|why| format!("{why}; mend that, then repeat `flotte ctl recover`"));
         let urgent = [fatal, failure, self.membership.rival()].into_iter();
-        urgent.flatten().chain(view.problems()).collect()
+        let problems = urgent.flatten().chain(view.problems());
+        problems.chain(self.unfit_groups()).collect()
+    }
+
+    /// One sentence for each member that has refused a replica.
+    fn unfit_groups(&self) -> Vec<String> {
+        let meta = self.node.meta.read();
+        let members = meta.members().values();
+        let short = members.filter(|one| one.up && !one.unfit_groups.is_empty());
+        let sentence = |one: &flotte_proto::Member| {
+            let groups: Vec<GroupId> = one.unfit_groups.iter().copied().map(GroupId).collect();
+            format!(
+                "node {} has too little disk for a replica of {}: make room on the volume of its data directory; its log says how much",
+                one.name,
+                groups_named(&groups)
+            )
+        };
+        short.map(sentence).collect()
     }
 
     /// Describes why this node has no lease.
@@ -177,6 +219,7 @@ impl Reporter {
         let status = self.status();
         let placement = self.node.meta.read().placement().clone();
         look(&View {
+            held_back: &[],
             me: self.node.id,
             now_ms: wall_ms(),
             state: status.state,

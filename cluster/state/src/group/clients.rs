@@ -1,10 +1,12 @@
 //! The clients of a session group by client id, with their snapshot size and the usage per user. It has no lifecycle logic.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use flotte_cluster_base::id::{NodeId, NodeRef};
+use flotte_mqtt::cow_map::CowMap;
 use flotte_proto::{Open, OutboxMessage};
 use prost::Message;
 
@@ -49,10 +51,11 @@ impl Client {
         self.offline_since_ms.is_none()
     }
 
-    /// Notes in the will the meta index at which the connection ended.
-    pub(super) fn hold_will(&mut self, ended_index: u64) {
+    /// Notes in the will the meta index and the time at which the connection ended.
+    pub(super) fn hold_will(&mut self, ended_index: u64, ended_ms: u64) {
         if let Some(will) = &mut self.will {
             will.ended_index = ended_index;
+            will.ended_ms = ended_ms;
         }
     }
 
@@ -63,19 +66,22 @@ impl Client {
     }
 }
 
+/// The ids are copied, because a slice would keep the whole command in memory.
+pub(super) type ClientMap = CowMap<Box<[u8]>, Arc<Client>>;
+
 /// Maps client ids to clients.
 #[derive(Debug, Default)]
 pub struct Clients {
-    /// The ids are copied, because a slice would keep the whole command in memory. The records are boxed, because the nodes of
-    /// the tree are often half empty.
-    all: BTreeMap<Box<[u8]>, Box<Client>>,
+    all: ClientMap,
+    /// The number of clients of each home; never 0.
+    homes: BTreeMap<NodeRef, usize>,
     bytes: u64,
     users: Arc<Users>,
 }
 
 impl Clients {
     pub fn get(&self, id: &[u8]) -> Option<&Client> {
-        self.all.get(id).map(Box::as_ref)
+        self.all.get(id).map(Arc::as_ref)
     }
 
     pub fn insert(&mut self, id: &[u8], mut client: Client) {
@@ -83,11 +89,20 @@ impl Clients {
         self.bytes += bytes_of(id, client.will.as_deref());
         let usage = usage_of(id, &client);
         client.user = self.users.add(client.user.take(), usage);
-        self.all.insert(id.into(), Box::new(client));
+        if let Some(home) = client.home {
+            *self.homes.entry(home).or_default() += 1;
+        }
+        self.all.insert(id.into(), Arc::new(client));
     }
 
     pub fn remove(&mut self, id: &[u8]) -> Option<Client> {
-        let client = *self.all.remove(id)?;
+        let client = Arc::unwrap_or_clone(self.all.remove(id)?.1);
+        if let Some(Entry::Occupied(mut count)) = client.home.map(|home| self.homes.entry(home)) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
         self.bytes -= bytes_of(id, client.will.as_deref());
         self.users
             .remove(client.user.as_deref(), usage_of(id, &client));
@@ -100,16 +115,24 @@ impl Clients {
 
     /// Iterates in order over the clients whose ids sort after `id`.
     pub fn after(&self, id: &[u8]) -> impl Iterator<Item = (&[u8], &Client)> {
-        let behind = (Bound::Excluded(id), Bound::Unbounded);
-        let all = self.all.range::<[u8], _>(behind);
+        let all = self.all.iter_from(Bound::Excluded(id));
         all.map(|(id, client)| (&**id, &**client))
     }
 
     /// Like [`Clients::after`], but includes `id`.
     pub fn starting_at(&self, id: &[u8]) -> impl Iterator<Item = (&[u8], &Client)> {
-        let from = (Bound::Included(id), Bound::Unbounded);
-        let all = self.all.range::<[u8], _>(from);
+        let all = self.all.iter_from(Bound::Included(id));
         all.map(|(id, client)| (&**id, &**client))
+    }
+
+    /// The homes, each with the number of its clients.
+    pub fn homes(&self) -> impl Iterator<Item = (NodeRef, usize)> {
+        self.homes.iter().map(|(home, count)| (*home, *count))
+    }
+
+    /// Returns a point-in-time copy, which shares the clients with the state.
+    pub(super) fn freeze(&self) -> ClientMap {
+        self.all.clone()
     }
 
     #[cfg(any(test, feature = "testing"))]

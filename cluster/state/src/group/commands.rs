@@ -3,12 +3,13 @@
 use bytes::Bytes;
 use flotte_cluster_backup::check;
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_proto::SessionCommand;
 use flotte_proto::session_command::Command;
+use flotte_proto::{SessionCommand, Subscribe};
 use prost::Message;
 
 use super::sessions::parse;
 use crate::entries::{InvalidCommand, unknown_command};
+use crate::meta::parse_topic;
 
 /// Decodes and validates a command for a log entry of feature level `level`.
 pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, InvalidCommand> {
@@ -26,17 +27,31 @@ pub fn read_command(command: Bytes, level: FeatureLevel) -> Result<Command, Inva
 /// Validates a command independently of the state. Replicas of all versions must agree here on which commands are void.
 fn check(command: &Command) -> Result<(), String> {
     match command {
-        Command::Subscribe(subscribe) => {
-            let mut filters = subscribe.set.iter().map(|one| one.filter.clone());
-            filters.try_for_each(|filter| parse(filter).map(drop))
+        Command::Subscribe(subscribe) => check_filters(subscribe),
+        Command::DeviceSubscribe(own) => own.subscribe.iter().try_for_each(check_filters),
+        Command::DeviceRetain(device) => {
+            let message = device.retain.as_ref().and_then(|one| one.message.as_ref());
+            parse_topic(message.ok_or("Retain without message")?.topic.clone()).map(drop)
         }
-        Command::JoinShare(join) => match parse(join.share.clone())?.share {
-            Some(_) => Ok(()),
-            None => Err("a shared subscription without a name".into()),
-        },
+        Command::JoinShare(join) => check_share(&join.share),
+        Command::SetLane(order) => {
+            check_share(&order.share.as_ref().ok_or("SetLane without a share")?.share)
+        }
         Command::Restore(restore) => check::command(restore),
         _ => Ok(()),
     }
+}
+
+fn check_share(text: &Bytes) -> Result<(), String> {
+    match parse(text.clone())?.share {
+        Some(_) => Ok(()),
+        None => Err("a shared subscription without a name".into()),
+    }
+}
+
+fn check_filters(subscribe: &Subscribe) -> Result<(), String> {
+    let mut filters = subscribe.set.iter().map(|one| one.filter.clone());
+    filters.try_for_each(|filter| parse(filter).map(drop))
 }
 
 /// The feature level that introduced a command. In an entry of a lower level the command is void, as it is for older versions.
@@ -63,6 +78,8 @@ fn required_level(command: &Command) -> FeatureLevel {
         | Command::LeaveShare(_)
         | Command::Moved(_) => FeatureLevel::DURABLE_SESSIONS,
         Command::Restore(_) => FeatureLevel::BACKUPS,
+        Command::DeviceRetain(_) | Command::DeviceSubscribe(_) => FeatureLevel::DEVICE_TOPICS,
+        Command::AskLane(_) | Command::SetLane(_) => FeatureLevel::LANES,
         Command::ChangeWill(_) => FeatureLevel::WILL_CHANGES,
         Command::ApplyQueueRules(_) | Command::GiveWay(_) | Command::RefusePublish(_) => {
             FeatureLevel::EXACT_QUEUES

@@ -1,25 +1,24 @@
 //! The state of a session group behind a lock. Consensus applies entries to it, and the leader's runtime reads it.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read, Write};
+use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeRef};
 use flotte_cluster_base::machine::{Fatal, FrozenState, Machine, RestoreError};
-use flotte_proto::{AssemblyRecord, GroupRecord};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
+use super::frozen::Frozen;
 use super::pending_kicks::Ended;
 use super::queue_watchers::QueueWatchers;
-use super::records::{Restoring, assembly_records, whole};
+use super::records::Restoring;
 use super::remote_polls::RemotePolls;
-use super::sessions::{BacklogSum, FrozenSession, PayloadDir, Unwanted, Watch, Written};
+use super::sessions::{BacklogSum, PayloadDir, Unwanted, Watch};
 use super::state::{Effects, GroupState};
 use super::users::Users;
-use crate::assemblies::Held;
 use crate::entries::VoidLog;
 use crate::snapshot;
 use crate::state_time::StateTime;
@@ -28,7 +27,7 @@ use crate::state_time::StateTime;
 #[derive(Debug)]
 pub struct GroupMachine {
     group: GroupId,
-    /// Apply takes the write lock for one entry at a time. A snapshot holds the read lock for longer, which blocks apply.
+    /// Apply takes the write lock for one entry at a time.
     pub(super) state: RwLock<GroupState>,
     time: Arc<StateTime>,
     /// A copy of the state's last epoch, for readers that must not wait for the state lock.
@@ -220,21 +219,7 @@ impl Machine for GroupMachine {
     }
 
     fn freeze(&self) -> Box<dyn FrozenState> {
-        let state = self.state.read();
-        let (mut empty_sessions, mut sessions) = (snapshot::Encoded::default(), Vec::new());
-        for session in state.frozen_sessions() {
-            match session.is_empty_session() {
-                true => empty_sessions.push(&session.into_head()),
-                false => sessions.push(session),
-            }
-        }
-        Box::new(Frozen {
-            records: state.client_records(),
-            assemblies: state.assemblies.records().collect(),
-            empty_sessions,
-            sessions,
-            written: Written::new(self.payloads.clone()),
-        })
+        Box::new(Frozen::of(&self.state.read(), self.payloads.clone()))
     }
 
     fn live_bytes(&self) -> u64 {
@@ -250,34 +235,13 @@ impl Machine for GroupMachine {
         self.last_epoch.store(state.last_epoch(), Ordering::Release);
         *self.backlog.lock() = state.backlog();
         *self.users.write() = Arc::clone(state.users());
-        *self.state.write() = state;
+        let former = std::mem::replace(&mut *self.state.write(), state);
         self.followers.note_all();
         self.remote_polls.note_all();
         self.work.notify_one();
+        // Drop the old state outside the lock, because it may be large.
+        drop(former);
         Ok(())
-    }
-}
-
-/// A point-in-time copy of the state. It shares the messages and the append-only buffers of partial messages with the state.
-struct Frozen {
-    records: Vec<GroupRecord>,
-    assemblies: Vec<(AssemblyRecord, Held)>,
-    empty_sessions: snapshot::Encoded,
-    sessions: Vec<FrozenSession>,
-    written: Written,
-}
-
-impl FrozenState for Frozen {
-    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        let assemblies = self.assemblies.into_iter();
-        let assemblies = assemblies.flat_map(|(record, held)| assembly_records(record, held));
-        snapshot::write_records(self.records.into_iter().chain(assemblies), out)?;
-        self.empty_sessions.write(out)?;
-        let (mut written, mut writer) = (self.written, snapshot::Writer::new(out));
-        for session in self.sessions {
-            session.write(&mut written, &mut |record| writer.put(&whole(record)))?;
-        }
-        writer.finish()
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod clients;
 mod commands;
+mod frozen;
 mod machine;
 mod outbox;
 mod pending_kicks;
@@ -29,8 +30,10 @@ pub use queue_rules::{QueueOwner, QueueRules};
 pub use queue_watchers::{QueueWatcher, QueueWatchers};
 pub use sessions::{
     Absent, Backlog, BacklogSum, Captured, Counts, Largest, MOVES, PageSize, PayloadDir,
-    QueuedCopy, Sessions, ShareQueue, Shares, Stored, Sums, Unwanted, Watch, parse as parse_filter,
-    records_of,
+    QueuedCopy, Sessions, ShareQueue, Shares, Stored, Sums, Unwanted, Watch, lane_window,
+    parse as parse_filter, records_of,
 };
-pub use state::{GroupState, NEVER_S};
+pub use state::{
+    GroupState, NEVER_S, OrphanSearch, device_version, device_will_yields, index_of_version,
+};
 pub use users::{Usage, Users};

@@ -3,9 +3,10 @@
 //! The leader publishes them unless they are *held*. After a takeover by another node, a will is held until the previous owner
 //! reports how the connection ended. The messages of a connected client are held because the client's node publishes them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use flotte_mqtt::cow_map::CowMap;
 use flotte_proto::{OutboxMessage, ReturnedMessage, ReturnedMessages};
 use prost::Message;
 
@@ -59,10 +60,12 @@ impl Held {
     }
 }
 
+pub(super) type OutboxMap = CowMap<u64, OutboxEntry>;
+
 /// The messages by key. Keys increase and are never reused.
 #[derive(Debug, Default)]
 pub struct Outbox {
-    entries: BTreeMap<u64, OutboxEntry>,
+    entries: OutboxMap,
     /// An index of `entries` by client id and key.
     clients: BTreeSet<(Bytes, u64)>,
     pub(super) last_key: u64,
@@ -95,8 +98,13 @@ impl Outbox {
 
     /// All messages with a key below the floor are done.
     pub fn floor(&self) -> u64 {
-        let first = self.entries.first_key_value();
+        let first = self.entries.iter().next();
         first.map_or(self.last_key + 1, |(key, _)| *key)
+    }
+
+    /// Returns a point-in-time copy, which shares the messages with the state.
+    pub(super) fn freeze(&self) -> OutboxMap {
+        self.entries.clone()
     }
 
     pub(super) fn push(&mut self, entry: OutboxEntry) {
@@ -114,7 +122,7 @@ impl Outbox {
     }
 
     pub(super) fn take(&mut self, key: u64) -> Option<OutboxMessage> {
-        let entry = self.entries.remove(&key)?;
+        let (_, entry) = self.entries.remove(&key)?;
         self.clients.remove(&(entry.client, key));
         Some(entry.message)
     }
@@ -123,7 +131,7 @@ impl Outbox {
     pub(super) fn heard(&mut self, client: &Bytes, epoch: u64, discard: bool) -> bool {
         let awaits = |held: Held| held.unheard == Some(epoch);
         let mut keys = self.keys_of(client).into_iter();
-        let Some(key) = keys.find(|key| self.entries[key].held.is_some_and(awaits)) else {
+        let Some(key) = keys.find(|key| self.held(*key).is_some_and(awaits)) else {
             return false;
         };
         if discard {
@@ -188,7 +196,9 @@ impl Outbox {
                 returned.more = true;
                 break;
             }
-            let message = &self.entries[&key].message;
+            let Some(OutboxEntry { message, .. }) = self.entries.get(&key) else {
+                continue;
+            };
             let message = (!is_large(message)).then(|| message.clone());
             *budget = budget.saturating_sub(message.as_ref().map_or(0, OutboxMessage::encoded_len));
             returned.messages.push(ReturnedMessage {
@@ -228,8 +238,11 @@ impl Outbox {
     }
 
     fn is_unheard(&self, key: u64) -> bool {
-        let held = self.entries.get(&key).and_then(|entry| entry.held);
-        held.is_some_and(|held| held.unheard.is_some())
+        self.held(key).is_some_and(|held| held.unheard.is_some())
+    }
+
+    fn held(&self, key: u64) -> Option<Held> {
+        self.entries.get(&key)?.held
     }
 
     fn keys_of(&self, client: &Bytes) -> Vec<u64> {
@@ -240,7 +253,7 @@ impl Outbox {
     /// Panics if an invariant is broken. For tests.
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn check_invariants(&self) {
-        assert!(self.entries.keys().all(|key| *key <= self.last_key));
+        assert!(self.entries.iter().all(|(key, _)| *key <= self.last_key));
         assert_eq!(self.entries.len(), self.clients.len());
         for (client, key) in &self.clients {
             let entry = self.entries.get(key);

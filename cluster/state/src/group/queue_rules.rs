@@ -27,10 +27,10 @@ pub struct QueueRules(Vec<Rule>);
 
 #[derive(Debug)]
 struct Rule {
+    source: QueueRule,
     client: Option<Glob>,
     user: Option<Glob>,
     share: Option<Glob>,
-    limits: Option<QueueLimits>,
 }
 
 impl QueueRules {
@@ -40,15 +40,20 @@ impl QueueRules {
             client: glob(&rule.client),
             user: glob(&rule.user),
             share: glob(&rule.share),
-            limits: rule.limits,
+            source: rule.clone(),
         });
         Self(rules.collect())
+    }
+
+    /// Tells whether these are the rules that `new` was given.
+    pub(super) fn are(&self, rules: &[QueueRule]) -> bool {
+        self.0.iter().map(|rule| &rule.source).eq(rules)
     }
 
     /// Returns `limits` with the sizes and the policy of the owner's rule. The window stays: copies within it may have been sent.
     pub fn limit(&self, owner: QueueOwner<'_>, limits: QueueLimits) -> QueueLimits {
         let rule = self.0.iter().find(|rule| rule.matches(owner));
-        let ruled = rule.and_then(|rule| rule.limits).unwrap_or(limits);
+        let ruled = rule.and_then(|rule| rule.source.limits).unwrap_or(limits);
         QueueLimits {
             messages: ruled.messages,
             bytes: ruled.bytes,

@@ -68,6 +68,15 @@ impl QueueWatchers {
 
     /// Records that these clients have new messages. Clients without a follower on this node are ignored.
     pub fn note(&self, clients: Vec<Arc<[u8]>>) {
+        self.add(clients, 1);
+    }
+
+    /// Notifies a follower of a page that was fetched for it. That does not count as news.
+    pub fn note_page(&self, client: Arc<[u8]>) {
+        self.add(vec![client], 0);
+    }
+
+    fn add(&self, clients: Vec<Arc<[u8]>>, news: u64) {
         let mut state = self.state.lock();
         let state = &mut *state;
         let was_empty = state.waiting.is_empty();
@@ -75,7 +84,7 @@ impl QueueWatchers {
             let Some(following) = state.all.get_mut(&client) else {
                 continue;
             };
-            following.notifications += 1;
+            following.notifications += news;
             if !std::mem::replace(&mut following.waits, true) {
                 state.waiting.push(client);
             }

@@ -6,15 +6,16 @@ use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
 use flotte_proto::{
     AssemblyRecord, ClientRecord, GroupHead, GroupRecord, OutboxRecord, PendingKickRecord,
-    group_record,
+    group_record, meta_record,
 };
 
 use super::clients::Client;
 use super::outbox::{Held, OutboxEntry};
 use super::pending_kicks::Ended;
-use super::sessions::{FrozenSession, PayloadDir, Reading, take_large};
+use super::sessions::{PayloadDir, Reading, take_large};
 use super::state::{GroupState, node_ref, owner};
 use crate::assemblies::{self, Held as HeldParts, cut};
+use crate::meta::Retained;
 
 /// A state that is being restored from a snapshot.
 #[derive(Debug, Default)]
@@ -42,6 +43,7 @@ impl Restoring {
                 R::PayloadPart(_) => return Err("unexpected payload part".into()),
                 R::Message(message) => message.payload_bytes,
                 R::Outbox(outbox) => outbox.payload_bytes,
+                R::Retained(retained) => retained.payload_bytes,
                 R::Assembly(assembly) => assembly.held_bytes,
                 _ => 0,
             };
@@ -76,25 +78,16 @@ impl GroupState {
     /// Returns the whole state as snapshot records. Fails on a disk error.
     #[cfg(any(test, feature = "testing"))]
     pub fn records(&self) -> std::io::Result<Vec<GroupRecord>> {
-        let mut written = super::sessions::Written::default();
-        let (mut records, sessions) = (self.client_records(), self.frozen_sessions());
-        let assemblies = self.assemblies.records();
-        records.extend(assemblies.flat_map(|(record, held)| assembly_records(record, held)));
-        for session in sessions {
-            records.extend(session.records(&mut written)?);
-        }
+        let mut records = Vec::new();
+        super::frozen::Frozen::of(self, None).emit(|record| {
+            records.push(record);
+            Ok(())
+        })?;
         Ok(records)
     }
 
-    /// Point-in-time copies of the durable sessions and shared queues. Their records come last in a snapshot.
-    pub(super) fn frozen_sessions(&self) -> impl Iterator<Item = FrozenSession> {
-        let numbers = self.clients.iter().filter_map(|(_, client)| client.session);
-        let sessions = numbers.filter_map(|number| self.sessions.freeze(number));
-        sessions.chain(self.sessions.freeze_shares())
-    }
-
-    /// The records of everything except sessions and partial messages.
-    pub(super) fn client_records(&self) -> Vec<GroupRecord> {
+    /// The records of the small parts of the state. They are made while nothing is applied.
+    pub(super) fn small_records(&self) -> Vec<GroupRecord> {
         use group_record::Record as R;
         let head = GroupHead {
             index: self.index,
@@ -106,35 +99,6 @@ impl GroupState {
         };
         let mut records = vec![R::Head(head)];
         records.extend(self.ledger.records().map(R::Proposer));
-        records.extend(self.clients.iter().map(|(id, c)| {
-            R::Client(ClientRecord {
-                client: Bytes::copy_from_slice(id),
-                epoch: c.epoch,
-                owner: c.owner().map(|node| owner(node, c.epoch)),
-                home: c.home.map(|node| owner(node, c.epoch)),
-                expiry_s: c.expiry_s,
-                will: c.will.as_deref().cloned(),
-                offline_since_ms: c.offline_since_ms,
-                will_after_s: c.will_after_s,
-                user: c.user.as_deref().map(Into::into),
-                opened_by: c.opened_by.0,
-                unsettled_until_ms: c.unsettled_until_ms,
-            })
-        }));
-        records.extend(self.outbox.iter().flat_map(|(key, entry)| {
-            let mut message = entry.message.clone();
-            let apart = take_large(&mut message.payload);
-            let record = R::Outbox(OutboxRecord {
-                key,
-                client: entry.client.clone(),
-                message: Some(message),
-                epoch: entry.held.and_then(|held| held.unheard).unwrap_or(0),
-                held_until_ms: entry.held.map(|held| held.until_ms),
-                returned: entry.held.is_some_and(|held| held.returned),
-                payload_bytes: apart.len() as u64,
-            });
-            iter::once(record).chain(cut(apart).map(R::PayloadPart))
-        }));
         records.extend(self.pending_kicks.iter().map(|(ended, since_ms)| {
             R::PendingKick(PendingKickRecord {
                 home: Some(owner(ended.home, ended.epoch)),
@@ -143,7 +107,7 @@ impl GroupState {
             })
         }));
         records.extend(self.keys.records().map(R::Keys));
-        records.extend(self.fences.records().map(R::Fence));
+        records.extend(self.retained_keys.records().map(R::RetainedKeys));
         records.extend(self.sessions.counts_record().map(R::Counts));
         records.extend(self.sessions.shares().moves_record().map(R::Moves));
         records.into_iter().map(whole).collect()
@@ -175,6 +139,8 @@ impl GroupState {
                 };
                 self.pending_kicks.insert(ended, kick.since_ms);
             }
+            R::Retained(record) => self.restore_retained(record, apart)?,
+            R::RetainedKeys(record) => self.retained_keys.restore(record),
             R::Keys(record) => self.keys.restore(record),
             R::Fence(record) => self.fences.restore(&record),
             R::Counts(record) => self.sessions.restore_counts(&record),
@@ -243,10 +209,56 @@ impl GroupState {
     }
 }
 
+pub(super) fn client_record(id: &[u8], c: &Client) -> GroupRecord {
+    whole(group_record::Record::Client(ClientRecord {
+        client: Bytes::copy_from_slice(id),
+        epoch: c.epoch,
+        owner: c.owner().map(|node| owner(node, c.epoch)),
+        home: c.home.map(|node| owner(node, c.epoch)),
+        expiry_s: c.expiry_s,
+        will: c.will.as_deref().cloned(),
+        offline_since_ms: c.offline_since_ms,
+        will_after_s: c.will_after_s,
+        user: c.user.as_deref().map(Into::into),
+        opened_by: c.opened_by.0,
+        unsettled_until_ms: c.unsettled_until_ms,
+    }))
+}
+
+/// The record of a message in the outbox, followed by the parts of its payload if the payload is large.
+pub(super) fn outbox_records(key: u64, entry: &OutboxEntry) -> impl Iterator<Item = GroupRecord> {
+    use group_record::Record as R;
+    let mut message = entry.message.clone();
+    let apart = take_large(&mut message.payload);
+    let record = R::Outbox(OutboxRecord {
+        key,
+        client: entry.client.clone(),
+        message: Some(message),
+        epoch: entry.held.and_then(|held| held.unheard).unwrap_or(0),
+        held_until_ms: entry.held.map(|held| held.until_ms),
+        returned: entry.held.is_some_and(|held| held.returned),
+        payload_bytes: apart.len() as u64,
+    });
+    iter::once(record)
+        .chain(cut(apart).map(R::PayloadPart))
+        .map(whole)
+}
+
 pub(super) fn whole(record: group_record::Record) -> GroupRecord {
     GroupRecord {
         record: Some(record),
     }
+}
+
+/// The records of a retained message, as in the meta group.
+pub(super) fn retained_records(retained: &Retained) -> impl Iterator<Item = GroupRecord> + use<> {
+    crate::meta::retained_records(retained).filter_map(|one| match one.record? {
+        meta_record::Record::Retained(head) => Some(whole(group_record::Record::Retained(head))),
+        meta_record::Record::PayloadPart(part) => {
+            Some(whole(group_record::Record::PayloadPart(part)))
+        }
+        _ => None,
+    })
 }
 
 /// The records of a partial message: its header, then the parts received so far.

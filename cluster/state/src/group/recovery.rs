@@ -1,10 +1,10 @@
 //! Prepares the state of a session group for a new cluster, after the old cluster has lost its majority. Pure.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::replica::INDEX_STEP;
 use flotte_mqtt::topic::SubscriptionFilter;
-use flotte_proto::Wants;
+use flotte_proto::{SetLane, Wants};
 
 use super::machine::GroupMachine;
 use super::sessions::{SessionNo, parse};
@@ -18,8 +18,22 @@ impl GroupMachine {
         state.last_epoch = state.last_epoch.max(index);
         state.outbox.last_key = state.outbox.last_key.max(index);
         state.sessions.shares_mut().0.raise_keys(index);
+        state.sessions.shares_mut().0.reset_generations();
         // The groups may disagree on how far a restore is. A group that stayed closed would refuse its clients for ever.
         state.gate = Default::default();
+    }
+
+    /// Creates the lanes that the group lacks, because it was lost or its replica was behind. A message for a missing lane would
+    /// pass the queue by. Call it after [`GroupMachine::recover`], with the [`GroupState::wanted_lanes`] of all groups.
+    pub fn recover_lanes(&self, group: GroupId, orders: &[SetLane]) {
+        let state = &mut *self.state.write();
+        let index = state.index;
+        for order in orders {
+            let lane = order.share.as_ref().and_then(|head| head.lane);
+            if lane.is_some_and(|lane| lane.count >= group.0) {
+                state.sessions.shares_mut().0.open_lane(order, index);
+            }
+        }
     }
 }
 
@@ -38,17 +52,25 @@ impl GroupState {
         records.map(|record| NodeId(record.node_id)).collect()
     }
 
-    /// The routes that the group's sessions and shared queues need.
-    pub fn wanted_routes(&self) -> Vec<(SubscriptionFilter, Wants)> {
+    /// The lanes that the shared queues of this home group need in other groups.
+    pub fn wanted_lanes(&self) -> Vec<SetLane> {
+        let shares = self.sessions.shares().iter();
+        let with_lanes = shares.filter(|(_, wanted)| wanted.lanes > 0);
+        let orders = with_lanes.map(|(text, _)| self.lane_order(text.as_bytes()));
+        orders.collect()
+    }
+
+    /// The routes that the group's sessions and shared queues need, each with its number of lanes.
+    pub fn wanted_routes(&self) -> Vec<(SubscriptionFilter, Wants, u32)> {
         let mut routes = Vec::new();
-        let mut add = |text: &str, wants| {
+        let mut add = |text: &str, wants, lanes| {
             let filter = parse(Bytes::copy_from_slice(text.as_bytes()));
-            routes.extend(filter.map(|filter| (filter, wants)));
+            routes.extend(filter.map(|filter| (filter, wants, lanes)));
         };
         let sessions = &self.sessions;
-        sessions.for_some_wanted(0, usize::MAX, |text, wanted| add(text, wanted.wants));
+        sessions.for_some_wanted(0, usize::MAX, |text, wanted| add(text, wanted.wants, 0));
         for (text, wanted) in sessions.shares().iter() {
-            add(text, wanted.wants());
+            add(text, wanted.wants(), wanted.lanes);
         }
         routes
     }

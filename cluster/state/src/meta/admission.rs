@@ -101,6 +101,9 @@ impl MetaState {
                 "{name:?} is the last member that stays: there is nobody to leave its sessions to"
             ));
         }
+        if let Some(why) = self.needs_zone_of(id, leaving) {
+            return Some(why);
+        }
         // Expel one member at a time: a group may not survive losing both, and each request was checked without the other.
         let (_, expelled) = others.find(|(_, other)| leaving.expel && other.expelled)?;
         let name = &expelled.name;

@@ -47,7 +47,11 @@ fn required_level(command: &Command) -> FeatureLevel {
         | Command::RetainPart(_) => FeatureLevel::FIRST,
         Command::SetGroupRoute(_) => FeatureLevel::DURABLE_SESSIONS,
         Command::Restore(_) => FeatureLevel::BACKUPS,
+        Command::ChangeDeviceTopics(_) => FeatureLevel::DEVICE_TOPICS,
         Command::AddBan(_) | Command::RemoveBan(_) => FeatureLevel::BANS,
+        Command::SetZone(_) | Command::SetUnfitGroups(_) | Command::Reshape(_) => {
+            FeatureLevel::ZONES
+        }
         Command::SetRetainedRoom(_) => FeatureLevel::EXACT_QUEUES,
     }
 }
@@ -90,7 +94,7 @@ fn check_found(found: &Found) -> Result<(), String> {
     }
 }
 
-pub(super) fn parse_topic(bytes: Bytes) -> Result<TopicName, String> {
+pub(crate) fn parse_topic(bytes: Bytes) -> Result<TopicName, String> {
     let text = ByteStr::try_from(bytes).map_err(|e| format!("topic: {e}"))?;
     TopicName::parse(text).map_err(|e| format!("topic: {e}"))
 }

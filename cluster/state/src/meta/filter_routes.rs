@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use super::shares::Shares;
 
 /// The routes of one filter as the tree stores them; never empty.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) enum FilterRoutes {
     Node(NodeRoute),
     Group(GroupRoute),
@@ -17,7 +17,7 @@ pub(super) enum FilterRoutes {
 }
 
 /// The routes of one filter in their general form.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct RouteLists {
     /// Nodes with subscriptions.
     pub nodes: SmallVec<[NodeRoute; 1]>,
@@ -35,6 +35,8 @@ pub(super) struct NodeRoute {
     pub qos0_only: bool,
     /// The meta index that set the route.
     pub index: u64,
+    /// Tells whether the route is stale: see `node_counts`.
+    pub generation: u32,
 }
 
 /// A route to a session group whose durable sessions have subscribed to a filter.
@@ -105,6 +107,7 @@ mod tests {
             node: NodeRef::new(1, 1),
             qos0_only: true,
             index: 7,
+            generation: 0,
         };
         let group = GroupRoute {
             group: GroupId(1),

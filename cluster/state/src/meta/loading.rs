@@ -6,7 +6,7 @@ use flotte_proto::restore::Command;
 use flotte_proto::{BackupMessage, Restore, RestoreReply, RestoreStep, RetainedMessage};
 
 use super::commands::parse_topic;
-use super::retained::Retained;
+use super::retained::{Retained, RetainedSet};
 use super::state::MetaState;
 use crate::backup::gate::{RETAINED_INDEX, refused, step_of};
 use crate::backup::message;
@@ -32,26 +32,34 @@ impl MetaState {
         }
         match (step_of(&restore), restore.command) {
             (Some(RestoreStep::Clear), _) => {
-                let removed = self.clear_loaded();
+                let removed = self.retained.clear_loaded();
                 self.gate.reply(removed)
             }
             (Some(_), _) => self.gate.reply(self.retained.len()),
-            (None, Some(Command::Retained(one))) => self.load_retained(one).unwrap_or_else(refused),
+            (None, Some(Command::Retained(one))) => {
+                let topic = str::from_utf8(&one.topic).unwrap_or_default();
+                let is_admitted = self.devices.admit(topic);
+                let loaded = is_admitted.then(|| self.retained.load(one, self.time_ms));
+                loaded.flatten().unwrap_or_else(refused)
+            }
             (None, _) => refused(),
         }
     }
+}
 
+impl RetainedSet {
     /// Removes some restored messages and returns their number. What clients have retained meanwhile stays.
-    fn clear_loaded(&mut self) -> usize {
-        let all = self.retained.tree().iter();
+    pub(crate) fn clear_loaded(&mut self) -> usize {
+        let all = self.tree().iter();
         let loaded = all.filter(|one| one.index() == RETAINED_INDEX);
         let topics = loaded.filter_map(|one| parse_topic(Bytes::copy_from_slice(one.topic())).ok());
         let topics: Vec<_> = topics.take(CLEARED_MAX).collect();
-        topics.iter().for_each(|topic| self.retained.remove(topic));
+        topics.iter().for_each(|topic| self.remove(topic));
         topics.len()
     }
 
-    fn load_retained(&mut self, one: BackupMessage) -> Option<RestoreReply> {
+    /// Returns `None` if the message is invalid.
+    pub(crate) fn load(&mut self, one: BackupMessage, now_ms: u64) -> Option<RestoreReply> {
         let message = RetainedMessage {
             topic: one.topic,
             qos: one.qos,
@@ -61,14 +69,14 @@ impl MetaState {
             expires_at_ms: one.expires_at_ms,
             held_will: false,
         };
-        let retained = Retained::new(&message, RETAINED_INDEX, one.since_ms.min(self.time_ms))?;
+        let retained = Retained::new(&message, RETAINED_INDEX, one.since_ms.min(now_ms))?;
         let mut reply = RestoreReply::default();
-        if retained.left_ms(self.time_ms) == Some(0) {
+        if retained.left_ms(now_ms) == Some(0) {
             reply.expired = 1;
-        } else if self.retained.tree().get_named_as(&retained).is_some() {
+        } else if self.tree().get_named_as(&retained).is_some() {
             reply.displaced = 1;
         } else {
-            self.retained.insert(retained);
+            self.insert(retained);
         }
         Some(reply)
     }

@@ -1,7 +1,7 @@
 //! The meta state behind a lock. Consensus applies entries to it, and the workers read it.
 
 use std::hash::{BuildHasher, Hasher};
-use std::io::{self, Read, Write};
+use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,14 +9,10 @@ use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::machine::{Fatal, FrozenState, Machine, RestoreError};
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
-use flotte_proto::AssemblyRecord;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
 
-use super::records::{assembly_records, retained_records};
-use super::retained::Retained;
 use super::state::{Effects, MetaState};
-use crate::assemblies::Held;
 use crate::entries::VoidLog;
 use crate::snapshot;
 use crate::state_time::StateTime;
@@ -25,6 +21,8 @@ use crate::state_time::StateTime;
 const RETAINED_OVERHEAD: u64 = 32;
 /// The number of branch counters. A topic's first level is hashed to one of them.
 const BRANCHES: usize = 256;
+/// One step of a sweep looks at this many nodes of the tree, which takes about a millisecond.
+const SWEEP_STEP: usize = 2_000;
 
 /// Counts route changes per branch of the topic tree, so that cached matches of unchanged branches stay valid.
 #[derive(Debug)]
@@ -174,6 +172,16 @@ impl MetaMachine {
         self.new_bans.notified().await;
     }
 
+    /// Frees some routes of nodes that are gone. Returns `true` if more are left. Only a change of the membership adds such routes.
+    pub fn sweep(&self) -> bool {
+        if !self.read().routes.has_stale() {
+            return false;
+        }
+        let routes = &mut self.state.write().routes;
+        routes.sweep(SWEEP_STEP);
+        routes.has_stale()
+    }
+
     fn publish(&self, effects: &Effects) {
         if effects.bans {
             self.new_bans.notify_one();
@@ -212,14 +220,7 @@ impl Machine for MetaMachine {
     }
 
     fn freeze(&self) -> Box<dyn FrozenState> {
-        let state = self.state.read();
-        let mut records = snapshot::Encoded::default();
-        state.records_but_retained(|record| records.push(&record));
-        Box::new(Frozen {
-            records,
-            assemblies: state.assemblies.records().collect(),
-            retained: state.retained().tree().iter().cloned().collect(),
-        })
+        Box::new(self.state.read().freeze())
     }
 
     fn live_bytes(&self) -> u64 {
@@ -246,28 +247,6 @@ impl Machine for MetaMachine {
             ..Effects::default()
         });
         Ok(())
-    }
-}
-
-/// A point-in-time copy of the state. It shares the immutable retained messages and the append-only buffers of partial messages.
-struct Frozen {
-    records: snapshot::Encoded,
-    assemblies: Vec<(AssemblyRecord, Held)>,
-    retained: Vec<Retained>,
-}
-
-impl FrozenState for Frozen {
-    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        let Self {
-            records,
-            assemblies,
-            retained,
-        } = *self;
-        records.write(out)?;
-        let assemblies = assemblies.into_iter();
-        let assemblies = assemblies.flat_map(|(record, data)| assembly_records(record, data));
-        snapshot::write_records(assemblies, out)?;
-        snapshot::write_records(retained.iter().flat_map(retained_records), out)
     }
 }
 

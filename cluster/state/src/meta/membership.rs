@@ -1,56 +1,14 @@
-//! Applies joins and removals of members, and changes to the placement of session groups.
+//! Applies joins and removals of members.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
+use flotte_cluster_base::id::{NodeId, NodeRef};
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_proto::{Forget, Join, Leaving, Member, Place, Placement, RefusedReply, Settled};
+use flotte_proto::{Forget, Join, Leaving, Member, RefusedReply, SetUnfitGroups};
 use prost::Message;
 
 use super::state::{Effects, MetaState};
 
-/// Where the replicas of a session group should be.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ReplicaSet {
-    /// The nodes that should hold a replica.
-    pub members: Vec<NodeId>,
-    /// The initial members. Each of them creates the group with exactly this list.
-    pub first: Vec<NodeId>,
-    /// The group has not yet changed its own members to match.
-    pub moving: bool,
-}
-
-impl From<Placement> for ReplicaSet {
-    fn from(placement: Placement) -> ReplicaSet {
-        let members = ids(placement.members);
-        let first = match placement.first.is_empty() {
-            true => members.clone(),
-            false => ids(placement.first),
-        };
-        ReplicaSet {
-            members,
-            first,
-            moving: placement.moving,
-        }
-    }
-}
-
-impl ReplicaSet {
-    pub(super) fn record(&self, group: GroupId) -> Placement {
-        let numbers = |ids: &[NodeId]| ids.iter().map(|id| id.0).collect();
-        Placement {
-            group: group.0,
-            members: numbers(&self.members),
-            first: numbers(&self.first),
-            moving: self.moving,
-        }
-    }
-}
-
-fn ids(numbers: Vec<u64>) -> Vec<NodeId> {
-    numbers.into_iter().map(NodeId).collect()
-}
-
-fn refused(reason: String) -> Bytes {
+pub(super) fn refused(reason: String) -> Bytes {
     RefusedReply { reason }.encode_to_vec().into()
 }
 
@@ -67,6 +25,7 @@ impl MetaState {
             self.remove_member(old);
         }
         let (since_index, since_ms) = (self.index, self.time_ms);
+        let is_new = !self.members.contains_key(&id);
         self.members.entry(id).or_insert_with(|| Member {
             node_id: id.0,
             name: join.name,
@@ -77,6 +36,37 @@ impl MetaState {
             ..Member::default()
         });
         self.raise_level();
+        if is_new {
+            self.set_zone(id, join.zone);
+        }
+        Bytes::new()
+    }
+
+    /// The zone of a member, if it names one.
+    pub fn zone_of(&self, id: NodeId) -> Option<&str> {
+        let zone = self.members.get(&id).map(|member| member.zone.as_str());
+        zone.filter(|zone| !zone.is_empty())
+    }
+
+    /// Does nothing below the level of zones: replicas of older versions would not store the zone.
+    pub(super) fn set_zone(&mut self, id: NodeId, zone: String) {
+        if self.level >= FeatureLevel::ZONES
+            && let Some(member) = self.members.get_mut(&id)
+        {
+            member.zone = zone;
+        }
+    }
+
+    pub(super) fn set_unfit_groups(
+        &mut self,
+        id: NodeId,
+        unfit: SetUnfitGroups,
+        effects: &mut Effects,
+    ) -> Bytes {
+        if let Some(member) = self.members.get_mut(&id) {
+            member.unfit_groups = unfit.groups;
+            effects.membership = true;
+        }
         Bytes::new()
     }
 
@@ -151,44 +141,10 @@ impl MetaState {
     }
 
     fn remove_member(&mut self, id: NodeId) {
-        self.routes.remove_node(NodeRef {
-            node: id,
-            incarnation: u64::MAX,
-        });
+        self.routes.remove_node(id);
         self.assemblies.drop_of(id);
         self.members.remove(&id);
         self.ledger.forget(id);
         self.refused.insert(id);
-    }
-
-    /// Applies a placement step that changes one replica. The previous move must be complete, unless it cannot complete because
-    /// it involves a node that is no longer a member.
-    pub(super) fn place(&mut self, place: Place) -> bool {
-        let (from, members) = (ids(place.from), ids(place.members));
-        let come = members.iter().filter(|id| !from.contains(id)).count();
-        let go = from.iter().filter(|id| !members.contains(id)).count();
-        let is_lost = from.iter().any(|id| !self.members.contains_key(id));
-        let Some(assigned) = self.placement.get_mut(&GroupId(place.group)) else {
-            return false;
-        };
-        let is_step = come <= 1 && go <= 1 && come + go > 0 && !members.is_empty();
-        if assigned.moving && !is_lost || assigned.members != from || !is_step {
-            return false;
-        }
-        assigned.members = members;
-        assigned.moving = true;
-        true
-    }
-
-    pub(super) fn settled(&mut self, settled: Settled) -> bool {
-        let members = ids(settled.members);
-        let assigned = self.placement.get_mut(&GroupId(settled.group));
-        match assigned.filter(|assigned| assigned.moving && assigned.members == members) {
-            Some(assigned) => {
-                assigned.moving = false;
-                true
-            }
-            None => false,
-        }
     }
 }

@@ -1,17 +1,24 @@
 //! Converts the state of group 0 to and from snapshot records. Large payloads are split into parts, so that neither the writer
 //! nor the reader holds a payload twice in memory.
 
+use std::convert::Infallible;
+use std::io::{self, Write};
 use std::iter;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_base::machine::FrozenState;
+use flotte_mqtt::topic::NameTree;
 use flotte_proto::{AssemblyRecord, MetaHead, MetaRecord, RetainedRecord, meta_record};
 
 use super::commands::parse_topic;
 use super::retained::{Retained, RetainedSet};
+use super::routes::FrozenRoutes;
 use super::state::MetaState;
 use crate::assemblies::{self, Held, cut};
+use crate::fences::FrozenFences;
+use crate::snapshot;
 
 /// A partly restored payload, and the record that it belongs to.
 #[derive(Debug)]
@@ -26,20 +33,65 @@ enum Of {
     Assembly(AssemblyRecord),
 }
 
+/// A point-in-time copy of the state. It shares the fences, the routes, the retained messages and the buffers of partial messages with the
+/// state. They become records only when the snapshot is written.
+pub(super) struct Frozen {
+    records: Vec<MetaRecord>,
+    fences: FrozenFences,
+    routes: FrozenRoutes,
+    assemblies: Vec<(AssemblyRecord, Held)>,
+    retained: NameTree<Retained>,
+}
+
+impl Frozen {
+    fn emit<E>(self, mut put: impl FnMut(MetaRecord) -> Result<(), E>) -> Result<(), E> {
+        self.records.into_iter().try_for_each(&mut put)?;
+        for fence in self.fences.records() {
+            put(whole(meta_record::Record::Fence(fence)))?;
+        }
+        self.routes
+            .emit(|route| put(whole(meta_record::Record::Route(route))))?;
+        for (record, held) in self.assemblies {
+            assembly_records(record, held).try_for_each(&mut put)?;
+        }
+        self.retained
+            .iter()
+            .flat_map(retained_records)
+            .try_for_each(put)
+    }
+}
+
+impl FrozenState for Frozen {
+    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        let mut writer = snapshot::Writer::new(out);
+        self.emit(|record| writer.put(&record))?;
+        writer.finish()
+    }
+}
+
 impl MetaState {
     /// The whole state as records.
     pub fn records(&self) -> Vec<MetaRecord> {
-        let retained = self.retained.tree().iter().flat_map(retained_records);
-        let assemblies = self.assemblies.records();
-        let assemblies = assemblies.flat_map(|(record, data)| assembly_records(record, data));
         let mut records = Vec::new();
-        self.records_but_retained(|record| records.push(record));
-        records.extend(assemblies.chain(retained));
+        let Ok(()) = self.freeze().emit(|record| {
+            records.push(record);
+            Ok::<(), Infallible>(())
+        });
         records
     }
 
-    /// Emits the records of everything except retained and partial messages. A snapshot converts those messages one at a time.
-    pub fn records_but_retained(&self, mut take: impl FnMut(MetaRecord)) {
+    pub(super) fn freeze(&self) -> Frozen {
+        Frozen {
+            records: self.small_records(),
+            fences: self.fences.freeze(),
+            routes: self.routes.freeze(),
+            assemblies: self.assemblies.records().collect(),
+            retained: self.retained.tree().clone(),
+        }
+    }
+
+    /// The records of the small parts of the state. They are made while nothing is applied.
+    fn small_records(&self) -> Vec<MetaRecord> {
         use meta_record::Record as R;
         let head = MetaHead {
             cluster_id: self.cluster_id,
@@ -56,11 +108,10 @@ impl MetaState {
         records.extend(placement.map(|(group, assigned)| R::Placement(assigned.record(*group))));
         records.extend(self.ledger.records().map(R::Proposer));
         records.extend(self.outbox_keys.records().map(R::OutboxKeys));
-        records.extend(self.fences.records().map(R::Fence));
         records.extend(self.bans.records().map(R::Ban));
-        records.into_iter().map(whole).for_each(&mut take);
-        self.routes
-            .for_each_record(|route| take(whole(R::Route(route))));
+        records.extend(self.devices.record().map(R::DeviceTopics));
+        records.extend(self.ended_queues.records().map(R::EndedQueue));
+        records.into_iter().map(whole).collect()
     }
 
     /// Restores one snapshot record. Restoring must start from the default state.
@@ -101,6 +152,11 @@ impl MetaState {
             R::Proposer(record) => self.ledger.restore(record),
             R::OutboxKeys(record) => self.outbox_keys.restore(record),
             R::Fence(record) => self.fences.restore(&record),
+            R::DeviceTopics(record) => {
+                let groups = self.settings.session_groups;
+                self.devices.restore(&record, groups)?;
+            }
+            R::EndedQueue(record) => self.ended_queues.restore(record),
             R::Ban(record) => self.bans.restore(record)?,
             R::Route(record) => self.routes.restore(record)?,
             R::Retained(record) if record.payload_bytes > 0 => {
@@ -169,7 +225,7 @@ fn whole(record: meta_record::Record) -> MetaRecord {
 }
 
 /// The record of a retained message, followed by the parts of its payload if the payload is large.
-pub(super) fn retained_records(retained: &Retained) -> impl Iterator<Item = MetaRecord> + use<> {
+pub(crate) fn retained_records(retained: &Retained) -> impl Iterator<Item = MetaRecord> + use<> {
     let mut message = retained.message();
     let mut apart = Bytes::new();
     if retained.is_large() {
@@ -186,10 +242,7 @@ pub(super) fn retained_records(retained: &Retained) -> impl Iterator<Item = Meta
 }
 
 /// The records of a partial message: its header, then the parts received so far.
-pub(super) fn assembly_records(
-    record: AssemblyRecord,
-    held: Held,
-) -> impl Iterator<Item = MetaRecord> {
+fn assembly_records(record: AssemblyRecord, held: Held) -> impl Iterator<Item = MetaRecord> {
     let parts = held.into_parts().map(meta_record::Record::PayloadPart);
     iter::once(whole(meta_record::Record::Assembly(record))).chain(parts.map(whole))
 }

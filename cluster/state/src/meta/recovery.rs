@@ -1,11 +1,13 @@
 //! Turns the state of a cluster that has lost its majority into the state of a new cluster with one member. Pure.
 
 use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::lanes::Lanes;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::{Member, Wants};
 
 use super::machine::MetaMachine;
-use super::membership::ReplicaSet;
+use super::placement::ReplicaSet;
+use super::shares::Keeper;
 
 impl MetaMachine {
     /// Makes `founder` the only member, with all replicas. The state goes on at `index`. It keeps retained messages, bans of
@@ -29,10 +31,11 @@ impl MetaMachine {
             *assigned = ReplicaSet {
                 members: vec![id],
                 first: vec![id],
-                moving: false,
+                ..ReplicaSet::default()
             };
         }
         state.routes = Default::default();
+        state.ended_queues = Default::default();
         state.assemblies = Default::default();
         state.ledger = Default::default();
         // The groups may disagree on how far a restore is, so none can be finished or reported as complete.
@@ -45,16 +48,26 @@ impl MetaMachine {
         &self,
         group: GroupId,
         nodes: Vec<NodeId>,
-        routes: Vec<(SubscriptionFilter, Wants)>,
+        routes: Vec<(SubscriptionFilter, Wants, u32)>,
     ) {
         let state = &mut *self.state.write();
         state.refused.extend(nodes);
         let index = state.index;
-        for (SubscriptionFilter { share, filter }, wants) in routes {
+        for (SubscriptionFilter { share, filter }, wants, count) in routes {
+            let active = state.devices.active();
+            if share.is_none() && active.leads_to(filter.as_str().as_bytes(), group) {
+                continue;
+            }
             let routes = &mut state.routes;
+            let keeper = Keeper {
+                lanes: Lanes { home: group, count },
+                wants,
+                version: index,
+                index,
+            };
             match &share {
                 None => routes.set_group(&filter, group, wants, index, index),
-                Some(name) => routes.set_keeper(name, &filter, group, wants, index, index),
+                Some(name) => routes.set_keeper(name, &filter, keeper),
             };
         }
     }
@@ -95,7 +108,7 @@ mod tests {
         let filter = parse_filter("a/#".into()).unwrap();
         let route = || meta.read().routes().group_route(&filter.filter, GroupId(1));
         recover(&meta, 70, 1_000);
-        let routes = vec![(filter.clone(), Wants::Reliable)];
+        let routes = vec![(filter.clone(), Wants::Reliable, 0)];
         meta.recover_group(GroupId(1), vec![NodeId(50)], routes);
         assert_eq!(route(), Some((Wants::Reliable, 1_000, 1_000)));
         assert!(meta.read().is_gone(NodeRef::new(50, 9)));

@@ -69,6 +69,9 @@ impl MetaState {
                 payload.map(|payload| message.payload = payload).is_some()
             }
         };
+        if !self.devices.admit(topic.as_str()) {
+            return Ok(reply(retain_reply::Result::Moved));
+        }
         let now = self.time_ms;
         let is_late = |Origin { epoch, overtakes }| {
             let fences = &mut self.fences;
@@ -137,6 +140,6 @@ impl MetaState {
 }
 
 fn reply(result: retain_reply::Result) -> Bytes {
-    let result = result.into();
-    RetainReply { result }.encode_to_vec().into()
+    let (result, usage) = (result.into(), None);
+    RetainReply { result, usage }.encode_to_vec().into()
 }

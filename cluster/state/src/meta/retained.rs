@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_mqtt::topic::{NameTree, Named, TopicName};
-use flotte_proto::RetainedMessage;
+use flotte_proto::{RetainedMessage, RetainedUsage};
 
 use super::retained_room::retained_memory;
 use crate::assemblies::PART_BYTES;
@@ -81,12 +81,12 @@ impl Retained {
         }))
     }
 
-    /// The meta index of the entry that stored the message.
+    /// The meta index of the entry that stored the message. In a session group it is a `device_version`.
     pub fn index(&self) -> u64 {
         u64::from_le_bytes(self.number(0))
     }
 
-    /// The state time at which the message was stored.
+    /// The state time of the meta group at which the message was stored.
     pub fn time_ms(&self) -> u64 {
         u64::from_le_bytes(self.number(TIME_AT))
     }
@@ -157,12 +157,12 @@ impl Retained {
     }
 
     /// The estimated memory that the message takes on each node.
-    pub(super) fn memory(&self) -> u64 {
+    pub fn memory(&self) -> u64 {
         retained_memory(self.bytes(), self.publisher().len())
     }
 
     /// The size of topic, properties and payload.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let [topic, _, properties, _] = self.ranges();
         (topic.len() + properties.len() + self.payload().len()) as u64
     }
@@ -362,6 +362,16 @@ impl RetainedSet {
     /// Total bytes of topics, properties and payloads.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// What the set holds, in a group that has applied `index`.
+    pub fn usage(&self, index: u64) -> RetainedUsage {
+        RetainedUsage {
+            index,
+            messages: self.len() as u64,
+            bytes: self.bytes,
+            memory: self.memory,
+        }
     }
 
     /// The estimated memory of all messages.

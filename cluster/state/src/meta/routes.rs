@@ -1,17 +1,19 @@
 //! The cluster's routes, replicated on every node. The routes are the matching tree itself; there is no second copy. Pure state.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
+use flotte_cluster_base::lanes::Lanes;
 use flotte_mqtt::ByteStr;
-use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter, TopicTree};
+use flotte_mqtt::topic::{FrozenTree, ShareName, SubscriptionFilter, TopicFilter, TopicTree};
 use flotte_proto::{GroupRouteRecord, GroupWants, NodeRouteRecord, RouteRecord, Wants};
 use smallvec::SmallVec;
 
 use super::filter_routes::{FilterRoutes, GroupRoute, NodeRoute, RouteLists};
+use super::node_counts::NodeCounts;
 use super::node_wants::NodeWants;
-use super::shares::{ShareMembers, ShareTarget, Shares};
+use super::shares::{Keeper, ShareMembers, ShareTarget, Shares};
 
 /// The destinations of a message on a topic.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -30,35 +32,39 @@ pub struct Destinations {
 #[derive(Debug, Default)]
 pub struct Routes {
     tree: TopicTree<FilterRoutes>,
-    /// Total numbers of routes to nodes, to session groups and to shared subscriptions.
-    count_node: usize,
+    to_nodes: NodeCounts,
+    /// Total numbers of routes to session groups and to shared subscriptions.
     count_group: usize,
     count_share: usize,
-    /// The number of routes to each node.
-    per_node: BTreeMap<NodeId, usize>,
+    /// The filters that have shared subscriptions, so that nobody searches the tree for them.
+    shared: BTreeSet<TopicFilter>,
+    /// The position in the tree at which the sweep goes on.
+    swept: usize,
+}
+
+/// A point-in-time copy of the routes. It shares them with the original.
+pub(super) struct FrozenRoutes {
+    tree: FrozenTree<FilterRoutes>,
+    to_nodes: NodeCounts,
 }
 
 impl Routes {
-    /// Sets or withdraws a node's route for a filter.
+    /// Sets or withdraws the route of a node that is Up.
     pub fn set_node(&mut self, filter: &TopicFilter, node: NodeRef, index: u64, wants: NodeWants) {
-        let added = self.change(filter, |routes| {
-            let before = routes.nodes.len() as isize;
-            if wants == NodeWants::Nothing {
-                routes.nodes.retain(|route| route.node != node);
-            } else {
-                routes.nodes.retain(|route| route.node.node != node.node);
-                routes.nodes.push(NodeRoute {
-                    node,
-                    qos0_only: wants == NodeWants::Qos0,
-                    index,
-                });
-            }
-            routes.nodes.len() as isize - before
+        let new = (wants != NodeWants::Nothing).then(|| NodeRoute {
+            node,
+            qos0_only: wants == NodeWants::Qos0,
+            index,
+            generation: self.to_nodes.add(node.node),
         });
-        if added != 0 {
-            self.count_node = self.count_node.saturating_add_signed(added);
-            let count = self.per_node.entry(node.node).or_default();
-            *count = count.saturating_add_signed(added);
+        let former = self.change(filter, |RouteLists { nodes, .. }| {
+            let at = nodes.iter().position(|route| route.node.node == node.node);
+            let former = at.map(|at| nodes.remove(at));
+            nodes.extend(new);
+            former
+        });
+        if let Some(former) = former {
+            self.to_nodes.remove(&former);
         }
     }
 
@@ -139,6 +145,21 @@ impl Routes {
         })
     }
 
+    /// The filters with a route to a group, among about `count` places that are spread over the tree.
+    pub fn sample_durable(&self, count: usize) -> Vec<String> {
+        // Runs of neighbours, because the filters of one client lie side by side.
+        const RUN: usize = 64;
+        let (mut found, mut from) = (Vec::new(), Some(0));
+        let gap = self.tree.len() * RUN / count.max(1);
+        while let Some(at) = from.filter(|_| found.len() < 2 * count) {
+            let next = self.tree.for_some(at, RUN, |filter, routes| {
+                found.extend((!routes.groups().is_empty()).then(|| filter.to_owned()));
+            });
+            from = next.map(|next| next + gap);
+        }
+        found
+    }
+
     /// Sets a node's members of a shared subscription. A count of 0 withdraws the route.
     pub fn set_share(
         &mut self,
@@ -159,67 +180,58 @@ impl Routes {
 
     /// Sets or withdraws the route to a shared subscription's queue, unless that is outdated. Returns `true` if the route
     /// changed.
-    pub fn set_keeper(
-        &mut self,
-        name: &ShareName,
-        filter: &TopicFilter,
-        group: GroupId,
-        wants: Wants,
-        version: u64,
-        index: u64,
-    ) -> bool {
-        let change = self.change_shares(filter, |all| {
-            all.set_keeper(name, group, wants, version, index)
-        });
+    pub fn set_keeper(&mut self, name: &ShareName, filter: &TopicFilter, keeper: Keeper) -> bool {
+        let change = self.change_shares(filter, |all| all.set_keeper(name, keeper));
         self.count_group = self.count_group.saturating_add_signed(change.unwrap_or(0));
         change.is_some()
     }
 
-    /// Returns the route to a shared subscription's queue: (session group, wants, version, meta index that set the route).
-    pub fn keeper(
-        &self,
-        name: &ShareName,
-        filter: &TopicFilter,
-    ) -> Option<(GroupId, Wants, u64, u64)> {
+    /// Returns the route to a shared subscription's queue.
+    pub fn keeper(&self, name: &ShareName, filter: &TopicFilter) -> Option<Keeper> {
         self.tree.get(filter)?.shares()?.keeper(name)
     }
 
     /// Visits all shared subscriptions that have a queue in a session group.
-    pub fn for_each_durable_share(&self, mut visit: impl FnMut(&ShareName, &str, GroupId)) {
-        for shares in self.tree.values().filter_map(FilterRoutes::shares) {
+    pub fn for_each_durable_share(&self, mut visit: impl FnMut(&ShareName, &str, Lanes)) {
+        let filters = self.shared.iter();
+        for shares in filters.filter_map(|filter| self.tree.get(filter)?.shares()) {
             shares
                 .durable()
-                .for_each(|(name, group)| visit(name, shares.filter.as_str(), group));
+                .for_each(|(name, lanes)| visit(name, shares.filter.as_str(), lanes));
         }
     }
 
-    /// Removes every route of a node up to and including an incarnation.
-    pub fn remove_node(&mut self, node: NodeRef) {
-        // Skip the walk if possible: every Up calls this, and walking a million filters stalls the node.
-        if self.count_share == 0
-            && self
-                .per_node
-                .get(&node.node)
-                .is_none_or(|count| *count == 0)
-        {
-            return;
+    /// Removes every route of a node. Only its shared subscriptions leave the tree now; [`Routes::sweep`] frees the rest.
+    pub fn remove_node(&mut self, node: NodeId) {
+        self.to_nodes.retire(node);
+        if self.count_share > 0 {
+            for filter in Vec::from_iter(self.shared.iter().cloned()) {
+                self.count_share -= self.change_shares(&filter, |all| all.remove_of(node));
+            }
         }
-        let (mut nodes, mut shares) = (0, 0);
-        let mut remove = |routes: &mut RouteLists| {
-            let before = routes.nodes.len();
-            routes.nodes.retain(|route| {
-                route.node.node != node.node || route.node.incarnation > node.incarnation
-            });
-            nodes += before - routes.nodes.len();
-            shares += routes.shares.as_mut().map_or(0, |all| all.remove_of(node));
+    }
+
+    /// Tells whether the tree still holds routes that were removed.
+    pub fn has_stale(&self) -> bool {
+        self.to_nodes.has_stale()
+    }
+
+    /// Frees the removed routes among the next `count` nodes of the tree. No query can tell the difference.
+    pub fn sweep(&mut self, count: usize) {
+        let (counts, mut freed) = (&self.to_nodes, Vec::new());
+        let is_stale = |route: &NodeRoute| !counts.is_live(route);
+        let mut free = |RouteLists { nodes, .. }: &mut RouteLists| {
+            freed.extend(nodes.iter().copied().filter(is_stale));
+            nodes.retain(|route| !is_stale(route));
         };
-        self.tree
-            .update_all(|routes| FilterRoutes::change(routes, &mut remove));
-        self.count_node -= nodes;
-        if let Some(count) = self.per_node.get_mut(&node.node) {
-            *count -= nodes;
-        }
-        self.count_share -= shares;
+        let next = self.tree.update_some(
+            self.swept,
+            count,
+            |routes| routes.nodes().iter().any(is_stale),
+            |routes| FilterRoutes::change(routes, &mut free),
+        );
+        self.swept = next.unwrap_or(0);
+        freed.iter().for_each(|route| self.to_nodes.remove(route));
     }
 
     /// Returns a node's route as bits (its wants, or its members of a share; 0 for no route), and the meta index that set it.
@@ -228,7 +240,8 @@ impl Routes {
             let routes = self.tree.get(&filter.filter)?;
             match &filter.share {
                 None => {
-                    let route = routes.nodes().iter().find(|route| route.node == node)?;
+                    let mut live = routes.live_nodes(&self.to_nodes);
+                    let route = live.find(|route| route.node == node)?;
                     let wants = match route.qos0_only {
                         true => NodeWants::Qos0,
                         false => NodeWants::All,
@@ -246,15 +259,15 @@ impl Routes {
 
     /// Tells whether any route leads to another node, a session group or a share. If not, matching the routes can be skipped.
     pub fn lead_beyond(&self, me: NodeId) -> bool {
-        let mine = self.per_node.get(&me).copied().unwrap_or(0);
-        self.count_share > 0 || self.count_group > 0 || self.count_node > mine
+        let to_others = self.to_nodes.live() - self.to_nodes.live_of(me);
+        self.count_share > 0 || self.count_group > 0 || to_others > 0
     }
 
     /// All destinations of a topic, in one walk.
     pub fn destinations(&self, topic: &str) -> Destinations {
         let mut found = Destinations::default();
         self.tree
-            .for_each_match(topic, |routes| routes.add_to(&mut found));
+            .for_each_match(topic, |routes| routes.add_to(&mut found, &self.to_nodes));
         found.nodes.sort_unstable();
         found.nodes.dedup();
         found.qos0_nodes.sort_unstable();
@@ -283,7 +296,7 @@ impl Routes {
 
     /// Number of (filter, node) routes and of (group, filter, node) routes.
     pub fn counts(&self) -> (usize, usize) {
-        (self.count_node, self.count_share)
+        (self.to_nodes.live(), self.count_share)
     }
 
     /// Number of (filter, session group) routes.
@@ -291,10 +304,11 @@ impl Routes {
         self.count_group
     }
 
-    /// One record per filter, for a snapshot.
-    pub fn for_each_record(&self, mut take: impl FnMut(RouteRecord)) {
-        self.tree
-            .for_each(|filter, routes| take(routes.record(filter)));
+    pub(super) fn freeze(&self) -> FrozenRoutes {
+        FrozenRoutes {
+            tree: self.tree.freeze(),
+            to_nodes: self.to_nodes.clone(),
+        }
     }
 
     pub fn restore(&mut self, record: RouteRecord) -> Result<(), String> {
@@ -313,7 +327,21 @@ impl Routes {
                 None => self.set_group(&filter, group, wants, route.version, route.index),
                 Some(name) => {
                     let name = parse_share_name(name)?;
-                    self.set_keeper(&name, &filter, group, wants, route.version, route.index)
+                    let lanes = Lanes {
+                        home: group,
+                        count: route.lanes,
+                    };
+                    let (version, index) = (route.version, route.index);
+                    self.set_keeper(
+                        &name,
+                        &filter,
+                        Keeper {
+                            lanes,
+                            wants,
+                            version,
+                            index,
+                        },
+                    )
                 }
             };
         }
@@ -340,15 +368,38 @@ impl Routes {
         change: impl FnOnce(&mut Shares) -> R,
     ) -> R {
         let empty = || Box::new(Shares::new(filter));
-        self.change(filter, |routes| {
-            change(routes.shares.get_or_insert_with(empty))
+        let (result, is_empty) = self.change(filter, |routes| {
+            let shares = routes.shares.get_or_insert_with(empty);
+            (change(shares), shares.is_empty())
+        });
+        if is_empty {
+            self.shared.remove(filter);
+        } else {
+            self.shared.insert(filter.clone());
+        }
+        result
+    }
+}
+
+impl FrozenRoutes {
+    /// Passes one record for each filter to `put`.
+    pub fn emit<E>(self, mut put: impl FnMut(RouteRecord) -> Result<(), E>) -> Result<(), E> {
+        self.tree.try_for_each(|filter, routes| {
+            let record = routes.record(filter, &self.to_nodes);
+            let is_stale =
+                record.nodes.is_empty() && record.groups.is_empty() && record.shares.is_empty();
+            if is_stale { Ok(()) } else { put(record) }
         })
     }
 }
 
 impl FilterRoutes {
-    fn add_to(&self, found: &mut Destinations) {
-        for route in self.nodes() {
+    fn live_nodes(&self, counts: &NodeCounts) -> impl Iterator<Item = &NodeRoute> {
+        self.nodes().iter().filter(|route| counts.is_live(route))
+    }
+
+    fn add_to(&self, found: &mut Destinations, counts: &NodeCounts) {
+        for route in self.live_nodes(counts) {
             match route.qos0_only {
                 true => found.qos0_nodes.push(route.node),
                 false => found.nodes.push(route.node),
@@ -363,8 +414,8 @@ impl FilterRoutes {
         }
     }
 
-    fn record(&self, filter: &str) -> RouteRecord {
-        let nodes = self.nodes().iter().map(|route| NodeRouteRecord {
+    fn record(&self, filter: &str, counts: &NodeCounts) -> RouteRecord {
+        let nodes = self.live_nodes(counts).map(|route| NodeRouteRecord {
             node_id: route.node.node.0,
             incarnation: route.node.incarnation,
             index: route.index,
@@ -373,6 +424,7 @@ impl FilterRoutes {
         let groups = self.groups().iter().map(|route| GroupRouteRecord {
             group: route.group.0,
             share: None,
+            lanes: 0,
             wants: route.wants.into(),
             version: route.version,
             index: route.index,
@@ -415,8 +467,11 @@ mod tests {
         }
         let full = routes.tree.allocated_bytes();
         assert!(full / FILTERS < 100, "{full}");
-        routes.remove_node(node);
-        assert_eq!((routes.counts(), routes.tree.len()), ((0, 0), 0));
+        routes.remove_node(node.node);
+        // The removal has not walked the tree.
+        assert_eq!((routes.counts(), routes.tree.len()), ((0, 0), FILTERS));
+        (0..100).for_each(|_| routes.sweep(100));
+        assert_eq!((routes.has_stale(), routes.tree.len()), (false, 0));
         assert!(routes.tree.allocated_bytes() < full / 20);
     }
 }

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
+use flotte_cluster_base::lanes::Lanes;
 use flotte_mqtt::topic::{ShareName, TopicFilter};
-use flotte_proto::{GroupRouteRecord, ShareRecord, Wants};
+use flotte_proto::{GroupRouteRecord, SetGroupRoute, ShareRecord, Wants};
 use smallvec::SmallVec;
 
 /// The members of a shared subscription on one node.
@@ -45,8 +46,8 @@ pub struct ShareTarget {
     pub filter: TopicFilter,
     /// Nodes with members, sorted.
     pub members: SmallVec<[(NodeRef, ShareMembers); 2]>,
-    /// The session group that holds the queue and delivers QoS 1 and 2 to the members. `true` means it also delivers QoS 0.
-    pub keeper: Option<(GroupId, bool)>,
+    /// The route to the queue, which delivers QoS 1 and 2 to the members.
+    pub keeper: Option<Keeper>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -56,20 +57,40 @@ struct NodeShare {
     index: u64,
 }
 
-/// The route to the session group that holds the queue. It has the same fields as a group's route for a non-shared filter.
-#[derive(Debug, Clone, Copy)]
-struct LeaseTable {
-    group: GroupId,
-    wants: Wants,
-    version: u64,
-    index: u64,
+/// The route to the session groups that hold the queue of a shared subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Keeper {
+    pub lanes: Lanes,
+    pub wants: Wants,
+    /// The log index of the home group on which the route is based.
+    pub version: u64,
+    /// The meta index that set the route.
+    pub index: u64,
+}
+
+impl Keeper {
+    /// The route that a command sets at this meta index.
+    pub(super) fn of(route: &SetGroupRoute, index: u64) -> Self {
+        let (home, count) = (GroupId(route.group), route.lanes);
+        Self {
+            lanes: Lanes { home, count },
+            wants: route.wants(),
+            version: route.version,
+            index,
+        }
+    }
+
+    /// The group that takes the messages of a publisher, and whether it also takes QoS 0.
+    pub fn queue_of(self, publisher: &[u8]) -> (GroupId, bool) {
+        (self.lanes.group_of(publisher), self.wants == Wants::All)
+    }
 }
 
 /// One shared subscription; never empty.
 #[derive(Debug, Default, Clone)]
 struct Share {
     nodes: BTreeMap<NodeId, NodeShare>,
-    keeper: Option<LeaseTable>,
+    keeper: Option<Keeper>,
 }
 
 /// The shared subscriptions of one filter; never empty.
@@ -116,43 +137,24 @@ impl Shares {
         removed
     }
 
-    /// Removes a node's routes up to and including an incarnation. Returns their number.
-    pub fn remove_of(&mut self, gone: NodeRef) -> usize {
-        let mut removed = 0;
-        for share in self.all.values_mut() {
-            let before = share.nodes.len();
-            let is_left = |node: &NodeId, route: &mut NodeShare| {
-                *node != gone.node || route.incarnation > gone.incarnation
-            };
-            share.nodes.retain(is_left);
-            removed += before - share.nodes.len();
-        }
+    /// Removes a node's routes. Returns their number.
+    pub fn remove_of(&mut self, gone: NodeId) -> usize {
+        let shares = self.all.values_mut();
+        let removed = shares.filter_map(|share| share.nodes.remove(&gone)).count();
         self.prune();
         removed
     }
 
     /// Sets or withdraws the route to the session group that holds the queue. Returns the change in the number of such routes, or
     /// `None` if the request is outdated and changes nothing.
-    pub fn set_keeper(
-        &mut self,
-        name: &ShareName,
-        group: GroupId,
-        wants: Wants,
-        version: u64,
-        index: u64,
-    ) -> Option<isize> {
+    pub fn set_keeper(&mut self, name: &ShareName, new: Keeper) -> Option<isize> {
+        let Keeper { wants, version, .. } = new;
         let share = self.all.entry(name.clone()).or_default();
         let known = share.keeper;
         let is_older = match wants {
             // A withdrawal covers only the routes up to its own version.
             Wants::Nothing => known.is_none_or(|known| known.version > version),
             _ => known.is_some_and(|known| known.version >= version),
-        };
-        let new = LeaseTable {
-            group,
-            wants,
-            version,
-            index,
         };
         if !is_older {
             share.keeper = (wants != Wants::Nothing).then_some(new);
@@ -162,16 +164,15 @@ impl Shares {
         (!is_older).then_some(change)
     }
 
-    /// Returns the route to a queue: (session group, wants, version, meta index that set the route).
-    pub fn keeper(&self, name: &ShareName) -> Option<(GroupId, Wants, u64, u64)> {
-        let keeper = self.all.get(name)?.keeper?;
-        Some((keeper.group, keeper.wants, keeper.version, keeper.index))
+    /// Returns the route to a queue.
+    pub fn keeper(&self, name: &ShareName) -> Option<Keeper> {
+        self.all.get(name)?.keeper
     }
 
-    /// The shares that have a queue, each with its session group.
-    pub fn durable(&self) -> impl Iterator<Item = (&ShareName, GroupId)> {
+    /// The shares that have a queue, each with its session groups.
+    pub fn durable(&self) -> impl Iterator<Item = (&ShareName, Lanes)> {
         let durable = self.all.iter();
-        durable.filter_map(|(name, share)| Some((name, share.keeper?.group)))
+        durable.filter_map(|(name, share)| Some((name, share.keeper?.lanes)))
     }
 
     /// The members on exactly this incarnation of a node, and the meta index that set them.
@@ -190,9 +191,7 @@ impl Shares {
             group: name.clone(),
             filter: self.filter.clone(),
             members: share.members(),
-            keeper: share
-                .keeper
-                .map(|keeper| (keeper.group, keeper.wants == Wants::All)),
+            keeper: share.keeper,
         })
     }
 
@@ -213,7 +212,8 @@ impl Shares {
         self.all.iter().filter_map(|(name, share)| {
             let keeper = share.keeper?;
             Some(GroupRouteRecord {
-                group: keeper.group.0,
+                group: keeper.lanes.home.0,
+                lanes: keeper.lanes.count,
                 share: Some(bytes_of(name)),
                 wants: keeper.wants.into(),
                 version: keeper.version,

@@ -15,12 +15,14 @@ use prost::Message;
 
 use super::bans::Bans;
 use super::commands::read_command;
-use super::membership::ReplicaSet;
+use super::device_topics::DevicePatterns;
+use super::ended_queues::EndedQueues;
 use super::node_wants::NodeWants;
+use super::placement::ReplicaSet;
 use super::records::Restoring;
 use super::retained::RetainedSet;
 use super::routes::{Routes, parse_filter, parse_share_name};
-use super::shares::ShareMembers;
+use super::shares::{Keeper, ShareMembers};
 use crate::assemblies::Assemblies;
 use crate::backup::gate::Gate;
 use crate::entries;
@@ -69,7 +71,9 @@ pub struct MetaState {
     pub(super) refused: BTreeSet<NodeId>,
     pub(super) placement: BTreeMap<GroupId, ReplicaSet>,
     pub(super) routes: Routes,
+    pub(super) ended_queues: EndedQueues,
     pub(super) retained: RetainedSet,
+    pub(super) devices: DevicePatterns,
     /// The clients that may not connect.
     pub(super) bans: Bans,
     /// Partial payloads of retained messages.
@@ -188,6 +192,8 @@ impl MetaState {
             Command::SetRoute(_)
             | Command::SetShare(_)
             | Command::Draining(_)
+            | Command::SetZone(_)
+            | Command::SetUnfitGroups(_)
             | Command::RetainPart(_)
                 if !self.is_up(from) =>
             {
@@ -198,6 +204,7 @@ impl MetaState {
             Command::SetGroupRoute(route) => self.set_group_route(route, effects),
             Command::Retain(retain) => self.retain(from, retain),
             Command::RetainPart(part) => self.retain_part(from, part),
+            Command::ChangeDeviceTopics(change) => Ok(self.change_device_topics(&change, effects)),
             Command::SetRetainedRoom(room) => {
                 self.set_retained_room(from.node, room.bytes);
                 Ok(done)
@@ -218,11 +225,21 @@ impl MetaState {
                 effects.membership = true;
                 Ok(done)
             }
+            Command::SetZone(named) => {
+                self.set_zone(from.node, named.zone);
+                effects.membership = true;
+                Ok(done)
+            }
+            Command::SetUnfitGroups(unfit) => Ok(self.set_unfit_groups(from.node, unfit, effects)),
             Command::Leaving(leaving) => {
                 effects.membership = true;
                 Ok(self.leaving(&leaving))
             }
             Command::Forget(forget) => Ok(self.forget(from, &forget, effects)),
+            Command::Reshape(reshape) => {
+                effects.membership = true;
+                Ok(self.reshape(reshape))
+            }
             Command::Place(place) => {
                 effects.membership |= self.place(place);
                 Ok(done)
@@ -249,6 +266,9 @@ impl MetaState {
         }
         self.raise_level();
         self.set_retained_room(from.node, up.retained_room);
+        if !up.keeps_zone {
+            self.set_zone(from.node, up.zone);
+        }
         if let Some((up_index, process)) = former {
             // The log at the start of a process says nothing about the incarnations of that process.
             let seen_index = if process == up.process {
@@ -302,12 +322,16 @@ impl MetaState {
                 .insert(GroupId(placement.group), placement.into());
         }
         self.raise_level();
+        if self.level < FeatureLevel::ZONES {
+            self.members.values_mut().for_each(|one| one.zone.clear());
+        }
+        self.found_device_topics(&found.device_topics);
         Ok(())
     }
 
     /// Marks a member as Down and drops its routes and partial messages. Up does the same to older incarnations.
     fn close_member(&mut self, node: NodeRef, effects: &mut Effects) {
-        self.routes.remove_node(node);
+        self.routes.remove_node(node.node);
         self.assemblies.drop_of(node.node);
         if let Some(member) = self.members.get_mut(&node.node) {
             member.up = false;
@@ -340,7 +364,8 @@ impl MetaState {
         route: SetGroupRoute,
         effects: &mut Effects,
     ) -> Result<Bytes, String> {
-        let (wants, version) = (route.wants(), route.version);
+        let keeper = Keeper::of(&route, self.index);
+        let Keeper { wants, version, .. } = keeper;
         let filter = parse_filter(route.filter)?;
         let group = GroupId(route.group);
         let Some(name) = route.share else {
@@ -352,16 +377,13 @@ impl MetaState {
             }
             return Ok(Bytes::new());
         };
-        let name = parse_share_name(name)?;
-        if self
-            .routes
-            .set_keeper(&name, &filter, group, wants, version, self.index)
-        {
-            effects.routes.push(filter.clone());
-            effects.share_changes.push(SubscriptionFilter {
-                share: Some(name),
-                filter,
-            });
+        let share = SubscriptionFilter {
+            share: Some(parse_share_name(name)?),
+            filter,
+        };
+        if self.set_queue_route(&share, keeper) {
+            effects.routes.push(share.filter.clone());
+            effects.share_changes.push(share);
         }
         Ok(Bytes::new())
     }
@@ -389,7 +411,7 @@ impl MetaState {
         self.cluster_id
     }
 
-    /// Settings fixed when the cluster was founded.
+    /// The settings that the cluster was founded with, or that an operator has given it since.
     pub fn settings(&self) -> &ClusterSettings {
         &self.settings
     }

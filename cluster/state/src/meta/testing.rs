@@ -32,6 +32,7 @@ pub fn a_founding_entry(count: u64) -> Bytes {
         members: (1..=count).map(member).collect(),
         settings: Some(ClusterSettings::default()),
         placement: vec![],
+        device_topics: Vec::new(),
     };
     let command = MetaCommand {
         command: Some(Command::Found(found)),

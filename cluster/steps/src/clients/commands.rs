@@ -49,6 +49,7 @@ pub fn set_group_route(filter: &SubscriptionFilter, group: GroupId, wants: Group
         share,
         wants: wants.wants,
         version: wants.version,
+        lanes: wants.lanes,
     })
 }
 
@@ -62,8 +63,8 @@ pub fn group_route(
     let Some(share) = &filter.share else {
         return routes.index_serving(&filter.filter, group, &wants);
     };
-    let (keeper, _, version, index) = routes.keeper(share, &filter.filter)?;
-    (keeper == group && version >= wants.version).then_some(index)
+    let keeper = routes.keeper(share, &filter.filter)?;
+    (keeper.lanes.home == group && keeper.version >= wants.version).then_some(keeper.index)
 }
 
 fn encode(filter: &SubscriptionFilter) -> (Option<Bytes>, Bytes) {

@@ -2,10 +2,16 @@
 
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{GroupState, PageSize, QueuedCopy};
+use flotte_cluster_state::meta::Routes;
 use flotte_mqtt::packet::SubscribeOptions;
-use flotte_proto::{Fate, JoinShare, QueueLimits, ShareStrategy};
+use flotte_mqtt::topic::SubscriptionFilter;
+use flotte_proto::meta_command::Command;
+use flotte_proto::{
+    Fate, GroupWants, JoinShare, JoinShareReply, QueueLimits, ShareLane, ShareStrategy, Wants,
+};
 
 use super::acks::QueueKey;
+use super::commands::set_group_route;
 
 /// The log index of a join that is not committed yet.
 pub const NOT_JOINED: u64 = u64::MAX;
@@ -30,6 +36,10 @@ pub struct ShareTerms {
     pub limits: QueueLimits,
     /// How the shared queue chooses a member.
     pub strategy: ShareStrategy,
+    /// The number of lanes of the queue, if this join creates it.
+    pub lanes: u32,
+    /// How many packet ids the member has for this subscription.
+    pub ids: u32,
 }
 
 impl ShareTerms {
@@ -56,8 +66,43 @@ impl ShareTerms {
             remembers,
             resumes: remembers && self.is_known,
             counts_open: is_exact,
+            lanes: if level >= FeatureLevel::LANES {
+                self.lanes
+            } else {
+                0
+            },
+            lane: None,
+            ids: self.ids,
         }
     }
+}
+
+/// The command for the other lanes, after the home group has answered `join` with its own lane. The route must not be set before
+/// all lanes have accepted it: a missing lane would let messages pass the queue by.
+pub fn join_of_lanes(join: JoinShare, lane: ShareLane) -> JoinShare {
+    JoinShare {
+        lane: Some(ShareLane {
+            home: false,
+            ..lane
+        }),
+        ..join
+    }
+}
+
+/// Withdraws the route to the lanes of a queue, after its home group has answered that there is no queue.
+/// SUBACK must wait for that, because the other lanes take messages until they learn of the end.
+pub fn withdrawal_of_lanes(
+    filter: &SubscriptionFilter,
+    reply: &JoinShareReply,
+    routes: &Routes,
+) -> Option<Command> {
+    let keeper = routes.keeper(filter.share.as_ref()?, &filter.filter)?;
+    let nothing = GroupWants {
+        wants: Wants::Nothing.into(),
+        version: reply.ended_below.checked_sub(1)?,
+        lanes: 0,
+    };
+    (keeper.lanes.count > 0).then(|| set_group_route(filter, keeper.lanes.home, nothing))
 }
 
 /// Returns a member's copies from number `from` on. `joined` is the log index of its first join. An older state may still show a

@@ -2,6 +2,7 @@
 //! broker run the orders, and the simulation interprets the same ones.
 
 pub mod acks;
+pub mod additions;
 pub mod announcements;
 pub mod backlogs;
 pub mod commands;

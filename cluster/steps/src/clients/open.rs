@@ -11,6 +11,8 @@ use crate::refused::Refused;
 
 /// For this long after its arrival, a CONNECT may still displace a connection that its node had not seen yet.
 const CONTEST: Duration = Duration::from_secs(2);
+/// If an Open takes this long, its node looks for the newest epoch while that still counts.
+pub const LOOK_AFTER: Duration = Duration::from_secs(1);
 /// How long CONNACK waits for the previous connection to close. After that, the epoch fences the previous connection.
 pub const KICK_WAIT: Duration = Duration::from_millis(500);
 
@@ -20,6 +22,15 @@ pub struct Arrived {
     pub displaces: u64,
     /// `None` if the CONNECT must never displace a newer connection.
     pub at: Option<Instant>,
+}
+
+impl Arrived {
+    /// Records that an epoch existed at `now`. Only within `CONTEST` may the CONNECT displace it.
+    pub fn handle_epoch(&mut self, epoch: u64, now: Instant) {
+        if self.at.is_some_and(|at| now < at + CONTEST) {
+            self.displaces = self.displaces.max(epoch);
+        }
+    }
 }
 
 /// What the runtime must do with the reply to an Open.
@@ -41,7 +52,7 @@ pub enum Order {
 pub struct OpenAttempt {
     pub open: Open,
     group: GroupId,
-    since: Option<Instant>,
+    arrived: Arrived,
 }
 
 impl OpenAttempt {
@@ -55,6 +66,7 @@ impl OpenAttempt {
     ) -> Self {
         open.displaces = if is_wanted() { arrived.displaces } else { 0 };
         open.outbox_first = level >= FeatureLevel::RETURNED_WILLS;
+        open.returning_only &= level >= FeatureLevel::FULL_GROUPS;
         if level < FeatureLevel::OWNED_CLIENTS {
             (open.user, open.owned, open.limits) = (None, false, None);
             open.will.iter_mut().for_each(|will| will.author = None);
@@ -70,12 +82,20 @@ impl OpenAttempt {
                 queue.unreceived_max = 0;
             }
         }
-        let since = arrived.at;
-        OpenAttempt { open, group, since }
+        OpenAttempt {
+            open,
+            group,
+            arrived,
+        }
     }
 
     pub fn command(&self) -> Command {
         Command::Open(self.open.clone())
+    }
+
+    /// Records an epoch that this node has learned while the Open was in flight. So a slow commit does not lose the contest.
+    pub fn handle_epoch(&mut self, epoch: u64, now: Instant) {
+        self.arrived.handle_epoch(epoch, now);
     }
 
     pub fn handle_reply(
@@ -95,7 +115,8 @@ impl OpenAttempt {
         }
         if reply.conflict > 0 {
             self.open.displaces = reply.conflict;
-            return match is_wanted() && self.since.is_some_and(|since| now < since + CONTEST) {
+            self.arrived.handle_epoch(reply.conflict, now);
+            return match is_wanted() && reply.conflict <= self.arrived.displaces {
                 true => Order::Propose,
                 false => Order::Refuse(Refused::Overtaken),
             };
@@ -114,5 +135,56 @@ impl OpenAttempt {
             connection: owner.map(|owner| kick(owner, !reply.session_present)),
             session: home.map(|home| kick(home, true)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_replicas_are_not_told_of_full_disks() {
+        for (level, is_told) in [
+            (FeatureLevel::EXACT_QUEUES, false),
+            (FeatureLevel::FULL_GROUPS, true),
+        ] {
+            let open = Open {
+                returning_only: true,
+                ..Open::default()
+            };
+            let arrived = Arrived {
+                displaces: 0,
+                at: None,
+            };
+            let attempt = OpenAttempt::new(GroupId(1), open, arrived, level, || true);
+            assert_eq!(attempt.open.returning_only, is_told);
+        }
+    }
+
+    #[test]
+    fn a_slow_commit_displaces_only_an_epoch_that_was_seen_in_time() {
+        let at = Instant::now();
+        let order = |seen_after: Duration, conflict| {
+            let arrived = Arrived {
+                displaces: 0,
+                at: Some(at),
+            };
+            let mut attempt = OpenAttempt::new(
+                GroupId(1),
+                Open::default(),
+                arrived,
+                FeatureLevel::KNOWN,
+                || true,
+            );
+            attempt.handle_epoch(7, at + seen_after);
+            let reply = OpenReply {
+                conflict,
+                ..OpenReply::default()
+            };
+            attempt.handle_reply(&reply, || true, at + 2 * CONTEST)
+        };
+        assert_eq!(order(LOOK_AFTER, 7), Order::Propose);
+        assert_eq!(order(LOOK_AFTER, 8), Order::Refuse(Refused::Overtaken));
+        assert_eq!(order(CONTEST, 7), Order::Refuse(Refused::Overtaken));
     }
 }

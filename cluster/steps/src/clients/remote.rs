@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_state::group::{QueuedCopy, Stored};
-use flotte_proto::{NewsAsked, ReadCopy};
+use flotte_proto::{NewsAsked, ReadCopy, SessionsResponse};
 
 use crate::lease::expires_at_ms;
 
@@ -79,10 +79,30 @@ pub struct Reading {
     /// Copies that were fetched but not consumed yet. At most one page.
     copies: Vec<QueuedCopy>,
     is_asking: bool,
-    /// The notification count at the time when a fetch returned nothing.
+    /// The notification count at the start of a fetch that reached the end of the queue.
     dry_since: Option<u64>,
     /// The last fetch left out copies that wait until the client has received earlier ones.
     is_held_back: bool,
+}
+
+/// What follows the copies of a page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rest {
+    /// There may be more copies.
+    Unknown,
+    Nothing,
+    /// Further copies wait until the client has received earlier ones.
+    HeldBack,
+}
+
+impl Rest {
+    pub fn of(response: &SessionsResponse) -> Rest {
+        match (response.more, response.drained) {
+            (true, _) => Rest::HeldBack,
+            (false, true) => Rest::Nothing,
+            (false, false) => Rest::Unknown,
+        }
+    }
 }
 
 /// The result of a fetch.
@@ -91,7 +111,7 @@ pub enum Fetched {
     /// The page is empty, but news came meanwhile. Fetch again.
     Outdated,
     Nothing,
-    /// Notify the connection.
+    /// Wake the connection. That is no news.
     Copies,
 }
 
@@ -119,7 +139,7 @@ impl Reading {
     pub fn handle_page(
         &mut self,
         copies: Vec<QueuedCopy>,
-        is_held_back: bool,
+        rest: Rest,
         before: u64,
         notifications: u64,
     ) -> Fetched {
@@ -128,8 +148,8 @@ impl Reading {
             true => Fetched::Nothing,
             false => Fetched::Copies,
         };
-        (self.is_asking, self.is_held_back) = (false, is_held_back);
-        self.dry_since = copies.is_empty().then_some(notifications);
+        (self.is_asking, self.is_held_back) = (false, rest == Rest::HeldBack);
+        self.dry_since = (copies.is_empty() || rest == Rest::Nothing).then_some(before);
         self.copies = copies;
         fetched
     }
@@ -170,5 +190,27 @@ pub fn decode_copy(copy: ReadCopy) -> QueuedCopy {
         retain: copy.retain,
         subscription_ids: copy.subscription_ids.into(),
         is_repeated: copy.repeated,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_page_saves_the_next_fetch_unless_news_came_meanwhile() {
+        let fetches_again = |rest, notifications| {
+            let mut reading = Reading::default();
+            assert!(reading.poll_fetch(0, 1));
+            let page = vec![decode_copy(ReadCopy::default())];
+            assert_eq!(
+                reading.handle_page(page, rest, 1, notifications),
+                Fetched::Copies
+            );
+            reading.poll_fetch(1, notifications)
+        };
+        assert!(!fetches_again(Rest::Nothing, 1));
+        assert!(fetches_again(Rest::Nothing, 2));
+        assert!(fetches_again(Rest::Unknown, 1));
     }
 }

@@ -4,17 +4,20 @@
 
 mod end_notices;
 mod expiry;
+pub mod lanes;
 mod outbox;
 mod routes;
 pub mod shares;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
+
 use end_notices::{EndNotices, homes_gone};
 use expiry::ExpirySweep;
 use flotte_cluster_base::id::{GroupId, NodeRef};
-use flotte_cluster_state::group::{Applied, Ended, GroupState, OutboxEntry};
-use flotte_cluster_state::meta::Routes;
+use flotte_cluster_state::group::{Applied, Ended, GroupState, OrphanSearch, OutboxEntry};
+use flotte_cluster_state::meta::{DeviceGroups, Routes};
 use flotte_proto::session_command::Command;
 use flotte_proto::{OutboxKey, SetGroupRoute};
 use outbox::OutboxPublisher;
@@ -67,6 +70,8 @@ pub struct View<'a> {
     pub is_gone: &'a dyn Fn(NodeRef) -> bool,
     /// The meta index at which the connections of a gone incarnation ended, or 0 if it is unknown.
     pub ended_index: &'a dyn Fn(NodeRef) -> u64,
+    /// The same moment in the state time of the meta group, for wills on device topics.
+    pub ended_ms: &'a dyn Fn(NodeRef) -> u64,
 }
 
 /// The leader duties for one group during one incarnation. Pass events to `handle_*`, then fetch orders with `poll*`.
@@ -79,6 +84,7 @@ pub struct Duties {
     leads: bool,
     /// A search for clients of gone nodes is needed. Events such as elections and membership changes set this, no timer does.
     reconciles: bool,
+    search: OrphanSearch,
     /// A round of proposals is in flight.
     proposes: bool,
     /// Ended sessions that this node still holds.
@@ -97,6 +103,7 @@ impl Duties {
             settled_after_ms,
             leads: false,
             reconciles: true,
+            search: OrphanSearch::default(),
             proposes: false,
             own: Vec::new(),
             publishing: OutboxPublisher::default(),
@@ -118,6 +125,11 @@ impl Duties {
     /// A node came up, or is gone.
     pub fn handle_members(&mut self) {
         self.reconciles = true;
+    }
+
+    /// Takes the active patterns of device topics. The filters that they lead to this group need no routes.
+    pub fn handle_device_topics(&mut self, active: &Arc<DeviceGroups>) {
+        self.routing.devices = Arc::clone(active);
     }
 
     /// Handles entries that the local replica has applied, on leaders and followers alike.
@@ -181,17 +193,24 @@ impl Duties {
         let mut commands = state.due(view.now_ms, open_ms, ROUND_MAX);
         commands.extend(self.notices.take_notified(state.pending_kicks()));
         let expired = self.sweeping.poll(state.sessions(), view.now_ms);
+        // Any entry removes the retained messages that have expired.
+        let end = state
+            .retained()
+            .next_end_ms()
+            .filter(|end| *end <= view.now_ms);
+        let expired = expired.or(end.map(|_| Default::default()));
         commands.extend(expired.map(Command::DropExpired));
         if self.reconciles {
             let is_up = |node| !(view.is_gone)(node);
-            let mut orphans = state.orphans(is_up, ROUND_MAX);
+            let mut orphans = state.orphans(is_up, ROUND_MAX, &mut self.search);
             for command in &mut orphans {
                 if let Command::Offline(offline) = command {
                     let home = state.client(&offline.client).and_then(|client| client.home);
                     offline.ended_index = home.map_or(0, view.ended_index);
+                    offline.ended_ms = home.map_or(0, view.ended_ms);
                 }
             }
-            self.reconciles = orphans.len() == ROUND_MAX;
+            self.reconciles = self.search.has_more();
             commands.extend(orphans);
             commands.extend(homes_gone(state, view.is_gone));
         }

@@ -3,10 +3,11 @@
 //! two steps and commands can overtake each other.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{GroupState, Unwanted, parse_filter};
-use flotte_cluster_state::meta::Routes;
+use flotte_cluster_state::meta::{DeviceGroups, Routes};
 use flotte_mqtt::topic::TopicFilter;
 use flotte_proto::{SetGroupRoute, Wants};
 
@@ -23,6 +24,8 @@ const PAUSE_TIMES: u64 = 10;
 #[derive(Debug)]
 pub(super) struct RouteSync {
     group: GroupId,
+    /// The active patterns of device topics.
+    pub devices: Arc<DeviceGroups>,
     /// Filters without subscribers, each with the state time at which it was queued.
     unwanted: VecDeque<(u64, Unwanted)>,
     /// Filters that lost their subscribers since the last step.
@@ -49,6 +52,7 @@ impl RouteSync {
     pub fn new(group: GroupId) -> Self {
         RouteSync {
             group,
+            devices: Arc::default(),
             unwanted: VecDeque::new(),
             came: Vec::new(),
             comparison: Comparison::Pause(0),
@@ -85,7 +89,13 @@ impl RouteSync {
             && set.len() < STEP
             && let Some((_, unwanted)) = self.unwanted.pop_front()
         {
-            set.extend(difference(self.group, &unwanted.filter, state, routes));
+            set.extend(difference(
+                self.group,
+                &unwanted.filter,
+                state,
+                routes,
+                &self.devices,
+            ));
         }
         if set.is_empty() {
             self.compare(state, routes, now_ms, &mut set);
@@ -101,7 +111,7 @@ impl RouteSync {
         now_ms: u64,
         set: &mut Vec<SetGroupRoute>,
     ) {
-        let group = self.group;
+        let (group, devices) = (self.group, &self.devices);
         self.comparison = match self.comparison {
             Comparison::Pause(until_ms) if now_ms < until_ms => return,
             Comparison::Pause(_) => {
@@ -111,13 +121,15 @@ impl RouteSync {
             Comparison::Wanted(from) => {
                 let sessions = state.sessions();
                 let next = sessions.for_some_wanted(from, STEP, |filter, _| {
-                    set.extend(difference(group, filter, state, routes));
+                    if !devices.leads_to(filter.as_bytes(), group) {
+                        set.extend(difference(group, filter, state, routes, devices));
+                    }
                 });
                 next.map_or(Comparison::Routed(0), Comparison::Wanted)
             }
             Comparison::Routed(from) => {
                 let next = routes.for_some_of_group(group, from, STEP, |filter, _| {
-                    set.extend(difference(group, filter, state, routes));
+                    set.extend(difference(group, filter, state, routes, devices));
                 });
                 let took_ms = now_ms.saturating_sub(self.began_ms);
                 let pause = Comparison::Pause(now_ms + PAUSE_MS.max(PAUSE_TIMES * took_ms));
@@ -133,10 +145,14 @@ fn difference(
     filter: &str,
     state: &GroupState,
     routes: &Routes,
+    devices: &DeviceGroups,
 ) -> Option<SetGroupRoute> {
     let text = bytes::Bytes::copy_from_slice(filter.as_bytes());
     let parsed: TopicFilter = parse_filter(text.clone()).ok()?.filter;
-    let wants = state.sessions().wanted(&parsed).wants;
+    let wants = match devices.leads_to(&text, group) {
+        true => Wants::Nothing,
+        false => state.sessions().wanted(&parsed).wants,
+    };
     let (known, version) = match routes.group_route(&parsed, group) {
         Some((wants, version, _)) => (wants, version),
         None => (Wants::Nothing, 0),
@@ -147,6 +163,7 @@ fn difference(
         group: group.0,
         filter: text,
         share: None,
+        lanes: 0,
         wants: wants.into(),
         version: version_here,
     })

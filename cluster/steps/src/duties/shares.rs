@@ -70,7 +70,8 @@ pub fn has_ended(member: &Absent, its_group: &GroupState) -> bool {
     its_group.subscribes(&member.client, member.epoch, &member.share) == Some(false)
 }
 
-/// Sets the route of a share if it is missing. A member's node may have failed after the join, before it set the route.
+/// Sets the route of a share if it is missing. A member's node may have failed after the join, before it set the route. The lanes
+/// of the share must exist first.
 pub fn missing_route(
     group: GroupId,
     share: &str,
@@ -87,8 +88,8 @@ pub fn missing_route(
 /// The shares that have a route to a group. A new leader checks each one for a [`withdrawal`] that the previous leader missed.
 pub fn routed(group: GroupId, routes: &Routes) -> Vec<String> {
     let mut shares = Vec::new();
-    routes.for_each_durable_share(|name, filter, keeper| {
-        if keeper == group {
+    routes.for_each_durable_share(|name, filter, lanes| {
+        if lanes.home == group {
             shares.push(format!("$share/{}/{filter}", name.as_str()));
         }
     });
@@ -105,6 +106,7 @@ pub fn withdrawal(group: GroupId, share: &str, state: &GroupState) -> Option<Com
     let nothing = GroupWants {
         wants: Wants::Nothing.into(),
         version: state.index(),
+        lanes: 0,
     };
     Some(set_group_route(&filter, group, nothing))
 }

@@ -88,6 +88,7 @@ impl Rig {
             open_ms: 0,
             is_gone: &|node| gone.contains(&node),
             ended_index: &|_| 0,
+            ended_ms: &|_| 0,
         })
     }
 
@@ -326,7 +327,15 @@ fn a_route_from_before_a_subscription_does_not_serve_it() {
     routes.set_group(&filter, GROUP, Wants::Reliable, 9, 1);
     let serving = [9, 10].map(|version| {
         let wants = Wants::Reliable.into();
-        routes.index_serving(&filter, GROUP, &flotte_proto::GroupWants { wants, version })
+        routes.index_serving(
+            &filter,
+            GROUP,
+            &flotte_proto::GroupWants {
+                wants,
+                version,
+                lanes: 0,
+            },
+        )
     });
     assert_eq!(serving, [Some(1), None]);
 }

@@ -36,11 +36,29 @@ impl Cuts {
         });
     }
 
-    /// Chooses the node to take Down once one of its links has been cut for `t_ns`. It picks the node with the most cut links, then
-    /// the one that most nodes cannot call, then the highest id, and never `me`. Newer cuts count for this order, because nodes
-    /// notice one cause at different times. Only links between `heard` nodes count, because a node is not at fault if it cannot
-    /// reach a silent peer.
-    pub fn victim(
+    /// Chooses nodes to take Down until no link among the others has been cut for `t_ns`. Each choice makes the nodes on its side
+    /// of a cut more likely to follow, so a cut between two zones costs one of them, all at once.
+    pub fn victims(
+        &self,
+        me: NodeId,
+        t_ns: u64,
+        now_ns: u64,
+        heard: impl Fn(NodeId) -> bool,
+    ) -> Vec<NodeId> {
+        let mut victims = Vec::new();
+        while let Some(next) =
+            self.victim(me, t_ns, now_ns, |id| heard(id) && !victims.contains(&id))
+        {
+            victims.push(next);
+        }
+        victims
+    }
+
+    /// Chooses the node to take Down once one of its links has been cut for `t_ns`. It never picks `me`, so a node whose link to
+    /// `me` is due must go in any case, and goes first. Then it picks the node with the most cut links, then the one that most
+    /// nodes cannot call, then the highest id. Newer cuts count for this order, because nodes notice one cause at different times.
+    /// Only links between `heard` nodes count, because a node is not at fault if it cannot reach a silent peer.
+    fn victim(
         &self,
         me: NodeId,
         t_ns: u64,
@@ -54,13 +72,16 @@ impl Cuts {
                     let suspect = suspects.entry(*node).or_default();
                     suspect.apart_from.insert(*peer);
                     suspect.failed_callers += usize::from(node == callee);
-                    suspect.is_due |= now_ns.saturating_sub(*since) >= t_ns;
+                    let is_due = now_ns.saturating_sub(*since) >= t_ns;
+                    suspect.is_due |= is_due;
+                    suspect.must_go |= is_due && *peer == me;
                 }
             }
         }
         let due = suspects.into_iter();
         let due = due.filter(|(node, suspect)| suspect.is_due && *node != me);
-        let ranked = due.map(|(node, one)| (one.apart_from.len(), one.failed_callers, node));
+        let ranked =
+            due.map(|(node, one)| (one.must_go, one.apart_from.len(), one.failed_callers, node));
         ranked.max().map(|(.., node)| node)
     }
 }
@@ -71,6 +92,7 @@ struct Suspect {
     apart_from: BTreeSet<NodeId>,
     failed_callers: usize,
     is_due: bool,
+    must_go: bool,
 }
 
 #[cfg(test)]
@@ -121,6 +143,21 @@ mod tests {
         cuts.handle_report(NodeId(2), &ids(&[3]), 0);
         cuts.handle_report(NodeId(2), &ids(&[3, 4]), T / 2);
         assert_eq!(cuts.victim(NodeId(1), T, T, |_| true), Some(NodeId(2)));
+    }
+
+    #[test]
+    fn a_cut_between_two_zones_costs_one_of_them_at_once() {
+        let (left, right) = ([2, 4, 9], [3, 5, 8]);
+        let mut cuts = Cuts::default();
+        for (side, other) in [(left, right), (right, left)] {
+            for node in side {
+                cuts.handle_report(NodeId(node), &ids(&other), 0);
+            }
+        }
+        assert_eq!(cuts.victims(NodeId(1), T, T - 1, |_| true), []);
+        assert_eq!(cuts.victims(NodeId(1), T, T, |_| true), ids(&[9, 4, 2]));
+        let others = cuts.victims(NodeId(2), T, T, |_| true);
+        assert_eq!(others, ids(&[8, 5, 3]), "the zone of the leader stays");
     }
 
     #[test]

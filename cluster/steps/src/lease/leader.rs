@@ -21,6 +21,8 @@ pub struct LeaseLeader<T> {
     term_led: Option<u64>,
     /// The Downs of this term: the proposing incarnation and the target. A proposal is lost when the term or the incarnation ends.
     declared: BTreeSet<(NodeRef, NodeRef)>,
+    /// The members whose disk was full at their last renewal. A node that is Down stays here: a full disk may be the cause.
+    full: BTreeSet<NodeId>,
     /// This node had an Up incarnation at the last tick.
     is_up: bool,
     /// How often to call [`Self::handle_tick`].
@@ -41,6 +43,7 @@ impl<T> LeaseLeader<T> {
             leader: None,
             term_led: None,
             declared: BTreeSet::new(),
+            full: BTreeSet::new(),
             is_up: false,
             tick: down_after / 20,
         }
@@ -52,7 +55,7 @@ impl<T> LeaseLeader<T> {
         let term_led = (leader == Some(self.me)).then_some(term);
         // Reset on each new term: another node may have led and granted leases in between.
         if std::mem::replace(&mut self.term_led, term_led) != term_led {
-            (self.relay, self.declared) = Default::default();
+            (self.relay, self.declared, self.full) = Default::default();
             self.table.handle_leadership(false, now_ns);
             self.table.handle_leadership(term_led.is_some(), now_ns);
         }
@@ -69,6 +72,7 @@ impl<T> LeaseLeader<T> {
         let expelled: Vec<NodeId> = expelled.map(|(id, _)| *id).collect();
         self.relay.keep(|id| up.iter().any(|up| up.node.node == id));
         self.declared.retain(|(_, target)| meta.is_up(*target));
+        self.full.retain(|id| meta.members().contains_key(id));
         self.table.handle_members(&up, meta.index(), now_ns);
         self.table.handle_expelled(&expelled);
     }
@@ -76,6 +80,11 @@ impl<T> LeaseLeader<T> {
     pub fn handle_request(&mut self, mut request: RenewRequest, caller: T) {
         self.relay.take(&mut request);
         let node = NodeRef::new(request.node_id, request.incarnation);
+        if request.full {
+            self.full.insert(node.node);
+        } else {
+            self.full.remove(&node.node);
+        }
         self.table.handle_renewal(Renewal {
             node,
             applied: request.applied,
@@ -146,6 +155,7 @@ impl<T> LeaseLeader<T> {
                     lowest_applied,
                     kicks: self.relay.for_node(node),
                     kicked: self.relay.kicked(),
+                    full: self.full.iter().map(|id| id.0).collect(),
                     sightings: Vec::new(),
                 }),
                 Answer::Down => Response::Down(true),

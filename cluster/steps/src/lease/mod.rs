@@ -2,6 +2,7 @@
 
 mod clock;
 mod cuts;
+mod full_disks;
 mod leader;
 mod relay;
 mod renewer;
@@ -9,6 +10,7 @@ mod sightings;
 mod table;
 
 pub use clock::{Lease, boot_ns, expires_at_ms};
+pub use full_disks::full_groups;
 pub use leader::LeaseLeader;
 pub use renewer::{Renewed, Renewer};
 pub use sightings::Sightings;

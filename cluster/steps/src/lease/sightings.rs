@@ -1,5 +1,5 @@
 //! The last meta index at which each member is known to have been alive. The wills of a dead node yield to later retained
-//! messages. Renewals and their answers spread this knowledge, so it outlasts a leader. Pure.
+//! messages. Renewals and their answers spread this knowledge among the voters, so it outlasts a leader. Pure.
 
 use std::collections::BTreeMap;
 
@@ -52,6 +52,12 @@ impl Sightings {
     /// Returns `None` if no running node has heard of this one.
     pub fn of(&self, node: NodeId) -> Option<u64> {
         self.indexes.get(&node).copied()
+    }
+
+    /// What a learner tells the leader. All its knowledge in each renewal would grow with the square of the nodes.
+    pub fn report_of(&self, node: NodeId) -> Vec<Sighting> {
+        let node_id = node.0;
+        Vec::from_iter(self.of(node).map(|index| Sighting { node_id, index }))
     }
 
     pub fn report(&self) -> Vec<Sighting> {

@@ -20,6 +20,8 @@ use super::cuts::Cuts;
 
 /// How often in one term the leader tries to resign before it declares the silent nodes Down.
 const RESIGNATIONS_MAX: u32 = 3;
+/// From this many Up nodes on, renewals wait for the next tick and share its round. Otherwise each would start its own.
+const PACED_FROM: usize = 5;
 
 /// Lease timing, in ns.
 #[derive(Debug, Clone, Copy)]
@@ -81,6 +83,8 @@ pub struct LeaseTable<T> {
     reading: Option<(u64, Vec<Renewal<T>>)>,
     answers: Vec<(T, Answer)>,
     last_tick_ns: u64,
+    /// A renewal in `arrived` must not wait for the next tick.
+    is_due: bool,
     cuts: Cuts,
     resignations: u32,
 }
@@ -92,6 +96,8 @@ struct Watch {
     down_after_ns: u64,
     /// The latest of: the last granted renewal, the node's Up, our election, and a stall of our timer or of the quorum.
     sign_ns: u64,
+    /// The time of the last lease in this term.
+    granted_ns: Option<u64>,
     applied: u64,
     /// An index from a lease answer that the node has not applied yet, and the time of that answer.
     owes: Option<(u64, u64)>,
@@ -115,6 +121,7 @@ impl<T> LeaseTable<T> {
             reading: None,
             answers: Vec::new(),
             last_tick_ns: 0,
+            is_due: false,
             cuts: Cuts::default(),
             resignations: 0,
         }
@@ -186,6 +193,14 @@ impl<T> LeaseTable<T> {
         if self.reading.is_some() || self.arrived.is_empty() {
             return false;
         }
+        let can_wait = |renewal: &Renewal<T>| {
+            let watch = self.watched.get(&renewal.node.node);
+            watch.is_some_and(|watch| watch.can_wait(self.timing, now_ns))
+        };
+        if !self.is_due && self.watched.len() >= PACED_FROM && self.arrived.iter().all(can_wait) {
+            return false;
+        }
+        self.is_due = false;
         self.reading = Some((now_ns, std::mem::take(&mut self.arrived)));
         true
     }
@@ -244,13 +259,14 @@ impl<T> LeaseTable<T> {
                 .as_ref()
                 .is_some_and(|(since, _)| is_late(*since));
         self.last_tick_ns = now_ns;
+        self.is_due = !self.arrived.is_empty();
         if !self.leading {
             return Vec::new();
         }
         if stalled {
             self.cuts.clear();
         }
-        self.cut_off_one(now_ns);
+        self.cut_off(now_ns);
         let mut down = Vec::new();
         for (node, watch) in &mut self.watched {
             if stalled {
@@ -295,21 +311,19 @@ impl<T> LeaseTable<T> {
         std::mem::take(&mut self.answers)
     }
 
-    /// Chooses a node to take Down for a cut link. Only one node goes at a time, because that may resolve several cuts.
-    fn cut_off_one(&mut self, now_ns: u64) {
-        if self.watched.values().any(|watch| watch.cut) {
-            return;
-        }
+    /// Chooses the nodes to take Down for cut links. The links of a node that is already chosen no longer count.
+    fn cut_off(&mut self, now_ns: u64) {
         // Cut links are reported with lease renewals, so the wait uses the longest T of all nodes.
         let longest = self.watched.values().map(|watch| watch.down_after_ns);
         let t_ns = longest.max().unwrap_or(self.timing.down_after_ns);
         // A healthy node renews several times within T/2.
-        let is_fresh =
-            |watch: &Watch| now_ns.saturating_sub(watch.sign_ns) < watch.down_after_ns / 2;
+        let is_fresh = |watch: &Watch| {
+            !watch.cut && now_ns.saturating_sub(watch.sign_ns) < watch.down_after_ns / 2
+        };
         let heard = |node| self.watched.get(&node).is_some_and(is_fresh);
-        let victim = self.cuts.victim(self.me, t_ns, now_ns, heard);
-        if let Some(watch) = victim.and_then(|victim| self.watched.get_mut(&victim)) {
-            watch.cut = true;
+        for victim in self.cuts.victims(self.me, t_ns, now_ns, heard) {
+            let watch = self.watched.entry(victim);
+            watch.and_modify(|watch| watch.cut = true);
         }
     }
 
@@ -342,6 +356,7 @@ impl Watch {
             incarnation,
             down_after_ns,
             sign_ns: now_ns,
+            granted_ns: None,
             applied: 0,
             owes: None,
             condemned: false,
@@ -351,10 +366,16 @@ impl Watch {
     }
 
     fn answered(&mut self, read_index: u64, now_ns: u64) {
-        self.sign_ns = now_ns;
+        (self.sign_ns, self.granted_ns) = (now_ns, Some(now_ns));
         if self.owes.is_none() && read_index > self.applied {
             self.owes = Some((read_index, now_ns));
         }
+    }
+
+    /// Tells whether the node got a lease so lately that its renewal can wait for a tick.
+    fn can_wait(&self, timing: Timing, now_ns: u64) -> bool {
+        let is_recent = |at_ns| now_ns.saturating_sub(at_ns) < timing.down_after_ns / 4;
+        self.granted_ns.is_some_and(is_recent)
     }
 
     fn stalled(&mut self, now_ns: u64) {
@@ -732,5 +753,25 @@ mod tests {
             [("me", lease)],
             "another node may have come Up with index 6"
         );
+    }
+
+    #[test]
+    fn renewals_of_a_large_cluster_share_the_round_of_a_tick_unless_a_lease_is_old() {
+        let mut table = table();
+        let up: Vec<NodeRef> = (3..6)
+            .map(|id| NodeRef::new(id, 1))
+            .chain([ME, OTHER])
+            .collect();
+        table.handle_members(&served(&up), u64::MAX, 0);
+        renew(&mut table, OTHER, 0, "the first of the term");
+        assert!(table.poll_read(0));
+        table.handle_read(Some(0), 0);
+        renew(&mut table, OTHER, 0, "in time");
+        assert!(!table.poll_read(T / 8));
+        table.handle_tick(T / 6);
+        assert!(table.poll_read(T / 6));
+        table.handle_read(Some(0), T / 6);
+        renew(&mut table, OTHER, 0, "late");
+        assert!(table.poll_read(T / 2));
     }
 }

@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::replica::GroupStatus;
 use flotte_cluster_state::meta::ReplicaSet;
 use flotte_proto::Member;
 
-use super::plan::{Voting, staying, step, voter_count};
+use super::Planner;
+use super::choice::is_up;
+use super::plan::{Voting, staying, step};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Margin {
@@ -20,7 +23,27 @@ pub enum Margin {
 }
 
 impl Margin {
-    /// The placement does not say whether a move replaces a lost replica, so each move counts.
+    /// The margin of a session group from feature level 9 on. Each move counts, so that a rolling restart interrupts none.
+    pub fn of_planned(
+        group: GroupId,
+        assigned: &ReplicaSet,
+        members: &BTreeMap<NodeId, Member>,
+        planner: &Planner,
+    ) -> Margin {
+        let now = &assigned.members;
+        let is_whole = now.len() >= planner.size() && now.iter().all(|id| members.contains_key(id));
+        if assigned.moving {
+            let mut present = now.iter().filter(|id| members.contains_key(id));
+            Margin::short(present.all(|id| is_up(id, members)))
+        } else if is_whole {
+            Margin::Full
+        } else {
+            Margin::short(planner.mend(group, now).is_some())
+        }
+    }
+
+    /// The margin of a session group below feature level 9. The placement does not say whether a move replaces a lost replica, so
+    /// each move counts.
     pub fn of_sessions(
         group: GroupId,
         assigned: &ReplicaSet,
@@ -43,21 +66,23 @@ impl Margin {
         status: &GroupStatus,
         members: &BTreeMap<NodeId, Member>,
         voters_max: u32,
+        level: FeatureLevel,
     ) -> Margin {
         if status.joint.is_some() || status.is_changing {
             return Margin::Growing;
         }
         let voters: BTreeSet<NodeId> = status.voters.iter().copied().collect();
         let has_lost = voters.iter().any(|id| !members.contains_key(id));
-        if !has_lost && voters.len() >= voter_count(staying(members).len(), voters_max) {
-            return Margin::Full;
-        }
         let voting = Voting {
             members,
             voters: &voters,
             ready: &members.keys().copied().collect(),
             voters_max,
+            level,
         };
+        if !has_lost && voters.len() >= voting.wanted() {
+            return Margin::Full;
+        }
         Margin::short(voting.next().is_some())
     }
 
@@ -99,6 +124,10 @@ mod tests {
             };
             let margin = Margin::of_sessions(GroupId(1), &assigned, &members(down), 3);
             assert_eq!(margin, expected, "{assigned:?}, down: {down:?}");
+            let (members, placement) = (members(down), BTreeMap::new());
+            let planner = Planner::new(&members, &placement, 3);
+            let margin = Margin::of_planned(GroupId(1), &assigned, &members, &planner);
+            assert_eq!(margin, expected, "{assigned:?}, down: {down:?}");
         }
     }
 
@@ -114,8 +143,10 @@ mod tests {
                 voters: ids.iter().copied().map(NodeId).collect(),
                 ..GroupStatus::default()
             };
-            let margin = Margin::of_meta(&status, &members(down), 5);
-            assert_eq!(margin, expected, "{ids:?}, down: {down:?}");
+            for level in [FeatureLevel::FIRST, FeatureLevel::ZONES] {
+                let margin = Margin::of_meta(&status, &members(down), 5, level);
+                assert_eq!(margin, expected, "{ids:?}, down: {down:?}");
+            }
         }
     }
 }

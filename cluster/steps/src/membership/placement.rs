@@ -20,7 +20,7 @@ pub fn place(group: GroupId, nodes: &[NodeId], count: u32) -> Vec<NodeId> {
 }
 
 /// splitmix64's finaliser over both ids.
-fn score(group: GroupId, node: NodeId) -> u64 {
+pub(super) fn score(group: GroupId, node: NodeId) -> u64 {
     let mut x = node.0 ^ u64::from(group.0).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);

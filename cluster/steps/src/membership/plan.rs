@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_state::meta::ReplicaSet;
+use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_state::meta::{Layout, ReplicaSet};
 use flotte_proto::{Member, Place};
 
+use super::choice::{Choice, Claim};
 use super::place;
 
 /// A step that moves a replica of a session group.
@@ -14,8 +16,21 @@ pub struct Move {
     pub group: GroupId,
     /// The current placement of the replicas.
     pub from: Vec<NodeId>,
-    /// The new placement. It adds one node, removes one node, or both.
+    /// The new placement. Below feature level 9, it adds one node, removes one node, or both.
     pub to: Vec<NodeId>,
+    /// The number of the current placement, from feature level 9 on.
+    pub number: Option<u64>,
+}
+
+impl Move {
+    pub(super) fn numbered(group: GroupId, assigned: &ReplicaSet, to: Vec<NodeId>) -> Move {
+        Move {
+            group,
+            from: assigned.members.clone(),
+            to,
+            number: Some(assigned.number),
+        }
+    }
 }
 
 impl From<Move> for Place {
@@ -25,12 +40,13 @@ impl From<Move> for Place {
             group: moved.group.0,
             from: numbers(moved.from),
             members: numbers(moved.to),
+            number: moved.number,
         }
     }
 }
 
-/// Returns the next replica move once the previous move is complete. Only membership changes move replicas. A node that goes down
-/// causes no move, and no replica moves to a node that is down.
+/// The planner below feature level 9. Returns the next replica move once the previous move is complete. Only membership changes
+/// move replicas. A node that goes down causes no move, and no replica moves to a node that is down.
 pub fn next_move(
     members: &BTreeMap<NodeId, Member>,
     placement: &BTreeMap<GroupId, ReplicaSet>,
@@ -51,6 +67,7 @@ pub fn next_move(
             group: *group,
             from: assigned.members.clone(),
             to,
+            number: None,
         })
     })
 }
@@ -95,16 +112,19 @@ pub struct Voting<'a> {
     pub ready: &'a BTreeSet<NodeId>,
     /// `cluster.voters`
     pub voters_max: u32,
+    pub level: FeatureLevel,
 }
 
 impl Voting<'_> {
     /// Returns the new voters, chosen from the members that are not leaving. A member that is up replaces a voter that is down.
     /// Returns `None` if no change is needed or the change could lose the quorum.
     pub fn next(&self) -> Option<BTreeSet<NodeId>> {
+        if self.level >= FeatureLevel::ZONES {
+            return self.next_in_zones();
+        }
         let stays = |id: &NodeId| self.members.get(id).is_some_and(|member| !member.leaving);
         let is_up = |id: &NodeId| self.members.get(id).is_some_and(|member| member.up);
-        let staying = self.members.keys().filter(|id| stays(id)).count();
-        let wanted = voter_count(staying, self.voters_max);
+        let wanted = self.wanted();
         let mut ranked: Vec<(bool, bool, NodeId)> = Vec::new();
         for id in self.voters.iter().filter(|id| stays(id)) {
             ranked.push((!is_up(id), false, *id));
@@ -123,6 +143,34 @@ impl Voting<'_> {
         let keeps = has_quorum(self.voters) && has_quorum(&next);
         (next != *self.voters && is_worth_it && keeps).then_some(next)
     }
+
+    /// The number of voters that the meta group should have. Members have no zones below feature level 9.
+    pub fn wanted(&self) -> usize {
+        let layout = Layout::new(self.members);
+        layout.size(voter_count(layout.nodes(), self.voters_max))
+    }
+
+    /// A vote costs no copy of data, so that of a member that is Down is overdue at once.
+    fn next_in_zones(&self) -> Option<BTreeSet<NodeId>> {
+        let claim = |id: &NodeId, member: &Member| match self.voters.contains(id) {
+            false if member.leaving || !member.up => None,
+            false => self.ready.contains(id).then_some(Claim::Newcomer),
+            true if member.leaving => Some(Claim::Leaving),
+            true if member.up => Some(Claim::Voter),
+            true => Some(Claim::Overdue),
+        };
+        let ranked = self.members.iter();
+        let ranked = ranked.filter_map(|(id, one)| Some((claim(id, one)?, one.draining, *id)));
+        let ranked: BTreeSet<_> = ranked.collect();
+        let choice = Choice {
+            members: self.members,
+            layout: &Layout::new(self.members),
+            now: &self.voters.iter().copied().collect::<Vec<_>>(),
+            ranked: ranked.into_iter().map(|(.., id)| id).collect(),
+        };
+        let next = choice.next(self.wanted(), |size| size % 2 == 1)?;
+        Some(next.into_iter().collect())
+    }
 }
 
 /// Returns min(members, voters_max), but 3 instead of 4, because a fourth voter tolerates no extra failure. 2 stays 2.
@@ -136,7 +184,7 @@ pub fn voter_count(members: usize, voters_max: u32) -> usize {
 /// Tells whether a node holds no replica of a session group and no move is in progress that could involve it.
 pub fn holds_nothing(id: NodeId, placement: &BTreeMap<GroupId, ReplicaSet>) -> bool {
     let mut assigned = placement.values();
-    assigned.all(|assigned| !assigned.moving && !assigned.members.contains(&id))
+    assigned.all(|assigned| !assigned.has_unknown_source() && !assigned.names(id))
 }
 
 /// Returns a human-readable reason if a group would lose its majority without the member `leaves`.
@@ -156,13 +204,12 @@ pub fn needed_by(
         .contains(&leaves)
         .then(|| lacks(&mut voters.iter(), voters.len()));
     let meta = meta.flatten().map(|lack| (GroupId::META, lack));
-    let sessions = placement
-        .iter()
-        .filter(|(_, assigned)| assigned.members.contains(&leaves));
-    let mut sessions = sessions.filter_map(|(group, assigned)| {
-        let lack = lacks(&mut assigned.members.iter(), assigned.members.len())?;
-        Some((*group, lack))
-    });
+    // A group that moves may need a majority of either set.
+    let sets = placement.iter();
+    let sets = sets.flat_map(|(group, one)| [(group, &one.members), (group, &one.former)]);
+    let sessions = sets.filter(|(_, set)| set.contains(&leaves));
+    let mut sessions =
+        sessions.filter_map(|(group, set)| Some((*group, lacks(&mut set.iter(), set.len())?)));
     let (group, (others, count)) = meta.or_else(|| sessions.next())?;
     Some(format!(
         "without it {others} of the {count} replicas of {group} would be up, which is no majority"
@@ -200,7 +247,7 @@ mod tests {
         ReplicaSet {
             members: list(members),
             first: list(members),
-            moving: false,
+            ..ReplicaSet::default()
         }
     }
 
@@ -215,7 +262,11 @@ mod tests {
             voters: &set(voters),
             ready: &set(ready),
             voters_max,
+            level: FeatureLevel::FIRST,
         };
+        let level = FeatureLevel::ZONES;
+        let in_zones = Voting { level, ..voting };
+        assert_eq!(voting.next(), in_zones.next(), "no member names a zone");
         let next = voting.next()?;
         Some(next.into_iter().map(|id| id.0).collect())
     }

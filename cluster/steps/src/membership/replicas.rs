@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::replica::GroupStatus;
 use flotte_cluster_state::meta::{MetaState, ReplicaSet};
 
-use super::Margin;
+use super::{Margin, Planner};
 
 /// Tells whether node `me` starts the replica of a group, if it does not run yet. `has_log` asks the node's disk.
 pub fn starts_replica(me: NodeId, assigned: &ReplicaSet, has_log: impl FnOnce() -> bool) -> bool {
     // An outgoing replica votes until the move is finished, also after a restart.
-    assigned.members.contains(&me) || assigned.moving && has_log()
+    assigned.names(me) || assigned.has_unknown_source() && has_log()
 }
 
 /// Tells whether node `me` stops its replica of a group.
@@ -37,13 +38,20 @@ impl Readiness {
     /// cause. A group that was complete once no longer counts: the loss of another node must not take this one out of service.
     /// `status` is that of the meta group.
     pub fn growing(&mut self, meta: &MetaState, status: &GroupStatus) -> Vec<GroupId> {
-        let (members, settings) = (meta.members(), meta.settings());
-        let factor = settings.replication_factor.max(1);
         let mut growing = Vec::new();
+        if self.short.is_empty() {
+            return growing;
+        }
+        let (members, settings, level) = (meta.members(), meta.settings(), meta.feature_level());
+        let factor = settings.replication_factor.max(1);
+        let planner = Planner::new(members, meta.placement(), factor);
         self.short.retain(|id| {
             let margin = match meta.placement().get(id) {
+                Some(assigned) if level >= FeatureLevel::ZONES => {
+                    Margin::of_planned(*id, assigned, members, &planner)
+                }
                 Some(assigned) => Margin::of_sessions(*id, assigned, members, factor),
-                None => Margin::of_meta(status, members, settings.voters.max(1)),
+                None => Margin::of_meta(status, members, settings.voters.max(1), level),
             };
             growing.extend((margin == Margin::Growing).then_some(*id));
             margin != Margin::Full

@@ -82,6 +82,10 @@ impl Members<'_> {
         if voters.contains(&self.me) {
             return Next::Vote(voters.clone());
         }
+        // Only a voter can take over. If none of them stays, the new voters first get their votes beside the old ones.
+        if voters.is_disjoint(self.voters) {
+            return Next::Vote(voters | self.voters);
+        }
         let mut heirs = voters.intersection(self.voters);
         Next::HandOver(heirs.find(|id| self.ready.contains(id)).copied())
     }
@@ -193,6 +197,15 @@ mod tests {
         let (group, goal) = (Group::new(&[1], &[2]), goal(&[1, 2]));
         assert_eq!(group.next(&goal, &[1]), Next::Wait);
         assert_eq!(group.next(&goal, &[1, 2]), Next::Vote(set(&[1, 2])));
+    }
+
+    #[test]
+    fn the_only_voter_shares_the_vote_before_it_hands_over() {
+        let (goal, up) = (goal(&[2]), [1, 2]);
+        let next = Group::new(&[1], &[2]).next(&goal, &up);
+        assert_eq!(next, Next::Vote(set(&[1, 2])));
+        let next = Group::new(&[1, 2], &[]).next(&goal, &up);
+        assert_eq!(next, Next::HandOver(Some(NodeId(2))));
     }
 
     #[test]

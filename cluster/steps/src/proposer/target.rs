@@ -26,6 +26,11 @@ impl Target {
                 _ => meta.placement().get(&id)?.members.clone(),
             };
             others.retain(|node| *node != me);
+            // A node that is Down may hang, and a call to it would wait for its timeout.
+            let is_up = |node: &NodeId| meta.members().get(node).is_some_and(|member| member.up);
+            if id != GroupId::META && others.iter().any(is_up) {
+                others.retain(is_up);
+            }
             others.get(random as usize % others.len().max(1)).copied()
         })
     }

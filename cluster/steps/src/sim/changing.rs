@@ -2,6 +2,7 @@
 
 use super::oracle::members::{Situation, Situations};
 use super::world::operator::CHANGING_FROM;
+use super::world::zones::ZONED_FROM;
 use super::{check_seed, fail, number, simulate};
 
 /// Each situation must occur at least once in this many seeds, on average.
@@ -20,24 +21,38 @@ const EXPECTED: [(Situation, u64); 12] = [
     (Situation::BarredIsDown, 16),
 ];
 
+const EXPECTED_WITH_ZONES: [(Situation, u64); 6] = [
+    (Situation::ZoneLost, 4),
+    (Situation::Abandoned, 4),
+    (Situation::TakenBack, 6),
+    (Situation::FiveReplicas, 6),
+    (Situation::Leave, 6),
+    (Situation::Move, 1),
+];
+
 #[test]
 fn promises_hold_while_members_change() {
-    let usual = if number("FLOTTE_LONG") == Some(1) {
-        1_000
-    } else {
-        32
-    };
-    let seeds = number("FLOTTE_SIM_SEEDS").unwrap_or(usual);
+    run(CHANGING_FROM, 32, &EXPECTED);
+}
+
+#[test]
+fn promises_hold_with_zones() {
+    run(ZONED_FROM, 12, &EXPECTED_WITH_ZONES);
+}
+
+fn run(first: u64, usual: u64, expected: &[(Situation, u64)]) {
+    let is_long = number("FLOTTE_LONG") == Some(1);
+    let seeds = number("FLOTTE_SIM_SEEDS").unwrap_or(if is_long { usual * 32 } else { usual });
     let mut total = Situations::new();
-    for seed in CHANGING_FROM..CHANGING_FROM + seeds {
+    for seed in first..first + seeds {
         let outcome = check_seed(seed, None).unwrap_or_else(|violation| fail(seed, &violation));
         for (situation, count) in outcome.situations {
             *total.entry(situation).or_default() += count;
         }
     }
     eprintln!("{seeds} seeds: {total:?}");
-    for (situation, every) in EXPECTED {
-        let count = total.get(&situation).copied().unwrap_or(0);
+    for (situation, every) in expected {
+        let count = total.get(situation).copied().unwrap_or(0);
         assert!(
             count >= seeds / every,
             "too few of {situation:?}: {total:?}"

@@ -1,4 +1,4 @@
-//! Runs the simulation with the [load](super::broker::jobs) for QoS 2 and shared subscriptions.
+//! Runs the simulation with the [load](super::broker::jobs) for QoS 2 and shared subscriptions. With odd seeds, queues have lanes.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,6 +15,7 @@ fn simulate(seed: u64, traced: bool) -> Outcome {
     ctx.trace = traced.then(Vec::new);
     ctx.job_clients.resize_with(CLIENTS, Client::default);
     ctx.oracle.jobs.is_on = true;
+    ctx.oracle.jobs.has_lanes = seed % 2 == 1;
     // Older feature levels keep neither the packet ids nor the topics of a member.
     for machine in &mut ctx.machines {
         machine.level = FeatureLevel::KNOWN.number();

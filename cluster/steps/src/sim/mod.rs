@@ -79,6 +79,7 @@ fn promises_hold_whatever_happens() {
                 steps += outcome.steps;
                 total.acks += counts.acks;
                 total.subacks += counts.subacks;
+                total.gathered += counts.gathered;
                 total.deliveries += counts.deliveries;
                 total.entries += counts.entries;
                 total.downs += counts.downs;
@@ -86,6 +87,8 @@ fn promises_hold_whatever_happens() {
                 total.takeovers += counts.takeovers;
                 total.levels += counts.levels;
                 total.durable += counts.durable;
+                total.device_retains += counts.device_retains;
+                total.patterns += counts.patterns;
             }
             Err(violation) => fail(seed, &violation),
         }
@@ -94,11 +97,14 @@ fn promises_hold_whatever_happens() {
     let happened = [
         total.acks,
         total.subacks,
+        total.gathered,
         total.deliveries,
         4 * total.downs,
         total.wills,
         total.takeovers,
         total.durable,
+        total.device_retains,
+        60 * total.patterns,
     ];
     // A node goes Down in about every third seed. The other events are far more frequent.
     assert!(

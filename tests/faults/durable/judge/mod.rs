@@ -35,19 +35,18 @@ pub fn check(record: &Record) -> Vec<String> {
         });
         let ends = ends.collect();
         match role {
-            Role::Subscriber | Role::Guarded | Role::Resubscriber => {
+            Role::Subscriber | Role::Addressee | Role::Guarded | Role::Resubscriber => {
                 found.extend(arrivals(record, client));
                 found.extend(order(record, client));
                 found.extend(last_values(record, client, &ends, |message| {
                     role.reads(message) && !may_be_denied(record, client, message)
                 }));
             }
-            // Its open message may come again after the last one.
-            Role::Laggard => {
+            // Its open message may come again after the last one. Lanes keep the order of each publisher.
+            Role::Laggard | Role::SoleMember => {
                 found.extend(arrivals(record, client));
                 found.extend(order(record, client));
             }
-            Role::SoleMember => found.extend(arrivals(record, client)),
             Role::Pipeliner => found.extend(habits::echoes(record, client)),
             Role::Latecomer(_) => found.extend(last_values(record, client, &ends, |message| {
                 is_retained(record, message) && message.topic.starts_with("last/")

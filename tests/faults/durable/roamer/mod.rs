@@ -19,7 +19,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{MissedTickBehavior, sleep};
 
-use super::record::{Connection, End, HUGE_BYTES, Message, Role, number};
+use super::record::{ADDRESSEE, Connection, End, HUGE_BYTES, Message, Role, number};
 use super::world::World;
 use crate::schedule::{Length, NODE_DOWN_AFTER_MS};
 use late::{LATE_WINDOW, Late};
@@ -332,10 +332,12 @@ impl Roamer {
         };
         let (name, round) = (self.name, self.session.published / TOPICS_LAST);
         self.session.published += 1;
-        let topic = match self.rng.random_range(0..5) {
+        let has_addressee = self.world.record().roles.contains_key(ADDRESSEE);
+        let topic = match self.rng.random_range(0..5 + i32::from(has_addressee)) {
             0 => format!("jobs/{name}/{qos}"),
             1 => format!("last/{name}/{qos}/{round}"),
             2 => format!("load/{name}/{qos}/secret"),
+            5 => format!("cmd/{ADDRESSEE}/{name}/{qos}/{round}"),
             _ => format!("load/{name}/{qos}/{round}"),
         };
         let padding = match self.world.length {

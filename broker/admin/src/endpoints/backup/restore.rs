@@ -16,7 +16,10 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use flotte_api::backup::{RestoreLine, RestoreQuery, RestoreState, Restored};
 use flotte_cluster::backup::{Contents, Error, Verifier};
+use flotte_cluster::config::StorageLimits;
+use flotte_cluster::handle::AddPatternError;
 use flotte_config::Config;
+use flotte_mqtt::topic::DevicePattern;
 use futures::{StreamExt as _, stream};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -76,7 +79,7 @@ pub(crate) async fn restore(
     body: Body,
 ) -> Response {
     let checked = async {
-        let (file, contents) = receive(&context, body.into_data_stream()).await?;
+        let (file, contents) = receive(&context, &asked, body.into_data_stream()).await?;
         let restorer = context.shared.cluster().restorer().await?;
         restorer.check(contents.id)?;
         Ok((file, contents, restorer))
@@ -85,8 +88,7 @@ pub(crate) async fn restore(
         Ok(checked) => checked,
         Err(error) => return refusal(REFUSED, &error),
     };
-    let mut over_limits = exceeded(&contents, &context.shared.config);
-    over_limits.extend(exceeded_room(&contents, &context));
+    let over_limits = all_exceeded(&contents, &context);
     if !over_limits.is_empty() && !asked.over_limits {
         let detail = format!(
             "the backup exceeds limits of this node: {}. Raise them, or restore everything with `--over-limits`",
@@ -99,24 +101,36 @@ pub(crate) async fn restore(
         context.shared.limits.read().queue,
     );
     let percent = {
-        let read = Arc::clone(&read);
+        let (read, bytes) = (Arc::clone(&read), contents.bytes);
         // The file is read twice.
-        move || read.load(Ordering::Relaxed) * 50 / contents.bytes
+        move || read.load(Ordering::Relaxed) * 50 / bytes
     };
     let restoring = async move {
         let id = format!("{:016x}", contents.id);
         info!(id, "restoring a backup: clients cannot connect meanwhile");
         let mut caller = HangUpGuard { waits: true };
-        let restored = restorer.restore(file, contents.id, limits, &read).await;
+        let restored = async {
+            let patterns = contents
+                .device_topics
+                .iter()
+                .filter(|_| !asked.without_device_topics);
+            let refused = add_patterns(&context, patterns.cloned().collect()).await?;
+            Ok::<_, Error>((
+                restorer.restore(file, contents.id, limits, &read).await?,
+                refused,
+            ))
+        };
+        let restored = restored.await;
         caller.has_result();
         match restored {
-            Ok(left_out) => {
+            Ok((left_out, patterns_left_out)) => {
                 info!(id, "restored a backup");
                 RestoreLine::Restored(Box::new(Restored {
                     backup: (&contents).into(),
                     expired: left_out.map(|left_out| left_out.expired.into()),
                     skipped: left_out.map(|left_out| left_out.displaced.into()),
                     over_limits,
+                    patterns_left_out,
                 }))
             }
             Err(error) => {
@@ -126,6 +140,24 @@ pub(crate) async fn restore(
         }
     };
     lines(restoring, percent)
+}
+
+/// Adds the patterns of a backup. Returns those that the cluster refuses, each with the reason. No message is lost by that: the
+/// patterns of the cluster decide where it goes.
+async fn add_patterns(context: &Context, patterns: Vec<String>) -> Result<Vec<String>, Error> {
+    let mut refused = Vec::new();
+    for text in patterns {
+        // The verifier has checked the patterns.
+        let Ok(pattern) = DevicePattern::parse(&text) else {
+            continue;
+        };
+        match context.shared.cluster().add_device_topic(pattern).await {
+            Ok(_) => {}
+            Err(AddPatternError::Conflict(why)) => refused.push(format!("`{text}`: {why}")),
+            Err(AddPatternError::Unconfirmed(_)) => return Err(Error::NotServing),
+        }
+    }
+    Ok(refused)
 }
 
 /// Logs that a restore has stopped because its caller went away.
@@ -168,12 +200,20 @@ fn lines(
 }
 
 /// Stores and verifies the upload. It reads on after an error: a caller that is still sending would not get the reason.
-async fn receive(context: &Context, mut body: BodyDataStream) -> Result<(File, Contents), Error> {
+async fn receive(
+    context: &Context,
+    asked: &RestoreQuery,
+    mut body: BodyDataStream,
+) -> Result<(File, Contents), Error> {
     let (pieces, mut arrived) = mpsc::channel::<Bytes>(PIECES);
     let shared = Arc::clone(&context.shared);
+    let mut verifier = if asked.without_device_topics {
+        Verifier::default()
+    } else {
+        shared.cluster().verifier()
+    };
     let stored = erased::spawn_blocking(move || {
         let mut file = tempfile::tempfile_in(&shared.config.node.data_dir)?;
-        let mut verifier = Verifier::default();
         while let Some(piece) = arrived.blocking_recv() {
             if shared.cluster().is_full() {
                 return Err(Error::DiskFull);
@@ -193,14 +233,47 @@ async fn receive(context: &Context, mut body: BodyDataStream) -> Result<(File, C
     stored.await.map_err(|_| Error::NotServing)?
 }
 
+/// Describes all limits that the backup exceeds: those of keys, and those that follow from the memory.
+fn all_exceeded(backup: &Contents, context: &Context) -> Vec<String> {
+    let (config, storage) = (
+        &context.shared.config,
+        context.shared.cluster().storage_limits(),
+    );
+    let mut all = exceeded(backup, config);
+    all.extend(exceeded_room(backup, context));
+    all.extend(exceeded_sessions(backup, config, storage));
+    all
+}
+
 /// Describes the memory for retained messages, if the backup needs more.
 fn exceeded_room(backup: &Contents, context: &Context) -> Option<String> {
-    let (name, room) = context.shared.cluster().status().retained_room?;
-    let count = backup.items.retained;
-    let average = backup.retained_bytes.checked_div(count)?;
-    let needed = flotte_cluster::meta::retained_memory(average, 0).saturating_mul(count);
-    (needed > room).then(|| {
-        format!("`limits.memory_high_water` of {name} leaves {room} bytes for retained messages, and the backup needs {needed}")
+    let (name, room, needed) = context.shared.cluster().lacking_room(backup)?;
+    Some(format!(
+        "`limits.memory_high_water` of {name} leaves {room} bytes for retained messages, and the backup needs {needed}"
+    ))
+}
+
+/// Describes the memory for durable sessions, if that lowers a limit below what the backup needs.
+fn exceeded_sessions(backup: &Contents, config: &Config, storage: StorageLimits) -> Option<String> {
+    let session = &config.session;
+    let all = [
+        (
+            "",
+            session.durable_max,
+            storage.all.sessions,
+            backup.items.sessions,
+        ),
+        (
+            " of one user",
+            session.durable_max_per_user,
+            storage.user.sessions,
+            backup.user_sessions_max,
+        ),
+    ];
+    all.into_iter().find_map(|(whose, max, room, needed)| {
+        (room < needed && room < u64::from(max)).then(|| {
+            format!("`limits.memory_high_water` leaves room for {room} durable sessions{whose}, and the backup needs {needed}")
+        })
     })
 }
 
@@ -251,4 +324,30 @@ fn exceeded(backup: &Contents, config: &Config) -> Vec<String> {
         Some(format!("`{key}` is {max}, and the backup needs {needed}"))
     });
     exceeded.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use flotte_cluster::config::Usage;
+
+    use super::*;
+
+    #[test]
+    fn more_sessions_than_the_memory_holds_exceed_the_default_limits() {
+        let usage = |sessions| Usage { sessions, bytes: 0 };
+        let storage = StorageLimits {
+            all: usage(400),
+            user: usage(300),
+            node_room: usage(400),
+            node_room_of_user: usage(300),
+        };
+        let said = |all, of_user| {
+            let mut backup = Contents::default();
+            (backup.items.sessions, backup.user_sessions_max) = (all, of_user);
+            exceeded_sessions(&backup, &Config::default(), storage).unwrap_or_default()
+        };
+        assert_eq!(said(400, 300), "");
+        assert!(said(401, 1).contains("400 durable sessions, and the backup needs 401"));
+        assert!(said(400, 301).contains("300 durable sessions of one user"));
+    }
 }

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::{Query, State};
 use flotte_api::page::{Page, PageQuery};
-use flotte_api::subscriptions::{Member, Share};
+use flotte_api::subscriptions::{Lane, Member, Share};
 use flotte_cluster::handle::ShareQueue;
+use flotte_cluster::id::GroupId;
 use flotte_core::state::Shared;
 use flotte_mqtt::topic::SubscriptionFilter;
 use serde::{Deserialize, Serialize};
@@ -55,10 +56,14 @@ impl queries::Query for FindShares {
 
 impl FindShares {
     fn find(&self, shared: &Shared) -> Part<Share> {
-        let queues = shared.cluster().share_queues().into_iter();
-        let mut queues: BTreeMap<String, Share> = queues
-            .map(|(_, queue, age_ms)| (queue.share.clone(), of_queue(queue, age_ms)))
-            .collect();
+        let mut queues: BTreeMap<String, Share> = BTreeMap::new();
+        for (group, queue, age_ms) in shared.cluster().share_queues() {
+            // A lane outlives its queue by a moment.
+            if queue.connected + queue.away > 0 {
+                let known = queues.entry(queue.share.clone()).or_default();
+                known.merge(of_queue(group, queue, age_ms));
+            }
+        }
         let local = shared.router.shared_filters();
         let filters = local
             .iter()
@@ -88,7 +93,17 @@ impl FindShares {
     }
 }
 
-fn of_queue(queue: ShareQueue, age_ms: u64) -> Share {
+fn of_queue(group: GroupId, queue: ShareQueue, age_ms: u64) -> Share {
+    let oldest_s = queue.oldest_ms.map(|_| age_ms / 1_000);
+    let lane = queue.lane.map(|lane| Lane {
+        group: group.0,
+        home: lane.home,
+        messages: queue.messages,
+        waiting: queue.waiting,
+        bytes: queue.bytes,
+        oldest_s,
+        dropped: queue.overflowed,
+    });
     Share {
         filter: queue.share,
         connected: queue.connected as u64,
@@ -96,10 +111,11 @@ fn of_queue(queue: ShareQueue, age_ms: u64) -> Share {
         messages: queue.messages,
         waiting: queue.waiting,
         bytes: queue.bytes,
-        oldest_s: queue.oldest_ms.map(|_| age_ms / 1_000),
+        oldest_s,
         dropped: queue.overflowed,
         full_in_s: None,
         durable: true,
+        lanes: lane.into_iter().collect(),
         members: Vec::new(),
     }
 }
@@ -126,16 +142,37 @@ fn of_members(shared: &Shared, node: &str, filter: String) -> Share {
     }
 }
 
+/// Adds the lanes of `other` to a queue, and sums them. Several replicas report each lane.
+fn add_lanes(share: &mut Share, other: Share) {
+    if other.lanes.iter().any(|lane| lane.home) {
+        (share.connected, share.away) = (other.connected, other.away);
+    }
+    for lane in other.lanes {
+        match share
+            .lanes
+            .binary_search_by_key(&lane.group, |known| known.group)
+        {
+            Ok(at) => share.lanes[at].dropped = share.lanes[at].dropped.max(lane.dropped),
+            Err(at) => share.lanes.insert(at, lane),
+        }
+    }
+    let sum = |figure: fn(&Lane) -> u64| share.lanes.iter().map(figure).sum();
+    (share.messages, share.waiting) = (sum(|lane| lane.messages), sum(|lane| lane.waiting));
+    (share.bytes, share.dropped) = (sum(|lane| lane.bytes), sum(|lane| lane.dropped));
+    share.oldest_s = share.lanes.iter().filter_map(|lane| lane.oldest_s).max();
+}
+
 impl Listed for Share {
     fn key(&self) -> String {
         self.filter.clone()
     }
 
-    /// A queue has the figures of the whole subscription. Without a queue, the figures of the nodes add up.
+    /// A queue, or its lanes together, have the figures of the whole subscription. Without a queue, the figures of the nodes add up.
     fn merge(&mut self, mut other: Self) {
         let mut members = std::mem::take(&mut self.members);
         members.append(&mut other.members);
         match (self.durable, other.durable) {
+            (true, true) if !self.lanes.is_empty() => add_lanes(self, other),
             (true, _) => self.dropped = self.dropped.max(other.dropped),
             (false, true) => *self = other,
             (false, false) => {
@@ -159,5 +196,36 @@ impl Listed for Share {
             fits
         });
         self.members = listed.collect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_lane_counts_once_and_the_home_group_counts_the_members() {
+        let report = |group: u32, messages: u64| Share {
+            connected: group.into(),
+            messages,
+            durable: true,
+            lanes: vec![Lane {
+                group,
+                home: group == 2,
+                messages,
+                oldest_s: Some(messages),
+                ..Lane::default()
+            }],
+            ..Share::default()
+        };
+        let mut share = Share::default();
+        for (group, messages) in [(3, 100), (2, 20), (3, 100), (1, 3), (2, 20)] {
+            share.merge(report(group, messages));
+        }
+        assert_eq!(
+            (share.messages, share.connected, share.oldest_s),
+            (123, 2, Some(100))
+        );
+        assert!(share.lanes.iter().map(|lane| lane.group).eq(1..=3));
     }
 }

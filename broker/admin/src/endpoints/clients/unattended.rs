@@ -61,11 +61,33 @@ pub(super) fn rank(
     fitting(first.into_iter()).0
 }
 
-/// Sorts the queues, worst first, and keeps `limit` of them.
+/// Sorts the queues, worst first, and keeps `limit` of them. The lanes of a shared subscription count as one queue.
 pub(super) fn keep_first(all: &mut Vec<Backlog>, by: TopOrder, limit: usize) {
+    erased::sort_by(all, |a, b| (a.shared, &a.name).cmp(&(b.shared, &b.name)));
+    all.dedup_by(|lane, sum| {
+        let is_same = lane.shared && sum.shared && lane.name == sum.name;
+        if is_same {
+            add_lane(sum, lane);
+        }
+        is_same
+    });
     let key = |one: &Backlog| Reverse(score_of(by, one));
     erased::sort_by(all, |a, b| (key(a), &a.name).cmp(&(key(b), &b.name)));
     all.truncate(limit);
+}
+
+/// Each lane has its own limits, so these add up, too.
+fn add_lane(sum: &mut Backlog, lane: &Backlog) {
+    sum.connected |= lane.connected;
+    sum.messages += lane.messages;
+    sum.bytes += lane.bytes;
+    sum.messages_max = sum.messages_max.zip(lane.messages_max).map(|(a, b)| a + b);
+    sum.bytes_max = sum.bytes_max.saturating_add(lane.bytes_max);
+    sum.dropped += lane.dropped;
+    sum.dropped_per_s += lane.dropped_per_s;
+    if lane.full_in_s.unwrap_or(u64::MAX) < sum.full_in_s.unwrap_or(u64::MAX) {
+        (sum.full_in_s, sum.limit) = (lane.full_in_s, lane.limit);
+    }
 }
 
 fn score_of(by: TopOrder, queue: &Backlog) -> (u64, u64) {

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::{nodes, troubles};
 use crate::checks::judgement::Judgement;
 use crate::checks::members::{self, ClockOffset};
+use crate::checks::survival::Losses;
 use crate::checks::{machine, network};
 use crate::context::Context;
 use crate::time::epoch_ms;
@@ -34,7 +35,8 @@ pub(crate) async fn doctor(
     Query(asked): Query<PageQuery>,
 ) -> Response {
     let shared = &context.shared;
-    let (examined, clocks) = tokio::join!(
+    let (suggestion, examined, clocks) = tokio::join!(
+        crate::checks::device_topics::suggestion(shared),
         queries::ask_all(shared, &Examine {}),
         queries::gather(shared, None, |node| clock_offset(shared, node)),
     );
@@ -47,6 +49,14 @@ pub(crate) async fn doctor(
     all.extend(members::versions(&status.nodes, &builds, &status.node_name));
     all.extend(members::unexamined(&status.nodes, &builds, wall_ms()));
     all.extend(members::voters(&status.nodes).map(|found| found.at(&status.node_name)));
+    all.extend(suggestion.map(|found| found.at(&status.node_name)));
+    let survival = Losses::of(&status).map(|losses| losses.judgements());
+    all.extend(
+        survival
+            .into_iter()
+            .flatten()
+            .map(|found| found.at(&status.node_name)),
+    );
     for (node, found) in examined.given {
         all.extend(found.judgements.into_iter().map(|one| one.at(&node)));
     }

@@ -1,13 +1,16 @@
-//! The API for cluster operations: join, leave and rebalance.
+//! The API for cluster operations: join, leave, reshape and rebalance.
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use flotte_api::operations::{Join, Joining, Leave, NodeLoad, Rebalance};
-use flotte_cluster::handle::{JoinError, LeaveError};
+use flotte_api::operations::{
+    Join, Joining, Leave, NodeLoad, PlacedGroup, Rebalance, Reshape, Shape,
+};
+use flotte_cluster::handle::{JoinError, LeaveError, ReshapeError};
 use flotte_config::HostPort;
 use flotte_core::drain::rebalance;
+use serde_json::{Map, Value};
 use tracing::info;
 
 use crate::context::Context;
@@ -50,6 +53,51 @@ fn refused(error: &LeaveError) -> Response {
         | LeaveError::Refused { .. } => (StatusCode::CONFLICT, "Refused"),
     };
     problem(status, title, &error.to_string())
+}
+
+/// 202: the change is committed, and the replicas move. GET reports the progress.
+pub(crate) async fn reshape(
+    State(context): State<Context>,
+    Json(fields): Json<Map<String, Value>>,
+) -> Response {
+    // `Json<Reshape>` would also accept an array, and take its numbers by their position.
+    let asked: Reshape = match serde_json::from_value(Value::Object(fields)) {
+        Ok(asked) => asked,
+        Err(error) => {
+            let status = StatusCode::UNPROCESSABLE_ENTITY;
+            return problem(status, "Unprocessable Entity", &error.to_string());
+        }
+    };
+    let (voters, replication_factor) = (asked.voters, asked.replication_factor);
+    info!(voters, replication_factor, "asked to reshape the cluster");
+    let membership = context.shared.cluster().membership();
+    let result = membership.reshape(voters, replication_factor).await;
+    let (status, title, error) = match result {
+        Ok(()) => return (StatusCode::ACCEPTED, shape(State(context)).await).into_response(),
+        Err(error @ ReshapeError::Refused(_)) => (StatusCode::CONFLICT, "Refused", error),
+        Err(error @ ReshapeError::NoAnswer) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "No answer", error)
+        }
+    };
+    problem(status, title, &error.to_string())
+}
+
+pub(crate) async fn shape(State(context): State<Context>) -> Json<Shape> {
+    let shape = context.shared.cluster().membership().shape();
+    let groups = shape.groups.into_iter().map(|group| PlacedGroup {
+        group: group.id.0,
+        nodes: group.members,
+        moves_from: group.moves_from,
+    });
+    Json(Shape {
+        voters: shape.voters,
+        replication_factor: shape.replication_factor,
+        meta_voters: shape.meta_voters,
+        groups: groups.collect(),
+        groups_done: shape.progress.groups_done as u64,
+        done: shape.progress.is_done,
+        waits: shape.progress.waits,
+    })
 }
 
 /// 202: the request is saved on disk. The node drains, restarts with a new identity and joins the other cluster.

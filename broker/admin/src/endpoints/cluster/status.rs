@@ -8,6 +8,7 @@ use flotte_cluster::handle::{NodeStatus, Role, State as NodeState, Status};
 use flotte_cluster::id::NodeId;
 
 use super::troubles;
+use crate::checks::survival::Losses;
 use crate::context::Context;
 use crate::time::rfc3339;
 
@@ -77,6 +78,7 @@ fn status_model(
         feature_level: status.feature_level.number(),
         may_be_old: status.state != NodeState::Up,
         problems: status.problems.clone(),
+        survives: Losses::of(status).map(|losses| losses.model()),
     }
 }
 
@@ -127,6 +129,7 @@ pub(crate) fn node_model(node: &NodeStatus) -> Node {
         state: if node.up { "up" } else { "down" }.into(),
         incarnation: node.incarnation,
         address: node.address.clone(),
+        zone: node.zone.clone(),
         leader: node.leader,
         voter: node.voter,
         leaving: node.leaving,

@@ -14,7 +14,9 @@ use flotte_api::publish::{Publish, Published};
 use flotte_cluster::wire::RetainResult;
 use flotte_config::Config;
 use flotte_core::metrics::Count;
-use flotte_core::router::{AckTarget, Completion, Full, Outgoing, RetainRefusal, retain_command};
+use flotte_core::router::{
+    AckTarget, Completion, DiskRoom, Full, Outgoing, RetainRefusal, retain_command,
+};
 use flotte_core::session::flush_dirty;
 use flotte_core::state::Shared;
 use flotte_mqtt::QoS;
@@ -147,14 +149,8 @@ async fn send(
 async fn enqueue(shared: &Shared, mut message: Outgoing) -> Result<bool, Failure> {
     let (cluster, router) = (shared.cluster(), &shared.router);
     let is_reliable = message.qos > QoS::AtMostOnce;
-    let is_durable = || {
-        router
-            .matched(&message.topic, &message.publisher)
-            .is_stored(message.qos)
-    };
-    if cluster.is_full() && is_reliable && is_durable() {
-        let detail = "the disk of this node is full, so nothing was published: ask another node";
-        return Err(Failure::NoCapacity(detail));
+    if cluster.has_full_disks() && is_reliable {
+        check_disks(shared, &mut message).await?;
     }
     if shared.config.sparkplug.aware {
         let stored = flotte_core::sparkplug::store(shared, &mut message).await;
@@ -162,41 +158,72 @@ async fn enqueue(shared: &Shared, mut message: Outgoing) -> Result<bool, Failure
     }
     if message.retain {
         message.routing = cluster.begin_routing();
-        message.retain_index = retain(shared, &message).await?;
+        let (index, stored) = retain(shared, &message).await?;
+        message.handle_retained(index, stored);
     }
     let (task, enqueued) = oneshot::channel();
     let completion = Completion::new(AckTarget::Task(Mutex::new(Some(task))));
-    let outcome = router.publish_once(&message, is_reliable.then_some(&completion));
+    // Only the group of a device topic knows whether anybody subscribes.
+    let is_awaited = is_reliable
+        || cluster
+            .device_topics()
+            .owner_of(message.topic.as_str())
+            .is_some();
+    let outcome = router.publish_once(&message, is_awaited.then_some(&completion));
     flush_dirty(cluster.lease());
     completion.done();
+    let qos = message.qos;
     // A group that will never answer drops its reference. That must end the wait.
     drop((completion, message));
     // Hold the caller back, as a client is not read while a destination is full.
     match outcome.full {
         Some(Full::Link(link, lane)) => cluster.link_capacity(link, lane).await,
-        Some(Full::Group(group, lane)) => cluster.group_capacity(group, lane).await,
+        Some(Full::Group(group, lane)) => cluster.group_capacity(group, lane, qos).await,
         None => {}
     }
     match enqueued.await.map_err(|_| Failure::Interrupted)? {
         ReasonCode::Success => Ok(outcome.matched),
+        ReasonCode::NoMatchingSubscribers => Ok(false),
         _ => Err(Failure::NoCapacity(
             "a full queue has refused the message (`session.overflow`); other subscribers may have got it",
         )),
     }
 }
 
-/// Commits a retained message, and returns its meta index.
-async fn retain(shared: &Shared, message: &Outgoing) -> Result<u64, Failure> {
+/// Fails if a durable session would have to store the message on a full disk.
+async fn check_disks(shared: &Shared, message: &mut Outgoing) -> Result<(), Failure> {
+    let cluster = shared.cluster();
+    let room = shared
+        .router
+        .matched(&message.topic, &message.publisher)
+        .disk_room(message, |group| cluster.is_full_for(group));
+    if let DiskRoom::OwnerFull(group) = room {
+        message.skips_owner = cluster.lacks_subscribers(group, &message.topic).await;
+    }
+    if room == DiskRoom::Enough || message.skips_owner {
+        return Ok(());
+    }
+    Err(Failure::NoCapacity(if cluster.is_full() {
+        "the disk of this node is full, so nothing was published: ask another node"
+    } else {
+        "the disks that would store the message are full, so nothing was published"
+    }))
+}
+
+/// Commits a retained message, and returns its index and result.
+async fn retain(shared: &Shared, message: &Outgoing) -> Result<(u64, RetainResult), Failure> {
     let command = retain_command(message, RetainRefusal::Reported);
     match shared.cluster().retain(command, None).await {
-        Ok((index, RetainResult::Stored | RetainResult::Deleted)) => Ok(index),
         Ok((_, RetainResult::Quota)) => {
             counter!("flotte_retained_refused_total", "reason" => "quota").increment(1);
             Err(Failure::NoCapacity(
                 "nothing was published: `retained.max_messages` or `retained.max_bytes` is reached, or the memory or the disk is full",
             ))
         }
-        Ok((_, RetainResult::Overtaken)) | Err(_) => Err(Failure::Interrupted),
+        Ok((_, RetainResult::Overtaken | RetainResult::Moved)) | Err(_) => {
+            Err(Failure::Interrupted)
+        }
+        Ok(stored) => Ok(stored),
     }
 }
 

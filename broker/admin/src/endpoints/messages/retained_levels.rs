@@ -1,5 +1,4 @@
-//! The API to browse retained messages one level at a time. A topic is directly followed by all topics below it, so one seek skips
-//! a whole branch. The state is locked for one branch at a time, and the work for a branch is bounded.
+//! The API to browse retained messages one level at a time, and what all reads of retained messages share.
 
 use std::time::Duration;
 
@@ -9,28 +8,44 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use flotte_api::page::Page;
 use flotte_api::retained::{RetainedLevel, RetainedLevelsQuery};
-use flotte_cluster::handle::Cluster;
+use flotte_cluster::handle::{RetainedBounds, behind};
+use flotte_cluster::wire::BranchesAsked;
 use flotte_core::state::Shared;
-use flotte_mqtt::topic::TopicName;
+use flotte_mqtt::topic::{TopicFilter, TopicName};
+use tokio::time::timeout;
 
 use crate::context::Context;
-use crate::erased;
 use crate::problem::problem;
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 
-/// The most messages that are counted in one branch.
-const COUNTED_MAX: u64 = 1_000;
-/// A page ends early when its topics have this size.
-const PAGE_BYTES_MAX: usize = 1 << 20;
 /// How long a request waits for the newest retained messages.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);
+/// How long a request waits for the session groups that hold device topics.
+const ANSWER_MAX: Duration = Duration::from_secs(8);
 
-/// Waits until this node has the retained messages that any node has acknowledged. Without a quorum, the caller goes on with
-/// what this node has.
-pub(crate) async fn catch_up(shared: &Shared) {
+/// Waits until this node has the messages of the meta group that any node has acknowledged. Without a quorum, the caller goes on
+/// with what this node has.
+pub(crate) async fn catch_up_meta(shared: &Shared) {
     if shared.cluster().lease().held() {
-        let _ = tokio::time::timeout(CATCH_UP_MAX, shared.cluster().read_index()).await;
+        let _ = timeout(CATCH_UP_MAX, shared.cluster().read_index()).await;
     }
+}
+
+/// Does the same for all groups that may hold messages for a filter.
+pub(super) async fn catch_up(shared: &Shared, filter: &TopicFilter) -> RetainedBounds {
+    catch_up_meta(shared).await;
+    let mut bounds = shared.cluster().retained_bounds(filter);
+    let _ = timeout(CATCH_UP_MAX, shared.cluster().fix_bounds(&mut bounds)).await;
+    bounds
+}
+
+/// Waits for a read. An answer without a silent group would look complete, so that is an error.
+pub(super) async fn answered<T>(read: impl Future<Output = T>) -> Result<T, Response> {
+    timeout(ANSWER_MAX, read).await.map_err(|_| {
+        let detail =
+            "a session group that holds device topics does not answer: see `flotte ctl status`";
+        problem(StatusCode::SERVICE_UNAVAILABLE, "Not readable", detail)
+    })
 }
 
 pub(crate) async fn levels(
@@ -46,82 +61,42 @@ pub(crate) async fn levels(
     // A cursor is the last level and a slash, so it is never empty.
     let start = match query.cursor.as_deref().map(|text| text.split_once('/')) {
         None => prefix.clone(),
-        Some(Some((level, ""))) => behind(&format!("{prefix}{level}")),
+        Some(Some((level, ""))) => behind(&prefix, level),
         Some(_) => {
             let detail = "`cursor` must be `next` of the previous page";
             return problem(StatusCode::BAD_REQUEST, "Invalid cursor", detail);
         }
     };
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
-    catch_up(&context.shared).await;
-    // A page may count a million messages, so do not block the runtime.
-    let read = move || page(context.shared.cluster(), &prefix, start, limit);
-    match erased::spawn_blocking(read).await {
-        Ok(page) => Json(page).into_response(),
-        Err(error) => {
-            let status = StatusCode::INTERNAL_SERVER_ERROR;
-            problem(status, "Failed", &error.to_string())
+    let below = match TopicFilter::try_from(format!("{prefix}#").as_str()) {
+        Ok(below) => below,
+        Err(error) => return problem(StatusCode::BAD_REQUEST, "Invalid topic", &error.to_string()),
+    };
+    let bounds = catch_up(&context.shared, &below).await;
+    let asked = BranchesAsked {
+        prefix: prefix.clone(),
+        start,
+        limit: limit as u32,
+    };
+    let page = match answered(context.shared.cluster().retained_branches(asked, &bounds)).await {
+        Ok(Ok(page)) => page,
+        Ok(Err(error)) => {
+            return problem(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "Failed",
+                &error.to_string(),
+            );
         }
-    }
-}
-
-/// Lists the branches whose topics begin with `prefix`, from the topic `start` on.
-fn page(cluster: &Cluster, prefix: &str, mut start: String, limit: usize) -> Page<RetainedLevel> {
-    let (mut items, mut last) = (Vec::new(), None);
-    let (mut seen, mut bytes) = (0, 0);
-    while let Some(branch) = first_branch(cluster, prefix, &start) {
-        if seen == limit || bytes >= PAGE_BYTES_MAX {
-            return Page::of_one_node(items, last);
-        }
-        (seen, bytes) = (seen + 1, bytes + branch.topic.len());
-        (start, last) = (behind(&branch.topic), Some(format!("{}/", branch.level)));
-        // Expired messages stay in the tree until an entry removes them.
-        if branch.messages > 0 || branch.messages_capped {
-            items.push(branch);
-        }
-    }
-    Page::of_one_node(items, None)
-}
-
-fn first_branch(cluster: &Cluster, prefix: &str, start: &str) -> Option<RetainedLevel> {
-    let (mut found, mut visited) = (None, 0);
-    cluster.scan_retained(start, |topic, left_ms| {
-        let Some(rest) = topic.strip_prefix(prefix.as_bytes()) else {
-            return false;
-        };
-        let level = rest.split(|byte| *byte == b'/').next().unwrap_or(rest);
-        let branch = found.get_or_insert_with(|| empty_branch(prefix, level));
-        if level != branch.level.as_bytes() {
-            return false;
-        }
-        if visited == COUNTED_MAX {
-            (branch.messages_capped, branch.has_children) = (true, true);
-            return false;
-        }
-        visited += 1;
-        if left_ms != Some(0) {
-            branch.messages += 1;
-            branch.has_message |= level.len() == rest.len();
-            branch.has_children |= level.len() < rest.len();
-        }
-        true
+        Err(problem) => return problem,
+    };
+    let items = page.branches.into_iter().map(|branch| RetainedLevel {
+        topic: format!("{prefix}{}", branch.level),
+        level: branch.level,
+        has_message: branch.has_message,
+        has_children: branch.has_children,
+        messages: branch.messages,
+        messages_capped: branch.capped,
     });
-    found
-}
-
-fn empty_branch(prefix: &str, level: &[u8]) -> RetainedLevel {
-    let level = String::from_utf8_lossy(level).into_owned();
-    RetainedLevel {
-        topic: format!("{prefix}{level}"),
-        level,
-        has_message: false,
-        has_children: false,
-        messages: 0,
-        messages_capped: false,
-    }
-}
-
-/// The first possible topic after `topic` and all below it. The slash sorts first, and U+0001 is the next smallest character.
-fn behind(topic: &str) -> String {
-    format!("{topic}\u{1}")
+    let next = page.next.map(|level| level + "/");
+    Json(Page::of_one_node(items.collect(), next)).into_response()
 }

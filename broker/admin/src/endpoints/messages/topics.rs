@@ -9,16 +9,15 @@ use base64::engine::general_purpose::STANDARD;
 use flotte_api::page::Page;
 use flotte_api::retained::{RetainedAnswer, RetainedQuery, TopicQuery};
 use flotte_api::subscriptions::{Routes, ShareMember, ShareRoute};
-use flotte_cluster::handle::Cluster;
+use flotte_cluster::handle::{Cluster, Found};
 use flotte_cluster::id::NodeRef;
-use flotte_cluster::meta::Retained as Stored;
 use flotte_cluster::wire::{Retain, RetainedMessage};
 use flotte_core::session::wall_ms;
 use flotte_core::state::Shared;
 use flotte_mqtt::topic::{TopicFilter, TopicName};
 use tracing::info;
 
-use super::retained_levels::catch_up;
+use super::retained_levels::{answered, catch_up};
 use crate::context::Context;
 use crate::problem::problem;
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
@@ -75,41 +74,36 @@ pub(crate) async fn retained(
     State(context): State<Context>,
     Query(query): Query<RetainedQuery>,
 ) -> Response {
-    catch_up(&context.shared).await;
+    let (shared, cluster) = (&context.shared, context.shared.cluster());
     if let Some(topic) = &query.topic {
-        return one(&context.shared, topic);
+        return match one(shared, topic).await {
+            Ok(found) => Json(RetainedAnswer::One(shown(cluster, &found, true))).into_response(),
+            Err(problem) => problem,
+        };
     }
     let filter = match TopicFilter::try_from(query.filter.as_deref().unwrap_or("#")) {
         Ok(filter) => filter,
         Err(error) => return problem(StatusCode::BAD_REQUEST, "Bad filter", &error.to_string()),
     };
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
-    let mut items = Vec::new();
-    let next = context.shared.cluster().retained_page(
-        &filter,
-        query.cursor.as_deref(),
-        limit,
-        &mut |stored, left_ms| items.push(shown(context.shared.cluster(), stored, left_ms, false)),
-    );
-    Json(RetainedAnswer::Many(Page::of_one_node(items, next))).into_response()
+    let bounds = catch_up(shared, &filter).await;
+    let page = cluster.read_retained(&filter, &bounds, query.cursor.as_deref(), limit);
+    let page = match answered(page).await {
+        Ok(page) => page,
+        Err(problem) => return problem,
+    };
+    let items = page.found.iter().map(|found| shown(cluster, found, false));
+    let page = Page::of_one_node(items.collect(), page.next);
+    Json(RetainedAnswer::Many(page)).into_response()
 }
 
-fn one(shared: &Shared, topic: &str) -> Response {
+/// The retained message of a topic.
+async fn one(shared: &Shared, topic: &str) -> Result<Found, Response> {
     let filter = TopicName::try_from(topic).and_then(|_| TopicFilter::try_from(topic));
-    let filter = match filter {
-        Ok(filter) => filter,
-        Err(error) => return no_topic(&error),
-    };
-    let mut found = None;
-    shared
-        .cluster()
-        .retained_page(&filter, None, 1, &mut |stored, left_ms| {
-            found = Some(shown(shared.cluster(), stored, left_ms, true));
-        });
-    match found {
-        Some(message) => Json(RetainedAnswer::One(message)).into_response(),
-        None => nothing(topic),
-    }
+    let filter = filter.map_err(|error| no_topic(&error))?;
+    let bounds = catch_up(shared, &filter).await;
+    let mut page = answered(shared.cluster().read_retained(&filter, &bounds, None, 1)).await?;
+    page.found.pop().ok_or_else(|| nothing(topic))
 }
 
 fn nothing(topic: &str) -> Response {
@@ -117,12 +111,8 @@ fn nothing(topic: &str) -> Response {
     problem(StatusCode::NOT_FOUND, "Nothing retained", &detail)
 }
 
-fn shown(
-    cluster: &Cluster,
-    stored: &Stored,
-    left_ms: Option<u64>,
-    whole: bool,
-) -> flotte_api::retained::Retained {
+fn shown(cluster: &Cluster, found: &Found, whole: bool) -> flotte_api::retained::Retained {
+    let (stored, left_ms) = (&found.retained, found.left_ms);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     flotte_api::retained::Retained {
         topic: text(stored.topic()),
@@ -144,16 +134,10 @@ pub(crate) async fn delete(
         Ok(topic) => topic,
         Err(error) => return no_topic(&error),
     };
-    catch_up(&context.shared).await;
+    if let Err(problem) = one(&context.shared, topic.as_str()).await {
+        return problem;
+    }
     let cluster = context.shared.cluster();
-    let filter = TopicFilter::try_from(topic.as_str());
-    let mut is_there = false;
-    if let Ok(filter) = &filter {
-        cluster.retained_page(filter, None, 1, &mut |_, _| is_there = true);
-    }
-    if !is_there {
-        return nothing(topic.as_str());
-    }
     info!(
         topic = topic.as_str(),
         "deleting a retained message at an operator's request"

@@ -2,12 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
-use flotte_cluster::handle::Role;
+use flotte_cluster::handle::{Role, Status};
 use flotte_core::metrics::ShareLags;
 use flotte_core::state::Shared;
 use flotte_core::sys::Census;
 use metrics::gauge;
 
+use crate::checks::survival::Losses;
 use crate::context::Context;
 
 /// The time left if nothing grows: a day.
@@ -42,9 +43,7 @@ pub(crate) fn record(shared: &Shared) {
     let coming = status.retained_coming;
     gauge!("flotte_retained_coming_messages").set(coming.0 as f64);
     gauge!("flotte_retained_coming_bytes").set(coming.1 as f64);
-    let up = status.nodes.iter().filter(|node| node.up).count();
-    gauge!("flotte_nodes", "state" => "up").set(up as f64);
-    gauge!("flotte_nodes", "state" => "down").set((status.nodes.len() - up) as f64);
+    members(&status);
     for group in &status.groups {
         let label = group.id.to_string();
         let role = match group.role {
@@ -111,6 +110,19 @@ pub(crate) fn share_queues(shared: &Shared) -> ShareLags {
     gauge!("flotte_shared_queued").set(messages as f64);
     gauge!("flotte_shared_oldest_seconds").set(oldest_ms as f64 / 1_000.0);
     lags
+}
+
+fn members(status: &Status) {
+    let up = status.nodes.iter().filter(|node| node.up).count();
+    gauge!("flotte_nodes", "state" => "up").set(up as f64);
+    gauge!("flotte_nodes", "state" => "down").set((status.nodes.len() - up) as f64);
+    let survival = Losses::of(status).map(|losses| losses.model());
+    let (nodes, any_zone, zones) = survival.map_or((None, false, 0), |survival| {
+        (survival.nodes, survival.any_zone, survival.zones.len())
+    });
+    gauge!("flotte_survives_nodes").set(nodes.map_or(-1.0, f64::from));
+    gauge!("flotte_survives_zone").set(f64::from(u8::from(any_zone)));
+    gauge!("flotte_zones").set(zones as f64);
 }
 
 fn sessions(shared: &Shared) {

@@ -9,12 +9,14 @@ use flotte_api::bridges::Bridge;
 use flotte_api::clients::{Client, ClientsQuery, Top, TopQuery};
 use flotte_api::me::Me;
 use flotte_api::nodes::{Certificate, Finding, Listener, Member, Overview, OverviewQuery};
-use flotte_api::operations::{Drain, Join, Joining, Leave, LogLevel, Rebalance, Reload};
+use flotte_api::operations::{
+    Drain, Join, Joining, Leave, LogLevel, Rebalance, Reload, Reshape, Shape,
+};
 use flotte_api::page::{Page, PageQuery};
 use flotte_api::publish::{Publish, Published};
 use flotte_api::recovery::{Plan, Recover};
 use flotte_api::retained::{
-    RetainedAnswer, RetainedLevel, RetainedLevelsQuery, RetainedQuery, TopicQuery,
+    DeviceTopic, RetainedAnswer, RetainedLevel, RetainedLevelsQuery, RetainedQuery, TopicQuery,
 };
 use flotte_api::sessions::{PurgeQuery, Session, SessionsQuery};
 use flotte_api::sparkplug::{SparkplugEntity, SparkplugQuery};
@@ -90,6 +92,16 @@ fn operations(api: &mut Document) {
         .answer::<Drain>(200, "The node accepts clients again")
         .answer::<Drain>(202, "The node moves its clients to other nodes")
         .errors(&[404, 409, 503]);
+    api.add("GET /cluster/shape", "getShape", "Where the replicas are")
+        .ok::<Shape>();
+    api.add(
+        "POST /cluster/shape",
+        "reshape",
+        "Change voters or replicas",
+    )
+    .body::<Reshape>()
+    .answer::<Shape>(202, "The replicas are being moved")
+    .errors(&[409, 503]);
     api.add("GET /rebalance", "getRebalance", "How clients are spread")
         .ok::<Rebalance>();
     api.add("POST /rebalance", "rebalance", "Spread clients evenly")
@@ -201,7 +213,7 @@ fn messages(api: &mut Document) {
     )
     .query::<RetainedQuery>()
     .ok::<RetainedAnswer>()
-    .errors(&[404]);
+    .errors(&[404, 503]);
     api.add(
         "DELETE /retained",
         "deleteRetained",
@@ -212,7 +224,15 @@ fn messages(api: &mut Document) {
     .errors(&[404, 503, 504]);
     api.add("GET /retained/levels", "listLevels", "Browse them by level")
         .query::<RetainedLevelsQuery>()
-        .ok::<Page<RetainedLevel>>();
+        .ok::<Page<RetainedLevel>>()
+        .errors(&[503]);
+    api.add("GET /device-topics", "listDeviceTopics", "The patterns")
+        .ok::<Page<DeviceTopic>>();
+    api.add("POST /device-topics", "addDeviceTopic", "Add a pattern")
+        .body::<DeviceTopic>()
+        .answer::<DeviceTopic>(201, "All nodes use the pattern")
+        .answer::<DeviceTopic>(200, "The cluster already had the pattern")
+        .errors(&[409, 503, 504]);
     api.add("GET /sparkplug", "listSparkplug", "Edge nodes and devices")
         .query::<SparkplugQuery>()
         .ok::<Page<SparkplugEntity>>();

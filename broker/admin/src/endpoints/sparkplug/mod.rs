@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use flotte_api::sparkplug::SparkplugQuery;
 use flotte_core::state::Shared;
 
-use super::messages::retained_levels::catch_up;
+use super::messages::retained_levels::catch_up_meta;
 use super::sparkplug::roster::{Cursor, page};
 use crate::context::Context;
 use crate::erased;
@@ -20,7 +20,7 @@ pub(crate) async fn list(
     State(context): State<Context>,
     Query(query): Query<SparkplugQuery>,
 ) -> Response {
-    catch_up(&context.shared).await;
+    catch_up_meta(&context.shared).await;
     // A page decodes up to 1,000 births, so do not block the runtime.
     let read = erased::spawn_blocking(move || answer(&context.shared, &query));
     read.await.unwrap_or_else(|error| {

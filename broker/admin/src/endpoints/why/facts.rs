@@ -47,6 +47,9 @@ pub(crate) struct Facts {
     pub(super) routed_nodes: Vec<u64>,
     pub(super) routed_groups: Vec<u32>,
     pub(super) has_lease: bool,
+    /// The topic is a device topic of this client.
+    #[serde(default)]
+    pub(super) is_own_topic: bool,
     #[serde(default)]
     pub(super) publishing: Publishing,
 }
@@ -170,6 +173,7 @@ impl Query for Inquiry {
         let find = move || {
             let topic = TopicName::try_from(self.topic.as_str()).ok()?;
             let routes = shared.cluster().routes(topic.as_str());
+            let devices = shared.cluster().device_topics();
             let nodes = routes.nodes.iter().chain(&routes.qos0_nodes);
             Some(Facts {
                 held: watched.map(|(reading, is_stuck)| LocalSession {
@@ -179,6 +183,7 @@ impl Query for Inquiry {
                 stored: stored(&shared, &self.client, &topic),
                 routed_nodes: nodes.map(|to| to.node.0).collect(),
                 routed_groups: routes.groups.iter().map(|(group, _)| group.0).collect(),
+                is_own_topic: devices.topics().owner_of(topic.as_str()) == Some(&self.client),
                 has_lease: shared.cluster().lease().held(),
                 publishing: publishing(&shared, &topic),
             })

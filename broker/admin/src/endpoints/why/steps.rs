@@ -274,9 +274,11 @@ impl<'a> Case<'a> {
         else {
             return;
         };
+        // On its own device topics, a durable session gets QoS 0 from its group too.
+        let is_queued = own.qos > 0 || self.answers.given.iter().any(|(_, one)| one.is_own_topic);
         let group = self
             .stored
-            .filter(|stored| stored.queue.is_some() && own.qos > 0);
+            .filter(|stored| stored.queue.is_some() && is_queued);
         let lacks = |(name, facts): &&(String, Facts)| match (group, self.held.and(home)) {
             (Some(stored), _) => !facts.routed_groups.contains(&stored.group),
             (None, Some(home)) => *name != home.name && !facts.routed_nodes.contains(&home.id.0),
@@ -487,6 +489,7 @@ mod tests {
             id: NodeId(id),
             name: format!("n{id}"),
             address: String::new(),
+            zone: None,
             incarnation: 1,
             up: true,
             since_ms: 0,

@@ -15,7 +15,7 @@ use super::transfer::{Progress, STANDARD, file_error, items, size, summary, watc
 use crate::ctl::http::{Api, CtlError};
 use crate::ctl::{pretty, write};
 
-/// The start of a file, which holds the id of the backup.
+/// The start of a file is read in pieces of this size, up to the id of the backup.
 const START_BYTES: u64 = 4_096;
 const AGAIN: &str = "If the restore has begun, clients cannot connect until you repeat the command, or undo it with \
                      `flotte ctl restore --abort`";
@@ -31,6 +31,9 @@ pub(crate) struct Arguments {
     /// Restore everything, even if the backup exceeds limits for retained messages, sessions or queues.
     #[arg(long, conflicts_with = "check")]
     over_limits: bool,
+    /// Do not add the backup's patterns of device topics to the cluster.
+    #[arg(long, conflicts_with_all = ["check", "abort"])]
+    without_device_topics: bool,
     /// Undo an interrupted restore: remove what it has loaded, and let clients connect again.
     #[arg(long, conflicts_with_all = ["file", "check", "over_limits"])]
     abort: bool,
@@ -52,7 +55,7 @@ impl Arguments {
                 let backup = source.verify()?;
                 return Ok((json!(backup), summary(&backup) + "the file is complete\n"));
             }
-            let restored = restore(api, &mut source, self.over_limits)?;
+            let restored = restore(api, &mut source, &self)?;
             Ok::<_, CtlError>((json!(restored), show(&restored)))
         })?;
         write(&if json { pretty(&value) } else { text })?;
@@ -65,14 +68,23 @@ fn undo(api: &Api) -> Result<RestoreState, CtlError> {
     serde_json::from_reader(answer).map_err(|error| api.unexpected(&error))
 }
 
-fn restore(api: &Api, source: &mut Source<'_>, over_limits: bool) -> Result<Restored, CtlError> {
+fn restore(api: &Api, source: &mut Source<'_>, asked: &Arguments) -> Result<Restored, CtlError> {
     let mut start = Vec::new();
-    let read = source.take(START_BYTES).read_to_end(&mut start);
-    source.checked(read)?;
+    while source.verifier.id().is_none() {
+        // A file that ends too early fails here.
+        let read = source.take(START_BYTES).read_to_end(&mut start);
+        if source.checked(read)? == 0 {
+            break;
+        }
+    }
     // Ask first, so that a refusal does not come after a long upload.
     let id = source.verifier.id().unwrap_or_default();
     api.stream("GET", &format!("/restore?backup={id:016x}"), ())?;
-    let path = format!("/restore?over_limits={over_limits}");
+    let mut path = format!("/restore?over_limits={}", asked.over_limits);
+    // Earlier releases refuse a parameter that they do not know.
+    if asked.without_device_topics {
+        path += "&without_device_topics=true";
+    }
     let mut whole = start.as_slice().chain(&mut *source);
     let answer = api.stream("POST", &path, SendBody::from_reader(&mut whole));
     let answer = source.failure.take().map_or(answer, Err)?;
@@ -105,6 +117,9 @@ fn show(restored: &Restored) -> String {
     }
     if restored.expired.is_none() {
         text += "an interrupted restore had loaded everything, so what it left out is not known\n";
+    }
+    for pattern in &restored.patterns_left_out {
+        text += &format!("pattern not added: {pattern}\n");
     }
     for limit in &restored.over_limits {
         text += &format!("over a limit: {limit}\n");

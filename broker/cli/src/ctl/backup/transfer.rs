@@ -78,8 +78,10 @@ pub(crate) fn file_error(name: &str, reason: impl ToString, exit: Exit) -> CtlEr
 
 /// Two lines about a backup.
 pub(crate) fn summary(backup: &Backup) -> String {
+    let patterns = backup.device_topics.iter();
+    let patterns = patterns.map(|one| format!("device topics: {}\n", one.escape_debug()));
     format!(
-        "backup {} of cluster {}, taken {}, {}\n{}, {} subscriptions, {} shared queues\n",
+        "backup {} of cluster {}, taken {}, {}\n{}, {} subscriptions, {} shared queues\n{}",
         backup.id,
         backup.cluster_id,
         backup.taken_at,
@@ -87,6 +89,7 @@ pub(crate) fn summary(backup: &Backup) -> String {
         items(backup.items),
         backup.subscriptions,
         backup.shares,
+        String::from_iter(patterns),
     )
 }
 

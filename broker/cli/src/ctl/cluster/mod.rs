@@ -7,3 +7,4 @@ pub(crate) mod leave;
 pub(crate) mod nodes;
 pub(crate) mod rebalance;
 pub(crate) mod recover;
+pub(crate) mod reshape;

@@ -23,8 +23,8 @@ pub(crate) enum NodeCommand {
     Nodes,
     /// The problems and the current load of all nodes. With --json: the samples of the last ten minutes.
     Overview,
-    /// Check the open files, clocks, disks, names, ports, certificates and versions of all nodes. Says how to mend what is wrong,
-    /// and exits with 1 if a check fails.
+    /// Check the open files, clocks, disks, names, ports, certificates and versions of all nodes, and what the cluster would
+    /// survive. Says how to mend what is wrong, and exits with 1 if a check fails.
     Doctor,
     /// The listeners of all nodes.
     Listeners,

@@ -130,6 +130,7 @@ impl Connection {
             sent_end: self.end_stored(),
             unsettled: !is_settled,
             ended_index: 0,
+            ended_ms: 0,
         };
         let may_fire = !discard_will && will_after_s.is_none() && *end != End::TakenOver;
         // A group stores no QoS 2 publish for a session that has ended.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use flotte_cluster::handle::QueueOwner;
 use flotte_cluster::handle::{Opened, Refused};
-use flotte_cluster::wire::{Open, QueueLimits};
+use flotte_cluster::wire::{Open, QueueLimits, StorageLimit};
 use flotte_mqtt::reason::ReasonCode;
 use metrics::counter;
 use tokio::time::Instant;
@@ -27,6 +27,8 @@ pub(super) const REST_BYTES_MAX: usize = 64 << 10;
 /// How long the handshake continues after the client closes its sending side, because the client may still read. After this time
 /// it has most likely connected elsewhere.
 pub(super) const ENDED_MS: u64 = 500;
+/// How many times a CONNECT waits for the usual limit, while its group is slow but answers.
+const WAITS_MAX: u32 = 4;
 
 /// The state of a client that waits for its CONNACK.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +62,9 @@ impl Arrival {
             self.refuse(admitted.connect.version, elsewhere);
             return None;
         }
-        let answer = self.answer(&mut opening, &presence, rest, pending).await;
+        let answer = self
+            .answer(admitted, &mut opening, &presence, rest, pending)
+            .await;
         if let Some(Ok(opened)) = answer {
             return Some(opened);
         }
@@ -89,10 +93,14 @@ impl Arrival {
         let user = admitted.subject.username.as_deref();
         match refused {
             Refused::Taken => self.refuse_for(version, Refusal::Foreign, user),
-            Refused::Full(limit) => self.refuse_for(version, Refusal::Storage(limit), user),
-            Refused::NotServing | Refused::TimedOut | Refused::Overtaken => {
+            // A node whose own disk is full gives the same reason.
+            Refused::Full(StorageLimit::Disk)
+            | Refused::NotServing
+            | Refused::TimedOut
+            | Refused::Overtaken => {
                 self.refuse(version, ReasonCode::ServerUnavailable);
             }
+            Refused::Full(limit) => self.refuse_for(version, Refusal::Storage(limit), user),
         }
     }
 
@@ -113,13 +121,16 @@ impl Arrival {
         let (shared, presence) = (shared.clone(), Rc::clone(presence));
         let (client, arrived) = (admitted.client.clone(), admitted.arrived);
         Box::pin(async move {
-            if presence.get() == ClientState::Gone {
+            let survey = shared.cluster().survey(&open, arrived).await;
+            // The Opens of one node must enter the log in the order of their CONNECTs.
+            let is_passed = survey.has_waited && !shared.registry.is_latest(&client, number);
+            if presence.get() == ClientState::Gone || is_passed {
                 return Err(Refused::Overtaken);
             }
             let is_wanted = || {
                 presence.get() == ClientState::Here && shared.registry.is_latest(&client, number)
             };
-            shared.cluster().open(open, arrived, is_wanted).await
+            shared.cluster().open(open, survey, is_wanted).await
         })
     }
 
@@ -149,12 +160,14 @@ impl Arrival {
     /// Waits for the result of the Open and watches the socket. Returns `None` if it gave up waiting.
     async fn answer(
         &self,
+        admitted: &Admitted,
         opening: &mut Opening,
         presence: &Cell<ClientState>,
         rest: &mut BytesMut,
         pending: &mut PendingConnect,
     ) -> Option<Result<Opened, Refused>> {
-        let limit = tokio::time::sleep(self.worker.shared.barrier_max());
+        let (shared, mut waits) = (&self.worker.shared, 1);
+        let limit = tokio::time::sleep(shared.barrier_max());
         tokio::pin!(limit);
         let mut reads = true;
         loop {
@@ -185,7 +198,15 @@ impl Arrival {
                     }
                 },
                 answer = &mut *opening => return Some(answer),
-                () = &mut limit => return None,
+                () = &mut limit => {
+                    // A refused client would only come back and join the end of the same queue.
+                    let is_slow = shared.cluster().is_group_answering(admitted.client.as_bytes());
+                    if !reads || !is_slow || waits == WAITS_MAX {
+                        return None;
+                    }
+                    waits += 1;
+                    limit.as_mut().reset(Instant::now() + shared.barrier_max());
+                }
             }
         }
     }

@@ -65,6 +65,8 @@ fn serve(shared: &Shared, session: &Arc<Session>, stored: Vec<StoredSubscription
             id,
             since: session.output().lock().expect_replay(),
             upto: 0,
+            bounds: Default::default(),
+            has_live_copies: false,
             is_renewal: true,
             progress: Some(ReplayProgress::new(
                 replay.since,

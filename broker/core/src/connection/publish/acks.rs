@@ -17,12 +17,25 @@ impl Connection {
         is_settled
     }
 
+    /// Starts the timeout if a QoS 0 publish waits for its commit. A session group may be lost for good while this node keeps its
+    /// lease. Without device topics, such a publish waits only for the meta group, whose loss ends the lease.
+    pub(super) fn time_waiting(&mut self) {
+        let is_untimed = !self.waiting.is_empty() && !self.unacked_since.is_set();
+        if is_untimed && !self.worker.shared.cluster().device_topics().is_empty() {
+            self.unacked_since = Since::at(self.worker.wheel.now_ms());
+        }
+    }
+
     /// Restarts the timeout because the cluster is slow but makes progress. That progress does not help if the oldest publish waits
     /// for a session group that does not answer.
     pub(in crate::connection) fn excuse_delay(&mut self) {
         let awaited = self.session.inbound().lock().oldest_destinations();
-        let is_awaited = |group| awaited & bit_of(group) != 0;
-        if !self.worker.shared.cluster().has_stalled_group(is_awaited) {
+        let cluster = self.worker.shared.cluster();
+        // A retained message of a device topic waits for the group of its owner, even at QoS 0. All later publishes wait behind it.
+        let retained = self.waiting.retained_topic();
+        let holder = retained.and_then(|topic| cluster.device_topics().group_of(topic.as_bytes()));
+        let is_awaited = |group| awaited & bit_of(group) != 0 || holder == Some(group);
+        if !cluster.has_stalled_group(is_awaited) {
             self.unacked_since = Since::at(self.worker.wheel.now_ms());
         }
     }

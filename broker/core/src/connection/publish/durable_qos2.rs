@@ -130,5 +130,6 @@ fn outbox_message_of(message: &Outgoing) -> OutboxMessage {
         delay_s: 0,
         author: None,
         ended_index: 0,
+        ended_ms: 0,
     }
 }

@@ -2,6 +2,7 @@
 
 mod acks;
 mod durable_qos2;
+pub(super) mod full_disk;
 pub(super) mod orphaned;
 mod sparkplug;
 pub(super) mod throttle;
@@ -20,7 +21,7 @@ use flotte_otlp::{Outcome, Span, Store, Tracer};
 use tokio::task::JoinHandle;
 use tracing::debug;
 
-use super::events::{DISK_FULL, DOLLAR_TOPIC, NOT_RETAINED, NOT_TEXT};
+use super::events::{DOLLAR_TOPIC, NOT_RETAINED, NOT_TEXT};
 use super::worker::timers::Since;
 use super::{Connection, End};
 use crate::metrics::Count;
@@ -76,50 +77,40 @@ impl Connection {
         let mut message = self.outgoing(publish, topic);
         let qos = message.qos;
         span.attach(&mut message.content);
-        if let Some(ticket) = ticket.filter(|_| self.hits_full_disk(&message)) {
-            self.note_refused_publish(&message.topic, "disk_full", || DISK_FULL.into());
-            span.end(Outcome::QuotaExceeded);
-            return self.refuse_disk_full(ticket);
+        if let Some(ticket) = ticket.filter(|_| self.worker.shared.cluster().has_full_disks()) {
+            return self.check_disks(message, attempt, ticket);
         }
+        let matched = self.accept_publish(message, attempt, ticket);
+        if let (Some(arrived), true) = (timed, matched) {
+            self.worker.samples.routed(qos, arrived);
+        }
+        Ok(())
+    }
+
+    /// Commits, routes or queues a message that has passed all checks. Returns whether it was routed at once, and matched.
+    #[inline]
+    fn accept_publish(
+        &mut self,
+        mut message: Outgoing,
+        attempt: Option<PublishAttempt>,
+        ticket: Option<Ticket>,
+    ) -> bool {
         if self.worker.shared.config.sparkplug.aware {
             self.store_sparkplug(&mut message);
         }
-        if message.retain || qos == QoS::ExactlyOnce && self.session.stored().is_some() {
+        if message.retain || message.qos == QoS::ExactlyOnce && self.session.stored().is_some() {
             self.commit(message, attempt, ticket);
         } else if self.waiting.is_empty() {
-            let matched = self.route(message, ticket);
-            if let (Some(arrived), true) = (timed, matched) {
-                self.worker.samples.routed(qos, arrived);
-            }
+            return self.route(message, ticket);
         } else {
             self.waiting.push(Waiting::new(message.compact(), ticket));
         }
-        Ok(())
+        self.time_waiting();
+        false
     }
 
     pub(super) fn tracer(&self) -> &Tracer {
         self.worker.shared.router.tracer()
-    }
-
-    /// Tells whether the disk is full and the message would have to be stored for a durable session.
-    fn hits_full_disk(&mut self, message: &Outgoing) -> bool {
-        let shared = &self.worker.shared;
-        if !shared.cluster().is_full() {
-            return false;
-        }
-        let router = &shared.router;
-        let matched = router.matched_cached(&mut self.matches, &message.topic, &message.publisher);
-        let is_stored_qos2 = message.qos == QoS::ExactlyOnce && self.session.stored().is_some();
-        is_stored_qos2 || matched.is_stored(message.qos)
-    }
-
-    fn refuse_disk_full(&self, ticket: Ticket) -> Result<(), End> {
-        if self.version != Version::V5 {
-            // MQTT 3.x has no negative acknowledgement, so disconnect the client.
-            return Err(End::SentAway(ReasonCode::QuotaExceeded));
-        }
-        self.complete(Some(ticket), ReasonCode::QuotaExceeded);
-        Ok(())
     }
 
     /// Registers the packet id. Returns `None` for a duplicate, which is acknowledged again but not routed.
@@ -209,6 +200,7 @@ impl Connection {
                 expires_at_ms: expiry.map(|seconds| now_ms() + u64::from(seconds) * 1_000),
             },
             retain_index: 0,
+            skips_owner: false,
             routing: None,
             dedup_key: None,
             origin: Some(self.session.origin(self.epoch)),
@@ -310,11 +302,11 @@ impl Connection {
         });
         let outcome = router.route(&message, &matched, completion.as_ref());
         if let Some(full) = outcome.full {
-            let cluster = self.worker.shared.cluster().clone();
+            let (cluster, qos) = (self.worker.shared.cluster().clone(), message.qos);
             self.wait_for_capacity(Box::pin(async move {
                 match full {
                     Full::Link(link, lane) => cluster.link_capacity(link, lane).await,
-                    Full::Group(group, lane) => cluster.group_capacity(group, lane).await,
+                    Full::Group(group, lane) => cluster.group_capacity(group, lane, qos).await,
                 }
             }));
         }

@@ -96,9 +96,6 @@ impl Waiting {
     pub(super) fn settle(&mut self, version: Version) -> Verdict {
         match self.retained.take() {
             None => {}
-            Some(Ok((index, RetainResult::Stored | RetainResult::Deleted))) => {
-                self.message.retain_index = index;
-            }
             Some(Ok((_, RetainResult::Quota))) => {
                 counter!("flotte_retained_refused_total", "reason" => "quota").increment(1);
                 if refusal_of_retain(version, self.ticket) == RetainRefusal::Reported {
@@ -108,6 +105,9 @@ impl Waiting {
             }
             // The client has a newer connection, so this connection sends no acknowledgement.
             Some(Ok((_, RetainResult::Overtaken))) => return Verdict::Failed(Refused::Overtaken),
+            // This node had not heard of a new pattern. The client sends the message again.
+            Some(Ok((_, RetainResult::Moved))) => return Verdict::Failed(Refused::NotServing),
+            Some(Ok((index, stored))) => self.message.handle_retained(index, stored),
             Some(Err(refused)) => return Verdict::Failed(refused),
         }
         if let Some(stored @ (StoredPublish::Duplicate | StoredPublish::Refused)) = self.stored {
@@ -188,6 +188,12 @@ impl WaitQueue {
 
     pub(in crate::connection) fn len(&self) -> usize {
         self.0.as_ref().map_or(0, |queue| queue.publishes.len())
+    }
+
+    /// The topic of the first publish, if that is a retained message.
+    pub(super) fn retained_topic(&self) -> Option<&str> {
+        let first = &self.publishes().next()?.message;
+        first.retain.then_some(first.topic.as_str())
     }
 
     /// The total size of the waiting payloads and properties.

@@ -94,7 +94,13 @@ impl Connection {
         let shared = filters
             .filter_map(|text| self.parse(text).ok())
             .filter(|filter| filter.share.is_some())
-            .filter_map(|filter| cluster.group_of(filter.to_string().as_bytes()));
+            .flat_map(|filter| {
+                let keeper = cluster.share_keeper(&filter);
+                let lane =
+                    keeper.map(|keeper| keeper.lanes.group_of(self.session.client.as_bytes()));
+                [cluster.group_of(filter.to_string().as_bytes()), lane]
+            })
+            .flatten();
         let taken = all.take(shared.chain(own));
         self.rare.get_or_insert_default().unflushed = all;
         taken

@@ -99,15 +99,10 @@ impl Connection {
         };
         let responder = self.responder();
         let answer = async move {
-            let since = responder
+            let subscribed = responder
                 .wait_for_routes(routes, stored, Some(turn))
                 .await?;
-            let progress = replays
-                .iter_mut()
-                .filter_map(|replay| replay.progress.as_mut());
-            progress.for_each(|progress| progress.since = since);
-            responder.read_index(&mut replays).await?;
-            replays.retain(|replay| responder.worker.shared.router.is_worth_replaying(replay));
+            responder.prepare(&mut replays, &subscribed).await?;
             responder.acknowledge(suback.into()).await?;
             Ok(replays)
         };
@@ -250,6 +245,8 @@ impl Connection {
             id,
             since: 0,
             upto: 0,
+            bounds: Default::default(),
+            has_live_copies: false,
             is_renewal: known,
             // A replay at QoS 0 may be lost with the connection, so the cluster does not track it.
             progress: (self.session.stored().is_some() && options.qos > QoS::AtMostOnce)
@@ -313,48 +310,53 @@ pub(super) struct Responder {
 }
 
 impl Responder {
-    /// Waits until all nodes know the routes. Returns the index at which a durable session stored the change, or else 0.
+    /// Waits until all nodes know the routes. Returns the change of a durable session, or else one at index 0.
     async fn wait_for_routes(
         &self,
         routes: PendingRoutes,
         stored: Option<BoxFuture<'static, Result<Subscribed, Refused>>>,
         turn: Option<Permit>,
-    ) -> Result<u64, ReasonCode> {
+    ) -> Result<Subscribed, ReasonCode> {
         let limit = self.worker.shared.barrier_max();
         let cluster = self.worker.shared.cluster();
         let set = async {
-            let (mut last, mut since) = (routes.applied().await?, 0);
+            let (mut last, mut subscribed) = (routes.applied().await?, Subscribed::default());
             if let Some(stored) = stored {
-                let subscribed = stored.await?;
-                (last, since) = (last.max(subscribed.routed), subscribed.index);
+                subscribed = stored.await?;
+                last = last.max(subscribed.routed);
             }
             // Release the turn first. The barrier may wait for a dead node, and causes no load meanwhile.
             drop(turn);
             if let Some(index) = last {
                 cluster.barrier(index).await?;
             }
-            Ok::<_, Refused>(since)
+            Ok::<_, Refused>(subscribed)
         };
         let result = tokio::time::timeout(limit, set).await;
         if let Ok(Err(Refused::Overtaken)) = result {
             return Err(ReasonCode::SessionTakenOver);
         }
-        let Ok(Ok(since)) = result else {
+        let Ok(Ok(subscribed)) = result else {
             debug!("a subscription did not reach all nodes in time");
             // Disconnect instead of sending a SUBACK that may be false.
             return Err(ReasonCode::UseAnotherServer);
         };
-        Ok(since)
+        Ok(subscribed)
     }
 
-    /// Sets the meta index at which the replays end. Messages retained after that index are delivered live.
-    async fn read_index(&self, replays: &mut [Replay]) -> Result<(), ReasonCode> {
-        if replays.is_empty() {
-            return Ok(());
-        }
-        let upto = self.worker.shared.cluster().read_index().await;
-        let upto = upto.map_err(|_| ReasonCode::UseAnotherServer)?;
-        replays.iter_mut().for_each(|replay| replay.upto = upto);
+    /// Sets where the replays end, and drops those that have nothing to send.
+    async fn prepare(
+        &self,
+        replays: &mut Vec<Replay>,
+        subscribed: &Subscribed,
+    ) -> Result<(), ReasonCode> {
+        let router = &self.worker.shared.router;
+        replays.retain(|one| !subscribed.unretained.contains(one.filter.text().as_bytes()));
+        let progress = replays.iter_mut().filter_map(|one| one.progress.as_mut());
+        progress.for_each(|progress| progress.since = subscribed.index);
+        let bounded = router.bound_replays(replays, subscribed.index).await;
+        bounded.map_err(|_| ReasonCode::UseAnotherServer)?;
+        replays.retain(|replay| router.is_worth_replaying(replay));
         Ok(())
     }
 

@@ -30,8 +30,22 @@ pub struct Members {
     next_id: u64,
 }
 
+/// The matching tree asks for this of its values.
+impl Clone for Members {
+    fn clone(&self) -> Self {
+        Self {
+            filter: Arc::clone(&self.filter),
+            connected: self.connected.clone(),
+            away: self.away.clone(),
+            turn: self.turn.load(Ordering::Relaxed).into(),
+            stuck_to: self.stuck_to.load(Ordering::Relaxed).into(),
+            next_id: self.next_id,
+        }
+    }
+}
+
 /// A session and how it subscribed.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Subscriber {
     pub session: Arc<Session>,
     /// The granted options.
@@ -41,7 +55,7 @@ pub struct Subscriber {
 }
 
 /// A member of a shared subscription.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Member {
     /// Session and options.
     pub subscriber: Subscriber,

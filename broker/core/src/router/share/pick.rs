@@ -156,7 +156,8 @@ impl Pick {
         if self.is_queue_gone.load(Ordering::Relaxed) {
             return None;
         }
-        let queue = self.router.cluster().share_keeper(&self.share.filter);
+        let keeper = self.router.cluster().share_keeper(&self.share.filter);
+        let queue = keeper.map(|keeper| keeper.queue_of(self.message.publisher.as_bytes()));
         let takes = |(_, all): &(GroupId, bool)| *all || self.message.qos > QoS::AtMostOnce;
         queue.filter(takes).map(|(group, _)| group)
     }
@@ -184,6 +185,7 @@ impl Router {
             share: pick.share.text.clone(),
             origin: pick.origin(),
             assembled: None,
+            owner: None,
         };
         let span = self.tracer.enqueue(&pick.message, group, &mut enqueue);
         let completion = pick.completion.lock().clone();

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Weak};
 
 use flotte_auth::acl::{Granted, Rules};
-use flotte_cluster::handle::{QueueOwner, QueueWatcher, QueuedCopy, Refused, ShareTerms};
+use flotte_cluster::handle::{LaneId, QueueOwner, QueueWatcher, QueuedCopy, Refused, ShareTerms};
 use flotte_cluster::lease::expires_at_ms;
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::{Fate, ShareStrategy};
@@ -25,6 +25,8 @@ use crate::session::{Output, Session, ShareMember, now_ms};
 
 /// The most messages assigned to one member at a time. The limit leaves messages for faster members.
 const WINDOW_MAX: u32 = 256;
+/// A member with a smaller window wants few jobs at a time, but would get a window from each lane. So its queue has no lanes.
+const LANES_WINDOW_MIN: u16 = 16;
 
 /// All such members on this node, by subscription and client.
 pub(in crate::router) type Consumers =
@@ -55,6 +57,7 @@ pub(in crate::router) enum Joining {
 #[derive(Debug)]
 struct Fetched {
     consumer: Arc<ShareConsumer>,
+    lane: LaneId,
     number: u64,
     fate: AtomicI32,
 }
@@ -79,13 +82,9 @@ impl ShareConsumer {
         if is_stopped || session.is_ended() || output.version().is_none() {
             return;
         }
-        loop {
-            let page = self.member.part.next();
-            if page.is_empty() {
-                break;
-            }
+        while let Some((lane, page)) = self.member.part.next() {
             for copy in &page {
-                me.put(copy, &session, rules.as_deref(), &mut output);
+                me.put(lane, copy, &session, rules.as_deref(), &mut output);
             }
             output.flush(now_ms(), leased);
         }
@@ -94,21 +93,24 @@ impl ShareConsumer {
 
     fn put(
         self: &Arc<Self>,
+        lane: LaneId,
         copy: &QueuedCopy,
         session: &Session,
         rules: Option<&Rules>,
         output: &mut Output,
     ) {
         let Some(stored) = &copy.message else {
-            self.member.moved.lock().push_back(copy.sequence);
+            self.member.moved.lock().push_back((lane, copy.sequence));
             return;
         };
         // A disk error stops the node, so it needs no handling here.
-        let Ok(message) = stored.message(|end| expires_at_ms(self.member.part.left_ms(end))) else {
+        let Ok(message) = stored.message(|end| expires_at_ms(self.member.part.left_ms(lane, end)))
+        else {
             return;
         };
         let fetched = Arc::new(Fetched {
             consumer: Arc::clone(self),
+            lane,
             number: copy.sequence,
             fate: AtomicI32::new(Fate::Handed.into()),
         });
@@ -182,7 +184,11 @@ impl SharedCopy for Fetched {
     }
 
     fn packet_id(&self) -> Option<PacketId> {
-        self.consumer.ids.map(|ids| ids.packet_id(self.number))
+        let ids = self
+            .consumer
+            .ids?
+            .of_lane(self.lane.group.0, self.lane.count);
+        Some(ids.packet_id(self.number))
     }
 
     fn is_stored(&self) -> bool {
@@ -202,13 +208,13 @@ impl Drop for Fetched {
     fn drop(&mut self) {
         let fate = Fate::try_from(self.fate.load(Ordering::Relaxed));
         let part = &self.consumer.member.part;
-        part.settle(self.number, fate.unwrap_or(Fate::Handed));
+        part.settle(self.lane, self.number, fate.unwrap_or(Fate::Handed));
     }
 }
 
 impl Router {
     /// Joins a member to the durable queue of its shared subscription, if the queue exists or this member needs one. Resolves to
-    /// the meta index of the queue's route. The caller need not await the result.
+    /// the meta index that all nodes must apply before SUBACK. The caller need not await the result.
     pub(in crate::router) fn join_share(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -221,12 +227,15 @@ impl Router {
         let is_durable = session.stored().is_some();
         let is_stored = is_durable && (options.qos > QoS::AtMostOnce || self.queue.qos0);
         if !is_stored && self.cluster().share_keeper(filter).is_none() {
-            return None;
+            // Other nodes may still have the route to the lanes of a queue that has ended.
+            let applied = self.cluster().meta_index();
+            return Some(Box::pin(std::future::ready(Ok(Some(applied)))));
         }
         // No window means that the client is not connected yet. It joins once it is connected.
         let window = session.output().lock().window()?;
         let limits_packets = session.output().lock().limits_packets() && self.has_exact_queues();
-        let consumer = self.consumer(session, filter)?;
+        let lanes = self.lanes_for(filter, window);
+        let consumer = self.consumer(session, filter, lanes)?;
         let is_restricted = self.acl().rules().is_some_and(|rules| {
             let subject = session.subject();
             subject.and_then(|who| rules.granted(&who, &filter.filter, options.qos))
@@ -243,7 +252,24 @@ impl Router {
             is_known: joining == Joining::Continues,
             limits,
             strategy: strategy_of(self.strategy),
+            lanes,
+            // A live session numbers its messages by itself.
+            ids: consumer.ids.map_or(u16::MAX.into(), IdBlock::ids),
         }))
+    }
+
+    /// The number of lanes that the queue has, or that a member with this window would create.
+    fn lanes_for(&self, filter: &SubscriptionFilter, window: u16) -> u32 {
+        if let Some(count) = self.cluster().fixed_lanes(filter) {
+            return count;
+        }
+        // Each lane would choose its own sticky member.
+        let is_wanted = self.has_lanes && self.strategy != Strategy::Sticky;
+        if is_wanted && window >= LANES_WINDOW_MIN {
+            self.cluster().possible_lanes()
+        } else {
+            0
+        }
     }
 
     /// Joins a session to the queues of its existing shared subscriptions, for example after a reconnect.
@@ -277,7 +303,7 @@ impl Router {
         let stored = session
             .stored()
             .filter(|_| filter.share.is_some() && self.has_exact_queues());
-        stored.map_or(0, |stored| stored.id_block(filter).number())
+        stored.map_or(0, |stored| stored.id_block(filter, 0).number())
     }
 
     fn has_exact_queues(&self) -> bool {
@@ -289,8 +315,11 @@ impl Router {
         self: &Arc<Self>,
         session: &Arc<Session>,
         filter: &SubscriptionFilter,
+        lanes: u32,
     ) -> Option<Arc<ShareConsumer>> {
-        let ids = session.stored().map(|stored| stored.id_block(filter));
+        let ids = session
+            .stored()
+            .map(|stored| stored.id_block(filter, lanes));
         let mut consumers = self.consumers.lock();
         let known = consumers
             .get(filter)
@@ -330,6 +359,7 @@ impl Router {
         let consumer = known.filter(|known| known.is_of(session)).cloned();
         drop(consumers);
         if let Some(consumer) = consumer {
+            consumer.member.part.look_again();
             consumer.fetch();
         }
     }

@@ -10,9 +10,12 @@ use crate::session::message::Delivery;
 /// The first id of the `Secondary` range.
 const FIRST: u16 = 32_768;
 /// The number of ids for copies that bring none.
-const PLAIN_IDS: u64 = 8_191;
-/// The blocks use the rest of the range.
+const PLAIN_IDS: u64 = 4_095;
+/// The blocks use the rest of the range: first the wide block, then the others.
 const FIRST_IN_BLOCKS: u16 = FIRST + PLAIN_IDS as u16;
+/// The ids of the wide block. It is for a queue with lanes, which divide their block.
+const WIDE_IDS: u64 = 4_096;
+/// The number of the other blocks, and the place of the wide block.
 const BLOCKS: u64 = 24;
 /// Four times the largest window of a member, so new messages do not get the ids that the previous connections left open.
 const BLOCK_IDS: u64 = 1_024;
@@ -23,16 +26,19 @@ pub struct IdBlock {
     place: u64,
     /// Keeps the ids of two subscriptions apart, most of the time, if they use the same block.
     shift: u64,
+    /// The first id, counted from [`FIRST_IN_BLOCKS`].
+    offset: u64,
+    ids: u64,
 }
 
 impl IdBlock {
-    /// How many ids a block has. Messages whose numbers differ by a multiple of it have the same id.
+    /// How many ids a block has, unless it is wide. Messages whose numbers differ by a multiple of it have the same id.
     pub const IDS: u64 = BLOCK_IDS;
 
     /// Chooses the block of a new subscription with this hash: one that the fewest of the session's `others` use.
     pub fn choose(hash: u64, others: impl Iterator<Item = Self>) -> Self {
         let mut users = [0usize; BLOCKS as usize];
-        for other in others {
+        for other in others.filter(|other| other.place < BLOCKS) {
             users[other.place as usize] += 1;
         }
         let places = (0..BLOCKS).map(|step| (hash % BLOCKS + step) % BLOCKS);
@@ -40,10 +46,18 @@ impl IdBlock {
         Self::at(hash, place.unwrap_or_default())
     }
 
+    /// Like `choose`, but takes the wide block if it is free.
+    pub fn choose_wide(hash: u64, others: impl Iterator<Item = Self> + Clone) -> Self {
+        if others.clone().any(|other| other.place == BLOCKS) {
+            return Self::choose(hash, others);
+        }
+        Self::at(hash, BLOCKS)
+    }
+
     /// The block that was stored as `number`, or `None` if that names no block.
     pub fn stored(hash: u64, number: u32) -> Option<Self> {
         let place = u64::from(number).checked_sub(1)?;
-        (place < BLOCKS).then(|| Self::at(hash, place))
+        (place <= BLOCKS).then(|| Self::at(hash, place))
     }
 
     /// The number to store with the subscription. It is never 0.
@@ -53,12 +67,39 @@ impl IdBlock {
 
     fn at(hash: u64, place: u64) -> Self {
         let shift = hash / BLOCKS % BLOCK_IDS;
-        Self { place, shift }
+        let (offset, ids) = match place {
+            BLOCKS => (0, WIDE_IDS),
+            _ => (WIDE_IDS + place * BLOCK_IDS, BLOCK_IDS),
+        };
+        Self {
+            place,
+            shift,
+            offset,
+            ids,
+        }
+    }
+
+    /// The number of ids.
+    pub fn ids(self) -> u32 {
+        self.ids as u32
+    }
+
+    /// The ids of one of `count` lanes, counted from 1. Different lanes share no id. A queue without lanes has the whole block.
+    #[must_use]
+    pub fn of_lane(self, lane: u32, count: u32) -> Self {
+        let count = u64::from(count).clamp(1, self.ids);
+        let ids = self.ids / count;
+        let offset = self.offset + u64::from(lane.saturating_sub(1)) % count * ids;
+        Self {
+            offset,
+            ids,
+            ..self
+        }
     }
 
     /// The id of the member's message with this number.
     pub fn packet_id(self, number: u64) -> PacketId {
-        let offset = self.place * BLOCK_IDS + (number % BLOCK_IDS + self.shift) % BLOCK_IDS;
+        let offset = self.offset + (number % self.ids + self.shift) % self.ids;
         PacketId::new(FIRST_IN_BLOCKS + offset as u16).expect("blocks start above 0")
     }
 }
@@ -167,15 +208,34 @@ mod tests {
     #[test]
     fn subscriptions_that_want_the_same_block_get_different_ids() {
         let mut blocks = Vec::new();
-        for hash in (0..BLOCKS).map(|one| one * BLOCKS + 5) {
-            let block = IdBlock::choose(hash, blocks.iter().copied());
+        for hash in (0..=BLOCKS).map(|one| one * BLOCKS + 5) {
+            let block = IdBlock::choose_wide(hash, blocks.iter().copied());
             assert_eq!(IdBlock::stored(hash, block.number()), Some(block));
             blocks.push(block);
         }
         let blocks = blocks.into_iter();
-        let ids = blocks.flat_map(|block| (0..BLOCK_IDS).map(move |one| block.packet_id(one)));
+        let ids = blocks.flat_map(|block| (0..block.ids).map(move |one| block.packet_id(one)));
         let ids: BTreeSet<u16> = ids.map(PacketId::value).collect();
         assert!(ids.into_iter().eq(FIRST_IN_BLOCKS..=65_534));
+    }
+
+    #[test]
+    fn the_lanes_of_a_subscription_divide_its_block() {
+        let ids_of = |block: IdBlock| (0..WIDE_IDS).map(move |one| block.packet_id(one));
+        let none = std::iter::empty;
+        for block in [
+            IdBlock::choose(77, none()),
+            IdBlock::choose_wide(77, none()),
+        ] {
+            let whole: BTreeSet<_> = ids_of(block).collect();
+            assert_eq!(block.of_lane(5, 0), block);
+            for count in [2, 7, 8, 64] {
+                let lanes = (1..=count).map(|lane| block.of_lane(lane, count));
+                let used: BTreeSet<_> = lanes.flat_map(ids_of).collect();
+                assert_eq!(used.len() as u32, block.ids() / count * count);
+                assert!(used.is_subset(&whole));
+            }
+        }
     }
 
     #[test]

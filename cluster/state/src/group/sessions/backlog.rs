@@ -45,13 +45,13 @@ impl<'a> Backlog<'a> {
 impl Sessions {
     /// One past the highest slot of a session.
     pub fn slots_end(&self) -> usize {
-        self.all.len()
+        self.all.end()
     }
 
     /// The queues of the sessions in these slots.
     pub fn backlogs(&self, slots: Range<usize>) -> impl Iterator<Item = Backlog<'_>> {
-        let all = self.all.iter().skip(slots.start).take(slots.len());
-        all.flatten().map(|session| Backlog {
+        let all = slots.filter_map(|slot| self.all.get(slot as u32));
+        all.map(|session| Backlog {
             is_connected: session.is_connected,
             since: session.since,
             ..Backlog::of(&session.client, &session.queue, &session.limits)

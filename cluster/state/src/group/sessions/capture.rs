@@ -1,7 +1,7 @@
 //! Copies of queues for a backup, and their records. A copy shares the messages with the state. Payloads are read only when their
 //! records are made.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::{io, iter};
 
@@ -14,8 +14,19 @@ use foldhash::fast::RandomState;
 
 use super::queue::{Copy, Stage};
 use super::watch::{Notes, Watch};
-use super::{SessionNo, Sessions, Stored};
+use super::{SessionNo, Sessions, Slots, Stored};
 use crate::backup::message::{Records, lists, split};
+use crate::cow_deque::CowDeque;
+use crate::group::clients::ClientMap;
+
+/// The clients and sessions of a group at one moment. It shares them with the state.
+#[derive(Debug)]
+pub struct FrozenSessions {
+    clients: ClientMap,
+    sessions: Slots,
+    /// What the watch had noted at that moment: see [`Notes::begun`].
+    begun: BTreeMap<(Arc<[u8]>, u16), bool>,
+}
 
 /// A point-in-time copy of a session or of a shared subscription.
 #[derive(Debug)]
@@ -35,14 +46,14 @@ enum Head {
 struct Tail {
     name: Bytes,
     is_shared: bool,
-    copies: VecDeque<Copy>,
+    copies: CowDeque<Copy>,
     /// This many copies at the front may have been sent.
     sent: usize,
 }
 
 impl Sessions {
     pub(in crate::group) fn watch(&mut self, last_outbox_key: u64) -> Watch {
-        let begun = self.all.iter().flatten().flat_map(|session| {
+        let begun = self.all.busy().flat_map(|(_, session)| {
             let ids = session.begun.iter();
             ids.map(|id| ((Arc::clone(&session.client), *id), session.is_connected))
         });
@@ -60,15 +71,38 @@ impl Sessions {
         self.watches.update(|notes| self.shares.note_moves(notes));
     }
 
+    /// Returns a point-in-time copy of the sessions of these clients.
+    pub(in crate::group) fn capture(&self, clients: ClientMap, watch: &Watch) -> FrozenSessions {
+        FrozenSessions {
+            clients,
+            sessions: self.freeze(),
+            begun: watch.notes().begun.clone(),
+        }
+    }
+}
+
+impl FrozenSessions {
+    /// Copies the sessions that outlive their connections. Takes linear time, so call it without the lock of the state.
+    pub fn capture(self) -> Vec<Captured> {
+        let durable = self.clients.iter();
+        let durable = durable.filter(|(_, client)| client.expiry_s > 0);
+        let captured = durable.filter_map(|(id, client)| {
+            let head = BackupSession {
+                client: Bytes::copy_from_slice(id),
+                user: client.user.as_deref().map(Into::into),
+                expiry_s: client.expiry_s,
+                offline_since_ms: client.offline_since_ms,
+                ..BackupSession::default()
+            };
+            self.capture_one(client.session?, head)
+        });
+        captured.collect()
+    }
+
     /// Copies a session as if its connection had just been lost. `head` holds what the client's record knows.
-    pub(in crate::group) fn capture(
-        &self,
-        number: SessionNo,
-        head: BackupSession,
-        watch: &Watch,
-    ) -> Option<Captured> {
-        let session = self.get(number)?;
-        let (queue, notes) = (&session.queue, watch.notes());
+    fn capture_one(&self, number: SessionNo, head: BackupSession) -> Option<Captured> {
+        let session = self.sessions.get(number.0)?;
+        let queue = &session.queue;
         let subscriptions = session.subscriptions().into_iter();
         let subscriptions = subscriptions.map(|one| BackupSubscription {
             filter: one.filter,
@@ -80,7 +114,7 @@ impl Sessions {
         // repeat it.
         let is_noted = |id: &&u16| {
             let publish = (Arc::clone(&session.client), **id);
-            notes.begun.contains_key(&publish)
+            self.begun.contains_key(&publish)
         };
         let begun = session.begun.iter().filter(is_noted);
         let sent_end = match session.is_connected {
@@ -104,7 +138,7 @@ impl Sessions {
 }
 
 impl Captured {
-    pub(super) fn of_share(share: BackupShare, copies: VecDeque<Copy>) -> Self {
+    pub(super) fn of_share(share: BackupShare, copies: CowDeque<Copy>) -> Self {
         let tail = Tail {
             name: share.share.clone(),
             is_shared: true,
@@ -121,8 +155,9 @@ pub fn records_of(captured: Vec<Captured>) -> Records {
     let (mut heads, mut tails) = (Vec::new(), Vec::new());
     for Captured { head, mut tail } in captured {
         // The sequence numbers up to the last acknowledged copy must not change.
-        let acknowledged = tail.copies.iter().rposition(|copy| copy.message.is_none());
-        tail.sent = tail.sent.max(acknowledged.map_or(0, |at| at + 1));
+        let behind = tail.copies.iter().rev();
+        let behind = behind.take_while(|copy| copy.message.is_some()).count();
+        tail.sent = tail.sent.max(tail.copies.len() - behind);
         heads.push((head, tail.size()));
         tails.push(tail);
     }
@@ -153,7 +188,7 @@ impl Head {
             Head::Share(mut share) => {
                 let all = lists(std::mem::take(&mut share.members)).into_iter();
                 let records = all.enumerate().map(|(at, members)| BackupShare {
-                    continued: at > 0,
+                    continued: share.continued || at > 0,
                     members,
                     size: Some(size),
                     ..share.clone()
@@ -185,6 +220,7 @@ impl Tail {
             subscription_ids: copy.ids.as_slice().to_vec(),
             sent,
             done: copy.stage == Stage::Done,
+            group: 0,
         })
     }
 }
@@ -202,7 +238,7 @@ struct Merge {
 impl Merge {
     fn new(tails: Vec<Tail>) -> Self {
         let mut shared: HashMap<_, (usize, Vec<_>), _> = HashMap::default();
-        let copies = tails.iter().flat_map(|tail| &tail.copies);
+        let copies = tails.iter().flat_map(|tail| tail.copies.iter());
         for message in copies.flat_map(|copy| &copy.message) {
             shared.entry(address(message)).or_default().0 += 1;
         }

@@ -2,17 +2,22 @@
 
 use std::sync::Arc;
 
-use flotte_proto::{Overflow, Publication, ReplayStep, Replayed};
+use flotte_proto::{DeviceOwner, Overflow, Publication, ReplayStep, Replayed};
 use smallvec::SmallVec;
 
+use super::counts::Dropped;
 use super::queue::{Copy, Ids, Stage};
-use super::{PayloadFiles, SessionNo, Sessions, Stored, Sums};
+use super::{PayloadFiles, Session, SessionNo, Sessions, Stored, Sums};
 
 /// The recipients of a message.
 #[derive(Debug, Clone, Copy)]
 pub enum To<'a> {
     /// All subscribers of the topic. The publisher's own subscriptions are skipped if they set No Local.
-    Subscribers { publisher: &'a [u8] },
+    Subscribers {
+        publisher: &'a [u8],
+        /// As in `Enqueue`.
+        owner: Option<DeviceOwner>,
+    },
     /// One session, with these subscription identifiers.
     One(SessionNo, &'a [u32]),
 }
@@ -103,13 +108,18 @@ impl Sessions {
                 result.is_matched = true;
                 self.push(number.0, copy, now_ms, &mut result);
             }
-            To::Subscribers { publisher } => {
+            To::Subscribers { publisher, owner } => {
                 let topic = std::str::from_utf8(&message.topic).unwrap_or_default();
                 for matched in self.matches(topic, publisher) {
                     result.is_matched = true;
                     let qos = matched.qos.min(message.qos.min(2) as u8);
-                    // QoS 0 goes directly to the client's node, through that node's route.
-                    if qos == 0 && !matched.queues_qos0 {
+                    // QoS 0 goes directly to the client's node, through that node's route. The owner of a device topic has none.
+                    let number = SessionNo(matched.session);
+                    if qos == 0
+                        && !matched.queues_qos0
+                        && !owner
+                            .is_some_and(|owner| self.passes_qos0(number, owner, message, now_ms))
+                    {
                         continue;
                     }
                     let copy = Copy {
@@ -127,9 +137,47 @@ impl Sessions {
         result
     }
 
+    /// Tells whether a session is that of the connected `owner`, gets QoS 0 from its queue, and has room. QoS 0 may fill only half
+    /// of the queue, so that it neither displaces other messages nor keeps them out.
+    fn passes_qos0(
+        &mut self,
+        number: SessionNo,
+        owner: DeviceOwner,
+        message: &Publication,
+        now_ms: u64,
+    ) -> bool {
+        let client = message
+            .topic
+            .split(|byte| *byte == b'/')
+            .nth(owner.level as usize);
+        let is_served = |one: &&Session| {
+            one.is_connected
+                && owner.pattern < one.limits.device_patterns
+                && client == Some(&*one.client)
+        };
+        let Some(session) = self.get(number).filter(is_served) else {
+            return false;
+        };
+        let (queue, bytes) = (&session.queue, Stored::bytes_of(message));
+        let mut half = session.limits;
+        (half.messages, half.bytes) = (half.messages / 2, half.bytes / 2);
+        let limits = self.room(now_ms).narrow(half, queue);
+        let has_room = queue.len() == 0 || !queue.is_full_for(bytes, &limits);
+        if !has_room {
+            self.counts.accepted += 1;
+            self.counts.drop(Dropped::QueueFull, 1);
+        }
+        has_room
+    }
+
+    /// Tells whether any session has an ordinary subscription that matches a topic.
+    pub fn has_match(&self, topic: &str) -> bool {
+        self.filters.has_match(topic)
+    }
+
     fn push(&mut self, number: u32, copy: Copy, now_ms: u64, result: &mut Enqueued) {
         let room = self.room(now_ms);
-        let Some(session) = self.all.get_mut(number as usize).and_then(Option::as_mut) else {
+        let Some(session) = self.all.get_mut(number) else {
             return;
         };
         self.sums.subtract(Sums::of(session));

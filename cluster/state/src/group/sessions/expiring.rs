@@ -15,11 +15,11 @@ impl Sessions {
     /// Runs one step of the scan for clients that may have expired messages. Also returns the next `from`, or `None` at the end.
     pub fn with_expired(&self, from: usize, now_ms: u64) -> (Vec<Bytes>, Option<usize>) {
         let (mut clients, mut copies, mut id_bytes) = (Vec::new(), 0, 0);
-        for (at, session) in self.all.iter().enumerate().skip(from) {
+        for at in from..self.all.end() {
             if at - from >= STEP || copies >= COPIES_MAX || id_bytes >= ID_BYTES_MAX {
                 return (clients, Some(at));
             }
-            if let Some(session) = session
+            if let Some(session) = self.all.get(at as u32)
                 && !session.is_connected
                 && session.queue.may_hold_expired(now_ms)
             {
@@ -33,7 +33,7 @@ impl Sessions {
 
     /// Removes expired messages that were never sent. Does nothing if the client has reconnected.
     pub fn drop_expired(&mut self, number: SessionNo, now_ms: u64) {
-        if let Some(Some(session)) = self.all.get_mut(number.0 as usize)
+        if let Some(session) = self.all.get_mut(number.0)
             && !session.is_connected
         {
             self.sums.subtract(Sums::of(session));

@@ -55,7 +55,7 @@ impl Wanted {
 }
 
 /// A filter with many subscribers uses a tree, so that a change does not scan them all.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum Subscribers {
     Few(SmallVec<[Subscriber; 1]>),
     /// Keyed by session number.
@@ -106,7 +106,7 @@ impl Subscribers {
 }
 
 /// The subscribers of a filter in their general form.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Filter {
     subscribers: Subscribers,
     /// The number of subscribers for each value of [`Wants`].
@@ -154,7 +154,7 @@ impl Filter {
 }
 
 /// The subscribers of a filter as the tree stores them. Most filters have one, which needs no allocation.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum Stored {
     One(Subscriber),
     Several(Box<Filter>),
@@ -206,6 +206,12 @@ impl Filters {
             Stored::One(one) => visit(one),
             Stored::Several(filter) => filter.subscribers.iter().for_each(&mut visit),
         });
+    }
+
+    pub fn has_match(&self, topic: &str) -> bool {
+        let mut has_match = false;
+        self.tree.for_each_match(topic, |_| has_match = true);
+        has_match
     }
 
     /// Visits the filters that need a route, in steps like [`TopicTree::for_some`].

@@ -19,6 +19,7 @@ const UNLIMITED: QueueLimits = QueueLimits {
     window: 0,
     unreceived_max: 0,
     skips_settled: false,
+    device_patterns: 0,
 };
 
 impl Sessions {
@@ -95,8 +96,8 @@ impl Sessions {
             let is_known = match copy.shared {
                 true => self.shares.change_queue(&copy.queue, append),
                 false => {
-                    let slot = session_of(&copy.queue).and_then(|n| self.all.get_mut(n.0 as usize));
-                    slot.and_then(Option::as_mut).is_some_and(|session| {
+                    let slot = session_of(&copy.queue).and_then(|n| self.all.get_mut(n.0));
+                    slot.is_some_and(|session| {
                         self.sums.subtract(Sums::of(session));
                         append(&mut session.queue);
                         self.sums.add(Sums::of(session));

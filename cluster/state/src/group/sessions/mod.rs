@@ -17,6 +17,7 @@ mod refusals;
 mod replays;
 mod room;
 mod shares;
+mod slots;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
@@ -26,7 +27,7 @@ use std::sync::Arc;
 
 pub use backlog::Backlog;
 use bytes::Bytes;
-pub use capture::{Captured, records_of};
+pub use capture::{Captured, FrozenSessions, records_of};
 pub use counts::{Counts, Sums};
 pub use enqueuing::{Enqueued, To};
 pub use filters::Wanted;
@@ -40,7 +41,8 @@ pub use queue::{PageSize, QueuedCopy};
 pub(super) use records::{FrozenSession, Reading, Written, take_large};
 use replays::Replays;
 pub use room::{BacklogSum, Largest, Room};
-pub use shares::{Absent, Apply, MOVES, News, ShareQueue, Shares};
+pub use shares::{Absent, Apply, MOVES, News, ShareQueue, Shares, lane_window};
+pub(super) use slots::Slots;
 use smallvec::SmallVec;
 pub use subscriptions::parse;
 use subscriptions::{Entry, Subscriptions};
@@ -53,7 +55,7 @@ pub struct SessionNo(u32);
 
 #[derive(Debug, Default)]
 pub struct Sessions {
-    all: Vec<Option<Session>>,
+    all: Slots,
     free: Vec<u32>,
     filters: Filters,
     shares: Shares,
@@ -117,18 +119,15 @@ impl Sessions {
     }
 
     fn insert(&mut self, session: Session) -> SessionNo {
-        let number = self.free.pop().unwrap_or(self.all.len() as u32);
-        if number as usize == self.all.len() {
-            self.all.push(None);
-        }
+        let number = self.free.pop().unwrap_or(self.all.end() as u32);
         self.sums.add(Sums::of(&session));
-        self.all[number as usize] = Some(session);
+        self.all.put(number, session);
         SessionNo(number)
     }
 
     /// Ends a session and drops its messages. Returns the filters that no session wants any more.
     pub fn end(&mut self, number: SessionNo, index: u64) -> Vec<Unwanted> {
-        let Some(session) = self.all.get_mut(number.0 as usize).and_then(Option::take) else {
+        let Some(session) = self.all.take(number.0) else {
             return Vec::new();
         };
         self.free.push(number.0);
@@ -146,7 +145,7 @@ impl Sessions {
 
     /// Resumes a session when its client reconnects. Returns the filters whose routes may have to change.
     pub fn connect(&mut self, number: SessionNo, limits: QueueLimits, index: u64) -> Vec<Unwanted> {
-        let Some(session) = self.all.get_mut(number.0 as usize).and_then(Option::as_mut) else {
+        let Some(session) = self.all.get_mut(number.0) else {
             return Vec::new();
         };
         // Each subscriber entry stores whether QoS 0 is queued, so the entries are renewed when that setting changes.
@@ -173,7 +172,7 @@ impl Sessions {
 
     /// Marks a client as offline. `sent_end` is how far the owner sent the queue; `None` assumes all that it could send.
     pub fn disconnect(&mut self, number: SessionNo, sent_end: Option<u64>) {
-        if let Some(Some(session)) = self.all.get_mut(number.0 as usize)
+        if let Some(session) = self.all.get_mut(number.0)
             && session.is_connected
         {
             self.sums.subtract(Sums::of(session));
@@ -192,7 +191,7 @@ impl Sessions {
         index: u64,
     ) -> Option<Wanted> {
         let text = std::str::from_utf8(&subscription.filter).ok()?;
-        let session = self.all.get_mut(number.0 as usize)?.as_mut()?;
+        let session = self.all.get_mut(number.0)?;
         let subscriber = Subscriber {
             session: number.0,
             id: subscription.id,
@@ -221,7 +220,7 @@ impl Sessions {
 
     /// Removes a subscription. Returns its filter if no session wants the filter any more.
     pub fn unsubscribe(&mut self, number: SessionNo, text: &str, index: u64) -> Option<Unwanted> {
-        let session = self.all.get_mut(number.0 as usize)?.as_mut()?;
+        let session = self.all.get_mut(number.0)?;
         session.subscriptions.remove(text).then_some(())?;
         session.replays.end(text);
         self.subscriptions -= 1;
@@ -239,7 +238,7 @@ impl Sessions {
         epoch: u64,
         runs: &[SettledRun],
     ) -> Option<Arc<[u8]>> {
-        let session = self.all.get_mut(number.0 as usize)?.as_mut();
+        let session = self.all.get_mut(number.0);
         let session = session.filter(|session| session.since <= epoch)?;
         self.sums.subtract(Sums::of(session));
         let had_more = session.queue.sendable_end(&session.limits) < session.queue.end();
@@ -267,7 +266,7 @@ impl Sessions {
 
     /// Frees packet ids after PUBREL.
     pub fn release(&mut self, number: SessionNo, packet_ids: &[u32]) {
-        let Some(session) = self.all.get_mut(number.0 as usize).and_then(Option::as_mut) else {
+        let Some(session) = self.all.get_mut(number.0) else {
             return;
         };
         for id in packet_ids.iter().filter_map(|id| u16::try_from(*id).ok()) {
@@ -392,7 +391,7 @@ impl Sessions {
     }
 
     pub fn len(&self) -> usize {
-        self.all.len() - self.free.len()
+        self.all.end() - self.free.len()
     }
 
     /// Tells whether there are no sessions.
@@ -453,17 +452,18 @@ impl Sessions {
     }
 
     fn get(&self, number: SessionNo) -> Option<&Session> {
-        self.all.get(number.0 as usize)?.as_ref()
+        self.all.get(number.0)
     }
 
     fn get_mut(&mut self, number: SessionNo) -> Option<&mut Session> {
-        self.all.get_mut(number.0 as usize)?.as_mut()
+        self.all.get_mut(number.0)
     }
 
     /// Panics if an invariant is broken. For tests.
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn check_invariants(&self) {
-        let sessions = self.all.iter().flatten();
+        self.all.check_invariants();
+        let sessions = self.all.iter();
         let mut sums = Sums::default();
         for session in sessions.clone() {
             session.queue.check_invariants();

@@ -4,7 +4,6 @@
 //! A copy that may have been sent is never dropped or renumbered, because the client may be in the middle of acknowledging it.
 //! This covers copies within `window_end` of the first while the client is connected, and copies possibly sent on past connections.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use flotte_proto::{Fate, Measure, Overflow, QueueLimits};
@@ -15,6 +14,7 @@ pub(super) use super::copy::{Copy, Ids, Stage};
 use super::counts::{Counts, Dropped};
 use super::message::Stored;
 use super::room::Cut;
+use crate::cow_deque::CowDeque;
 
 /// Minimum state time between two scans for expired copies.
 const EXPIRY_PAUSE_MS: u64 = 1_000;
@@ -32,7 +32,7 @@ const BUSY_CAPACITY: usize = 256;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Queue {
     /// The first copy is never `Done`.
-    copies: VecDeque<Copy>,
+    copies: CowDeque<Copy>,
     /// The sequence number of the first copy, or of the next copy if the queue is empty.
     first: u64,
     /// Copies below this sequence number may have been sent on previous connections.
@@ -112,7 +112,7 @@ impl Queue {
         self.first + self.copies.len() as u64
     }
 
-    pub fn copies(&self) -> &VecDeque<Copy> {
+    pub fn copies(&self) -> &CowDeque<Copy> {
         &self.copies
     }
 
@@ -143,7 +143,7 @@ impl Queue {
         if limits.unreceived_max == 0 || self.unreceived <= limits.unreceived_max {
             return end;
         }
-        let window = (self.first..end).zip(&self.copies);
+        let window = (self.first..end).zip(self.copies.iter());
         let mut unreceived = window.filter(|(_, copy)| copy.is_unreceived());
         let held = unreceived.nth(limits.unreceived_max as usize);
         held.map_or(end, |(sequence, _)| sequence.max(self.sent_end).min(end))
@@ -163,8 +163,7 @@ impl Queue {
         from.checked_sub(self.first).is_none_or(|at| {
             let mut copies = self
                 .copies
-                .iter()
-                .skip(usize::try_from(at).unwrap_or(usize::MAX));
+                .iter_from(usize::try_from(at).unwrap_or(usize::MAX));
             copies.any(|copy| copy.message.as_ref().is_none_or(updates))
         })
     }
@@ -178,7 +177,7 @@ impl Queue {
     /// shared subscription, whose packet ids do not depend on these numbers.
     pub fn close_gaps(&mut self) -> Vec<u64> {
         let places = self.sent_places();
-        let sent = (self.first..).zip(self.copies.drain(..places));
+        let sent = (self.first..).zip(self.copies.drain(0..places));
         let (old, kept): (Vec<u64>, Vec<Copy>) =
             sent.filter(|(_, copy)| copy.stage != Stage::Done).unzip();
         self.first = self.sent_end - old.len() as u64;
@@ -276,7 +275,7 @@ impl Queue {
             self.count_overflow(counts);
             end += 1;
         }
-        self.copies.drain(at..end);
+        self.copies.drain(at..end).for_each(drop);
         self.shrink();
     }
 
@@ -303,16 +302,11 @@ impl Queue {
 
     /// Returns the slots that a long queue no longer needs.
     fn shrink(&mut self) {
-        let (len, capacity) = (self.copies.len(), self.copies.capacity());
-        if len == 0 && capacity > IDLE_CAPACITY {
-            self.copies = VecDeque::new();
-        } else if len < capacity / 3 && capacity > BUSY_CAPACITY {
-            self.copies.shrink_to(len + len / 2);
-        }
+        self.copies.shrink(IDLE_CAPACITY, BUSY_CAPACITY);
     }
 
     /// Drops all copies, because the session or the shared subscription ends.
-    pub fn end_all(self, counts: &mut Counts) {
+    pub fn end_all(&self, counts: &mut Counts) {
         counts.drop(Dropped::SessionEnd, u64::from(self.undone));
         for message in self.copies.iter().filter_map(|copy| copy.message.as_ref()) {
             counts.stored.release(message);
@@ -335,7 +329,7 @@ impl Queue {
         let at = (protected_end.saturating_sub(self.first) as usize).min(self.copies.len());
         let unsent = self.copies.split_off(at);
         // Copies within the window may turn out to be unsent when the connection ends, so their expiry counts too.
-        let reached = self.copies.iter().skip(self.sent_places());
+        let reached = self.copies.iter_from(self.sent_places());
         let ends = reached.filter_map(|copy| Some(copy.message.as_ref()?.expires_at_ms()));
         let mut next = ends.filter(|end| *end != 0).min().unwrap_or(u64::MAX);
         for copy in unsent {
@@ -352,7 +346,7 @@ impl Queue {
             }
             self.copies.push_back(copy);
         }
-        self.copies.shrink_to(2 * self.copies.len());
+        self.shrink();
         self.expires_from_ms = next.max(now_ms + EXPIRY_PAUSE_MS);
     }
 
@@ -457,7 +451,7 @@ impl Queue {
                 .front()
                 .is_none_or(|copy| copy.stage != Stage::Done)
         );
-        for copy in &self.copies {
+        for copy in self.copies.iter() {
             assert_eq!(copy.message.is_some(), copy.stage == Stage::Waiting);
         }
     }

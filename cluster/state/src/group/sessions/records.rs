@@ -7,8 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotte_proto::copy_record::Stage as WireStage;
 use flotte_proto::{
-    CopiesRecord, CopyRecord, CountsRecord, GroupRecord, QueueRecord, SessionRecord, StoredMessage,
-    group_record,
+    CopiesRecord, CopyRecord, CountsRecord, QueueRecord, SessionRecord, StoredMessage, group_record,
 };
 use foldhash::fast::RandomState;
 
@@ -17,7 +16,7 @@ use super::filters::Subscriber;
 use super::queue::{Copy, Ids, Queue, Stage};
 use super::replays::Replays;
 use super::subscriptions::{Entry, Subscriptions, parse};
-use super::{PayloadDir, PayloadFiles, Session, SessionNo, Sessions, Stored};
+use super::{PayloadDir, PayloadFiles, Session, SessionNo, Sessions, Slots, Stored};
 use crate::assemblies::{PART_BYTES, cut};
 
 /// Maximum number of copies per record.
@@ -88,24 +87,12 @@ pub(in crate::group) struct Reading {
 }
 
 impl FrozenSession {
-    /// Tells whether this is a session with an empty queue. Such a session has one record and shares no message.
-    pub fn is_empty_session(&self) -> bool {
-        matches!(self.head, group_record::Record::Session(_)) && self.queue.copies().is_empty()
-    }
-
-    /// Returns the first record.
-    pub fn into_head(self) -> GroupRecord {
-        GroupRecord {
-            record: Some(self.head),
-        }
-    }
-
     /// Passes the session's records to `put`, with the messages that no earlier session has written. A long queue does not fit
     /// into memory, so they go one by one. Fails on a disk error.
     pub fn write(&self, written: &mut Written, put: Put<'_>) -> io::Result<()> {
         put(self.head.clone())?;
         let mut copies = Vec::new();
-        for copy in self.queue.copies() {
+        for copy in self.queue.copies().iter() {
             let message = copy.message.as_ref();
             copies.push(CopyRecord {
                 message: message.map_or(Ok(0), |message| written.number_of(message, put))?,
@@ -131,12 +118,11 @@ impl FrozenSession {
     }
 
     /// Collects what `write` passes on.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn records(&self, written: &mut Written) -> io::Result<Vec<GroupRecord>> {
+    #[cfg(test)]
+    pub fn records(&self, written: &mut Written) -> io::Result<Vec<group_record::Record>> {
         let mut records = Vec::new();
         self.write(written, &mut |record| {
-            let record = Some(record);
-            records.push(GroupRecord { record });
+            records.push(record);
             Ok(())
         })?;
         Ok(records)
@@ -151,11 +137,11 @@ pub(in crate::group) fn take_large(payload: &mut Bytes) -> Bytes {
     }
 }
 
-impl Sessions {
-    /// Returns a point-in-time copy of a session.
-    pub(in crate::group) fn freeze(&self, number: SessionNo) -> Option<FrozenSession> {
-        let session = self.get(number)?;
-        let queue = session.queue.clone();
+impl Slots {
+    /// Takes a session out of a point-in-time copy.
+    pub(in crate::group) fn take_frozen(&mut self, number: SessionNo) -> Option<FrozenSession> {
+        let session = self.take(number.0)?;
+        let queue = &session.queue;
         let head = group_record::Record::Session(SessionRecord {
             client: Bytes::copy_from_slice(&session.client),
             subscriptions: session.subscriptions(),
@@ -168,7 +154,16 @@ impl Sessions {
             since: session.since,
             refusals: session.refusals.clone(),
         });
+        let queue =
+            Arc::try_unwrap(session).map_or_else(|held| held.queue.clone(), |own| own.queue);
         Some(FrozenSession { head, queue })
+    }
+}
+
+impl Sessions {
+    /// Returns a point-in-time copy of all sessions, which shares them with the state.
+    pub(in crate::group) fn freeze(&self) -> Slots {
+        self.all.clone()
     }
 
     /// Returns point-in-time copies of the queues of shared subscriptions.
@@ -277,8 +272,7 @@ impl Sessions {
             Some(share) => self.shares.queue_mut(share),
             None => {
                 let number = read.session.ok_or("copies before their session")?;
-                let session = self.all.get_mut(number.0 as usize);
-                let session = session.and_then(Option::as_mut);
+                let session = self.all.get_mut(number.0);
                 session.map(|session| {
                     self.sums.subtract(Sums::of(session));
                     &mut session.queue

@@ -117,13 +117,9 @@ impl Sessions {
         }
     }
 
-    /// Takes time in proportion to the number of queues.
+    /// Takes time in proportion to the number of queues that hold messages.
     pub fn largest(&self, measure: Measure) -> Largest {
-        let sessions = self
-            .all
-            .iter()
-            .flatten()
-            .map(|one| (&one.queue, one.yields()));
+        let sessions = self.all.busy().map(|(_, one)| (&one.queue, one.yields()));
         let shares = self
             .shares
             .yielding()
@@ -182,7 +178,7 @@ impl Sessions {
                 _ if cut.copies_left == 0 => return,
                 Yielding::Share(text) => self.shares.trim(&text, &mut cut, &mut self.counts),
                 Yielding::Session(_, slot) => {
-                    if let Some(session) = &mut self.all[slot as usize] {
+                    if let Some(session) = self.all.get_mut(slot) {
                         self.sums.subtract(Sums::of(session));
                         let end = session.protected_end();
                         session.queue.trim(&mut cut, end, &mut self.counts);
@@ -196,11 +192,8 @@ impl Sessions {
     /// Slots differ between replicas, so names decide the order of equal queues.
     fn yielding_above(&self, cut: &Cut) -> Vec<(Reverse<u64>, Yielding)> {
         let mut found = Vec::new();
-        for (slot, session) in (0..).zip(&self.all) {
-            if let Some(one) = session
-                && cut.is_above(&one.queue)
-                && one.yields()
-            {
+        for (slot, one) in self.all.busy() {
+            if cut.is_above(&one.queue) && one.yields() {
                 let session = Yielding::Session((*one.client).into(), slot);
                 found.push((Reverse(one.queue.size(cut.measure)), session));
             }
@@ -224,19 +217,33 @@ impl Sessions {
         owner: QueueOwner<'_>,
         rules: &QueueRules,
     ) {
-        if let Some(Some(session)) = self.all.get_mut(number.0 as usize) {
+        // Look first: a change copies a session that a snapshot still holds.
+        if let Some(limits) = self.limits_to_change(number, owner, rules)
+            && let Some(session) = self.all.get_mut(number.0)
+        {
             self.sums.subtract(Sums::of(session));
-            session.limits = rules.limit(owner, session.limits);
+            session.limits = limits;
             self.sums.add(Sums::of(session));
         }
+    }
+
+    /// The limits that the rules give a session, unless it has them.
+    pub(in crate::group) fn limits_to_change(
+        &self,
+        number: SessionNo,
+        owner: QueueOwner<'_>,
+        rules: &QueueRules,
+    ) -> Option<QueueLimits> {
+        let limits = self.limits(number)?;
+        Some(rules.limit(owner, limits)).filter(|ruled| *ruled != limits)
     }
 
     /// Panics unless the backlog is the sum of the queued messages. For tests.
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn check_backlog(&self) {
-        let sessions = self.all.iter().flatten().map(|session| &session.queue);
+        let sessions = self.all.iter().map(|session| &session.queue);
         let queues = sessions.chain(self.shares.yielding().map(|(_, queue, _)| queue));
-        let copies = queues.flat_map(Queue::copies);
+        let copies = queues.flat_map(|queue| queue.copies().iter());
         let mut seen = std::collections::BTreeSet::new();
         let mut stored = super::message::StoredBytes::default();
         for message in copies.filter_map(|copy| copy.message.as_ref()) {

@@ -19,6 +19,7 @@ fn limits(messages: u32) -> QueueLimits {
         window: (messages / 2).max(1),
         unreceived_max: 0,
         skips_settled: false,
+        device_patterns: 0,
     }
 }
 
@@ -52,7 +53,14 @@ fn subscribe(
 }
 
 fn publish(sessions: &mut Sessions, message: &Publication) -> Enqueued {
-    let enqueued = sessions.enqueue(message, To::Subscribers { publisher: b"p" }, 0);
+    let enqueued = sessions.enqueue(
+        message,
+        To::Subscribers {
+            publisher: b"p",
+            owner: None,
+        },
+        0,
+    );
     sessions.check_invariants();
     enqueued
 }
@@ -204,7 +212,10 @@ fn expired_messages_free_space_unless_they_were_sent() {
     sessions.disconnect(number, Some(1));
     sessions.enqueue(
         &message("a", "x"),
-        To::Subscribers { publisher: b"p" },
+        To::Subscribers {
+            publisher: b"p",
+            owner: None,
+        },
         2_000,
     );
     sessions.check_invariants();
@@ -307,7 +318,7 @@ proptest! {
             match step {
                 Step::Publish { expiry_ms } => {
                     let one = Publication { expiry_ms, ..message("a", &at.to_string()) };
-                    sessions.enqueue(&one, To::Subscribers { publisher: b"p" }, now_ms);
+                    sessions.enqueue(&one, To::Subscribers { publisher: b"p", owner: None }, now_ms);
                 }
                 Step::Send(count) if is_connected => {
                     for copy in sessions.page(number, next, PageSize::new(count.into(), u64::MAX)) {
@@ -387,7 +398,7 @@ fn a_snapshot_frees_a_file_that_one_waiting_message_keeps() {
         settle(&mut sessions, busy, sequence, 1, Fate::Delivered);
     }
     assert!(open_bytes() > 64 << 20);
-    let frozen = sessions.freeze(away).unwrap();
+    let frozen = sessions.freeze().take_frozen(away).unwrap();
     frozen
         .records(&mut Written::new(Some(payloads_dir)))
         .unwrap();
@@ -419,7 +430,7 @@ fn payloads_of_a_long_queue_come_from_files_as_from_memory() {
         stored.is_filed()
     });
     assert_eq!(filed.count(), 45);
-    let frozen = sessions.freeze(number).unwrap();
+    let frozen = sessions.freeze().take_frozen(number).unwrap();
     let records = frozen.records(&mut Written::default()).unwrap();
     assert_eq!(records.len(), 52, "session, messages, copies");
 }
@@ -450,7 +461,15 @@ fn the_drops_of_a_queue_survive_a_snapshot() {
     for _ in 0..5 {
         publish(&mut sessions, &message("t", "x"));
     }
-    let Some(Record::Session(record)) = sessions.freeze(one).unwrap().into_head().record else {
+    let Some(Record::Session(record)) = sessions
+        .freeze()
+        .take_frozen(one)
+        .unwrap()
+        .records(&mut Written::default())
+        .unwrap()
+        .into_iter()
+        .next()
+    else {
         panic!("a session begins with its record");
     };
     let (mut restored, mut read) = (Sessions::default(), super::Reading::default());

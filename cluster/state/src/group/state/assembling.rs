@@ -26,7 +26,7 @@ impl GroupState {
             result: answer.into(),
         };
         if total > 0 {
-            let has_capacity = all.len() == 0 || all.bytes().saturating_add(total) <= BYTES_MAX;
+            let has_capacity = all.is_empty() || all.bytes().saturating_add(total) <= BYTES_MAX;
             if !has_capacity || !all.begin(node, number, total, total) {
                 return answer(Answer::Full);
             }

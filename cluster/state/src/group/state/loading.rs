@@ -26,19 +26,25 @@ impl GroupState {
 
     pub(super) fn load(&mut self, from: NodeId, mut restore: Restore) -> RestoreReply {
         // Take the parts first: they must not stay behind a command that is refused.
-        if let Some(Command::Queued(queued)) = &mut restore.command
-            && let Some(one) = &mut queued.message
+        let message = match &mut restore.command {
+            Some(Command::Queued(queued)) => queued.message.as_mut(),
+            Some(Command::Retained(one)) => Some(one),
+            _ => None,
+        };
+        if let Some(one) = message
             && !message::join(one, &mut self.assemblies, from, restore.assembly)
         {
             return refused();
         }
         let was_loading = self.is_loading();
-        if !self.gate.admit(&restore, self.sessions.queue_count() == 0) {
+        let is_empty = self.sessions.queue_count() == 0 && self.retained.is_empty();
+        if !self.gate.admit(&restore, is_empty) {
             return refused();
         }
         let limits = restore.limits.unwrap_or_default();
         match (step_of(&restore), restore.command) {
             (Some(step), _) => {
+                let mut cleared = 0;
                 match step {
                     // Restored sessions get the epoch of BEGIN. Members of shared subscriptions name the epoch of SEAL. So
                     // another group's leader does not end a member because a replica here has not loaded its session yet.
@@ -47,12 +53,16 @@ impl GroupState {
                         self.gate.set_epoch(self.last_epoch);
                     }
                     RestoreStep::Seal => self.last_epoch += u64::from(was_loading),
-                    RestoreStep::Clear => self.clear_loaded(),
+                    RestoreStep::Clear => {
+                        self.clear_loaded();
+                        cleared = self.retained.clear_loaded();
+                    }
                     RestoreStep::Look | RestoreStep::Finish => {}
                 }
                 RestoreReply {
                     epoch: self.last_epoch,
-                    ..self.gate.reply(self.sessions.queue_count())
+                    retained: self.retained.len() as u64,
+                    ..self.gate.reply(self.sessions.queue_count() + cleared)
                 }
             }
             (None, Some(Command::Session(session))) => self.load_session(session, limits),
@@ -62,6 +72,10 @@ impl GroupState {
                 RestoreReply::default()
             }
             (None, Some(Command::Queued(queued))) => self.load_queued(queued),
+            (None, Some(Command::Retained(one))) => self
+                .retained
+                .load(one, self.time_ms)
+                .unwrap_or_else(refused),
             (None, _) => refused(),
         }
     }

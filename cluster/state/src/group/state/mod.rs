@@ -11,6 +11,7 @@
 
 mod assembling;
 mod capturing;
+mod devices;
 mod loading;
 mod opening;
 mod orphans;
@@ -23,6 +24,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+pub use devices::{device_version, device_will_yields, index_of_version};
 use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::session_command::Command;
@@ -30,6 +32,7 @@ use flotte_proto::{
     Batch, BatchReply, Close, EntryReply, Offline, OutboxMessage, Owner, Purge, PurgeReply,
     Replies, batch_reply,
 };
+pub use orphans::OrphanSearch;
 use prost::Message;
 use timers::{end_due, next_due};
 
@@ -37,6 +40,7 @@ use super::clients::{Client, Clients};
 use super::commands::read_command;
 use super::outbox::{Held, Outbox};
 use super::pending_kicks::{Ended, PendingKicks};
+use super::queue_rules::QueueRules;
 use super::sessions::{PayloadDir, SessionNo, Sessions, Unwanted};
 use super::users::Users;
 use crate::assemblies::Assemblies;
@@ -44,7 +48,7 @@ use crate::backup::gate::Gate;
 use crate::entries;
 use crate::fences::{FENCED_MS, Fences};
 use crate::ledger::{Admission, BatchStream, Ledger, reply_at};
-use crate::meta::UnknownEntry;
+use crate::meta::{RetainedSet, UnknownEntry};
 use crate::outbox_keys::OutboxKeys;
 
 /// Byte budget for outbox messages in a batch's replies; the last may exceed it. Replies are stored as state and sent in one piece.
@@ -90,10 +94,16 @@ pub struct GroupState {
     pub(super) assemblies: Assemblies,
     /// Deduplication keys of the wills and QoS 2 publishes that were enqueued.
     pub(super) keys: OutboxKeys,
+    /// The retained messages of device topics.
+    pub(super) retained: RetainedSet,
+    /// Deduplication keys of the outbox messages that were retained.
+    pub(super) retained_keys: OutboxKeys,
     /// Publishers whose previous connections may still have messages in flight.
     pub(super) fences: Fences,
     /// How far the restore of a backup is.
     pub(super) gate: Gate,
+    /// Queue rules that all sessions are known to follow. It only saves work, so it may differ between replicas.
+    followed: Option<QueueRules>,
     pub(super) last_epoch: u64,
     pub(super) ledger: Ledger,
     pub(super) time_ms: u64,
@@ -124,6 +134,7 @@ impl GroupState {
         self.index = index;
         self.time_ms = self.time_ms.max(entry.time_ms);
         self.sessions.copies_max = entry.copies_max;
+        self.retained.expire(self.time_ms, devices::EXPIRED_MAX);
         let mut reply = EntryReply::default();
         for batch in entry.batches {
             reply.batches.push(self.apply_batch(batch, level, effects));
@@ -172,10 +183,7 @@ impl GroupState {
     ) -> Bytes {
         match command {
             Command::Open(open) => {
-                return self
-                    .open(from, open, effects, budget)
-                    .encode_to_vec()
-                    .into();
+                return encoded(&self.open(from, open, effects, budget));
             }
             Command::Close(close) => self.close(from.node, close, effects),
             Command::Offline(o) => self.offline(&o, effects),
@@ -195,14 +203,13 @@ impl GroupState {
             }
             Command::ChangeWill(change) => return self.change_will(change).encode_to_vec().into(),
             Command::Enqueue(enqueue) => {
-                return self
-                    .enqueue(from.node, enqueue, effects)
-                    .encode_to_vec()
-                    .into();
+                return encoded(&self.enqueue(from.node, enqueue, effects));
             }
             Command::Subscribe(subscribe) => {
                 return self.subscribe(&subscribe, effects).encode_to_vec().into();
             }
+            Command::DeviceSubscribe(own) => return encoded(&self.subscribe_device(own, effects)),
+            Command::DeviceRetain(retain) => return encoded(&self.retain(from.node, retain)),
             Command::Settle(settle) => return self.settle(&settle, effects).encode_to_vec().into(),
             Command::StorePublish(store_publish) => {
                 return self
@@ -220,8 +227,11 @@ impl GroupState {
                 return self.join_share(from, &join, effects).encode_to_vec().into();
             }
             Command::LeaveShare(leave) => self.leave_share(from, &leave, level, effects),
+            Command::AskLane(ask) => return encoded(&self.lane_order(&ask.share)),
+            Command::SetLane(order) => return encoded(&self.set_lane(&order)),
             Command::Moved(moved) => self.moved(&moved, effects),
             Command::Restore(restore) => {
+                self.followed = None;
                 return self.load(from.node, restore).encode_to_vec().into();
             }
         }
@@ -248,7 +258,7 @@ impl GroupState {
             client.expiry_s = expiry_s;
         }
         client.will_after_s = close.will_after_s.filter(|_| client.will.is_some());
-        client.hold_will(close.ended_index);
+        client.hold_will(close.ended_index, close.ended_ms);
         if let Some(number) = client.session {
             self.sessions.disconnect(number, close.sent_end);
         }
@@ -270,7 +280,7 @@ impl GroupState {
         };
         client.home = None;
         if client.is_connected() {
-            client.hold_will(offline.ended_index);
+            client.hold_will(offline.ended_index, offline.ended_ms);
             if let Some(number) = client.session {
                 self.sessions.disconnect(number, None);
                 // Some nodes may not know yet that the owner is gone, and may still accept its messages.
@@ -436,9 +446,9 @@ impl GroupState {
         &self.sessions
     }
 
-    /// Approximate size of the clients and sessions in a snapshot.
+    /// Approximate size of the clients, sessions and retained messages in a snapshot.
     pub fn bytes(&self) -> u64 {
-        self.clients.bytes() + self.sessions.bytes()
+        self.clients.bytes() + self.sessions.bytes() + self.retained.bytes()
     }
 
     /// Number of clients that are known.
@@ -467,6 +477,10 @@ impl GroupState {
     pub fn index(&self) -> u64 {
         self.index
     }
+}
+
+fn encoded(reply: &impl Message) -> Bytes {
+    reply.encode_to_vec().into()
 }
 
 pub(super) fn owner(node: NodeRef, epoch: u64) -> Owner {

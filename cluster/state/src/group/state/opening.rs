@@ -62,6 +62,7 @@ impl GroupState {
             client.session = Some(self.sessions.begin(&open.client, client.epoch, limits));
         }
         reply.durable = client.session.is_some();
+        self.note_limits(&open.client, &client);
         self.clients.insert(&open.client, client);
         reply
     }
@@ -75,10 +76,18 @@ impl GroupState {
             reply.conflict = conflict;
         } else if self.is_foreign(open) && self.is_connected(&open.client) {
             reply.taken = true;
+        } else if open.returning_only && !self.is_returning(open) {
+            reply.full = StorageLimit::Disk.into();
         } else {
             return None;
         }
         Some(reply)
+    }
+
+    /// Tells whether the client has a durable session of its own. A clean start counts too, because it frees the queue.
+    fn is_returning(&self, open: &Open) -> bool {
+        let held = self.clients.get(&open.client);
+        held.is_some_and(|held| held.session.is_some()) && !self.is_foreign(open)
     }
 
     /// Moves the session and the will from a client's old record to its new one, and reports the displaced nodes in the reply.

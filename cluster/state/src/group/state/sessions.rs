@@ -38,6 +38,7 @@ impl GroupState {
         let Enqueue {
             message,
             publisher,
+            owner,
             key,
             to,
             origin,
@@ -90,7 +91,7 @@ impl GroupState {
         if key.is_some_and(|key| !self.keys.insert(&key)) {
             return EnqueueReply::default();
         }
-        self.enqueue_checked(&message, &publisher, to, effects)
+        self.enqueue_checked(&message, &publisher, owner, to, effects)
     }
 
     /// Queues a new message for its addressee, or for all matching sessions.
@@ -98,6 +99,7 @@ impl GroupState {
         &mut self,
         message: &Publication,
         publisher: &Bytes,
+        owner: Option<flotte_proto::DeviceOwner>,
         to: Option<Addressee>,
         effects: &mut Effects,
     ) -> EnqueueReply {
@@ -107,7 +109,7 @@ impl GroupState {
             return self.replay(number, step, &to.subscription_ids, message, effects);
         }
         let to = match &to {
-            None => To::Subscribers { publisher },
+            None => To::Subscribers { publisher, owner },
             Some(to) => match self.session_of(&to.client, to.epoch) {
                 Some(number) => To::One(number, &to.subscription_ids),
                 None => {
@@ -178,6 +180,7 @@ impl GroupState {
             let wanted = wanted.map_or(GroupWants::default(), |wanted| GroupWants {
                 wants: wanted.wants.into(),
                 version: wanted.version,
+                lanes: 0,
             });
             reply.wants.push(wanted);
         }
@@ -210,15 +213,27 @@ impl GroupState {
 
     /// Gives all queues the limits of these rules, whether their clients are connected or not.
     pub(super) fn apply_queue_rules(&mut self, rules: &[QueueRule]) {
-        let rules = QueueRules::new(rules);
-        for (id, client) in self.clients.iter() {
-            if let (Some(number), Ok(id)) = (client.session, str::from_utf8(id)) {
-                let user = client.user.as_deref();
-                self.sessions
-                    .apply_rules(number, QueueOwner::Client { id, user }, &rules);
+        let followed = self.followed.take().filter(|known| known.are(rules));
+        // Each node sends its rules when it starts, and they are nearly always the same.
+        let rules = followed.unwrap_or_else(|| {
+            let rules = QueueRules::new(rules);
+            for (id, client) in self.clients.iter() {
+                if let Some((number, owner)) = queue_of(id, client) {
+                    self.sessions.apply_rules(number, owner, &rules);
+                }
             }
-        }
+            rules
+        });
         self.sessions.shares_mut().0.apply_rules(&rules);
+        self.followed = Some(rules);
+    }
+
+    /// Notes whether a client that has just connected follows the rules that all others follow.
+    pub(super) fn note_limits(&mut self, id: &[u8], client: &Client) {
+        if let Some((number, owner)) = queue_of(id, client) {
+            let change = |rules: &QueueRules| self.sessions.limits_to_change(number, owner, rules);
+            self.followed.take_if(|rules| change(rules).is_some());
+        }
     }
 
     pub(super) fn drop_expired(&mut self, queues: &DropExpired, effects: &mut Effects) {
@@ -283,4 +298,10 @@ impl GroupState {
         self.sessions.release(number, &release.packet_ids);
         ReleaseReply::default()
     }
+}
+
+/// The session of a client, and the names that select its queue rule.
+fn queue_of<'a>(id: &'a [u8], client: &'a Client) -> Option<(SessionNo, QueueOwner<'a>)> {
+    let (id, user) = (str::from_utf8(id).ok()?, client.user.as_deref());
+    Some((client.session?, QueueOwner::Client { id, user }))
 }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
-    EnqueueReply, JoinShare, JoinShareReply, LeaveShare, Moved, OutboxKey, Publication,
-    SettledSession,
+    EnqueueReply, JoinShare, JoinShareReply, LeaveShare, Moved, OutboxKey, Publication, SetLane,
+    SetLaneReply, SettledSession,
 };
 
 use super::{Effects, GroupState};
@@ -68,17 +68,60 @@ impl GroupState {
         }
         // The member's node may have gone Down before this command was committed.
         effects.openers.insert(from);
-        let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         let text = std::str::from_utf8(&join.share).unwrap_or_default();
+        if let Some(lane) = join.lane {
+            self.end_lane_before(text, lane.generation);
+        }
+        let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         let is_new = shares.wanted(text).is_none();
-        let reply = shares.join(join, from, self.index, &mut apply);
-        if let Some(keys) = shares.keys_mut(text).filter(|_| is_new) {
+        let mut reply = shares.join(join, from, self.index, &mut apply);
+        if join.lanes > 0 && shares.wanted(text).is_none() {
+            reply.ended_below = self.index;
+        }
+        effects.add(apply.news);
+        if is_new {
+            self.inherit_keys(text);
+        }
+        reply
+    }
+
+    /// What the other lanes of a share must be, if this is its home group.
+    pub fn lane_order(&self, share: &[u8]) -> SetLane {
+        // A group that is being restored may not have the share yet. No generation is below 0.
+        let index = if self.is_loading() { 0 } else { self.index };
+        self.sessions.shares().lane_order(share, index)
+    }
+
+    pub(super) fn set_lane(&mut self, order: &SetLane) -> SetLaneReply {
+        let Some(head) = order.share.as_ref().filter(|_| !self.is_loading()) else {
+            return SetLaneReply::default();
+        };
+        let text = std::str::from_utf8(&head.share).unwrap_or_default();
+        self.end_lane_before(text, order.generation);
+        let shares = self.sessions.shares_mut().0;
+        let is_new = shares.wanted(text).is_none();
+        let exists = shares.open_lane(order, self.index);
+        if is_new {
+            self.inherit_keys(text);
+        }
+        SetLaneReply { exists }
+    }
+
+    fn end_lane_before(&mut self, text: &str, generation: u64) {
+        let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
+        shares.end_lane_before(text, generation, &mut apply);
+        for record in apply.news.ended_keys.records() {
+            self.keys.merge(record.group | ENDED, record);
+        }
+    }
+
+    /// Gives a new share the keys that ended shares had accepted.
+    fn inherit_keys(&mut self, text: &str) {
+        if let Some(keys) = self.sessions.shares_mut().0.keys_mut(text) {
             for record in self.keys.records().filter(|one| one.group & ENDED != 0) {
                 keys.merge(record.group & !ENDED, record);
             }
         }
-        effects.add(apply.news);
-        reply
     }
 
     pub(super) fn leave_share(

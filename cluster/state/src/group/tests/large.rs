@@ -56,6 +56,7 @@ impl Rig {
             window: 5,
             unreceived_max: 0,
             skips_settled: false,
+            device_patterns: 0,
         };
         let opened = self.open(
             B,

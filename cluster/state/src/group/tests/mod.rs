@@ -399,20 +399,27 @@ fn node_down_takes_clients_offline_and_keeps_the_will_delay() {
             ..open(false, 60)
         },
     );
-    let orphans = rig.state.orphans(|node| node != A, 10);
+    let orphans = rig
+        .state
+        .orphans(|node| node != A, 10, &mut Default::default());
     assert_eq!(orphans.len(), 2);
     for orphan in orphans {
         rig.run(B, orphan);
     }
     assert_eq!(rig.wills(), ["will"], "only the undelayed will");
     assert!(rig.state.client(b"plain").is_none());
-    assert!(rig.state.orphans(|node| node != A, 10).is_empty());
+    assert!(
+        rig.state
+            .orphans(|node| node != A, 10, &mut Default::default())
+            .is_empty()
+    );
     rig.run(
         B,
         Command::Offline(Offline {
             client: "plain".into(),
             epoch: plain.epoch,
             ended_index: 0,
+            ended_ms: 0,
         }),
     );
     rig.now_ms = 10_000;
@@ -432,7 +439,9 @@ fn an_offline_session_is_lost_with_its_home() {
     let mut rig = Rig::default();
     let first = rig.open(A, open(false, 60));
     rig.close(A, first.epoch, true);
-    let orphans = rig.state.orphans(|node| node != A, 10);
+    let orphans = rig
+        .state
+        .orphans(|node| node != A, 10, &mut Default::default());
     assert_eq!(orphans.len(), 1);
     for orphan in orphans {
         rig.run(B, orphan);
@@ -622,7 +631,10 @@ fn any_node_may_open_a_client_whose_node_went_down() {
         ..open(false, 60)
     };
     rig.open(B, with_will);
-    for orphan in rig.state.orphans(|node| node != B, 10) {
+    for orphan in rig
+        .state
+        .orphans(|node| node != B, 10, &mut Default::default())
+    {
         rig.run(A, orphan);
     }
     assert!(rig.state.client(b"c").unwrap().home.is_none());

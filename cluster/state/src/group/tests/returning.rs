@@ -147,6 +147,7 @@ fn the_leader_publishes_wills_that_the_opening_node_leaves_unpublished() {
         client: "c".into(),
         epoch: new.epoch,
         ended_index: 0,
+        ended_ms: 0,
     };
     assert!(rig.run(B, Command::Offline(offline)).1.fired);
     assert_eq!(rig.wills(), ["later"]);

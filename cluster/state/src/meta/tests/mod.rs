@@ -1,5 +1,7 @@
 //! Step-by-step tests of the state machine of group 0.
 
+mod device_topics;
+mod ended_queues;
 mod held_wills;
 mod levels;
 mod members;
@@ -48,6 +50,8 @@ fn limited() -> Retain {
 struct Rig {
     state: MetaState,
     index: u64,
+    /// The feature level of the entries. 0 stands for the levels up to 3.
+    entry_level: u32,
     sequences: std::collections::HashMap<NodeRef, u64>,
 }
 
@@ -56,6 +60,7 @@ impl Rig {
         let mut rig = Rig {
             state: MetaState::default(),
             index: 0,
+            entry_level: 0,
             sequences: Default::default(),
         };
         let member = |id: u64| Member {
@@ -75,6 +80,7 @@ impl Rig {
                 members: vec![1, 2, 3],
                 ..Placement::default()
             }],
+            device_topics: Vec::new(),
         };
         rig.batch(node(1, 1), 1, vec![Command::Found(found), up("n1")]);
         rig.sequences.insert(node(1, 1), 1);
@@ -109,6 +115,7 @@ impl Rig {
         let entry = GroupEntry {
             time_ms: self.index,
             batches: vec![batch],
+            feature_level: self.entry_level,
             ..GroupEntry::default()
         }
         .encode_to_vec();
@@ -913,6 +920,7 @@ fn place(from: &[u64], members: &[u64]) -> Command {
     Command::Place(Place {
         group: 1,
         from: from.to_vec(),
+        number: None,
         members: members.to_vec(),
     })
 }
@@ -997,6 +1005,7 @@ fn replicas_move_one_at_a_time_from_their_current_placement() {
     rig.check_snapshot();
     let settled = |members: &[u64]| {
         Command::Settled(Settled {
+            number: 0,
             group: 1,
             members: members.to_vec(),
         })

@@ -12,7 +12,7 @@ use flotte_proto::{
     Subscribe, SubscribeReply, Subscription,
 };
 
-use super::sessions::{Connected, PendingSub};
+use super::sessions::{Ack, Connected, PendingSub};
 use crate::clients::acks::{GATHER, QueueKey, notify_received};
 use crate::clients::commands::{group_route, set_group_route};
 use crate::sim::node::process::{Process, Then, ignore, ms};
@@ -62,6 +62,7 @@ pub fn limits(client: usize, groups: u32) -> QueueLimits {
         window: if is_short { 4 } else { 20 },
         unreceived_max: 0,
         skips_settled: false,
+        device_patterns: 0,
     }
 }
 
@@ -119,6 +120,10 @@ impl Process {
             return;
         };
         let group = ctx.group_of(ctx.conns[sub.conn].client);
+        let active = self.meta().device_patterns().active();
+        if active.leads_to(FILTERS[sub.filter].as_bytes(), group) {
+            return self.life().sessions.acks.push_back(Ack::Subscribe(sub));
+        }
         let filter = subscription(sub.filter);
         if let Some(index) = group_route(self.meta().routes(), &filter, group, *wanted) {
             return self.wait_for_barrier(ctx, index, sub);

@@ -1,7 +1,10 @@
 //! Handles CONNECT: interprets the orders of [`OpenAttempt`], and displaces the client's previous connection.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
 
+use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_proto::{Close, Open, OpenReply, OutboxMessage};
@@ -10,7 +13,7 @@ use super::durable::{DurableConn, limits};
 use super::jobs;
 use super::sessions::{Connected, End};
 use super::wills::{KickState, Returning};
-use crate::clients::open::{Arrived, KICK_WAIT, OpenAttempt, Order};
+use crate::clients::open::{Arrived, KICK_WAIT, LOOK_AFTER, OpenAttempt, Order};
 use crate::clients::outbox::OutboxFirst;
 use crate::sim::node::process::{Process, ignore};
 use crate::sim::world::ctx::Ctx;
@@ -49,17 +52,30 @@ impl Process {
         };
         let group = ctx.group_of(client);
         let arrived = Arrived {
-            displaces: self.group(group).map_or(0, |state| state.last_epoch()),
+            displaces: self.last_epoch(group),
             at: Some(ctx.instant(self.idx)),
         };
         let attempt = OpenAttempt::new(group, open, arrived, self.meta().feature_level(), || true);
         self.propose_open(ctx, conn, attempt);
     }
 
-    fn propose_open(&mut self, ctx: &mut Ctx, conn: usize, attempt: OpenAttempt) {
+    fn last_epoch(&mut self, group: GroupId) -> u64 {
+        let local = self.group(group).map_or(0, |state| state.last_epoch());
+        local.max(self.reads(group).last_epoch)
+    }
+
+    fn propose_open(&mut self, ctx: &mut Ctx, conn: usize, mut attempt: OpenAttempt) {
         let group = ctx.group_of(ctx.conns[conn].client);
+        let seen = Rc::new(Cell::new(None));
+        let look = Rc::clone(&seen);
+        self.later(ctx, LOOK_AFTER, move |this, ctx| {
+            look.set(Some((this.last_epoch(group), ctx.instant(this.idx))));
+        });
         let ordinal =
             self.propose_session(ctx, group, attempt.command(), move |this, ctx, reply| {
+                if let Some((epoch, at)) = seen.get() {
+                    attempt.handle_epoch(epoch, at);
+                }
                 this.open_committed(ctx, conn, attempt, reply);
             });
         let proposer = (group, BatchStream::Usual, self.life().me);

@@ -5,8 +5,8 @@ use flotte_cluster_state::group::OutboxEntry;
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command as Meta;
 use flotte_proto::{
-    Forward, OutboxDone, OutboxKey, ReadIndexRequest, ReadIndexResponse, Retain, RetainedMessage,
-    read_index_response, session_command,
+    Forward, OutboxDone, OutboxKey, ReadIndexRequest, ReadIndexResponse, Retain, RetainReply,
+    RetainedMessage, read_index_response, retain_reply, session_command,
 };
 
 use super::jobs::job_of;
@@ -53,7 +53,11 @@ impl Process {
                 }
             },
         );
-        ctx.oracle.replayed(conn, filter, index, &items);
+        ctx.oracle.replayed_items(conn, &items);
+        let of_meta = (0..TOPICS.len()).filter(|topic| self.owner_group(*topic).is_none());
+        ctx.oracle
+            .replayed_up_to(conn, filter, of_meta.map(|topic| (topic, index)));
+        self.replay_devices(ctx, conn, filter);
     }
 
     // ---- publishes ----
@@ -77,6 +81,9 @@ impl Process {
             message: Some(retained),
             ..Retain::default()
         };
+        if let Some(group) = self.owner_group(msg.topic) {
+            return self.retain_in_group(ctx, group, message, retain);
+        }
         // Every other payload goes in parts like a large one, so that faults can come between the parts.
         if message.is_multiple_of(2) {
             retain.assembly = message + 1;
@@ -87,18 +94,27 @@ impl Process {
         if ctx.broken == Some(Broken::RetainedEarly) {
             self.route_publish(ctx, message);
         }
-        self.propose_meta(ctx, Meta::Retain(retain), move |this, ctx, index| {
-            this.retained(ctx, message, index);
-        });
+        self.ask_meta(
+            ctx,
+            Meta::Retain(retain),
+            move |this, ctx, (index, reply): (u64, RetainReply)| match reply.result() {
+                retain_reply::Result::Moved => this.publish(ctx, conn, message),
+                _ => this.retained(ctx, message, index),
+            },
+        );
     }
 
     /// Routes a retained publish. It must not be matched before it is committed and applied on this node.
     pub fn retained(&mut self, ctx: &mut Ctx, message: u64, index: u64) {
-        let conn = ctx.messages[message as usize].conn;
         ctx.oracle.retained(message, index);
         if ctx.broken != Some(Broken::RetainedEarly) {
             self.route_publish(ctx, message);
         }
+        self.end_retaining(ctx, message);
+    }
+
+    pub fn end_retaining(&mut self, ctx: &mut Ctx, message: u64) {
+        let conn = ctx.messages[message as usize].conn;
         if let Some(connected) = self.sessions().and_then(|s| s.connected.get_mut(&conn)) {
             connected.retaining = false;
         }
@@ -139,12 +155,17 @@ impl Process {
         }
         let message = message_of(&entry.message.payload).expect("a simulated client sent it");
         ctx.oracle.will_sent(message, ctx.now);
-        self.route(ctx, message, Some(key), finish);
+        self.route(ctx, message, Some(key), None, finish);
     }
 
     fn route_publish(&mut self, ctx: &mut Ctx, message: u64) {
         ctx.oracle.matched(message, ctx.messages[message as usize]);
-        self.route(ctx, message, None, move |this, _, ()| {
+        self.route_acknowledged(ctx, message, None);
+    }
+
+    /// `skipped` is a group that has reported no subscriber.
+    pub fn route_acknowledged(&mut self, ctx: &mut Ctx, message: u64, skipped: Option<GroupId>) {
+        self.route(ctx, message, None, skipped, move |this, _, ()| {
             this.life().sessions.acks.push_back(Ack::Publish(message));
         });
     }
@@ -155,14 +176,22 @@ impl Process {
         ctx: &mut Ctx,
         message: u64,
         outbox_key: Option<OutboxKey>,
+        skipped: Option<GroupId>,
         then: impl Then<()>,
     ) {
         self.deliver_here(ctx, message, outbox_key);
+        let owner = self.owner_group(ctx.messages[message as usize].topic);
         let ((life, meta), pending) = (self.life_and_meta(), ctx.next_id());
         let mut to = meta
             .routes()
             .destinations(TOPICS[ctx.messages[message as usize].topic]);
         to.nodes.retain(|node| node.node != life.me.node);
+        to.groups.retain(|(group, _)| Some(*group) != owner);
+        to.groups.extend(
+            owner
+                .filter(|_| skipped.is_none())
+                .map(|group| (group, true)),
+        );
         ctx.note(|| format!("{}: message {message} goes to {:?}", life.me, to.nodes));
         let left = to.nodes.len() + to.groups.len() + 1;
         life.sessions

@@ -14,6 +14,7 @@ use crate::clients::acks::Acks;
 use crate::clients::announcements::{Announcements, Committed};
 use crate::clients::commands;
 use crate::sim::node::incarnation::Incarnation;
+use crate::sim::node::incarnation::Waiter;
 use crate::sim::node::process::{Callback, Process, ignore, ms};
 use crate::sim::world::ctx::{Broken, Ctx};
 use crate::sim::world::message::Action;
@@ -70,6 +71,8 @@ pub struct Sessions {
     /// The messages in flight, each with the number of destinations that have not enqueued it yet.
     pub placings: BTreeMap<u64, (usize, Callback<()>)>,
     pub jobs: JobNode,
+    /// This node is adding the pattern of device topics.
+    pub adds_pattern: bool,
     /// The number of SUBSCRIBEs so far.
     subscribes: u64,
 }
@@ -370,7 +373,7 @@ impl Process {
         }
         self.step_barrier(ctx, |barrier, meta| {
             barrier.handle_meta(meta);
-            barrier.handle_wait(index, sub);
+            barrier.handle_wait(index, Waiter::Subscriber(sub));
         });
     }
 }

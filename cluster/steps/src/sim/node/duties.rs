@@ -15,9 +15,11 @@ use crate::sim::world::net::MS;
 impl Process {
     pub fn duty_tick(&mut self, ctx: &mut Ctx) {
         self.after(ctx, ms(100), Self::duty_tick);
+        self.add_pattern(ctx);
         for group in self.groups() {
             self.poll_duties(ctx, group, |duties, view, meta| {
                 let mut orders = duties.poll(view);
+                duties.handle_device_topics(meta.device_patterns().active());
                 orders.extend(duties.poll_tick(view.state, meta.routes(), view.now_ms));
                 orders
             });
@@ -59,6 +61,7 @@ impl Process {
             open_ms: now_ms(GroupId::META).saturating_sub(meta.open_since_ms()),
             is_gone: &|node| meta.is_gone(node),
             ended_index: &|node| meta.ended_index(node),
+            ended_ms: &|_| 0,
         };
         duties.handle_leadership(leads);
         for order in poll(duties, &view, meta) {

@@ -6,11 +6,11 @@ use flotte_cluster_base::id::{GroupId, NodeRef};
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_state::meta::MetaState;
 use flotte_proto::envelope::Body;
-use flotte_proto::{AppliedRequest, Kick, KickRequest, Up, meta_command};
+use flotte_proto::{AppliedRequest, AppliedResponse, Kick, KickRequest, Up, meta_command};
 
 use super::links::Links;
 use super::members::Standing;
-use super::process::{Callback, Process, Then, ms};
+use super::process::{Asker, Callback, Process, Then, ms};
 use super::proposals::Proposer;
 use super::remote::RemoteReads;
 use super::replicas::Replica;
@@ -21,13 +21,22 @@ use crate::lease::Renewer;
 use crate::sim::broker::sessions::{Ack, PendingSub, Sessions};
 use crate::sim::world::ctx::{Ctx, id_of};
 
+/// Who waits at the barrier.
+pub enum Waiter {
+    Subscriber(PendingSub),
+    /// Another node, for this index.
+    Node(Asker, u64),
+    /// A task of this node.
+    Task(Callback<()>),
+}
+
 pub struct Incarnation {
     pub me: NodeRef,
     /// The meta index of the Up and the time at which it was applied here. `None` before that.
     pub up: Option<(u64, u64)>,
     pub proposers: BTreeMap<(GroupId, BatchStream), Proposer>,
     pub renewer: Renewer,
-    barrier: Barrier<PendingSub>,
+    barrier: Barrier<Waiter>,
     kicks: Kicks<Callback<Answer>>,
     pub duties: BTreeMap<GroupId, Duties>,
     pub links: Links,
@@ -76,7 +85,7 @@ impl Process {
             up: None,
             proposers: BTreeMap::new(),
             renewer: Renewer::new(me, down_after),
-            barrier: Barrier::new(me),
+            barrier: Barrier::new(me).shared_from(3),
             kicks: Kicks::new(me),
             duties: BTreeMap::new(),
             links: Links::new(),
@@ -88,6 +97,7 @@ impl Process {
             name: format!("n{}", ctx.machines[self.idx].name),
             feature_level: ctx.machines[self.idx].level,
             down_after_ms: down_after.as_millis() as u32,
+            zone: ctx.zone(self.idx).into(),
             ..Up::default()
         };
         self.propose_meta(ctx, meta_command::Command::Up(up), Self::came_up);
@@ -143,18 +153,53 @@ impl Process {
     pub fn step_barrier(
         &mut self,
         ctx: &mut Ctx,
-        event: impl FnOnce(&mut Barrier<PendingSub>, &MetaState),
+        event: impl FnOnce(&mut Barrier<Waiter>, &MetaState),
     ) {
         let (life, meta) = self.life_and_meta();
         event(&mut life.barrier, meta);
         self.run_barrier(ctx);
     }
 
+    /// Passes the barrier for another node.
+    pub fn gather(&mut self, ctx: &mut Ctx, asker: Asker, index: u64) {
+        if self.me().is_none() {
+            return self.respond(ctx, asker, None);
+        }
+        let then = self.scoped(move |this, ctx, _| {
+            this.step_barrier(ctx, |core, meta| {
+                core.handle_meta(meta);
+                core.handle_gather(index, Waiter::Node(asker, index));
+            });
+        });
+        self.when_applied(GroupId::META, index, then);
+    }
+
     fn run_barrier(&mut self, ctx: &mut Ctx) {
-        let life = self.life();
-        let passed = life.barrier.poll_passed().into_iter();
-        life.sessions.acks.extend(passed.map(Ack::Subscribe));
-        for (node, index) in life.barrier.poll_asks() {
+        for waiter in self.life().barrier.poll_passed() {
+            match waiter {
+                Waiter::Subscriber(sub) => self.life().sessions.acks.extend([Ack::Subscribe(sub)]),
+                Waiter::Task(then) => then(self, ctx, ()),
+                Waiter::Node(asker, index) => {
+                    ctx.oracle.counts.gathered += 1;
+                    self.respond(ctx, asker, Body::AppliedResponse(AppliedResponse { index }));
+                }
+            }
+        }
+        if let Some((node, index)) = self.life().barrier.poll_gatherer() {
+            let then = self.scoped(move |this, ctx, response| {
+                let answer = match response {
+                    Some(Body::AppliedResponse(applied)) => Some(applied.index),
+                    _ => None,
+                };
+                this.step_barrier(ctx, |core, _| core.handle_gathered(answer));
+            });
+            let request = Body::BarrierRequest(AppliedRequest {
+                index,
+                routed: false,
+            });
+            self.call(ctx, node.node, request, barrier::GATHER_TIMEOUT, then);
+        }
+        for (node, index) in self.life().barrier.poll_asks() {
             let then = self.scoped(move |this, ctx, response| match response {
                 Some(Body::AppliedResponse(applied)) => {
                     this.step_barrier(ctx, |core, _| core.handle_applied(node, applied.index));

@@ -2,26 +2,31 @@
 //! node is ready.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{
-    Forget, Join, Leaving, ReadIndexRequest, ReadIndexResponse, Settled, read_index_response,
+    Forget, Join, Leaving, ReadIndexRequest, ReadIndexResponse, Reshape, SetZone, Settled,
+    read_index_response,
 };
 
 use super::process::{Process, Then, ignore, ms};
 use crate::barrier::barrier_max;
 use crate::duties::Duties;
 use crate::membership::{
-    Goal, Readiness, holds_nothing, member_to_forget, needed_by, next_move, starts_replica,
-    stops_replica,
+    Goal, Readiness, holds_nothing, member_to_forget, needed_by, next_moves, starts_replica,
+    stops_replica, taken_back,
 };
 use crate::sim::oracle::members::Situation;
 use crate::sim::world::ctx::{Ctx, id_of};
 
 /// A replica counts as caught up if it lags by at most this many entries.
 const LAG_MAX: u64 = 30;
+/// So short that many faults cause a repair.
+const REPLACE_AFTER: Duration = Duration::from_millis(500);
 
 /// What one incarnation knows about its own place in the cluster.
 pub struct Standing {
@@ -73,9 +78,18 @@ impl Process {
                 None => {}
             }
         }
+        self.name_zone(ctx);
         self.catch_up(ctx);
         self.leave(ctx);
         self.check_readers(ctx);
+    }
+
+    fn name_zone(&mut self, ctx: &mut Ctx) {
+        let (meta, zone) = (self.meta(), ctx.zone(self.idx));
+        let named = meta.zone_of(id_of(self.idx)).unwrap_or_default();
+        if meta.feature_level() >= FeatureLevel::ZONES && named != zone {
+            self.propose_changes(ctx, [Command::SetZone(SetZone { zone: zone.into() })]);
+        }
     }
 
     // ---- the local replicas ----
@@ -199,19 +213,13 @@ impl Process {
         let goal = Goal::of_meta(self.meta(), &status, &ready);
         self.step_to(ctx, GroupId::META, term, &ready, &goal);
         let (meta, time) = (self.meta(), &self.replicas[&GroupId::META].time);
-        let moved = next_move(
-            meta.members(),
-            meta.placement(),
-            meta.settings().replication_factor,
-        );
         let (now_ms, down_after) = (time.at_ms(ctx.instant(self.idx)), ctx.down_after(self.idx));
         let gone = member_to_forget(meta, &status, now_ms, down_after, None);
-        let commands = [
-            self.newcomer(ctx).map(Command::Join),
-            moved.map(|moved| Command::Place(moved.into())),
-            gone.map(|id| Command::Forget(Forget { node_id: id.0 })),
-        ];
-        self.propose_changes(ctx, commands.into_iter().flatten());
+        let moves = next_moves(id_of(self.idx), meta, now_ms, REPLACE_AFTER).into_iter();
+        let moves = moves.map(|moved| Command::Place(moved.into()));
+        let joins = self.newcomer(ctx).map(Command::Join).into_iter();
+        let gone = gone.map(|id| Command::Forget(Forget { node_id: id.0 }));
+        self.propose_changes(ctx, joins.chain(moves).chain(gone));
     }
 
     /// The request of a node that asks to join, and that the local replica admits.
@@ -225,6 +233,7 @@ impl Process {
             node_id: id_of(node).0,
             name: format!("n{}", machine.name),
             feature_level: machine.level,
+            zone: ctx.zone(node).into(),
             ..Join::default()
         });
         joins.find(|join| self.meta().refuses_join(join).is_none())
@@ -243,12 +252,25 @@ impl Process {
             let Some(term) = this.term_led(ctx, group).filter(|_| is_current) else {
                 return;
             };
+            // This stands for the ReadIndex with which a leader confirms what it reports.
+            let leads =
+                ctx.logs[&group].is_led_by(this.idx, term) && ctx.has_quorum(group, this.idx);
+            if let Some(back) = taken_back(group, this.meta(), &ctx.status(group, this.idx)) {
+                ctx.oracle.note(Situation::TakenBack);
+                return this.propose_changes(ctx, leads.then(|| Command::Place(back.into())));
+            }
             let ready = ctx.caught_up(group);
-            if this.step_to(ctx, group, term, &ready, &goal) && assigned.moving {
-                let members = assigned.members.iter().map(|id| id.0).collect();
-                let group = group.0;
+            if this.step_to(ctx, group, term, &ready, &goal) && assigned.moving && leads {
+                let settled = Settled {
+                    group: group.0,
+                    members: assigned.members.iter().map(|id| id.0).collect(),
+                    number: assigned.number,
+                };
                 ctx.oracle.note(Situation::Move);
-                this.propose_changes(ctx, [Command::Settled(Settled { group, members })]);
+                if assigned.members.len() == 5 {
+                    ctx.oracle.note(Situation::FiveReplicas);
+                }
+                this.propose_changes(ctx, [Command::Settled(settled)]);
             }
         });
     }
@@ -268,7 +290,14 @@ impl Process {
         }
     }
 
-    // ---- leaving ----
+    // ---- the operator's requests ----
+
+    pub fn ask_to_reshape(&mut self, ctx: &mut Ctx, reshape: Reshape) {
+        if self.meta().refuses_reshape(reshape).is_none() {
+            self.propose_changes(ctx, [Command::Reshape(reshape)]);
+            self.pump(ctx);
+        }
+    }
 
     /// An operator's request. A removal by force is refused if a group needs the node.
     pub fn ask_to_leave(&mut self, ctx: &mut Ctx, node: NodeId, expel: bool) {

@@ -151,6 +151,7 @@ impl Process {
                     this.respond(ctx, asker, Body::AppliedResponse(AppliedResponse { index }));
                 })
             }
+            Body::BarrierRequest(request) => self.gather(ctx, asker, request.index),
             Body::KickRequest(KickRequest { kick: Some(kick) }) => {
                 if self.me() == Some(target(&kick)) {
                     self.kicked(ctx, &kick);

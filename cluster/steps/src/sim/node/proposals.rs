@@ -38,6 +38,29 @@ impl Process {
         );
     }
 
+    /// Like [`Process::propose_meta`], with the reply.
+    pub fn ask_meta<R: prost::Message + Default + 'static>(
+        &mut self,
+        ctx: &mut Ctx,
+        command: meta_command::Command,
+        then: impl Then<(u64, R)>,
+    ) {
+        let then = self.scoped(then);
+        let (stream, command) = (BatchStream::Usual, command.into_bytes());
+        self.propose(
+            ctx,
+            GroupId::META,
+            stream,
+            command,
+            |this, _, (index, reply)| {
+                let reply = R::decode(reply).expect("a replica encoded it");
+                this.when_applied(GroupId::META, index, move |this, ctx, _| {
+                    then(this, ctx, (index, reply))
+                });
+            },
+        );
+    }
+
     /// `then` gets the reply. Returns the number that the oracle gave the command.
     pub fn propose_session<R: prost::Message + Default>(
         &mut self,
@@ -104,6 +127,7 @@ impl Process {
                 leader.or_else(|| target.guess(life.me.node, group, meta, ctx.rng.next() as u32));
             let to = to.expect("each group has several replicas");
             let request = Body::ProposeRequest(ProposeRequest {
+                first: false,
                 group: group.0,
                 batch: Some(batch),
             });

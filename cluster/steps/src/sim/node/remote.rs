@@ -18,7 +18,7 @@ use prost::Message;
 use super::process::{Asker, Process, Then};
 use super::replicas::Replica;
 use crate::clients::remote::{
-    AGAIN, ANSWER_WITHIN, APPLIED_WITHIN, Fetched, NEWS_EVERY, Reading, Source, decode_copy,
+    AGAIN, ANSWER_WITHIN, APPLIED_WITHIN, Fetched, NEWS_EVERY, Reading, Rest, Source, decode_copy,
     encode_copy,
 };
 use crate::sim::oracle::members::Situation;
@@ -37,6 +37,8 @@ pub struct RemoteReads {
     poll: u64,
     /// The highest index that came with news. Only the oracle reads it.
     heard: u64,
+    /// The highest epoch that the group has named to this node.
+    pub last_epoch: u64,
     /// The log index of each Open, by epoch.
     opens: BTreeMap<u64, u64>,
     /// The durable connections, by epoch.
@@ -73,7 +75,9 @@ impl Process {
 
     pub fn note_open(&mut self, group: GroupId, index: u64, reply: Bytes) {
         let reply = OpenReply::decode(reply).expect("a replica encoded it");
-        self.reads(group).opens.insert(reply.epoch, index);
+        let reads = self.reads(group);
+        reads.opens.insert(reply.epoch, index);
+        reads.last_epoch = reads.last_epoch.max(reply.epoch).max(reply.conflict);
     }
 
     /// The fetched copies of a connection, or `None` if it must read the local replica.
@@ -98,6 +102,8 @@ impl Process {
         if fetches {
             reader.idle_at = None;
             self.fetch(ctx, group, epoch, from);
+        } else if copies.is_empty() && reader.core.has_ended(reader.notifications) {
+            reader.idle_at = Some(reader.notifications);
         }
         Some(copies)
     }
@@ -141,10 +147,11 @@ impl Process {
                 let (Some(reader), Some(response)) = (reader, response) else {
                     return this.later(ctx, AGAIN, again);
                 };
+                let rest = Rest::of(&response);
                 let copies = response.copies.into_iter().map(decode_copy).collect();
                 match reader
                     .core
-                    .handle_page(copies, response.more, before, reader.notifications)
+                    .handle_page(copies, rest, before, reader.notifications)
                 {
                     Fetched::Outdated => again(this, ctx),
                     Fetched::Nothing => {
@@ -153,7 +160,7 @@ impl Process {
                     }
                     Fetched::Copies => {
                         ctx.oracle.note(Situation::RemotePage);
-                        this.notify(group, Some(&[(*client).into()]));
+                        this.queues_changed(Some(&[(*client).into()]));
                     }
                 }
             },
@@ -272,7 +279,7 @@ impl Process {
         );
     }
 
-    fn reads(&mut self, group: GroupId) -> &mut RemoteReads {
+    pub fn reads(&mut self, group: GroupId) -> &mut RemoteReads {
         self.life().remote.entry(group).or_default()
     }
 
@@ -370,7 +377,9 @@ fn copies(state: &GroupState, asked: &CopiesAsked) -> SessionsResponse {
         state.sessions().page(one, asked.from, PAGE)
     });
     let encode = |copy| encode_copy(copy, state.time_ms()).expect("the payload is in memory");
+    let after = page.last().map_or(asked.from, |last| last.sequence + 1);
     SessionsResponse {
+        drained: session.is_none_or(|one| state.sessions().page(one, after, PAGE).is_empty()),
         copies: page.into_iter().map(encode).collect(),
         more: session.is_some_and(|one| state.sessions().holds_back(one)),
         ..SessionsResponse::default()

@@ -169,6 +169,8 @@ impl Oracle {
                 | Session::HomeGone(_)
                 | Session::Enqueue(_)
                 | Session::Subscribe(_)
+                | Session::DeviceSubscribe(_)
+                | Session::DeviceRetain(_)
                 | Session::Settle(_)
                 | Session::StorePublish(_)
                 | Session::RefusePublish(_)
@@ -180,6 +182,8 @@ impl Oracle {
                 | Session::JoinShare(_)
                 | Session::LeaveShare(_)
                 | Session::Moved(_)
+                | Session::AskLane(_)
+                | Session::SetLane(_)
                 | Session::Restore(_) => continue,
             };
             let current = self.groups[&group].client(id).map(|client| client.epoch);

@@ -276,7 +276,14 @@ impl Oracle {
             state
                 .sessions()
                 .for_some_wanted(all.0, all.1, |filter, one| {
-                    wanted.insert(filter.to_owned(), one.wants);
+                    if !self
+                        .meta
+                        .device_patterns()
+                        .active()
+                        .leads_to(filter.as_bytes(), *group)
+                    {
+                        wanted.insert(filter.to_owned(), one.wants);
+                    }
                 });
             let routes = self.meta.routes();
             routes.for_some_of_group(*group, all.0, all.1, |filter, wants: Wants| {

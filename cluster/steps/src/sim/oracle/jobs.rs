@@ -21,6 +21,8 @@ type Violation = (&'static str, String);
 #[derive(Debug, Default)]
 pub struct Jobs {
     pub is_on: bool,
+    /// New queues have a lane in each group.
+    pub has_lanes: bool,
     all: Vec<Job>,
     acked: BTreeSet<usize>,
     /// Each connection with each job that came on it.
@@ -78,10 +80,12 @@ pub struct JobCounts {
     pub same_member: u64,
     /// Runs whose fairness was judged.
     pub fair: u64,
+    /// A leader has created or ended a lane.
+    pub lanes_set: u64,
 }
 
 impl JobCounts {
-    pub fn named(&self) -> [(&'static str, u64); 12] {
+    pub fn named(&self) -> [(&'static str, u64); 13] {
         [
             ("qos2_received", self.qos2_received),
             ("repeats_elsewhere", self.repeats_elsewhere),
@@ -95,6 +99,7 @@ impl JobCounts {
             ("ordered", self.ordered),
             ("same_member", self.same_member),
             ("fair", self.fair),
+            ("lanes_set", self.lanes_set),
         ]
     }
 }
@@ -143,6 +148,7 @@ impl Jobs {
         for command in commands {
             match command {
                 Command::JoinShare(join) => self.disturb(&join.share),
+                Command::SetLane(_) => self.counts.lanes_set += 1,
                 Command::LeaveShare(leave) => {
                     self.counts.members_died += u64::from(!leave.ended && leave.sent_end.is_none());
                     self.disturb(&leave.share);
@@ -316,7 +322,7 @@ impl Oracle {
         }
     }
 
-    /// No group may still hold a job, a packet id or an offline member.
+    /// No group may still hold a job, a packet id, an offline member or a lane without members.
     fn check_idle_members(&self) -> Result<(), Violation> {
         for (group, state) in &self.groups {
             let sessions = state.sessions();
@@ -331,6 +337,14 @@ impl Oracle {
                     numbers.map(|one| sessions.begun(one).len()).sum(),
                 ),
                 ("offline members", sessions.shares().absent().count()),
+                (
+                    "lanes without members",
+                    sessions
+                        .shares()
+                        .other_lanes()
+                        .filter(|lane| lane.1 == 0)
+                        .count(),
+                ),
             ];
             if let Some((what, count)) = left.into_iter().find(|(_, count)| *count > 0) {
                 return Err((

@@ -8,6 +8,7 @@ use super::Oracle;
 use crate::sim::node::process::Process;
 use crate::sim::world::ctx::{Ctx, id_of};
 use crate::sim::world::run::World;
+use crate::sim::world::zones::ZONES;
 
 /// What must occur for the checks to mean anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,6 +32,14 @@ pub enum Situation {
     Resignation,
     /// A node that nobody could call went Down.
     BarredIsDown,
+    /// A zone was killed or cut off.
+    ZoneLost,
+    /// A node died for good, and stays a member.
+    Abandoned,
+    /// A leader found that the move of its group cannot end.
+    TakenBack,
+    /// A move ended with more replicas than any cluster is founded with.
+    FiveReplicas,
 }
 
 /// How often each situation has occurred.
@@ -76,13 +85,33 @@ impl World {
         }
     }
 
+    /// A cluster that was founded with zones survives the loss of any zone at each moment.
+    pub fn check_zones(&mut self) {
+        let is_promised = self.ctx.zoned().is_some_and(|zoned| zoned.is_founded_so);
+        if is_promised && let Some(what) = self.unsafe_group() {
+            self.ctx.oracle.fail("zones", what);
+        }
+    }
+
+    fn unsafe_group(&self) -> Option<String> {
+        let ctx = &self.ctx;
+        ctx.zoned()?;
+        ctx.logs.iter().find_map(|(group, log)| {
+            let (_, voters) = log.voters();
+            let is_needed =
+                |zone: &&str| !voters.has_quorum(|id| ctx.zone(ctx.node_of(*id)) != *zone);
+            let zone = ZONES.into_iter().find(is_needed)?;
+            Some(format!("group {group} needs zone {zone}: {voters:?}"))
+        })
+    }
+
     /// The final check.
     pub fn check_members(&mut self) {
         if self.ctx.operator.is_none() {
             return;
         }
         let unready = (!self.are_all_ready()).then(|| "a node is not ready".into());
-        if let Some(what) = self.incomplete().or(unready) {
+        if let Some(what) = self.incomplete().or(unready).or(self.unsafe_group()) {
             self.ctx.oracle.fail("placement", what);
         }
     }
@@ -91,8 +120,14 @@ impl World {
     pub fn incomplete(&self) -> Option<String> {
         let meta = &self.ctx.oracle.meta;
         let present: BTreeSet<NodeId> = self.present().into_iter().map(id_of).collect();
+        let abandoned = self.ctx.zoned().and_then(|zoned| zoned.abandoned);
+        let members: BTreeSet<NodeId> = present
+            .iter()
+            .copied()
+            .chain(abandoned.map(id_of))
+            .collect();
         let staying = meta.members().iter().filter(|(_, one)| !one.leaving);
-        if !staying.map(|(id, _)| id).eq(&present) || meta.members().len() != present.len() {
+        if !staying.map(|(id, _)| id).eq(&members) || meta.members().len() != members.len() {
             return Some(format!(
                 "{present:?} exist, but the members are {:?}",
                 meta.members()
@@ -104,14 +139,14 @@ impl World {
             let assigned = meta.placement().get(group);
             let is_placed = if *group == GroupId::META {
                 let most = settings.voters.min(present.len() as u32) as usize;
-                replicas == present && voters.all.len() == most - usize::from(most == 4)
+                replicas == members && voters.all.len() == most - usize::from(most == 4)
             } else {
                 assigned.is_some_and(|one| !one.moving && one.members.iter().eq(&voters.all))
                     && replicas == voters.all
                     && replicas.len() == settings.replication_factor as usize
             };
             let is_settled = voters.joint.is_none() && *since <= log.committed;
-            (!is_placed || !is_settled || !replicas.is_subset(&present))
+            (!is_placed || !is_settled || !voters.all.is_subset(&present))
                 .then(|| format!("group {group} has {replicas:?} and {voters:?}, for {assigned:?}"))
         })
     }

@@ -18,7 +18,7 @@ use flotte_cluster_state::meta::MetaState;
 use self::durable::{DurableSession, Owed};
 use super::world::ctx::{Machine, Msg};
 use super::world::net::MS;
-use super::world::topics::{WILLS, matches};
+use super::world::topics::{TOPICS, WILLS, matches};
 
 /// Without faults, a displaced connection may be served for at most this long.
 const OVERLAP_MAX: u64 = 4_000 * MS;
@@ -46,8 +46,8 @@ pub struct OpenConn {
 struct Sub {
     node: NodeRef,
     since: u64,
-    /// The ReadIndex at which the retained messages were replayed.
-    replay: Option<u64>,
+    /// For each topic, the index up to which its retained messages were replayed.
+    replay: [Option<u64>; TOPICS.len()],
 }
 
 /// A will that was committed.
@@ -131,6 +131,8 @@ pub struct Oracle {
 pub struct Counts {
     pub acks: u64,
     pub subacks: u64,
+    /// Barriers that one node has passed for another.
+    pub gathered: u64,
     pub deliveries: u64,
     pub entries: u64,
     pub downs: u64,
@@ -138,6 +140,10 @@ pub struct Counts {
     pub takeovers: u64,
     /// Deliveries to clients with durable sessions.
     pub durable: u64,
+    /// Messages that session groups have retained.
+    pub device_retains: u64,
+    /// Patterns that were added to a running cluster.
+    pub patterns: u64,
     /// How often the feature level rose.
     pub levels: u64,
 }
@@ -235,7 +241,7 @@ impl Oracle {
         let sub = Sub {
             node,
             since: now,
-            replay: None,
+            replay: Default::default(),
         };
         self.subs.entry((conn, filter)).or_insert(sub);
     }
@@ -329,20 +335,22 @@ impl Oracle {
         }
     }
 
-    pub fn replayed(
+    /// A replay has ended for these topics, each with its bound.
+    pub fn replayed_up_to(
         &mut self,
         conn: usize,
         filter: usize,
-        index: u64,
-        items: &[(usize, u64, u64)],
+        bounds: impl Iterator<Item = (usize, u64)>,
     ) {
-        let (Some(sub), Some(alive)) = (
-            self.subs.get_mut(&(conn, filter)),
-            self.alive.get_mut(&conn),
-        ) else {
+        if let Some(sub) = self.subs.get_mut(&(conn, filter)) {
+            bounds.for_each(|(topic, index)| _ = sub.replay[topic].get_or_insert(index));
+        }
+    }
+
+    pub fn replayed_items(&mut self, conn: usize, items: &[(usize, u64, u64)]) {
+        let Some(alive) = self.alive.get_mut(&conn) else {
             return;
         };
-        sub.replay.get_or_insert(index);
         for (topic, _, index) in items {
             let newest = alive.retained.entry(*topic).or_default();
             *newest = (*index).max(*newest);
@@ -465,10 +473,10 @@ impl Oracle {
         message: u64,
         topic: usize,
     ) {
-        let Some(Sub {
-            replay: Some(replay),
-            ..
-        }) = self.subs.get(&(conn, filter))
+        let Some(replay) = self
+            .subs
+            .get(&(conn, filter))
+            .and_then(|sub| sub.replay[topic])
         else {
             return;
         };
@@ -477,7 +485,7 @@ impl Oracle {
             .get(&conn)
             .and_then(|alive| alive.retained.get(&topic))
             .copied();
-        let is_there = match index > *replay {
+        let is_there = match index > replay {
             true => self.has(conn, message),
             false => newest >= Some(index),
         };

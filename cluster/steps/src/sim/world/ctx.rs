@@ -187,6 +187,8 @@ pub struct Ctx {
     pub calm_since: u64,
     /// The maximum delay of a commit.
     pub commit_max: u64,
+    /// When the pattern of device topics is added, if the cluster is not founded with it.
+    pub adds_pattern_at: Option<u64>,
 }
 
 impl Ctx {
@@ -221,6 +223,7 @@ impl Ctx {
             oracle: Oracle::new(groups),
             broken,
             operator: None,
+            adds_pattern_at: None,
             trace: None,
             healed: false,
             calm_since: 0,

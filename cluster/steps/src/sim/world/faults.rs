@@ -176,7 +176,7 @@ impl World {
         }
     }
 
-    fn cut(&mut self, paths: &[(usize, usize)], duration: u64) {
+    pub fn cut(&mut self, paths: &[(usize, usize)], duration: u64) {
         let cut = match self.ctx.rng.percent(60) {
             true => Cut::Dropping,
             false => Cut::Stalling,
@@ -317,6 +317,8 @@ fn act(ctx: &mut Ctx, conn: usize, action: Action) {
 
 fn publish(ctx: &mut Ctx, conn: usize) {
     let (topic, retain) = (ctx.rng.index(WILLS), ctx.rng.percent(20));
+    // The first retained messages race with a new pattern. Earlier ones would always prevent it.
+    let retain = retain && ctx.adds_pattern_at.is_none_or(|at| ctx.now > at + 120 * MS);
     let message = ctx.messages.len() as u64;
     ctx.conns[conn].numbers += 1;
     ctx.messages.push(Msg {

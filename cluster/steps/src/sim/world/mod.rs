@@ -9,3 +9,4 @@ pub mod operator;
 pub mod rng;
 pub mod run;
 pub mod topics;
+pub mod zones;

@@ -1,7 +1,7 @@
 //! An operator who changes the members, one change at a time, and waits no longer than the documentation asks for.
 //! Also injects the faults that depend on the membership: restarts inside moves, and a port that nobody can call.
 
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
+use flotte_cluster_base::id::{GroupId, NodeRef};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::ClusterSettings;
 
@@ -9,7 +9,8 @@ use super::ctx::{Ctx, Event, Machine, id_of};
 use super::log::Log;
 use super::net::MS;
 use super::run::World;
-use crate::membership::place;
+use super::zones::{ZONED_FROM, Zoned};
+use crate::membership::first_placement;
 use crate::sim::oracle::members::Situation;
 
 /// The seeds from this one on have an operator.
@@ -24,6 +25,10 @@ const MEMBERS_MAX: usize = 6;
 pub struct Operator {
     pub founders: usize,
     pub settings: ClusterSettings,
+    /// The level of the founders. Below that of zones, restarts upgrade the cluster while its replicas move.
+    level: FeatureLevel,
+    /// Set if the nodes have zones.
+    pub zoned: Option<Zoned>,
     /// The only fault is a barred port, and the members stay.
     pub bars: bool,
     /// The barred port is that of the meta leader.
@@ -46,18 +51,32 @@ struct Departure {
 
 impl Operator {
     pub fn new(seed: u64) -> Operator {
-        let (bars, awaits_blackout) = (seed % 8 == 7, seed % 8 == 5);
+        let zoned = (seed >= ZONED_FROM).then(|| Zoned::new(seed));
+        let kind = zoned.is_none().then_some(seed % 16);
+        let (bars, awaits_blackout) = (matches!(kind, Some(7 | 15)), matches!(kind, Some(5 | 13)));
         Operator {
-            founders: if awaits_blackout {
-                5
-            } else {
-                3 + (seed % 3) as usize
+            founders: match zoned {
+                Some(_) => 5 + (seed % 2) as usize,
+                None if awaits_blackout => 5,
+                None => 3 + (seed % 3) as usize,
             },
             settings: ClusterSettings {
-                replication_factor: if seed % 4 == 2 { 2 } else { 3 },
-                voters: if seed % 5 < 2 { 5 } else { 3 },
+                replication_factor: match kind {
+                    Some(2 | 6 | 10 | 14) => 2,
+                    _ => 3,
+                },
+                voters: if seed % 5 < 2 && zoned.is_none() {
+                    5
+                } else {
+                    3
+                },
                 ..ClusterSettings::default()
             },
+            level: match kind {
+                Some(0 | 3 | 9 | 10) => FeatureLevel::EXACT_QUEUES,
+                _ => FeatureLevel::KNOWN,
+            },
+            zoned,
             bars,
             bars_leader: seed % 32 != 31,
             has_one_t: bars || awaits_blackout,
@@ -69,9 +88,13 @@ impl Operator {
 
     /// Places the groups as a founder does.
     pub fn begin(self, ctx: &mut Ctx) {
-        let founders: Vec<NodeId> = (0..self.founders).map(id_of).collect();
-        for group in (1..ctx.logs.len() as u32).map(GroupId) {
-            let placed = place(group, &founders, self.settings.replication_factor);
+        for machine in &mut ctx.machines {
+            machine.level = self.level.number();
+        }
+        ctx.after(1_000 * MS, Event::Operator);
+        let (groups, factor) = (ctx.logs.len() as u32 - 1, self.settings.replication_factor);
+        ctx.operator = Some(self);
+        for (group, placed) in first_placement(&ctx.founders(), groups, factor) {
             let replicas: Vec<usize> = placed.iter().map(|id| ctx.node_of(*id)).collect();
             for node in &replicas {
                 ctx.machines[*node].disk.logs.insert(group);
@@ -80,11 +103,6 @@ impl Operator {
             log.applied.clear();
             ctx.logs.insert(group, log);
         }
-        for machine in &mut ctx.machines {
-            machine.level = FeatureLevel::KNOWN.number();
-        }
-        ctx.after(1_000 * MS, Event::Operator);
-        ctx.operator = Some(self);
     }
 }
 
@@ -93,25 +111,36 @@ impl World {
         let pause = if self.ctx.healed { 10 } else { 1 } * LOOK_EVERY;
         self.ctx.after(pause, Event::Operator);
         self.check_majorities();
+        self.check_zones();
         if self.operator().bars {
             return self.bar();
         }
         if !self.ctx.healed && self.ctx.rng.percent(RESTART_PERCENT) {
             self.restart_in_move();
         }
+        let zoned = self.ctx.zoned();
+        if let Some(zoned) = zoned.filter(|_| !self.ctx.healed) {
+            self.disturb_zones(zoned);
+        }
         let departure = self.operator().departure;
         match departure {
             Some(departure) => self.await_departure(departure),
+            None if zoned.is_some() => {}
             None if !self.ctx.healed && self.are_all_ready() => self.change_members(),
             None => {}
         }
     }
 
-    fn operator(&mut self) -> &mut Operator {
+    pub fn operator(&mut self) -> &mut Operator {
         self.ctx
             .operator
             .as_mut()
             .expect("this seed has an operator")
+    }
+
+    pub fn departing(&self) -> Option<usize> {
+        let departure = self.ctx.operator.as_ref()?.departure;
+        departure.map(|one| one.node)
     }
 
     /// The machines that are not destroyed.
@@ -158,7 +187,7 @@ impl World {
         self.add_machine(self.ctx.machines[node].name);
     }
 
-    fn add_machine(&mut self, name: usize) {
+    pub fn add_machine(&mut self, name: usize) {
         let (node, ctx) = (self.processes.len(), &mut self.ctx);
         ctx.note(|| format!("operator: node {node} is new, with the name n{name}"));
         let machine = Machine::new(&mut ctx.rng, name, FeatureLevel::KNOWN);
@@ -168,7 +197,7 @@ impl World {
         self.start(node);
     }
 
-    fn destroy(&mut self, node: usize) {
+    pub fn destroy(&mut self, node: usize) {
         self.ctx
             .note(|| format!("operator: node {node} loses its disk"));
         self.ctx.calm_since = self.ctx.now;
@@ -178,7 +207,7 @@ impl World {
         machine.disk.snapshots.clear();
     }
 
-    fn depart(&mut self, node: usize, is_forced: bool) {
+    pub fn depart(&mut self, node: usize, is_forced: bool) {
         self.ctx
             .note(|| format!("operator: node {node} must go, by force: {is_forced}"));
         self.operator().departure = Some(Departure { node, is_forced });

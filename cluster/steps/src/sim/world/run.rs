@@ -1,6 +1,7 @@
 //! The event loop of a simulation. It runs the oracle's checks after each event.
 
 use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Batch, ClusterSettings, Found, GroupEntry, Member, Placement};
 use prost::Message as _;
@@ -10,6 +11,7 @@ use super::log::{LeaderView, Log};
 use super::message::Input;
 use super::net::MS;
 use super::operator::{CHANGING_FROM, Operator};
+use super::zones::ZONED_FROM;
 use crate::sim::broker::jobs::client::take_turn;
 use crate::sim::node::process::Process;
 use crate::sim::oracle::Counts;
@@ -36,6 +38,10 @@ pub struct World {
     pub clients: usize,
     /// The only faults are long isolations of one node.
     pub isolates: bool,
+    /// The cluster is founded with device topics, if all nodes know them.
+    wants_devices: bool,
+    /// It gets them while it runs.
+    adds_devices: bool,
 }
 
 /// The result of a simulation.
@@ -56,10 +62,16 @@ impl World {
         let operator = (seed >= CHANGING_FROM).then(|| Operator::new(seed));
         let fixed = if seed % 4 == 3 { 5 } else { 3 };
         let nodes = operator.as_ref().map_or(fixed, |one| one.founders);
-        let mut ctx = Ctx::new(seed, nodes, GROUPS, broken);
+        // With zones, there must be more replicas than nodes, or few would move.
+        let groups = if seed >= ZONED_FROM {
+            2 * GROUPS
+        } else {
+            GROUPS
+        };
+        let mut ctx = Ctx::new(seed, nodes, groups, broken);
         operator.into_iter().for_each(|one| one.begin(&mut ctx));
         let clients = 6;
-        for group in 0..=GROUPS {
+        for group in 0..=groups {
             let delay = ctx.rng.below(PULSE);
             ctx.after(delay, Event::Pulse(GroupId(group)));
             ctx.after(1_000 * MS, Event::Voters(GroupId(group)));
@@ -81,6 +93,8 @@ impl World {
             processes: (0..nodes).map(|_| None).collect(),
             held: (0..nodes).map(|_| Vec::new()).collect(),
             clients,
+            wants_devices: seed % 5 == 3,
+            adds_devices: seed % 5 == 4,
             isolates: seed % 5 == 1 && seed < CHANGING_FROM,
         }
     }
@@ -117,10 +131,20 @@ impl World {
     /// Commits the founding entry of the meta group, which lists the members.
     fn found(&mut self) {
         let node = self.ctx.rng.index(self.processes.len());
-        let members = (0..self.processes.len()).map(|node| Member {
-            node_id: id_of(node).0,
-            name: format!("n{node}"),
-            ..Member::default()
+        let known = FeatureLevel::KNOWN.number();
+        let has_devices = self.wants_devices
+            && !self.ctx.oracle.jobs.is_on
+            && self.ctx.machines.iter().all(|one| one.level == known);
+        if self.adds_devices && !self.ctx.oracle.jobs.is_on {
+            self.ctx.adds_pattern_at = Some(self.ctx.rng.range(2_000, 6_000) * MS);
+        }
+        let members = self.ctx.founders().into_iter().map(|one| Member {
+            feature_level: if has_devices {
+                known
+            } else {
+                one.feature_level
+            },
+            ..one
         });
         let placement = |(group, log): (&GroupId, &Log)| Placement {
             group: group.0,
@@ -131,7 +155,7 @@ impl World {
             cluster_id: 1,
             members: members.collect(),
             settings: Some(ClusterSettings {
-                session_groups: GROUPS,
+                session_groups: self.ctx.logs.len() as u32 - 1,
                 ..self
                     .ctx
                     .operator
@@ -140,6 +164,7 @@ impl World {
                     .unwrap_or_default()
             }),
             placement: self.ctx.logs.iter().skip(1).map(placement).collect(),
+            device_topics: Vec::from_iter(has_devices.then(|| super::topics::PATTERN.to_owned())),
         };
         let batch = Batch {
             node_id: id_of(node).0,
@@ -365,7 +390,8 @@ impl World {
             }
         }
         // The simulation never downgrades a node.
-        let lowest = self.ctx.machines.iter().map(|machine| machine.level).min();
+        let present = self.ctx.machines.iter().filter(|one| !one.is_destroyed);
+        let lowest = present.map(|machine| machine.level).min();
         let level = self.ctx.oracle.meta.feature_level().number();
         if lowest != Some(level) {
             let what = format!("the cluster is at level {level}, but all nodes support {lowest:?}");

@@ -11,6 +11,9 @@ pub const FILTERS: [&str; 4] = ["t/0", "t/1", "t/+", "#"];
 /// The index of the filter that matches all topics.
 pub const ALL: usize = 3;
 
+/// The pattern of device topics. All topics but that of the wills fit it.
+pub const PATTERN: &str = "t/{client}";
+
 pub fn filter(index: usize) -> TopicFilter {
     TopicFilter::try_from(FILTERS[index]).expect("the filter is valid")
 }

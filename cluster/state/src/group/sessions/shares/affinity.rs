@@ -5,9 +5,9 @@ use flotte_proto::{Fate, Overflow, QueueLimits, ShareStrategy};
 
 use super::super::counts::Counts;
 use super::super::queue::Queue;
-use super::lanes::LaneKey;
 use super::member::Member;
 use super::share::{Share, ShareContext};
+use super::tracks::TrackKey;
 
 /// `WaitByTopic` assigns this many hash slots to the members, instead of single topics. It must be the same in all versions.
 const SLOTS: u32 = 4_096;
@@ -45,13 +45,13 @@ impl Share {
     }
 
     fn take_passed(&mut self) -> Option<(u64, usize)> {
-        let lanes = self.returned.lanes(
+        let tracks = self.returned.tracks(
             |sequence| topic_hash(&self.queue, sequence) % SLOTS,
-            |key| member_of_lane(&self.members, self.strategy, key),
+            |key| member_of_track(&self.members, self.strategy, key),
         );
         let open = (0..self.members.len()).filter(|at| self.members[*at].has_capacity());
         let (sequence, at) = open
-            .filter_map(|at| Some((lanes.first_for(at)?, at)))
+            .filter_map(|at| Some((tracks.first_for(at)?, at)))
             .min()?;
         self.returned.remove(sequence);
         Some((sequence, at))
@@ -115,11 +115,11 @@ impl Share {
 
     /// The place of the member that a message waits for.
     pub fn member_of(&self, sequence: u64) -> Option<usize> {
-        let key = LaneKey {
+        let key = TrackKey {
             slot: topic_hash(&self.queue, sequence) % SLOTS,
             refusers: self.returned.refusers(sequence),
         };
-        member_of_lane(&self.members, self.strategy, &key)
+        member_of_track(&self.members, self.strategy, &key)
     }
 
     /// Chooses one of these places by the topic of a message, for `ByTopic`.
@@ -158,8 +158,8 @@ impl Share {
     }
 }
 
-/// Chooses among the connected members that have not refused the messages of a lane.
-fn member_of_lane(members: &[Member], strategy: ShareStrategy, key: &LaneKey) -> Option<usize> {
+/// Chooses among the connected members that have not refused the messages of a track.
+fn member_of_track(members: &[Member], strategy: ShareStrategy, key: &TrackKey) -> Option<usize> {
     let mut willing = (0..members.len()).filter(|at| {
         let member = &members[*at];
         member.node.is_some() && !key.refusers.contains(&member.client)

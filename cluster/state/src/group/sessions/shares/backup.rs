@@ -1,5 +1,6 @@
 //! Copies shared subscriptions for a backup, and builds them from one.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,6 +12,17 @@ use super::share::Share;
 use crate::group::sessions::queue::{Copy, Queue};
 use crate::group::sessions::watch::{Notes, SeenMove, Watch};
 use crate::group::sessions::{Captured, Counts, PayloadFiles};
+
+/// The shares that have a durable member, at one moment. It shares their queues with the state.
+#[derive(Debug)]
+pub struct FrozenShares {
+    /// Each with its name and its version.
+    all: Vec<(BackupShare, Arc<str>, u64, Queue)>,
+    /// What the watch had noted: see [`Notes::moves`].
+    moves: BTreeMap<(Arc<str>, u64, usize), SeenMove>,
+    /// The keys of the moves that were not finished.
+    pending: BTreeSet<u64>,
+}
 
 impl Shares {
     /// Adds the moves that began since the last call to the notes of a watch.
@@ -33,41 +45,27 @@ impl Shares {
         notes.last_move_key = self.moves.last_key;
     }
 
-    /// Copies the shares that have a durable member, with all messages that no member has settled. The sessions were copied
-    /// earlier, and `has_arrived` tells by client and key which moves they hold. So a message that moves is in one place.
-    pub fn capture(
-        &self,
-        watch: &Watch,
-        has_arrived: impl Fn(&[u8], u64) -> bool,
-    ) -> Vec<Captured> {
-        let notes = watch.notes();
-        let captured = self.all.values().filter_map(|share| {
-            let head = share.backup_head()?;
-            let numbered = (share.queue.first()..).zip(share.queue.copies());
-            let waiting = numbered.filter(|(_, copy)| copy.message.is_some());
-            let place = |identity| (Arc::clone(&share.text), share.version, identity);
-            let is_unmoved = |(_, copy): &(u64, &Copy)| {
-                // Only a pending move removes a message. If a finished move left its message here, the session refused it.
-                notes.moves.get(&place(identity(copy))).is_none_or(|seen| {
-                    has_arrived(&seen.client, seen.key) && self.moves.get(seen.key).is_none()
-                })
-            };
-            let moved = notes.moves.range(place(0)..=place(usize::MAX));
-            let late = moved.filter(|(_, seen)| !has_arrived(&seen.client, seen.key));
-            let late = late.map(|(_, seen)| (seen.sequence, &seen.copy));
-            let mut copies: Vec<_> = late.chain(waiting.filter(is_unmoved)).collect();
-            copies.sort_by_key(|(sequence, _)| *sequence);
-            let copies = copies.into_iter().map(|(_, copy)| copy.clone()).collect();
-            Some(Captured::of_share(head, copies))
+    /// Returns a point-in-time copy of the shares, and takes the notes of the watch.
+    pub fn capture(&self, watch: &Watch) -> FrozenShares {
+        let all = self.all.values().filter_map(|share| {
+            let (head, text) = (share.backup_head()?, Arc::clone(&share.text));
+            Some((head, text, share.version, share.queue.clone()))
         });
-        captured.collect()
+        FrozenShares {
+            all: all.collect(),
+            moves: std::mem::take(&mut watch.notes().moves),
+            pending: self.moves.iter().map(|(key, _)| key).collect(),
+        }
     }
 
     /// Creates a share if needed, and adds offline members.
     pub(in crate::group) fn load(&mut self, record: &BackupShare, limits: QueueLimits, index: u64) {
         let text = str::from_utf8(&record.share).unwrap_or_default();
         let entry = self.all.entry(text.into());
-        let share = entry.or_insert_with(|| Share::new(text, limits, index));
+        let share = entry.or_insert_with(|| Share {
+            lane: record.lane,
+            ..Share::new(text, limits, index)
+        });
         share.strategy = record.strategy.try_into().unwrap_or_default();
         for one in &record.members {
             let terms = Terms::of(&JoinShare {
@@ -77,7 +75,7 @@ impl Shares {
                 ..JoinShare::default()
             });
             if share.place_of(&one.client).is_none() {
-                let mut member = Member::new(text, &one.client, terms, 0);
+                let mut member = Member::new(text, &one.client, terms, share.next_number);
                 member.epoch = one.epoch;
                 share.members.push(member);
             }
@@ -116,16 +114,37 @@ impl Shares {
     }
 }
 
+impl FrozenShares {
+    /// Copies the shares with all messages that no member has settled. The sessions were copied earlier, and `has_arrived` tells by
+    /// client and key which moves they hold. So a message that moves is in one place. Takes time linear in the copies.
+    pub fn capture(self, has_arrived: impl Fn(&[u8], u64) -> bool) -> Vec<Captured> {
+        let captured = self.all.into_iter().map(|(head, text, version, queue)| {
+            let numbered = (queue.first()..).zip(queue.copies().iter());
+            let waiting = numbered.filter(|(_, copy)| copy.message.is_some());
+            let place = |identity| (Arc::clone(&text), version, identity);
+            let is_unmoved = |(_, copy): &(u64, &Copy)| {
+                // Only a pending move removes a message. If a finished move left its message here, the session refused it.
+                self.moves.get(&place(identity(copy))).is_none_or(|seen| {
+                    has_arrived(&seen.client, seen.key) && !self.pending.contains(&seen.key)
+                })
+            };
+            let moved = self.moves.range(place(0)..=place(usize::MAX));
+            let late = moved.filter(|(_, seen)| !has_arrived(&seen.client, seen.key));
+            let late = late.map(|(_, seen)| (seen.sequence, &seen.copy));
+            let mut copies: Vec<_> = late.chain(waiting.filter(is_unmoved)).collect();
+            copies.sort_by_key(|(sequence, _)| *sequence);
+            let copies = copies.into_iter().map(|(_, copy)| copy.clone()).collect();
+            Captured::of_share(head, copies)
+        });
+        captured.collect()
+    }
+}
+
 impl Share {
     /// Returns `None` if no member has a durable session.
     fn backup_head(&self) -> Option<BackupShare> {
         let durable = self.members.iter().filter(|one| one.terms.is_durable);
-        let members = durable.map(|one| BackupMember {
-            client: Bytes::copy_from_slice(&one.client),
-            options: one.terms.options.to_byte().into(),
-            id: one.terms.id,
-            epoch: 0,
-        });
+        let members = durable.map(Member::backup);
         // A cluster below feature level 8 may restore the backup. The first durable member that joins sets the strategy again.
         let strategy = match self.strategy {
             ShareStrategy::WaitByTopic => ShareStrategy::ByTopic,
@@ -136,9 +155,22 @@ impl Share {
             share: Bytes::copy_from_slice(self.text.as_bytes()),
             members: members.collect(),
             strategy: strategy.into(),
+            continued: self.other_lane().is_some(),
+            lane: self.lane,
             ..BackupShare::default()
         };
         (!head.members.is_empty()).then_some(head)
+    }
+}
+
+impl Member {
+    pub fn backup(&self) -> BackupMember {
+        BackupMember {
+            client: Bytes::copy_from_slice(&self.client),
+            options: self.terms.options.to_byte().into(),
+            id: self.terms.id,
+            epoch: 0,
+        }
     }
 }
 

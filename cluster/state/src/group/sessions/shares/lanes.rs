@@ -1,114 +1,92 @@
-//! An index that tells which waiting message is next for a member. Messages that always go to the same member form a *lane*. So
-//! a join or leave takes time in proportion to the lanes, however many messages wait. Snapshots omit the index.
+//! The lanes of a share. Each lane is a queue of its own, with its own copy of the members. The lane in the *home group* begins
+//! with the first durable member and ends with the last member, like a queue without lanes. The other lanes follow it: they keep
+//! their messages, with or without members, until the home group has said that their *generation* has ended.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use bytes::Bytes;
+use flotte_proto::{BackupMember, BackupShare, SetLane, ShareLane};
 
-/// What decides the member of a message.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct LaneKey {
-    /// The hash slot of the topic.
-    pub slot: u32,
-    /// The members that have refused the message.
-    pub refusers: Vec<Arc<[u8]>>,
-}
+use super::share::Share;
+use super::{Apply, Shares};
 
-/// Messages are named by their sequences, and members by their places.
-#[derive(Debug, Default)]
-pub(super) struct Lanes {
-    /// The messages whose lane is not known yet.
-    unsorted: BTreeSet<u64>,
-    keys: BTreeMap<u64, Arc<LaneKey>>,
-    /// No lane is empty.
-    lanes: BTreeMap<Arc<LaneKey>, Lane>,
-    /// The member and the first message of each lane that has a member.
-    heads: BTreeSet<(usize, u64)>,
-    /// The members have changed since the lanes were assigned.
-    is_stale: bool,
-}
+/// The most members that the home group names to a lane. Replies are state, so they must be small.
+const NAMED_MAX: usize = 16;
 
-#[derive(Debug)]
-struct Lane {
-    member: Option<usize>,
-    messages: BTreeSet<u64>,
-}
-
-impl Lanes {
-    pub fn of(waiting: &BTreeSet<u64>) -> Self {
-        Self {
-            unsorted: waiting.clone(),
-            ..Self::default()
-        }
-    }
-
-    /// Adds a message, or notes that its key has changed.
-    pub fn insert(&mut self, sequence: u64) {
-        self.remove(sequence);
-        self.unsorted.insert(sequence);
-    }
-
-    pub fn remove(&mut self, sequence: u64) {
-        self.unsorted.remove(&sequence);
-        let Some(key) = self.keys.remove(&sequence) else {
-            return;
+impl Shares {
+    /// What the other lanes of a share must be, if this is its home group. `index` is that of the entry being applied: a share that
+    /// a later command of this entry creates has it as its generation.
+    pub fn lane_order(&self, text: &[u8], index: u64) -> SetLane {
+        let mut head = BackupShare {
+            share: Bytes::copy_from_slice(text),
+            ..BackupShare::default()
         };
-        let lane = self.lanes.get_mut(&key).expect("a key has a lane");
-        lane.change(&mut self.heads, |messages| messages.remove(&sequence));
-        if lane.messages.is_empty() {
-            self.lanes.remove(&key);
-        }
-    }
-
-    /// Notes that members have joined, left or changed places.
-    pub fn handle_members_changed(&mut self) {
-        self.is_stale = true;
-    }
-
-    /// Brings the index up to date. Call it before `first_for`.
-    pub fn update(
-        &mut self,
-        key_of: impl Fn(u64) -> LaneKey,
-        member_of: impl Fn(&LaneKey) -> Option<usize>,
-    ) {
-        if std::mem::take(&mut self.is_stale) {
-            self.heads.clear();
-            for (key, lane) in &mut self.lanes {
-                lane.member = member_of(key);
-                self.heads.extend(lane.head());
-            }
-        }
-        for sequence in std::mem::take(&mut self.unsorted) {
-            let entry = self.lanes.entry(Arc::new(key_of(sequence)));
-            self.keys.insert(sequence, Arc::clone(entry.key()));
-            let lane = entry.or_insert_with_key(|key| Lane {
-                member: member_of(key),
-                messages: BTreeSet::new(),
+        let share = self.all.get(str::from_utf8(text).unwrap_or_default());
+        let lane = share.and_then(|share| share.lane);
+        if let Some((share, lane)) = share.zip(lane) {
+            let durable = share.members.iter().filter(|one| one.terms.is_durable);
+            let members = durable.take(NAMED_MAX).map(|one| BackupMember {
+                epoch: one.epoch,
+                ..one.backup()
             });
-            lane.change(&mut self.heads, |messages| messages.insert(sequence));
+            (head.members, head.strategy) = (members.collect(), share.strategy.into());
+            head.lane = Some(ShareLane {
+                home: false,
+                ..lane
+            });
+        }
+        SetLane {
+            share: Some(head),
+            limits: share.map(|share| share.limits),
+            generation: lane.map_or(index, |lane| lane.generation),
         }
     }
 
-    /// The oldest message that waits for this member.
-    pub fn first_for(&self, member: usize) -> Option<u64> {
-        let mut heads = self.heads.range((member, 0)..=(member, u64::MAX));
-        heads.next().map(|(_, sequence)| *sequence)
+    /// Ends this group's lane of a share if its generation is below this one.
+    pub fn end_lane_before(&mut self, text: &str, generation: u64, apply: &mut Apply<'_>) {
+        let lane = self.all.get(text).and_then(Share::other_lane);
+        if lane.is_some_and(|lane| lane.generation < generation) {
+            self.end(text, apply);
+        }
+    }
+
+    /// Creates the lane that an order describes. A lane without members gets those of the order, so that a backup includes it.
+    /// Returns whether the lane exists.
+    pub fn open_lane(&mut self, order: &SetLane, index: u64) -> bool {
+        let Some(head) = order.share.as_ref().filter(|head| head.lane.is_some()) else {
+            return false;
+        };
+        match self
+            .all
+            .get(str::from_utf8(&head.share).unwrap_or_default())
+        {
+            Some(share) if share.lane != head.lane => return false,
+            Some(share) if !share.members.is_empty() => {}
+            _ => self.load(head, order.limits.unwrap_or_default(), index),
+        }
+        true
+    }
+
+    /// The lanes whose home is another group, each with the number of its members.
+    pub fn other_lanes(&self) -> impl Iterator<Item = (&str, usize)> {
+        let lanes = self.all.values().filter(|one| one.other_lane().is_some());
+        lanes.map(|share| (&*share.text, share.members.len()))
+    }
+
+    /// Makes all lanes of a share agree after a recovery. Their groups may have been recovered from different moments.
+    pub(in crate::group) fn reset_generations(&mut self) {
+        for lane in self.all.values_mut().filter_map(|one| one.lane.as_mut()) {
+            lane.generation = 0;
+        }
     }
 }
 
-impl Lane {
-    fn head(&self) -> Option<(usize, u64)> {
-        self.member.zip(self.messages.first().copied())
+impl Share {
+    /// The number of the share's lanes, or 0.
+    pub fn lanes(&self) -> u32 {
+        self.lane.map_or(0, |lane| lane.count)
     }
 
-    fn change(
-        &mut self,
-        heads: &mut BTreeSet<(usize, u64)>,
-        change: impl FnOnce(&mut BTreeSet<u64>) -> bool,
-    ) {
-        if let Some(head) = self.head() {
-            heads.remove(&head);
-        }
-        change(&mut self.messages);
-        heads.extend(self.head());
+    /// Set if this is a lane whose home is another group.
+    pub fn other_lane(&self) -> Option<ShareLane> {
+        self.lane.filter(|lane| !lane.home)
     }
 }

@@ -12,6 +12,8 @@ use flotte_proto::JoinShare;
 
 /// A member with this many unsettled bytes gets no further message. Its node holds them in memory.
 const BYTES_MAX: u64 = 32 << 20;
+/// The same for each lane of a queue with lanes.
+const LANE_BYTES_MAX: u64 = 4 << 20;
 
 /// A message assigned to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +44,8 @@ pub(super) struct Terms {
     pub remembers: bool,
     /// Whether only unsettled messages count against the window. Otherwise it starts at the first unsettled message.
     pub counts_open: bool,
+    /// How many packet ids the member has for this lane. 0 if the queue has no lanes.
+    pub lane_ids: u32,
 }
 
 #[derive(Debug, Clone)]
@@ -79,8 +83,38 @@ impl Terms {
             is_restricted: join.restricted,
             remembers: join.remembers,
             counts_open: join.counts_open,
+            lane_ids: join.ids,
         }
     }
+
+    /// The settings in one lane of a queue with this number of lanes, or in a queue without lanes.
+    pub fn in_lane(join: &JoinShare, lanes: u32) -> Self {
+        Self {
+            window: lane_window(join, lanes),
+            lane_ids: join.ids.checked_div(lanes).map_or(0, |ids| ids.max(1)),
+            ..Self::of(join)
+        }
+    }
+
+    /// Messages whose numbers differ by a multiple of this have the same packet id.
+    fn ids(self) -> u64 {
+        match self.lane_ids {
+            0 => IdBlock::IDS,
+            ids => ids.into(),
+        }
+    }
+}
+
+/// The window of a member in each of this number of lanes. It uses at most half of the lane's packet ids, so new messages do not
+/// get the ids that the previous connection left open.
+pub fn lane_window(join: &JoinShare, lanes: u32) -> u32 {
+    let Some(ids) = join.ids.checked_div(lanes) else {
+        return join.window;
+    };
+    // The QoS 2 messages of a live member die with its node, so its lanes together must not hold more than one queue would.
+    let is_mortal = !join.durable && join.options & 3 == QoS::ExactlyOnce as u32;
+    let parts = if is_mortal { lanes } else { 1 };
+    join.window.div_ceil(parts).min((ids / 2).max(1))
 }
 
 impl Member {
@@ -102,7 +136,11 @@ impl Member {
 
     /// Tells whether the member can take a message.
     pub fn has_capacity(&self) -> bool {
-        self.node.is_some() && self.load() < self.terms.window.into() && self.bytes < BYTES_MAX
+        let has_room = match self.terms.lane_ids {
+            0 => self.bytes < BYTES_MAX,
+            _ => self.bytes < LANE_BYTES_MAX,
+        };
+        self.node.is_some() && self.load() < self.terms.window.into() && has_room
     }
 
     /// How many places of the window are used.
@@ -145,12 +183,13 @@ impl Member {
     }
 
     fn is_id_taken(&self, number: u64) -> bool {
-        let Some(last) = number.checked_sub(IdBlock::IDS) else {
+        let ids = self.terms.ids();
+        let Some(last) = number.checked_sub(ids) else {
             return false;
         };
-        let has_free_id = (self.given.len() as u64) < IdBlock::IDS;
+        let has_free_id = (self.given.len() as u64) < ids;
         let mut earlier = self.given.range(..=last);
-        has_free_id && earlier.any(|(open, _)| (number - open).is_multiple_of(IdBlock::IDS))
+        has_free_id && earlier.any(|(open, _)| (number - open).is_multiple_of(ids))
     }
 
     /// Appends a message from a snapshot.

@@ -17,6 +17,7 @@ mod returned;
 mod share;
 #[cfg(test)]
 mod tests;
+mod tracks;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -26,8 +27,9 @@ use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeRef};
 use flotte_proto::{
     Addressee, Enqueue, GroupWants, JoinShare, JoinShareReply, LeaveShare, MovedCopy, OutboxKey,
-    Publication, SettledRun, ShareStrategy, Wants,
+    Publication, SettledRun, ShareLane, ShareStrategy, Wants,
 };
+pub use member::lane_window;
 use member::{Member, Terms, follower_of};
 use moves::Moves;
 pub use share::ShareQueue;
@@ -141,16 +143,25 @@ impl Shares {
             reply.absent = true;
             return reply;
         };
-        let (terms, limits) = (Terms::of(join), join.limits.unwrap_or_default());
-        let needs_queue = terms.is_durable && (join.options & 3 > 0 || limits.qos0);
-        if !self.all.contains_key(text) {
-            if !needs_queue {
-                reply.absent = true;
-                return reply;
-            }
-            let share = Share::new(text, limits, index);
+        let limits = join.limits.unwrap_or_default();
+        let needs_queue = join.durable && (join.options & 3 > 0 || limits.qos0);
+        if !self.all.contains_key(text) && (needs_queue || join.lane.is_some()) {
+            let mut share = Share::new(text, limits, index);
+            share.strategy = join.strategy();
+            share.lane = join.lane.or((join.lanes > 0).then_some(ShareLane {
+                count: join.lanes,
+                generation: index,
+                home: true,
+            }));
             self.all.insert(Arc::clone(&share.text), share);
         }
+        let found = self.all.get(text);
+        let Some(share) = found.filter(|share| share.other_lane() == join.lane) else {
+            reply.absent = true;
+            return reply;
+        };
+        reply.lane = share.lane;
+        let terms = Terms::in_lane(join, share.lanes());
         let joined = self.change(text, apply, |share, context| {
             let at = share.place_of(&join.client).unwrap_or_else(|| {
                 let member = Member::new(text, &join.client, terms, share.next_number);
@@ -209,7 +220,14 @@ impl Shares {
             }
             Some(())
         })??;
-        self.all.get(text)?.members.is_empty().then_some(())?;
+        let share = self.all.get(text)?;
+        // Only the home group knows whether the share has members.
+        (share.members.is_empty() && share.other_lane().is_none()).then_some(())?;
+        self.end(text, apply)
+    }
+
+    /// Ends a share or a lane, and drops its messages. Returns its name.
+    fn end(&mut self, text: &str, apply: &mut Apply<'_>) -> Option<Arc<str>> {
         let (text, mut share) = self.all.remove_entry(text)?;
         self.bytes -= share.queue.bytes();
         self.moves.forget(&text);
@@ -340,6 +358,7 @@ impl Shares {
                 share: Bytes::new(),
                 origin: None,
                 assembled: None,
+                owner: None,
             };
             Some((key, command))
         })
@@ -414,11 +433,10 @@ impl Shares {
         self.all.get(text).map(Share::wanted)
     }
 
-    /// Iterates over all shares, each with the route it needs.
+    /// Iterates over the shares whose home is this group, each with the route it needs.
     pub fn iter(&self) -> impl Iterator<Item = (&str, GroupWants)> {
-        self.all
-            .iter()
-            .map(|(text, share)| (&**text, share.wanted()))
+        let own = self.all.values().filter(|one| one.other_lane().is_none());
+        own.map(|share| (&*share.text, share.wanted()))
     }
 
     /// Statistics of each share's queue and members.
@@ -448,7 +466,11 @@ impl Shares {
     pub(super) fn check_invariants(&self) -> u64 {
         let shares = self.all.values();
         let queues = shares.map(|share| {
-            assert!(!share.members.is_empty(), "a share without members");
+            let may_be_empty = share.other_lane().is_some();
+            assert!(
+                may_be_empty || !share.members.is_empty(),
+                "a share without members"
+            );
             share.check_invariants(&self.moves);
             (share.queue.bytes(), u64::from(share.queue.len()))
         });
@@ -467,6 +489,7 @@ impl Share {
         GroupWants {
             wants: wants.into(),
             version: self.version,
+            lanes: self.lanes(),
         }
     }
 }

@@ -72,6 +72,7 @@ impl Shares {
             .with_overflowed(record.overflowed);
         (share.turn, share.next_number) = (record.turn as usize, record.next_number);
         (share.strategy, share.assigned_ms) = (record.strategy(), record.assigned_ms);
+        share.lane = record.lane;
         for sequence in record.returned {
             share.returned.insert(sequence);
         }
@@ -146,6 +147,7 @@ impl Share {
             next_number: self.next_number,
             strategy: self.strategy.into(),
             assigned_ms: self.assigned_ms,
+            lane: self.lane,
         }
     }
 }
@@ -182,6 +184,9 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
             remembers: member.terms.remembers,
             resumes: false,
             counts_open: member.terms.counts_open,
+            lanes: 0,
+            lane: None,
+            ids: member.terms.lane_ids,
         }),
         owner: member.node.map(|node| Owner {
             node_id: node.node.0,

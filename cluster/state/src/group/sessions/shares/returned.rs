@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::lanes::{LaneKey, Lanes};
+use super::tracks::{TrackKey, Tracks};
 
 type Client = Arc<[u8]>;
 
@@ -19,7 +19,7 @@ pub(super) struct Returned {
     /// A member has refused all waiting messages below this number. It only shortens the search, so snapshots omit it.
     refused_below: BTreeMap<Client, u64>,
     /// Set while messages wait for particular members.
-    lanes: Option<Lanes>,
+    tracks: Option<Tracks>,
 }
 
 impl Returned {
@@ -34,45 +34,45 @@ impl Returned {
                 *below = sequence.min(*below);
             }
         }
-        if let Some(lanes) = &mut self.lanes {
-            lanes.insert(sequence);
+        if let Some(tracks) = &mut self.tracks {
+            tracks.insert(sequence);
         }
         self.waiting.insert(sequence)
     }
 
     /// Takes this message. Returns `false` if it does not wait.
     pub fn remove(&mut self, sequence: u64) -> bool {
-        if let Some(lanes) = &mut self.lanes {
-            lanes.remove(sequence);
+        if let Some(tracks) = &mut self.tracks {
+            tracks.remove(sequence);
         }
         self.waiting.remove(&sequence)
     }
 
     /// Returns the waiting messages by member.
-    pub fn lanes(
+    pub fn tracks(
         &mut self,
         slot_of: impl Fn(u64) -> u32,
-        member_of: impl Fn(&LaneKey) -> Option<usize>,
-    ) -> &Lanes {
-        let lanes = self.lanes.get_or_insert_with(|| Lanes::of(&self.waiting));
-        let key_of = |sequence| LaneKey {
+        member_of: impl Fn(&TrackKey) -> Option<usize>,
+    ) -> &Tracks {
+        let tracks = self.tracks.get_or_insert_with(|| Tracks::of(&self.waiting));
+        let key_of = |sequence| TrackKey {
             slot: slot_of(sequence),
             refusers: refusers(&self.refused, sequence),
         };
-        lanes.update(key_of, member_of);
-        lanes
+        tracks.update(key_of, member_of);
+        tracks
     }
 
     /// Notes that members have joined, left or changed places.
     pub fn handle_members_changed(&mut self) {
-        if let Some(lanes) = &mut self.lanes {
-            lanes.handle_members_changed();
+        if let Some(tracks) = &mut self.tracks {
+            tracks.handle_members_changed();
         }
     }
 
     /// Takes the oldest waiting message that one of these members has not refused.
     pub fn take<'a>(&mut self, clients: impl Iterator<Item = &'a Client>) -> Option<u64> {
-        self.lanes = None;
+        self.tracks = None;
         if self.refused.is_empty() {
             return self.waiting.pop_first();
         }
@@ -139,9 +139,9 @@ impl Returned {
         self.handle_members_changed();
         self.refused_below.remove(client);
         let refused = self.refused.remove(client).unwrap_or_default();
-        if let Some(lanes) = &mut self.lanes {
+        if let Some(tracks) = &mut self.tracks {
             let waiting = refused.iter().filter(|one| self.waiting.contains(*one));
-            waiting.for_each(|sequence| lanes.insert(*sequence));
+            waiting.for_each(|sequence| tracks.insert(*sequence));
         }
     }
 
@@ -151,7 +151,7 @@ impl Returned {
             *all = all.iter().copied().filter_map(&new).collect();
         }
         self.refused_below.clear();
-        self.lanes = None;
+        self.tracks = None;
     }
 }
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotte_mqtt::QoS;
 use flotte_proto::{
-    Fate, LeaveShare, Overflow, Publication, QueueLimits, SettledRun, ShareStrategy,
+    Fate, LeaveShare, Overflow, Publication, QueueLimits, SettledRun, ShareLane, ShareStrategy,
 };
 use smallvec::SmallVec;
 
@@ -59,6 +59,8 @@ pub(super) struct Share {
     pub keys: OutboxKeys,
     /// The log index at which the share was created.
     pub version: u64,
+    /// Set if this is one lane of the share's queue: see `lanes`.
+    pub lane: Option<ShareLane>,
 }
 
 /// A shared subscription as operators see it.
@@ -79,6 +81,8 @@ pub struct ShareQueue {
     pub is_nearly_full: bool,
     /// The state time at which the oldest message arrived.
     pub oldest_ms: Option<u64>,
+    /// Set if these are the figures of one lane.
+    pub lane: Option<ShareLane>,
 }
 
 /// The number up to which a member's assigned messages were sent.
@@ -129,6 +133,7 @@ impl Share {
             assigned_ms: 0,
             keys: OutboxKeys::default(),
             version,
+            lane: None,
         }
     }
 
@@ -466,6 +471,7 @@ impl Share {
             overflowed: self.queue.overflowed(),
             is_nearly_full: is_nearly_full(&self.queue, &self.limits),
             oldest_ms: first.map(|message| message.since_ms()),
+            lane: self.lane,
         }
     }
 

@@ -19,13 +19,19 @@ impl Rig {
         let (captured, records) = self.state.capture_sessions(&watch);
         let mut keys = OutboxKeys::default();
         records.into_iter().for_each(|record| keys.restore(record));
-        Half(watch, captured, keys)
+        Half(watch, captured.capture(), keys)
     }
 
     fn copy_shares(&self, Half(watch, mut captured, keys): Half) -> Vec<Record> {
         let (group, floor) = (1 | MOVES, 0);
         let has_arrived = |_: &[u8], key| keys.contains(&OutboxKey { group, key, floor });
-        captured.extend(self.state.sessions().shares().capture(&watch, has_arrived));
+        captured.extend(
+            self.state
+                .sessions()
+                .shares()
+                .capture(&watch)
+                .capture(has_arrived),
+        );
         records_of(captured).map(Result::unwrap).collect()
     }
 

@@ -98,7 +98,10 @@ fn a_publisher_overtakes_unless_its_previous_connection_was_settled() {
     assert!(!rig.open(B, durable("c")).overtakes);
     assert!(rig.open(A, durable("c")).overtakes, "still connected");
     rig.now_ms += crate::fences::FENCED_MS;
-    let offline = rig.state.orphans(|node| node != A, 1).remove(0);
+    let offline = rig
+        .state
+        .orphans(|node| node != A, 1, &mut Default::default())
+        .remove(0);
     rig.run(B, offline);
     assert!(rig.open(B, durable("c")).overtakes, "its node is gone");
 }

@@ -1,7 +1,9 @@
 //! Tests of durable sessions, from CONNECT to their end.
 
 mod backup;
+mod devices;
 mod ended_shares;
+mod lanes;
 mod late;
 mod refusals;
 mod room;
@@ -23,6 +25,7 @@ const LIMITS: QueueLimits = QueueLimits {
     window: 5,
     unreceived_max: 0,
     skips_settled: false,
+    device_patterns: 0,
 };
 
 fn durable(client: &'static str) -> Open {
@@ -151,10 +154,16 @@ fn a_session_outlives_its_node_and_ends_with_its_expiry() {
     let mut rig = Rig::default();
     let opened = rig.open(A, durable("c"));
     rig.run(A, subscribe("c", opened.epoch));
-    let orphans = rig.state.orphans(|node| node != A, 10);
+    let orphans = rig
+        .state
+        .orphans(|node| node != A, 10, &mut Default::default());
     assert_eq!(orphans.len(), 1);
     rig.run(B, orphans[0].clone());
-    assert!(rig.state.orphans(|node| node != A, 10).is_empty());
+    assert!(
+        rig.state
+            .orphans(|node| node != A, 10, &mut Default::default())
+            .is_empty()
+    );
     rig.enqueue(message("1"));
     assert_eq!(rig.depth("c"), Some(1));
     rig.now_ms += 10_000;
@@ -215,6 +224,7 @@ fn a_session_that_is_resumed_without_expiry_ends_with_that_connection() {
         client: "c".into(),
         epoch: back.epoch,
         ended_index: 0,
+        ended_ms: 0,
     };
     rig.run(A, Command::Offline(offline));
     assert!(rig.enqueue(message("2")).0.unmatched);
@@ -294,6 +304,7 @@ fn the_leader_takes_over_a_qos_2_publish_if_its_node_is_gone() {
         client: "c".into(),
         epoch: opened.epoch,
         ended_index: 0,
+        ended_ms: 0,
     };
     rig.run(B, Command::Offline(offline));
     assert!(rig.state.outbox().is_left_to_leader(key, rig.now_ms));
@@ -381,4 +392,19 @@ fn a_replay_keeps_its_acknowledged_position_until_it_is_finished() {
     );
     replayed(&mut rig, opened.epoch, None, again);
     assert_eq!(standing(&rig), None);
+}
+
+#[test]
+fn full_disks_admit_only_clients_that_have_a_session() {
+    let mut rig = Rig::default();
+    rig.open(A, durable("back"));
+    let on_full_disks = |client| Open {
+        returning_only: true,
+        will: will(0),
+        ..durable(client)
+    };
+    let refused = rig.open(A, on_full_disks("new"));
+    assert_eq!(refused.full(), flotte_proto::StorageLimit::Disk);
+    assert!(rig.state.client(b"new").is_none());
+    assert!(rig.open(A, on_full_disks("back")).session_present);
 }

@@ -131,7 +131,7 @@ fn a_snapshot_that_is_being_written_does_not_count_as_backlog() {
     let mut rig = Rig::default();
     rig.absent("c", Overflow::DropOld);
     rig.fill(10);
-    let _frozen = Vec::from_iter(rig.state.frozen_sessions());
+    let _frozen = rig.state.sessions.freeze();
     let before = rig.state.backlog();
     rig.give_way(A, Some(1), None);
     assert_eq!(rig.state.backlog().memory_bytes, before.memory_bytes / 10);

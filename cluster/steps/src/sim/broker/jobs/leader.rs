@@ -1,10 +1,18 @@
 //! Interprets the decisions of a group's leader about its shares.
 
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_state::group::Unwanted;
 use flotte_proto::session_command::Command;
-use flotte_proto::{Enqueue, EnqueueReply, Moved};
+use flotte_proto::{AskLane, Enqueue, EnqueueReply, Moved, SetLane, SetLaneReply, meta_command};
 
+use super::{filter_of, keeper_of};
+use crate::duties::lanes::{doubtful, stale_routes};
 use crate::duties::shares::{self, ShareDuties};
 use crate::sim::node::process::{Process, ignore};
 use crate::sim::world::ctx::Ctx;
@@ -22,6 +30,8 @@ pub(super) struct Leading {
     index: u64,
     next_look: u64,
     ended: Vec<Unwanted>,
+    /// The shares whose lanes are being mended.
+    mended: BTreeSet<Bytes>,
 }
 
 impl Process {
@@ -40,6 +50,7 @@ impl Process {
         let (state, routes) = (self.group(group)?, self.meta().routes());
         let all = state.sessions().shares();
         let (mut moves, mut former, mut changes) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut unrouted, mut asked) = (Vec::new(), Vec::new());
         if std::mem::replace(&mut leading.index, state.index()) != state.index() {
             moves = leading.duties.poll_moves(group, all, state.time_ms());
         }
@@ -58,12 +69,27 @@ impl Process {
                 let its_group = self.readable(ctx, group_of(ctx, &member.client));
                 its_group.is_some_and(|state| shares::has_ended(member, state))
             });
-            let missing = |(share, wants)| shares::missing_route(group, share, wants, routes);
-            changes.extend(all.iter().filter_map(missing));
+            for (share, wants) in all.iter() {
+                let route = shares::missing_route(group, share, wants, routes);
+                match wants.lanes {
+                    0 => changes.extend(route),
+                    _ => {
+                        unrouted.extend(route.map(|one| (state.lane_order(share.as_bytes()), one)))
+                    }
+                }
+            }
+            changes.extend(stale_routes(group, state, routes));
+            asked = doubtful(group, state, routes);
         }
         *self.share_duties(group) = leading;
         for (key, enqueue) in moves {
             self.move_job(ctx, group, key, enqueue);
+        }
+        for (order, route) in unrouted {
+            self.route_lanes(ctx, group, &order, &route);
+        }
+        for share in asked {
+            self.follow_home(ctx, group, share);
         }
         for member in former {
             ctx.oracle.jobs.counts.members_removed += 1;
@@ -71,6 +97,57 @@ impl Process {
         }
         for change in changes {
             self.propose_meta(ctx, change, ignore);
+        }
+        Some(())
+    }
+
+    fn follow_home(&mut self, ctx: &mut Ctx, group: GroupId, share: Bytes) -> Option<()> {
+        self.share_duties(group)
+            .mended
+            .insert(share.clone())
+            .then_some(())?;
+        let home = keeper_of(ctx, filter_of(&share)?);
+        let ask = Command::AskLane(AskLane {
+            share: share.clone(),
+        });
+        self.propose_session(ctx, home, ask, move |this, ctx, order: SetLane| {
+            this.propose_session(ctx, group, Command::SetLane(order), move |this, _, ()| {
+                this.share_duties(group).mended.remove(&share);
+            });
+        });
+        Some(())
+    }
+
+    fn route_lanes(
+        &mut self,
+        ctx: &mut Ctx,
+        home: GroupId,
+        order: &SetLane,
+        route: &meta_command::Command,
+    ) -> Option<()> {
+        let head = order.share.as_ref()?;
+        let lanes = Lanes {
+            home,
+            count: head.lane?.count,
+        };
+        self.share_duties(home)
+            .mended
+            .insert(head.share.clone())
+            .then_some(())?;
+        // The number of missing replies, and whether all lanes so far exist.
+        let left = Rc::new(Cell::new((lanes.others().count(), true)));
+        for group in lanes.others() {
+            let (left, share, route) = (Rc::clone(&left), head.share.clone(), route.clone());
+            let set = Command::SetLane(order.clone());
+            self.propose_session(ctx, group, set, move |this, ctx, reply: SetLaneReply| {
+                left.set((left.get().0 - 1, left.get().1 && reply.exists));
+                if left.get() == (0, true) {
+                    this.propose_meta(ctx, route, ignore);
+                }
+                if left.get().0 == 0 {
+                    this.share_duties(home).mended.remove(&share);
+                }
+            });
         }
         Some(())
     }

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_state::group::Shares;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_mqtt::packet::SubscribeOptions;
@@ -13,22 +14,26 @@ use flotte_mqtt::session::{IdBlock, InflightGuard, SharedCopy};
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_mqtt::{PacketId, QoS};
 use flotte_proto::session_command::Command;
-use flotte_proto::{Fate, JoinShareReply, LeaveShare};
+use flotte_proto::{Fate, JoinShare, JoinShareReply, LeaveShare};
 use prost::Message as _;
 
 use super::session::{PAGE, Session, delivery_of};
 use super::{FILTERS, WINDOW, job_of, keeper_of, limits, subscription};
 use crate::clients::acks::{GATHER_SHARED, QueueKey};
-use crate::clients::member::{NOT_JOINED, ShareTerms, is_urgent, page};
+use crate::clients::member::{NOT_JOINED, ShareTerms, is_urgent, join_of_lanes, page};
 use crate::sim::node::process::{Process, Then, ignore, ms};
 use crate::sim::world::ctx::Ctx;
 
+/// A filter, and the group that keeps its queue or a lane of it.
+pub(super) type Place = (usize, GroupId);
+
+/// A member in one lane.
 pub(super) struct Member {
     key: QueueKey,
     pub follower: Arc<[u8]>,
     pub has_news: bool,
-    /// The log index of the first join.
-    joined: Rc<Cell<u64>>,
+    /// The log index of the first join, and the number of lanes that its reply named.
+    joined: Rc<Cell<(u64, u32)>>,
     /// One past the number of the last copy that was read.
     read_end: u64,
     /// The numbers of the QoS 2 jobs that moved into the session, and may not have reached the client.
@@ -78,6 +83,7 @@ impl Process {
         self.propose_join(ctx, conn, filter, terms, ignore);
     }
 
+    /// Joins in the home group, and then in the other lanes. The route is set once all have answered.
     fn propose_join(
         &mut self,
         ctx: &mut Ctx,
@@ -86,48 +92,115 @@ impl Process {
         terms: ShareTerms,
         then: impl Then<u64>,
     ) -> Option<()> {
-        let (level, group) = (self.meta().feature_level(), keeper_of(ctx, filter));
-        let session = self.session(conn)?;
+        let (level, home) = (self.meta().feature_level(), keeper_of(ctx, filter));
         let key = QueueKey {
             share: FILTERS[filter].text.into(),
-            ..session.key.clone()
+            ..self.session(conn)?.key.clone()
         };
-        let member = session.members.entry(filter).or_insert_with(|| Member {
-            key: key.clone(),
-            follower: Shares::follower_of(&key.share, &key.client),
-            has_news: false,
-            joined: Rc::new(Cell::new(NOT_JOINED)),
-            read_end: 0,
-            moved: VecDeque::new(),
-            held: Vec::new(),
-        });
-        let (joined, follower) = (Rc::clone(&member.joined), Arc::clone(&member.follower));
-        self.flush_acks(ctx, group);
-        let join = Command::JoinShare(terms.join(key, level));
+        let groups = ctx.logs.len() as u32 - 1;
+        let lanes = if ctx.oracle.jobs.has_lanes && groups > 1 {
+            groups
+        } else {
+            0
+        };
+        let join = ShareTerms { lanes, ..terms }.join(key, level);
+        self.join_lane(
+            ctx,
+            conn,
+            (filter, home),
+            join.clone(),
+            move |this, ctx, reply: JoinShareReply| {
+                let Some(wants) = reply.wants else { return };
+                let routed = move |this: &mut Process, ctx: &mut Ctx, ()| {
+                    this.route_filter(ctx, filter, home, wants, then);
+                };
+                let Some(lane) = reply.lane else {
+                    return routed(this, ctx, ());
+                };
+                let others: Vec<_> = Lanes {
+                    home,
+                    count: lane.count,
+                }
+                .others()
+                .collect();
+                let left = Rc::new((Cell::new(others.len()), Cell::new(Some(routed))));
+                for group in others {
+                    let (join, left) = (join_of_lanes(join.clone(), lane), Rc::clone(&left));
+                    this.join_lane(
+                        ctx,
+                        conn,
+                        (filter, group),
+                        join,
+                        move |this, ctx, reply: JoinShareReply| {
+                            left.0
+                                .set(left.0.get() - usize::from(reply.wants.is_some()));
+                            if left.0.get() == 0
+                                && let Some(routed) = left.1.take()
+                            {
+                                routed(this, ctx, ());
+                            }
+                        },
+                    );
+                }
+            },
+        )
+    }
+
+    /// `then` does not run if the member has left meanwhile.
+    fn join_lane(
+        &mut self,
+        ctx: &mut Ctx,
+        conn: usize,
+        place: Place,
+        join: JoinShare,
+        then: impl Then<JoinShareReply>,
+    ) -> Option<()> {
+        let member = self
+            .session(conn)?
+            .members
+            .entry(place)
+            .or_insert_with(|| Member {
+                key: QueueKey {
+                    client: join.client.clone(),
+                    epoch: join.epoch,
+                    share: join.share.clone(),
+                },
+                follower: Shares::follower_of(&join.share, &join.client),
+                has_news: false,
+                joined: Rc::new(Cell::new((NOT_JOINED, 0))),
+                read_end: 0,
+                moved: VecDeque::new(),
+                held: Vec::new(),
+            });
+        let (joined, follower) = (Rc::downgrade(&member.joined), Arc::clone(&member.follower));
+        self.flush_acks(ctx, place.1);
+        let join = Command::JoinShare(join);
         let stream = BatchStream::of_command(&join);
         self.propose(
             ctx,
-            group,
+            place.1,
             stream,
             join.into_bytes(),
             move |this, ctx, (index, reply)| {
-                joined.set(index.min(joined.get()));
-                this.jobs_changed(Some(&[follower]));
+                let Some(joined) = joined.upgrade() else {
+                    return;
+                };
                 let reply = JoinShareReply::decode(reply).expect("a replica encoded it");
-                if let Some(wants) = reply.wants {
-                    this.route_filter(ctx, filter, group, wants, then);
-                }
+                let lanes = reply.lane.map_or(0, |lane| lane.count);
+                joined.set((index.min(joined.get().0), lanes));
+                this.jobs_changed(Some(&[follower]));
+                then(this, ctx, reply);
             },
         );
         Some(())
     }
 
     pub(super) fn feed_members(&mut self, ctx: &mut Ctx, conn: usize) -> Option<()> {
-        let filters: Vec<usize> = self.session(conn)?.members.keys().copied().collect();
-        for filter in filters {
-            self.fetch_jobs(ctx, conn, filter);
+        let places: Vec<Place> = self.session(conn)?.members.keys().copied().collect();
+        for place in places {
+            self.fetch_jobs(ctx, conn, place);
             let session = self.session(conn)?;
-            let member = session.members.get_mut(&filter)?;
+            let member = session.members.get_mut(&place)?;
             let mut done = member.take_dropped();
             // The session holds only the last of the moved jobs, so the client has the others.
             let has = member
@@ -135,20 +208,20 @@ impl Process {
                 .len()
                 .saturating_sub(session.outbound.held_stored());
             done.extend(member.moved.drain(..has));
-            let (key, group) = (member.key.clone(), keeper_of(ctx, filter));
-            self.settle_shared(ctx, group, &key, &done, Fate::Handed);
+            let key = member.key.clone();
+            self.settle_shared(ctx, place.1, &key, &done, Fate::Handed);
         }
         Some(())
     }
 
-    fn fetch_jobs(&mut self, ctx: &mut Ctx, conn: usize, filter: usize) -> Option<()> {
-        let group = keeper_of(ctx, filter);
-        let member = self.session(conn)?.members.get_mut(&filter)?;
-        let (key, joined, mut from) = (member.key.clone(), member.joined.get(), member.read_end);
+    fn fetch_jobs(&mut self, ctx: &mut Ctx, conn: usize, place: Place) -> Option<()> {
+        let ((filter, group), member) = (place, self.session(conn)?.members.get_mut(&place)?);
+        let (key, (joined, lanes), mut from) =
+            (member.key.clone(), member.joined.get(), member.read_end);
         if !std::mem::take(&mut member.has_news) && self.group(group).is_some() {
             return None;
         }
-        let ids = IdBlock::choose(filter as u64, std::iter::empty());
+        let ids = IdBlock::choose(filter as u64, std::iter::empty()).of_lane(group.0, lanes);
         loop {
             let page = page(self.readable(ctx, group)?, &key, joined, from, PAGE);
             from = page.last()?.sequence + 1;
@@ -158,7 +231,7 @@ impl Process {
                 written,
                 ..
             } = self.session(conn)?;
-            let member = members.get_mut(&filter)?;
+            let member = members.get_mut(&place)?;
             member.read_end = from;
             for copy in &page {
                 if copy.message.is_none() {
@@ -209,28 +282,32 @@ impl Process {
         filter: usize,
     ) -> Option<()> {
         self.feed_members(ctx, conn);
-        let (session, group) = (self.session(conn)?, keeper_of(ctx, filter));
-        let mut member = session.members.remove(&filter)?;
+        let session = self.session(conn)?;
+        let lanes: Vec<_> = session
+            .members
+            .extract_if(.., |place, _| place.0 == filter)
+            .collect();
         drop(session.outbound.take_unsent_shared(&subscription(filter)));
-        let unsent = member.take_dropped();
-        self.settle_shared(ctx, group, &member.key, &unsent, Fate::Returned);
-        for (_, job, _) in &member.held {
-            ctx.oracle.jobs.handed_over(*job);
+        for ((_, group), mut member) in lanes {
+            let unsent = member.take_dropped();
+            self.settle_shared(ctx, group, &member.key, &unsent, Fate::Returned);
+            for (_, job, _) in &member.held {
+                ctx.oracle.jobs.handed_over(*job);
+            }
+            let leave = LeaveShare {
+                ended: true,
+                completes: true,
+                ..member.leave()
+            };
+            self.propose_leave(ctx, group, leave);
         }
-        let leave = LeaveShare {
-            ended: true,
-            completes: true,
-            ..member.leave()
-        };
-        self.propose_leave(ctx, group, leave);
         Some(())
     }
 
     /// Leaves at the end of the connection, and gives back the jobs that it holds.
     pub(super) fn leave_shares(&mut self, ctx: &mut Ctx, conn: usize) -> Option<()> {
-        for (filter, member) in std::mem::take(&mut self.session(conn)?.members) {
+        for ((_, group), member) in std::mem::take(&mut self.session(conn)?.members) {
             let held: Vec<u64> = member.held.iter().map(|(number, ..)| *number).collect();
-            let group = keeper_of(ctx, filter);
             self.settle_shared(ctx, group, &member.key, &held, Fate::Returned);
             self.propose_leave(ctx, group, member.leave());
         }
@@ -273,5 +350,7 @@ fn terms(filter: usize) -> ShareTerms {
         is_known: false,
         limits: limits(),
         strategy: FILTERS[filter].strategy.expect("the filter is shared"),
+        lanes: 0,
+        ids: IdBlock::IDS as u32,
     }
 }

@@ -136,7 +136,7 @@ pub fn limits() -> QueueLimits {
     }
 }
 
-/// The group that keeps the queue of a share.
+/// The home group of the queue of a share.
 fn keeper_of(ctx: &Ctx, filter: usize) -> GroupId {
     ctx.group_of(filter)
 }

@@ -143,7 +143,12 @@ impl Process {
             .and_then(|name| routes.keeper(&name, &filter.filter));
         let sessions = groups.map(|(group, _)| (group, Bytes::new()));
         let to: Vec<_> = sessions
-            .chain(keeper.map(|(group, ..)| (group, text.into())))
+            .chain(keeper.map(|keeper| {
+                (
+                    keeper.lanes.group_of(&client_id(job.publisher)),
+                    text.into(),
+                )
+            }))
             .collect();
         ctx.note(|| {
             format!(

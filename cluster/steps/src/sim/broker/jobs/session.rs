@@ -20,7 +20,7 @@ use flotte_proto::{Fate, Subscribe, SubscribeReply, Subscription};
 use parking_lot::Mutex;
 
 use super::client::send;
-use super::member::Member;
+use super::member::{Member, Place};
 use super::{FILTERS, Packet, WINDOW, filter_of, job_of, limits, subscription};
 use crate::clients::acks::{GATHER, QueueKey};
 use crate::clients::commands::{group_route, set_group_route};
@@ -40,8 +40,8 @@ pub(super) struct Session {
     pub outbound: Outbound,
     /// What `outbound` has written.
     pub written: BytesMut,
-    /// The memberships in shares, by filter.
-    pub members: BTreeMap<usize, Member>,
+    /// The memberships in shares, by filter and lane.
+    pub members: BTreeMap<Place, Member>,
     /// The packets that wait behind a PUBLISH, which waits for the outbox.
     unread: VecDeque<Packet>,
     /// The end of the queue when the connection began.

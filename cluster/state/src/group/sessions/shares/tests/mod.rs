@@ -42,6 +42,7 @@ fn terms(client: &str, epoch: u64, qos: u32, window: u32) -> JoinShare {
             window: 1,
             unreceived_max: 0,
             skips_settled: false,
+            device_patterns: 0,
         }),
         ..JoinShare::default()
     }
@@ -135,7 +136,7 @@ impl Bench {
         let mut restored = Shares::default();
         for (record, queue) in self.shares.frozen() {
             let name = restored.restore(record.clone()).unwrap();
-            for copy in queue.copies() {
+            for copy in queue.copies().iter() {
                 restored
                     .queue_mut(&name)
                     .unwrap()

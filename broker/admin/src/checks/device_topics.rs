@@ -1,0 +1,58 @@
+//! Suggests patterns of device topics if the meta group is large or busy. Every node pays for all that this group holds.
+
+use std::time::{Duration, Instant};
+
+use flotte_api::nodes::Verdict;
+use flotte_core::state::Shared;
+
+use super::judgement::Judgement;
+use crate::erased;
+
+/// With fewer retained messages and routes, nothing is suggested.
+const ITEMS_MIN: usize = 1_000;
+const LARGE_ITEMS: usize = 100_000;
+const LARGE_BYTES: u64 = 64 << 20;
+const BUSY_ENTRIES_A_SECOND: f64 = 25.0;
+/// How long the log of the meta group is watched.
+const WATCH: Duration = Duration::from_secs(1);
+
+/// Returns `None` if there is nothing to suggest.
+pub(crate) async fn suggestion(shared: &Shared) -> Option<Judgement> {
+    let cluster = shared.cluster().clone();
+    let before = cluster.meta_load();
+    let items = before.retained + before.routes;
+    if items < ITEMS_MIN {
+        return None;
+    }
+    let began = Instant::now();
+    let patterns = erased::spawn_blocking(move || cluster.suggest_device_topics());
+    let patterns = patterns.await.ok().filter(|all| !all.is_empty())?;
+    let mut finding = format!(
+        "every node holds {} retained messages and {} routes",
+        before.retained, before.routes
+    );
+    if items < LARGE_ITEMS && before.retained_bytes < LARGE_BYTES {
+        tokio::time::sleep(WATCH).await;
+        let entries = shared
+            .cluster()
+            .meta_load()
+            .index
+            .saturating_sub(before.index);
+        let rate = entries as f64 / began.elapsed().as_secs_f64();
+        if rate < BUSY_ENTRIES_A_SECOND {
+            return None;
+        }
+        finding += &format!(", and writes {rate:.0} changes of them a second");
+    }
+    let patterns = Vec::from_iter(patterns.iter().map(|one| format!("`{one}`"))).join(", ");
+    let finding = format!("{finding}; many of them fit {patterns}");
+    let advice = "if `{client}` is a client id there, make them device topics: add each pattern with `flotte ctl device-topics \
+                  add`, or, if retained messages fit it, restore a backup into a new cluster with `cluster.device_topics`";
+    // A node that has a replica of every group holds everything anyway.
+    let verdict = if before.is_spread {
+        Verdict::Warn
+    } else {
+        Verdict::Ok
+    };
+    Some(Judgement::ok("device_topics", finding).turned(verdict, advice))
+}

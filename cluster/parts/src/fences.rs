@@ -1,0 +1,165 @@
+//! Keeps a publisher's messages in order after it moves to another node. The previous node may still forward old messages. They
+//! are rejected, because they would follow newer ones. Pure. Used in replicated state and in each node's local state.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use flotte_mqtt::cow_map::CowMap;
+use flotte_proto::FenceRecord;
+
+/// How long a fence lasts after its last renewal. By then the previous node has sent everything or is known to be gone.
+pub const FENCED_MS: u64 = 60_000;
+/// The most fences that one message frees. After the death of a node, the fences of all its clients end at about the same time.
+const FREED_MAX: usize = 100;
+
+/// The latest connection epoch of each publisher that has moved.
+#[derive(Debug, Default)]
+pub struct Fences {
+    /// It may hold fences that have ended. No reply and no snapshot shows them, so replicas may differ in them.
+    publishers: CowMap<Arc<[u8]>, Fence>,
+    /// When to check each fence for expiry. Bounded: one entry per publisher.
+    ends: BTreeSet<(u64, Arc<[u8]>)>,
+    /// The time of the latest message. Fences up to this time have ended.
+    now_ms: u64,
+}
+
+/// A point-in-time copy of the fences. It shares them with the original.
+#[derive(Debug)]
+pub struct FrozenFences {
+    publishers: CowMap<Arc<[u8]>, Fence>,
+    now_ms: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Fence {
+    epoch: u64,
+    until_ms: u64,
+}
+
+impl Fences {
+    /// Returns `false` if a message is from a previous connection of the publisher and arrives too late. `overtakes` means that
+    /// messages of previous connections may still follow this message. It sets or renews the fence.
+    pub fn admit(&mut self, publisher: &[u8], epoch: u64, overtakes: bool, now_ms: u64) -> bool {
+        if self.publishers.is_empty() && !overtakes {
+            return true;
+        }
+        self.now_ms = now_ms;
+        self.free_some();
+        let known = self.publishers.get(publisher);
+        if known.is_some_and(|fence| epoch < fence.epoch && now_ms < fence.until_ms) {
+            return false;
+        }
+        if overtakes {
+            let until_ms = now_ms + FENCED_MS;
+            self.set(publisher, Fence { epoch, until_ms });
+        }
+        true
+    }
+
+    /// Whether there are no fences, not even ended ones.
+    pub fn is_empty(&self) -> bool {
+        self.publishers.is_empty()
+    }
+
+    pub fn freeze(&self) -> FrozenFences {
+        FrozenFences {
+            publishers: self.publishers.clone(),
+            now_ms: self.now_ms,
+        }
+    }
+
+    pub fn restore(&mut self, record: &FenceRecord) {
+        let (epoch, until_ms) = (record.epoch, record.until_ms);
+        self.set(&record.publisher, Fence { epoch, until_ms });
+    }
+
+    fn set(&mut self, publisher: &[u8], fence: Fence) {
+        if let Some(known) = self.publishers.get_mut(publisher) {
+            *known = fence;
+        } else {
+            let publisher = Arc::from(publisher);
+            self.ends.insert((fence.until_ms, Arc::clone(&publisher)));
+            self.publishers.insert(publisher, fence);
+        }
+    }
+
+    fn free_some(&mut self) {
+        for _ in 0..FREED_MAX {
+            let is_due = self
+                .ends
+                .first()
+                .is_some_and(|(end, _)| *end <= self.now_ms);
+            let Some((_, publisher)) = is_due.then(|| self.ends.pop_first()).flatten() else {
+                return;
+            };
+            match self.publishers.get(&publisher) {
+                // A later message has renewed the fence.
+                Some(fence) if fence.until_ms > self.now_ms => {
+                    self.ends.insert((fence.until_ms, publisher));
+                }
+                _ => drop(self.publishers.remove(&publisher)),
+            }
+        }
+    }
+}
+
+impl FrozenFences {
+    pub fn records(&self) -> impl Iterator<Item = FenceRecord> {
+        let all = self.publishers.iter();
+        let in_force = all.filter(|(_, fence)| fence.until_ms > self.now_ms);
+        in_force.map(|(publisher, fence)| FenceRecord {
+            publisher: bytes::Bytes::copy_from_slice(publisher),
+            epoch: fence.epoch,
+            until_ms: fence.until_ms,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_of_a_previous_connection_are_refused_for_a_while() {
+        let mut fences = Fences::default();
+        assert!(fences.admit(b"p", 3, false, 0), "no fence yet");
+        assert!(fences.admit(b"p", 4, true, 0));
+        assert!(!fences.admit(b"p", 3, false, FENCED_MS - 1));
+        assert!(fences.admit(b"q", 3, false, 1) && fences.admit(b"p", 4, false, 1));
+        assert!(fences.admit(b"p", 4, true, FENCED_MS - 1));
+        assert!(!fences.admit(b"p", 3, false, FENCED_MS + 5), "extended");
+        assert!(fences.admit(b"p", 3, false, 3 * FENCED_MS));
+        assert!(fences.publishers.is_empty() && fences.ends.is_empty());
+    }
+
+    #[test]
+    fn ended_fences_are_freed_in_steps_and_count_for_nothing_meanwhile() {
+        let mut fences = Fences::default();
+        for number in 0..10 * FREED_MAX {
+            fences.admit(&number.to_be_bytes(), 4, true, 0);
+        }
+        fences.admit(b"last", 4, true, 0);
+        let before = fences.freeze();
+        assert!(fences.admit(b"last", 3, false, FENCED_MS));
+        assert_eq!(fences.publishers.len(), 9 * FREED_MAX + 1);
+        assert_eq!(fences.freeze().records().count(), 0);
+        assert!(fences.admit(b"last", 2, true, FENCED_MS));
+        (0..10).for_each(|_| assert!(!fences.admit(b"last", 1, false, FENCED_MS)));
+        assert_eq!((fences.publishers.len(), fences.ends.len()), (1, 1));
+        assert_eq!(before.records().count(), 10 * FREED_MAX + 1);
+    }
+
+    #[test]
+    fn fences_survive_a_snapshot() {
+        let mut fences = Fences::default();
+        fences.admit(b"p", 4, true, 0);
+        fences.admit(b"a", 7, true, 9);
+        let mut restored = Fences::default();
+        fences
+            .freeze()
+            .records()
+            .for_each(|record| restored.restore(&record));
+        assert!(!restored.admit(b"p", 3, false, 1) && !restored.admit(b"a", 6, false, 1));
+        assert!(restored.admit(b"p", 3, false, FENCED_MS));
+    }
+}

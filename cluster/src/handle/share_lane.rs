@@ -1,0 +1,167 @@
+//! A member's connection to one session group that keeps the queue of its shared subscription, or a lane of that queue.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use flotte_cluster_base::id::GroupId;
+use flotte_cluster_state::group::{PageSize, QueueWatcher, QueuedCopy, Shares};
+use flotte_cluster_steps::clients::acks::QueueKey;
+use flotte_cluster_steps::clients::member::{self, NOT_JOINED};
+use flotte_cluster_steps::proposer::Reply;
+use flotte_proto::session_command::Command;
+use flotte_proto::{JoinShare, JoinShareReply, LeaveShare};
+use prost::Message as _;
+
+use crate::runtime::{Incarnation, Node, RemoteReader};
+
+/// The limits of one page: copies and bytes.
+const PAGE: PageSize = PageSize::new(256, 256 << 10);
+
+/// The lane that a copy comes from. Each lane numbers its copies by itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LaneId {
+    pub group: GroupId,
+    /// The number of the queue's lanes, or 0 if it has none.
+    pub count: u32,
+}
+
+/// Joins, reads and leaves in one group.
+pub(super) struct MemberLane {
+    node: Arc<Node>,
+    life: Arc<Incarnation>,
+    pub group: GroupId,
+    key: QueueKey,
+    /// The log index of the first join. Reads never see an older state.
+    joined: AtomicU64,
+    /// One past the number of the last copy that was read.
+    read_end: AtomicU64,
+    /// The lane may have unread copies. The flag saves a look at all other lanes for each notification.
+    has_news: AtomicBool,
+    /// The reader of the whole membership.
+    watcher: OnceLock<Weak<dyn QueueWatcher>>,
+    /// The remote reader. Created on demand when there is no local replica.
+    remote: OnceLock<Arc<RemoteReader>>,
+}
+
+impl MemberLane {
+    pub fn new(node: &Arc<Node>, life: &Arc<Incarnation>, group: GroupId, key: QueueKey) -> Self {
+        Self {
+            node: Arc::clone(node),
+            life: Arc::clone(life),
+            group,
+            key,
+            joined: AtomicU64::new(NOT_JOINED),
+            read_end: AtomicU64::new(0),
+            has_news: AtomicBool::new(false),
+            watcher: OnceLock::new(),
+            remote: OnceLock::new(),
+        }
+    }
+
+    /// Creates the member's connection to another lane, with the same watcher.
+    pub fn sibling(&self, group: GroupId) -> Arc<Self> {
+        let lane = Arc::new(Self::new(&self.node, &self.life, group, self.key.clone()));
+        if let Some(watcher) = self.watcher.get() {
+            lane.follow(Weak::clone(watcher));
+        }
+        lane
+    }
+
+    pub fn joined(&self) -> u64 {
+        self.joined.load(Ordering::Acquire)
+    }
+
+    /// Registers `watcher` to be notified of new messages.
+    pub fn follow(self: &Arc<Self>, watcher: Weak<dyn QueueWatcher>) {
+        let _ = self.watcher.set(watcher);
+        let followers = self.node.remote.followers(self.group);
+        followers.insert(
+            &self.follower(),
+            self.key.epoch,
+            Arc::<Self>::downgrade(self),
+        );
+    }
+
+    /// Proposes a join. `done` gets its reply, before the lane can be read.
+    pub fn join(
+        self: &Arc<Self>,
+        join: JoinShare,
+        done: impl FnOnce(JoinShareReply) + Send + 'static,
+    ) {
+        // Messages that the member has returned must reach the group before the join.
+        self.life.acks.flush(self.group);
+        let lane = Arc::downgrade(self);
+        let committed = move |(index, reply): Reply| {
+            if let Ok(reply) = JoinShareReply::decode(reply) {
+                done(reply);
+            }
+            if let Some(lane) = lane.upgrade() {
+                lane.joined.fetch_min(index, Ordering::AcqRel);
+                let followers = lane.node.remote.followers(lane.group);
+                followers.note(vec![lane.follower()]);
+            }
+        };
+        let proposers = &self.life.proposers;
+        proposers.session_then(self.group, Command::JoinShare(join), committed);
+    }
+
+    /// Makes the next call of `next` read, although there was no notification.
+    pub fn look_again(&self) {
+        self.has_news.store(true, Ordering::Release);
+    }
+
+    /// Returns unread copies. One caller at a time.
+    pub fn next(&self) -> Vec<QueuedCopy> {
+        if !self.has_news.swap(false, Ordering::AcqRel) {
+            return Vec::new();
+        }
+        let (from, joined) = (self.read_end.load(Ordering::Acquire), self.joined());
+        let reader =
+            || RemoteReader::new(&self.node, &self.life, self.group, joined, self.key.clone());
+        let page = match self.node.machine_of(self.group) {
+            Some(machine) => member::page(&machine.read(), &self.key, joined, from, PAGE),
+            None if joined == NOT_JOINED => Vec::new(),
+            None => self.remote.get_or_init(|| Arc::new(reader())).page(from),
+        };
+        if let Some(last) = page.last() {
+            self.read_end.store(last.sequence + 1, Ordering::Release);
+            self.look_again();
+        }
+        page
+    }
+
+    /// Stops reading, and proposes `leave` with the point that the reading has reached.
+    pub fn leave(&self, leave: LeaveShare) {
+        let followers = self.node.remote.followers(self.group);
+        followers.remove(&self.follower(), self.key.epoch);
+        if let Some(remote) = self.remote.get() {
+            remote.end();
+        }
+        self.propose_leave(LeaveShare {
+            sent_end: Some(self.read_end.load(Ordering::Acquire)),
+            ..leave
+        });
+    }
+
+    pub fn propose_leave(&self, leave: LeaveShare) {
+        // Settle first, so that acknowledged messages do not go to another member.
+        self.life.acks.flush(self.group);
+        let command = Command::LeaveShare(leave);
+        drop(self.life.proposers.session(self.group, command));
+    }
+
+    fn follower(&self) -> Arc<[u8]> {
+        Shares::follower_of(&self.key.share, &self.key.client)
+    }
+}
+
+impl QueueWatcher for MemberLane {
+    fn news(&self) {
+        self.look_again();
+        if let Some(watcher) = self.watcher.get().and_then(Weak::upgrade) {
+            watcher.news();
+        }
+    }
+
+    fn received(&self, _: &[u64]) {}
+}

@@ -1,0 +1,131 @@
+//! Device topics, whose retained messages live in the session groups of their owners: stores and reads those messages, and keeps
+//! track of what the groups hold.
+
+pub mod reading;
+pub mod retaining;
+pub mod rounds;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotte_cluster_base::id::{GroupId, NodeRef};
+use flotte_cluster_steps::devices::{self as steps, Usages};
+use flotte_proto::change_device_topics::Step;
+use flotte_proto::meta_command::Command;
+use flotte_proto::sessions_request::Ask;
+use flotte_proto::{ChangeDeviceTopics, RetainedAsked, RetainedUsage};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use super::incarnation::Incarnation;
+use super::node::Node;
+
+/// How often a node asks what each group holds, and how often while that changes near a limit.
+const USAGE_EVERY: Duration = Duration::from_secs(1);
+const USAGE_EVERY_NEAR: Duration = Duration::from_millis(50);
+
+/// What a node keeps for device topics. Take these locks after that of the meta state.
+#[derive(Default)]
+pub struct Devices {
+    pub usages: Mutex<Usages>,
+    line: retaining::Line,
+    rounds: rounds::AllRounds,
+}
+
+/// When the connections of a gone incarnation ended, in the state time of the meta group. 0 in a cluster without patterns.
+pub fn ended_ms(node: &Node, gone: NodeRef) -> u64 {
+    let ago = node.network.lost_since(gone.node, gone.incarnation);
+    let (now_ms, meta) = (node.meta.time().now_ms(), node.meta.read());
+    if meta.device_patterns().declared().is_empty() {
+        return 0;
+    }
+    let closed_ms = ago.map(|ago| now_ms.saturating_sub(ago.as_millis() as u64));
+    let member = meta.members().get(&gone.node);
+    member.map_or(now_ms, |one| {
+        steps::ended_ms(one, closed_ms, meta.open_since_ms())
+    })
+}
+
+/// What the session groups hold together, and the memory that this takes in the local replicas. Other groups are up to a second
+/// behind.
+pub fn usage(node: &Node) -> (RetainedUsage, u64) {
+    if node.meta.read().device_patterns().declared().is_empty() {
+        return Default::default();
+    }
+    let mut memory = 0;
+    for machine in node.machines() {
+        let usage = machine.read().retained_usage();
+        memory += usage.memory;
+        node.devices.usages.lock().handle(machine.group(), usage);
+    }
+    (node.devices.usages.lock().held(), memory)
+}
+
+/// Runs for one incarnation. It rests while the cluster has no patterns.
+pub async fn maintain(node: Arc<Node>, life: Arc<Incarnation>) {
+    let declared = || Arc::clone(node.meta.read().device_patterns().declared());
+    for pattern in &node.config.device_topics {
+        if !(declared().topics().patterns().iter()).any(|one| one.as_str() == pattern) {
+            warn!(
+                pattern,
+                "`cluster.device_topics` counts only when a cluster is founded, and this cluster lacks a pattern: \
+                 add it with `flotte ctl device-topics add`"
+            );
+        }
+    }
+    let mut membership = node.meta.membership();
+    while declared().is_empty() && membership.changed().await.is_ok() {}
+    let mut pause = Duration::ZERO;
+    loop {
+        sleep(pause).await;
+        let before = node.devices.usages.lock().held();
+        join_all(life.groups().map(|group| note_usage(&node, group))).await;
+        let _ = timeout(node.config.barrier_max(), activate(&node, &life)).await;
+        pause = match is_near_a_limit(&node) && node.devices.usages.lock().held() != before {
+            true => USAGE_EVERY_NEAR,
+            false => (2 * pause).clamp(USAGE_EVERY_NEAR, USAGE_EVERY),
+        };
+    }
+}
+
+/// Tells whether the retained messages of all groups take half of a limit.
+fn is_near_a_limit(node: &Node) -> bool {
+    let (meta, limits) = (node.meta.read(), &node.config.retained);
+    let (groups, own) = (node.devices.usages.lock().held(), meta.retained().usage(0));
+    let is_near = |used: u64, max: u64| max > 0 && used >= max / 2;
+    is_near(groups.messages + own.messages, limits.messages_max)
+        || is_near(groups.bytes + own.bytes, limits.bytes_max)
+}
+
+async fn note_usage(node: &Node, group: GroupId) {
+    let usage = match node.machine_of(group) {
+        Some(machine) => Some(machine.read().retained_usage()),
+        None => {
+            let ask = Ask::Retained(RetainedAsked::default());
+            let answer = node.remote.ask_alone(group, 0, ask, Duration::ZERO).await;
+            answer.and_then(|answer| answer.retained?.usage)
+        }
+    };
+    if let Some(usage) = usage {
+        node.devices.usages.lock().handle(group, usage);
+    }
+}
+
+/// The meta leader finishes a pattern whose node failed before the last step.
+async fn activate(node: &Node, life: &Incarnation) -> Option<()> {
+    let (pattern, index) = {
+        let meta = node.meta.read();
+        let pattern = meta.device_patterns().inactive();
+        (pattern?.to_string(), meta.index())
+    };
+    node.meta_group.is_leader().then_some(())?;
+    life.barrier.wait(index).await.ok()?;
+    let command = Command::ChangeDeviceTopics(ChangeDeviceTopics {
+        step: Step::Activate.into(),
+        pattern,
+        proposed_index: 0,
+    });
+    life.proposers.meta(command).await.ok().map(drop)
+}

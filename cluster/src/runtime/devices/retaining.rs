@@ -1,0 +1,224 @@
+//! Sends a retained message to the group that holds its topic, in a cluster with device topics.
+
+use std::sync::Arc;
+
+use flotte_cluster_base::id::GroupId;
+use flotte_cluster_state::assemblies::PART_BYTES;
+use flotte_cluster_state::group::device_version;
+use flotte_cluster_state::meta::{MetaState, retained_memory};
+use flotte_cluster_steps::devices::Reserved;
+use flotte_cluster_steps::refused::Refused;
+use flotte_mqtt::topic::TopicName;
+use flotte_proto::retain_reply::Result as Answer;
+use flotte_proto::{DeviceRetain, Retain, RetainReply, RetainedUsage};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+use crate::local::Progress;
+use crate::runtime::clients::retained::{self, Outcome};
+use crate::runtime::incarnation::Incarnation;
+use crate::runtime::incarnation::large_messages::detach;
+use crate::runtime::node::Node;
+
+/// Keeps the order of this node's retained messages while a pattern is being added. The meta group may send such a message on to
+/// a session group, so later messages wait until its place is certain. Each waiting message belongs to a publisher's bounded queue.
+#[derive(Default)]
+pub struct Line {
+    /// Closes when the last message in the line is proposed for good.
+    last: Mutex<Option<oneshot::Receiver<()>>>,
+}
+
+/// A message on its way to a log.
+pub struct Retaining {
+    pub node: Arc<Node>,
+    pub life: Arc<Incarnation>,
+    pub retain: Retain,
+    /// This node refuses the message, for its size or for a full disk.
+    pub is_refused: bool,
+    pub progress: Option<Arc<dyn Progress>>,
+}
+
+impl Retaining {
+    /// Proposes the message in call order, and resolves like `Cluster::retain`.
+    pub fn propose(self) -> BoxFuture<'static, Outcome> {
+        let node = Arc::clone(&self.node);
+        let meta = node.meta.read();
+        let (patterns, topic) = (meta.device_patterns(), self.topic());
+        let (is_proposed, owner) = (
+            patterns.is_proposed(topic),
+            patterns.declared().owner_of(topic),
+        );
+        drop(meta);
+        let mut last = node.devices.line.last.lock();
+        last.take_if(|last| last.try_recv() != Err(TryRecvError::Empty));
+        if last.is_none() && !is_proposed {
+            drop(last);
+            return self.propose_to(owner.map(|owner| owner.group));
+        }
+        let (turn, next) = oneshot::channel();
+        let (earlier, tasks) = (last.replace(next), self.life.tasks.clone());
+        drop(last);
+        detach(&tasks, async move {
+            if let Some(earlier) = earlier {
+                let _ = earlier.await;
+            }
+            self.propose_in_turn(turn).await
+        })
+    }
+
+    async fn propose_in_turn(self, turn: oneshot::Sender<()>) -> Outcome {
+        let is_proposed = |meta: &MetaState| meta.device_patterns().is_proposed(self.topic());
+        if is_proposed(&self.node.meta.read()) {
+            let attempt = Retaining {
+                node: Arc::clone(&self.node),
+                life: Arc::clone(&self.life),
+                retain: self.retain.clone(),
+                is_refused: self.is_refused,
+                progress: self.progress.clone(),
+            };
+            match attempt.propose_to(None).await {
+                // This node has applied the pattern by now.
+                Ok((_, Answer::Moved)) => {}
+                outcome => return outcome,
+            }
+        }
+        let declared = Arc::clone(self.node.meta.read().device_patterns().declared());
+        let group = declared.group_of(self.topic().as_bytes());
+        let proposed = self.propose_to(group);
+        drop(turn);
+        proposed.await
+    }
+
+    fn topic(&self) -> &str {
+        let message = self.retain.message.as_ref();
+        message
+            .and_then(|one| str::from_utf8(&one.topic).ok())
+            .unwrap_or_default()
+    }
+
+    fn propose_to(self, group: Option<GroupId>) -> BoxFuture<'static, Outcome> {
+        match group {
+            Some(group) => self.propose_to_group(group),
+            None => self.propose_to_meta(),
+        }
+    }
+
+    fn propose_to_meta(mut self) -> BoxFuture<'static, Outcome> {
+        let is_refused = self.is_refused || !self.leave_room_for_groups();
+        let message = self.retain.message.as_ref();
+        if is_refused {
+            retained::refuse(&self.node, &self.life, self.retain)
+        } else if message.is_some_and(|one| one.payload.len() > PART_BYTES) {
+            retained::propose_in_parts(self.node, self.life, self.retain, self.progress)
+        } else {
+            retained::propose(&self.node, &self.life, self.retain)
+        }
+    }
+
+    /// Lowers the limits of a message for the meta group by what the session groups hold. Returns `false` if it cannot fit.
+    fn leave_room_for_groups(&mut self) -> bool {
+        let meta = self.node.meta.read();
+        if meta.device_patterns().declared().is_empty() {
+            return true;
+        }
+        let size = size_of(&self.retain);
+        let Some(topic) = TopicName::try_from(self.topic())
+            .ok()
+            .filter(|_| size.messages > 0)
+        else {
+            return true;
+        };
+        let usages = self.node.devices.usages.lock();
+        let (others, own) = (usages.besides(GroupId::META, &meta), meta.retained());
+        let former = own.tree().get(&topic);
+        let added = size
+            .memory
+            .saturating_sub(former.map_or(0, |former| former.memory()));
+        let memory_max = usages.memory_max(GroupId::META, &meta);
+        let has_memory = added == 0 || memory_max.is_none_or(|max| own.memory() + added <= max);
+        let retain = &mut self.retain;
+        let is_full = (1..=others.messages).contains(&retain.messages_max);
+        // A limit of 0 would mean no limit.
+        let lower = |max: u64, taken: u64, least: u64| match max {
+            0 => 0,
+            max => max.saturating_sub(taken).max(least.clamp(1, max)),
+        };
+        retain.messages_max = lower(retain.messages_max, others.messages, own.len() as u64);
+        retain.bytes_max = lower(retain.bytes_max, others.bytes, 1);
+        has_memory && (former.is_some() || !is_full)
+    }
+
+    fn propose_to_group(mut self, group: GroupId) -> BoxFuture<'static, Outcome> {
+        let (node, is_refused) = (self.node, self.is_refused);
+        if is_refused && !self.retain.evict {
+            return Box::pin(async { Ok((0, Answer::Quota)) });
+        }
+        if let Some(message) = self.retain.message.as_mut().filter(|_| is_refused) {
+            // The publisher does not learn of the refusal, so the previous message must not stay.
+            message.payload.clear();
+            message.properties.clear();
+        }
+        let (size, time_ms) = (size_of(&self.retain), node.meta.time().now_ms());
+        let meta = node.meta.read();
+        let mut usages = node.devices.usages.lock();
+        let command = DeviceRetain {
+            retain: Some(self.retain),
+            assembled: None,
+            time_ms,
+            others: Some(usages.besides(group, &meta)),
+            memory_max: usages.memory_max(group, &meta),
+        };
+        let mut reservation = Reservation {
+            node: Arc::clone(&node),
+            reserved: usages.reserve(group, size),
+            after: None,
+        };
+        drop((usages, meta));
+        let reply = self.life.enqueuing.retain(group, command, self.progress);
+        Box::pin(async move {
+            let (index, reply) = reply.await?;
+            let reply = RetainReply::decode(reply).map_err(|_| Refused::NotServing)?;
+            reservation.after = reply.usage;
+            drop(reservation);
+            let result = if is_refused {
+                Answer::Quota
+            } else {
+                reply.result()
+            };
+            Ok((device_version(index), result))
+        })
+    }
+}
+
+/// What a message adds to its group if its topic is new.
+fn size_of(retain: &Retain) -> RetainedUsage {
+    let message = retain
+        .message
+        .as_ref()
+        .filter(|one| !one.payload.is_empty());
+    message.map_or_else(RetainedUsage::default, |one| {
+        let bytes = (one.topic.len() + one.properties.len() + one.payload.len()) as u64;
+        RetainedUsage {
+            index: 0,
+            messages: 1,
+            bytes,
+            memory: retained_memory(bytes, one.publisher.len()),
+        }
+    })
+}
+
+/// Counts a message against the limits until its reply is read, or its publisher stops waiting.
+struct Reservation {
+    node: Arc<Node>,
+    reserved: Reserved,
+    after: Option<RetainedUsage>,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let mut usages = self.node.devices.usages.lock();
+        usages.release(self.reserved, self.after);
+    }
+}

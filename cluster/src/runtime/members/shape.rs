@@ -1,0 +1,102 @@
+//! Changes the number of meta voters and of replicas while the cluster runs, and reports how far the moves are.
+
+use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_steps::membership::Progress;
+use flotte_proto::{RefusedReply, Reshape, meta_command};
+use futures::future::BoxFuture;
+use prost::Message;
+
+use super::probes::Membership;
+
+/// Why the shape of the cluster was not changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ReshapeError {
+    /// Nothing has changed.
+    #[error("{0}")]
+    Refused(String),
+    /// There was no quorum, or the request timed out. The request may still have taken effect.
+    #[error("the cluster did not answer in time; ask again")]
+    NoAnswer,
+}
+
+/// The shape that the cluster should have, and how far it is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Shape {
+    /// The most voters that the meta group should have.
+    pub voters: u32,
+    /// The most replicas that a session group should have.
+    pub replication_factor: u32,
+    /// The names of the meta group's voters.
+    pub meta_voters: Vec<String>,
+    pub groups: Vec<PlacedGroup>,
+    pub progress: Progress,
+}
+
+/// The nodes of a session group, by name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PlacedGroup {
+    pub id: GroupId,
+    pub members: Vec<String>,
+    /// Set while the group moves: its members before the move, if they are known.
+    pub moves_from: Option<Vec<String>>,
+}
+
+impl Membership {
+    /// Sets the number of meta voters, the replication factor, or both. Resolves once the change is committed. The replicas move
+    /// afterwards.
+    pub fn reshape(
+        &self,
+        voters: Option<u32>,
+        replication_factor: Option<u32>,
+    ) -> BoxFuture<'_, Result<(), ReshapeError>> {
+        Box::pin(async move {
+            // In the command, 0 keeps the value.
+            if voters == Some(0) || replication_factor == Some(0) {
+                let why = "`voters` and `replication_factor` cannot be 0";
+                return Err(ReshapeError::Refused(why.into()));
+            }
+            let reshape = Reshape {
+                voters: voters.unwrap_or(0),
+                replication_factor: replication_factor.unwrap_or(0),
+            };
+            let life = self.node.life().ok_or(ReshapeError::NoAnswer)?;
+            if let Some(why) = self.node.meta.read().refuses_reshape(reshape) {
+                return Err(ReshapeError::Refused(why));
+            }
+            let committed = async {
+                let command = meta_command::Command::Reshape(reshape);
+                let (index, reply) = life.proposers.meta(command).await.ok()?;
+                // The caller reads the progress from the local replica next.
+                self.node.meta_applied(index).await;
+                RefusedReply::decode(reply).ok()
+            };
+            match tokio::time::timeout(self.node.config.barrier_max(), committed).await {
+                Ok(Some(reply)) if reply.reason.is_empty() => Ok(()),
+                Ok(Some(reply)) => Err(ReshapeError::Refused(reply.reason)),
+                Ok(None) | Err(_) => Err(ReshapeError::NoAnswer),
+            }
+        })
+    }
+
+    /// The shape according to the local replica.
+    pub fn shape(&self) -> Shape {
+        let (status, meta) = (self.node.meta_group.status(), self.node.meta.read());
+        let names = |ids: &[NodeId]| {
+            let mut names: Vec<String> = ids.iter().map(|id| meta.name_of(*id)).collect();
+            names.sort_unstable();
+            names
+        };
+        let groups = meta.placement().iter().map(|(id, assigned)| PlacedGroup {
+            id: *id,
+            members: names(&assigned.members),
+            moves_from: assigned.moving.then(|| names(&assigned.former)),
+        });
+        Shape {
+            voters: meta.settings().voters,
+            replication_factor: meta.settings().replication_factor,
+            meta_voters: names(&status.voters),
+            groups: groups.collect(),
+            progress: Progress::new(&meta, &status),
+        }
+    }
+}

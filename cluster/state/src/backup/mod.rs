@@ -1,4 +1,0 @@
-//! What both state machines need for backups: the stages of a restore, and messages that span several records.
-
-pub(crate) mod gate;
-pub mod message;

@@ -1,0 +1,83 @@
+//! A point-in-time copy of the state of a session group, and the order of its snapshot records. Whatever grows with the number of
+//! clients is shared with the state, and becomes records only when the snapshot is written.
+
+use std::io::{self, Write};
+
+use flotte_cluster_base::machine::FrozenState;
+use flotte_mqtt::topic::NameTree;
+use flotte_proto::{AssemblyRecord, GroupRecord, group_record};
+
+use super::clients::ClientMap;
+use super::outbox::OutboxMap;
+use super::records::{assembly_records, client_record, outbox_records, retained_records, whole};
+use super::sessions::{FrozenSession, PayloadDir, Slots, Written};
+use super::state::GroupState;
+use crate::assemblies::Held;
+use crate::fences::FrozenFences;
+use crate::meta::Retained;
+use crate::snapshot;
+
+pub(super) struct Frozen {
+    records: Vec<GroupRecord>,
+    fences: FrozenFences,
+    clients: ClientMap,
+    outbox: OutboxMap,
+    assemblies: Vec<(AssemblyRecord, Held)>,
+    retained: NameTree<Retained>,
+    sessions: Slots,
+    shares: Vec<FrozenSession>,
+    written: Written,
+}
+
+impl Frozen {
+    /// Payloads that leave nearly empty files go to `payloads`.
+    pub fn of(state: &GroupState, payloads: Option<PayloadDir>) -> Self {
+        Self {
+            records: state.small_records(),
+            fences: state.fences.freeze(),
+            clients: state.clients.freeze(),
+            outbox: state.outbox.freeze(),
+            assemblies: state.assemblies.records().collect(),
+            retained: state.retained().tree().clone(),
+            sessions: state.sessions.freeze(),
+            shares: state.sessions.freeze_shares().collect(),
+            written: Written::new(payloads),
+        }
+    }
+
+    /// Passes all records to `put`. Fails on a disk error.
+    pub fn emit(mut self, mut put: impl FnMut(GroupRecord) -> io::Result<()>) -> io::Result<()> {
+        self.records.into_iter().try_for_each(&mut put)?;
+        for fence in self.fences.records() {
+            put(whole(group_record::Record::Fence(fence)))?;
+        }
+        for (id, client) in self.clients.iter() {
+            put(client_record(id, client))?;
+        }
+        for (key, entry) in self.outbox.iter() {
+            outbox_records(*key, entry).try_for_each(&mut put)?;
+        }
+        for (record, held) in self.assemblies {
+            assembly_records(record, held).try_for_each(&mut put)?;
+        }
+        self.retained
+            .iter()
+            .flat_map(retained_records)
+            .try_for_each(&mut put)?;
+        // A session that is written is let go, so that the state can change it without a copy.
+        let numbers = self.clients.iter().filter_map(|(_, client)| client.session);
+        let sessions = numbers.filter_map(|number| self.sessions.take_frozen(number));
+        for session in sessions.chain(self.shares) {
+            session.write(&mut self.written, &mut |record| put(whole(record)))?;
+        }
+        Ok(())
+    }
+}
+
+impl FrozenState for Frozen {
+    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        let mut writer = snapshot::Writer::new(out);
+        self.emit(|record| writer.put(&record))?;
+        writer.finish()
+    }
+}

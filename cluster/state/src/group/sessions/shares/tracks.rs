@@ -1,0 +1,114 @@
+//! An index that tells which waiting message is next for a member. Messages that always go to the same member form a *track*. So
+//! a join or leave takes time in proportion to the tracks, however many messages wait. Snapshots omit the index.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// What decides the member of a message.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TrackKey {
+    /// The hash slot of the topic.
+    pub slot: u32,
+    /// The members that have refused the message.
+    pub refusers: Vec<Arc<[u8]>>,
+}
+
+/// Messages are named by their sequences, and members by their places.
+#[derive(Debug, Default)]
+pub(super) struct Tracks {
+    /// The messages whose track is not known yet.
+    unsorted: BTreeSet<u64>,
+    keys: BTreeMap<u64, Arc<TrackKey>>,
+    /// No track is empty.
+    tracks: BTreeMap<Arc<TrackKey>, Track>,
+    /// The member and the first message of each track that has a member.
+    heads: BTreeSet<(usize, u64)>,
+    /// The members have changed since the tracks were assigned.
+    is_stale: bool,
+}
+
+#[derive(Debug)]
+struct Track {
+    member: Option<usize>,
+    messages: BTreeSet<u64>,
+}
+
+impl Tracks {
+    pub fn of(waiting: &BTreeSet<u64>) -> Self {
+        Self {
+            unsorted: waiting.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// Adds a message, or notes that its key has changed.
+    pub fn insert(&mut self, sequence: u64) {
+        self.remove(sequence);
+        self.unsorted.insert(sequence);
+    }
+
+    pub fn remove(&mut self, sequence: u64) {
+        self.unsorted.remove(&sequence);
+        let Some(key) = self.keys.remove(&sequence) else {
+            return;
+        };
+        let track = self.tracks.get_mut(&key).expect("a key has a track");
+        track.change(&mut self.heads, |messages| messages.remove(&sequence));
+        if track.messages.is_empty() {
+            self.tracks.remove(&key);
+        }
+    }
+
+    /// Notes that members have joined, left or changed places.
+    pub fn handle_members_changed(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// Brings the index up to date. Call it before `first_for`.
+    pub fn update(
+        &mut self,
+        key_of: impl Fn(u64) -> TrackKey,
+        member_of: impl Fn(&TrackKey) -> Option<usize>,
+    ) {
+        if std::mem::take(&mut self.is_stale) {
+            self.heads.clear();
+            for (key, track) in &mut self.tracks {
+                track.member = member_of(key);
+                self.heads.extend(track.head());
+            }
+        }
+        for sequence in std::mem::take(&mut self.unsorted) {
+            let entry = self.tracks.entry(Arc::new(key_of(sequence)));
+            self.keys.insert(sequence, Arc::clone(entry.key()));
+            let track = entry.or_insert_with_key(|key| Track {
+                member: member_of(key),
+                messages: BTreeSet::new(),
+            });
+            track.change(&mut self.heads, |messages| messages.insert(sequence));
+        }
+    }
+
+    /// The oldest message that waits for this member.
+    pub fn first_for(&self, member: usize) -> Option<u64> {
+        let mut heads = self.heads.range((member, 0)..=(member, u64::MAX));
+        heads.next().map(|(_, sequence)| *sequence)
+    }
+}
+
+impl Track {
+    fn head(&self) -> Option<(usize, u64)> {
+        self.member.zip(self.messages.first().copied())
+    }
+
+    fn change(
+        &mut self,
+        heads: &mut BTreeSet<(usize, u64)>,
+        change: impl FnOnce(&mut BTreeSet<u64>) -> bool,
+    ) {
+        if let Some(head) = self.head() {
+            heads.remove(&head);
+        }
+        change(&mut self.messages);
+        heads.extend(self.head());
+    }
+}

@@ -1,0 +1,245 @@
+//! Tests of the lanes of a shared subscription. Each rig is one session group.
+
+use flotte_proto::{
+    Fate, JoinShare, JoinShareReply, LeaveShare, OutboxKey, SetLane, SetLaneReply, Settle,
+    SettledRun, SettledSession, ShareLane,
+};
+
+use super::*;
+use crate::group::{GroupMachine, PageSize};
+
+const SHARE: &str = "$share/g/a/#";
+
+/// A join in the home group. The member has 16 packet ids for each of two lanes.
+fn joining(client: &'static str) -> JoinShare {
+    JoinShare {
+        share: SHARE.into(),
+        client: client.into(),
+        epoch: 1,
+        options: 1,
+        window: 100,
+        durable: true,
+        counts_open: true,
+        limits: Some(QueueLimits {
+            messages: 1_000,
+            bytes: 1 << 30,
+            ..LIMITS
+        }),
+        lanes: 2,
+        ids: 32,
+        ..JoinShare::default()
+    }
+}
+
+impl Rig {
+    fn join_with(&mut self, join: JoinShare) -> JoinShareReply {
+        JoinShareReply::decode(self.run(A, Command::JoinShare(join)).0).unwrap()
+    }
+
+    /// Joins in the other lane, after the home group has answered with its own.
+    fn join_lane(&mut self, home: Option<ShareLane>) -> JoinShareReply {
+        let lane = home.map(|lane| ShareLane {
+            home: false,
+            ..lane
+        });
+        self.join_with(JoinShare {
+            lane,
+            ..joining("c")
+        })
+    }
+
+    fn unsubscribe_member(&mut self) {
+        let leave = LeaveShare {
+            share: SHARE.into(),
+            client: "c".into(),
+            epoch: 1,
+            ended: true,
+            ..LeaveShare::default()
+        };
+        self.run(A, Command::LeaveShare(leave));
+    }
+
+    /// Returns whether a queue took the message.
+    fn report(&mut self, key: Option<u64>) -> bool {
+        let key = key.map(|key| OutboxKey {
+            group: 2,
+            key,
+            floor: 1,
+        });
+        let enqueue = Enqueue {
+            key,
+            share: SHARE.into(),
+            ..message("m")
+        };
+        !self.enqueue(enqueue).0.unmatched
+    }
+
+    fn order(&self) -> SetLane {
+        self.state.lane_order(SHARE.as_bytes())
+    }
+
+    fn obey(&mut self, order: SetLane) -> bool {
+        let reply = self.run(A, Command::SetLane(order)).0;
+        SetLaneReply::decode(reply).unwrap().exists
+    }
+
+    fn in_lane(&self) -> Option<u64> {
+        let queue = self.state.sessions().shares().queues().next();
+        queue.map(|queue| queue.messages)
+    }
+
+    fn assigned(&self) -> Vec<u64> {
+        let (shares, size) = (self.state.sessions().shares(), PageSize::new(999, u64::MAX));
+        let page = shares.page(SHARE.as_bytes(), b"c", 1, 0, size);
+        page.iter().map(|copy| copy.sequence).collect()
+    }
+}
+
+/// A home group and another lane, both with the member `c`.
+fn both() -> (Rig, Rig) {
+    let (mut home, mut lane) = (Rig::default(), Rig::default());
+    let reply = home.join_with(joining("c"));
+    assert_eq!(reply.wants.unwrap().lanes, 2);
+    assert!(!lane.join_lane(reply.lane).absent);
+    (home, lane)
+}
+
+#[test]
+fn a_lane_keeps_its_messages_until_the_home_group_has_ended_the_queue() {
+    let (mut home, mut lane) = both();
+    // The node of this member fails before it has joined the other lane.
+    home.join_with(joining("d"));
+    assert!(lane.report(None));
+    home.unsubscribe_member();
+    lane.unsubscribe_member();
+    assert!(lane.report(None) && lane.obey(home.order()));
+    assert_eq!(lane.in_lane(), Some(2));
+    let shares = lane.state.sessions().shares();
+    assert!(shares.absent_from(SHARE).eq([b"d"]));
+    assert_eq!(
+        shares.iter().count(),
+        0,
+        "only the home group sets the route"
+    );
+    let ended = shares.absent().next().unwrap().ends();
+    home.run(A, Command::LeaveShare(ended));
+    assert!(!lane.obey(home.order()));
+    assert!(!lane.report(None));
+}
+
+#[test]
+fn late_commands_of_an_ended_queue_leave_the_next_one_alone() {
+    let (mut home, mut lane) = both();
+    let (first, alive) = (home.join_with(joining("c")).lane, home.order());
+    lane.report(Some(1));
+    home.unsubscribe_member();
+    let ended = home.order();
+    assert!(!lane.join_lane(home.join_with(joining("c")).lane).absent);
+    lane.report(Some(1));
+    assert_eq!(
+        lane.in_lane(),
+        Some(0),
+        "neither the old message nor its repeat"
+    );
+    lane.report(Some(2));
+    assert!(lane.join_lane(first).absent);
+    assert!(!lane.obey(alive) && !lane.obey(ended));
+    assert_eq!(lane.in_lane(), Some(1));
+}
+
+#[test]
+fn a_recovery_gives_a_lost_group_its_lane() {
+    const START: u64 = 1_000;
+    let recovered = |group, rig: Rig, orders: &[SetLane]| {
+        let machine = GroupMachine::new(GroupId(group));
+        *machine.state.write() = rig.state;
+        machine.recover(START);
+        machine.recover_lanes(GroupId(group), orders);
+        Rig {
+            state: machine.state.into_inner(),
+            index: START,
+            ..rig
+        }
+    };
+    let mut home = recovered(1, both().0, &[]);
+    let orders = home.state.wanted_lanes();
+    let mut lane = recovered(2, Rig::default(), &orders);
+    assert!(lane.report(None) && lane.obey(home.order()));
+    assert!(!lane.join_lane(home.join_with(joining("c")).lane).absent);
+    assert_eq!(lane.assigned().len(), 1);
+    let third = recovered(3, Rig::default(), &orders);
+    assert_eq!(third.in_lane(), None, "the queue has only two lanes");
+}
+
+#[test]
+fn the_home_group_tells_a_live_member_since_when_it_has_no_queue() {
+    let mut home = both().0;
+    let live = || JoinShare {
+        durable: false,
+        ..joining("live")
+    };
+    home.unsubscribe_member();
+    let ended_below = home.join_with(live()).ended_below;
+    assert_eq!(ended_below, home.state.index());
+    assert!(home.join_with(joining("c")).wants.unwrap().version >= ended_below);
+    assert_eq!(home.join_with(live()).ended_below, 0);
+}
+
+#[test]
+fn a_queue_from_before_lanes_keeps_its_one_group() {
+    let mut home = Rig::default();
+    home.join_with(JoinShare {
+        lanes: 0,
+        ..joining("c")
+    });
+    let reply = home.join_with(joining("c"));
+    assert_eq!((reply.lane, reply.wants.unwrap().lanes), (None, 0));
+    (0..50).for_each(|_| assert!(home.report(None)));
+    assert_eq!(home.assigned().len(), 50, "with the whole window");
+    assert!(!Rig::default().obey(home.order()));
+}
+
+#[test]
+fn a_member_stays_within_the_packet_ids_of_its_lane() {
+    let (_, mut lane) = both();
+    (0..60).for_each(|_| assert!(lane.report(None)));
+    for _ in 0..6 {
+        let open = lane.assigned();
+        assert_eq!(open.len(), 8);
+        assert!(open[1..].iter().all(|number| number % 16 != 0), "{open:?}");
+        // The first message stays open.
+        let runs = vec![SettledRun {
+            first: 1,
+            count: 999,
+            fate: Fate::Handed.into(),
+        }];
+        let sessions = vec![SettledSession {
+            share: SHARE.into(),
+            client: "c".into(),
+            epoch: 1,
+            runs,
+            ..SettledSession::default()
+        }];
+        lane.run(A, Command::Settle(Settle { sessions }));
+    }
+}
+
+#[test]
+fn the_lanes_divide_the_window_of_a_live_member_at_qos_2() {
+    let windows = [(true, 2), (false, 1), (false, 2)].map(|(durable, options)| {
+        let mut home = Rig::default();
+        home.join_with(JoinShare {
+            window: 0,
+            ..joining("d")
+        });
+        home.join_with(JoinShare {
+            durable,
+            options,
+            window: 6,
+            ..joining("c")
+        });
+        (0..9).for_each(|_| assert!(home.report(None)));
+        home.assigned().len()
+    });
+    assert_eq!(windows, [6, 6, 3]);
+}

@@ -1,0 +1,14 @@
+//! What a node decides about device topics, whose retained messages are spread over the session groups.
+
+pub mod branches;
+mod ends;
+mod pages;
+mod suggestions;
+#[cfg(test)]
+mod tests;
+mod usages;
+
+pub use ends::ended_ms;
+pub use pages::{Found, Page, piece};
+pub use suggestions::suggest;
+pub use usages::{Reserved, Usages};

@@ -1,0 +1,106 @@
+//! What a session group's leader decides about the lanes of shared subscriptions. The routes tell it which lanes may be wrong, but
+//! they can be stale. So it asks the home group of each such lane, and commits the answer.
+
+use bytes::Bytes;
+use flotte_cluster_base::id::GroupId;
+use flotte_cluster_state::group::{GroupState, parse_filter};
+use flotte_cluster_state::meta::Routes;
+use flotte_proto::meta_command::Command;
+
+use super::shares::withdrawal;
+
+/// The shares whose home groups must be asked: the group has a lane without members or without a route, or a route without a lane.
+pub fn doubtful(group: GroupId, state: &GroupState, routes: &Routes) -> Vec<Bytes> {
+    let shares = state.sessions().shares();
+    let has_route = |text: &str| {
+        let filter = parse_filter(Bytes::copy_from_slice(text.as_bytes())).ok()?;
+        let keeper = routes.keeper(filter.share.as_ref()?, &filter.filter)?;
+        Some(keeper.lanes.count >= group.0)
+    };
+    let lanes = shares.other_lanes();
+    let lanes = lanes.filter(|(text, members)| *members == 0 || has_route(text) != Some(true));
+    let mut found: Vec<String> = lanes.map(|(text, _)| text.to_owned()).collect();
+    routes.for_each_durable_share(|name, filter, lanes| {
+        if lanes.home != group && lanes.count >= group.0 {
+            let text = format!("$share/{}/{filter}", name.as_str());
+            found.extend(shares.wanted(&text).is_none().then_some(text));
+        }
+    });
+    found.into_iter().map(Bytes::from).collect()
+}
+
+/// Withdraws the routes to the lanes of this home group's ended shares. The meta group refuses a late route only while it
+/// remembers the withdrawal.
+pub fn stale_routes(group: GroupId, state: &GroupState, routes: &Routes) -> Vec<Command> {
+    let mut commands = Vec::new();
+    routes.for_each_durable_share(|name, filter, lanes| {
+        if lanes.home == group && lanes.count > 0 {
+            let text = format!("$share/{}/{filter}", name.as_str());
+            commands.extend(withdrawal(group, &text, state));
+        }
+    });
+    commands
+}
+
+#[cfg(test)]
+mod tests {
+    use flotte_cluster_base::lanes::Lanes;
+    use flotte_cluster_state::meta::Keeper;
+    use flotte_proto::{JoinShareReply, Wants};
+
+    use super::*;
+    use crate::clients::member::withdrawal_of_lanes;
+
+    const SHARE: &str = "$share/g/t";
+    const HOME: GroupId = GroupId(2);
+
+    /// Sets or withdraws the route to four lanes. Returns whether that changed the routes.
+    fn set(routes: &mut Routes, wants: Wants, version: u64) -> bool {
+        let filter = parse_filter(SHARE.into()).unwrap();
+        let lanes = Lanes {
+            home: HOME,
+            count: 4,
+        };
+        let keeper = Keeper {
+            lanes,
+            wants,
+            version,
+            index: 1,
+        };
+        routes.set_keeper(&filter.share.unwrap(), &filter.filter, keeper)
+    }
+
+    #[test]
+    fn a_route_to_ended_lanes_is_withdrawn_but_not_that_of_the_next_queue() {
+        let (mut routes, filter) = (Routes::default(), parse_filter(SHARE.into()).unwrap());
+        let absent = |ended_below| JoinShareReply {
+            absent: true,
+            ended_below,
+            ..JoinShareReply::default()
+        };
+        assert_eq!(withdrawal_of_lanes(&filter, &absent(9), &routes), None);
+        set(&mut routes, Wants::Reliable, 5);
+        let while_restoring = absent(0);
+        assert_eq!(
+            withdrawal_of_lanes(&filter, &while_restoring, &routes),
+            None
+        );
+        assert_eq!(stale_routes(HOME, &GroupState::default(), &routes).len(), 1);
+        let Some(Command::SetGroupRoute(order)) = withdrawal_of_lanes(&filter, &absent(9), &routes)
+        else {
+            panic!("no withdrawal")
+        };
+        assert!(set(&mut routes, order.wants(), order.version));
+        set(&mut routes, Wants::Reliable, 9);
+        assert!(!set(&mut routes, order.wants(), order.version));
+    }
+
+    /// A recovery sets the routes of the surviving groups, although the survivor's replica of another group may lack the lane.
+    #[test]
+    fn a_group_asks_for_a_lane_that_it_lacks() {
+        let (mut routes, empty) = (Routes::default(), GroupState::default());
+        set(&mut routes, Wants::Reliable, 5);
+        let asks = |group: &u32| doubtful(GroupId(*group), &empty, &routes) == [SHARE];
+        assert!((1..=6).filter(asks).eq([1, 3, 4]));
+    }
+}

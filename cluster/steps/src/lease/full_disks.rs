@@ -1,0 +1,44 @@
+//! Decides which groups take no new data, from the full disks that a lease names. Pure.
+
+use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_state::meta::MetaState;
+
+/// The groups that can commit only by writing to a full disk. `voters` are those of the meta group.
+/// The disk of `me` counts as free: the node knows its state sooner than the lease does, and refuses all data while it is full.
+pub fn full_groups(me: NodeId, meta: &MetaState, voters: &[NodeId], full: &[u64]) -> Vec<GroupId> {
+    let full: Vec<u64> = full.iter().copied().filter(|id| *id != me.0).collect();
+    if full.is_empty() {
+        return Vec::new();
+    }
+    let is_up = |id: NodeId| meta.members().get(&id).is_some_and(|member| member.up);
+    let placed = meta.placement().iter();
+    let all = placed.map(|(group, assigned)| (*group, &assigned.members[..]));
+    all.chain([(GroupId::META, voters)])
+        .filter(|(_, members)| is_full(members, &full, is_up))
+        .map(|(group, _)| group)
+        .collect()
+}
+
+fn is_full(members: &[NodeId], full: &[u64], is_up: impl Fn(NodeId) -> bool) -> bool {
+    let with_room = members
+        .iter()
+        .filter(|id| is_up(**id) && !full.contains(&id.0));
+    members.iter().any(|id| full.contains(&id.0)) && with_room.count() * 2 <= members.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_is_full_if_its_majority_needs_a_full_disk() {
+        let judge = |full: &[u64], down: &[u64]| {
+            is_full(&[1, 2, 3].map(NodeId), full, |id| !down.contains(&id.0))
+        };
+        assert!(!judge(&[1, 4, 5], &[]));
+        assert!(judge(&[1, 2], &[]));
+        assert!(judge(&[1], &[2]));
+        assert!(!judge(&[1], &[1]));
+        assert!(!judge(&[4], &[1, 2]), "it lacks a quorum, not room");
+    }
+}

@@ -1,0 +1,177 @@
+//! Device topics while nodes die.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotte_tests::cluster::steady;
+use flotte_tests::wire::prop;
+use flotte_tests::{Broker, Cluster, Version, admin, block_on, connect, fresh, props, will};
+
+use super::{
+    cluster, come, device, expect_replay, guest, patterned, retain, retain_fleet, until_metric,
+};
+use crate::common::{ctl, durable, take};
+
+/// The time between the death of a node and the messages before and after it. The state times of two nodes differ by less.
+const APART: Duration = Duration::from_millis(200);
+
+#[test]
+fn a_durable_replay_of_the_fleet_goes_on_after_a_kill() {
+    let mut cluster = cluster(4, 3, patterned);
+    block_on(async {
+        let all = retain_fleet(cluster.mqtt(0), "s", 600).await;
+        let window = props()
+            .u32(prop::SESSION_EXPIRY, 300)
+            .u16(prop::RECEIVE_MAXIMUM, 5);
+        let mut reader = come(
+            cluster.mqtt(3),
+            durable(Version::V5, "reader").props(window),
+        )
+        .await;
+        reader.subscribe("s/fleet/+/state", 1).await;
+        let mut seen = take(&mut reader, 250).await;
+        let mut owner = device(cluster.mqtt(3), "d").await;
+        owner.subscribe("s/fleet/d/cmd/#", 1).await;
+        cluster.nodes[3].kill9();
+        retain(&mut guest(cluster.mqtt(1)).await, "s/fleet/d/cmd/go", "go").await;
+        device(cluster.mqtt(2), "d").await.take("go").await;
+        let mut reader = device(cluster.mqtt(0), "reader").await;
+        while seen.last().map(|one| one.payload()) != Some(b"600".to_vec()) {
+            seen.extend(take(&mut reader, 1).await);
+        }
+        let text = |bytes| String::from_utf8(bytes).expect("text");
+        let seen = seen.iter().map(|one| (one.topic(), text(one.payload())));
+        assert_eq!(BTreeMap::from_iter(seen), all);
+        expect_replay(
+            &mut guest(cluster.mqtt(1)).await,
+            "s/fleet/+/state",
+            1,
+            &all,
+        )
+        .await;
+    });
+}
+
+#[test]
+fn a_replay_waits_for_a_silent_group_and_skips_nothing() {
+    let cluster = cluster(3, 1, |launch| steady(patterned(launch)));
+    let (silent, other) = (cluster.follower(), cluster.leader());
+    block_on(async {
+        let all = retain_fleet(cluster.mqtt(other), "s", 100).await;
+        let mut first = guest(cluster.mqtt(other)).await;
+        let mut second = guest(cluster.mqtt(other)).await;
+        // The route exists afterwards, so the second SUBACK needs no answer of the silent node.
+        expect_replay(&mut first, "s/#", 1, &all).await;
+        cluster.nodes[silent].pause();
+        second.subscribe("s/#", 1).await;
+        second.fence().await;
+        cluster.nodes[silent].resume();
+        let topics = take(&mut second, all.len())
+            .await
+            .into_iter()
+            .map(|one| one.topic());
+        assert!(topics.eq(all.into_keys()));
+    });
+}
+
+/// No node is declared Down here, so only the broken streams tell when the victim died.
+#[test]
+fn held_wills_yield_only_to_messages_from_after_a_crash_with_a_restart() {
+    let cluster = Cluster::start_steady();
+    let victim = cluster.follower();
+    wills_yield(cluster, victim, Broker::respawn);
+}
+
+#[test]
+fn held_wills_yield_only_to_messages_from_after_the_death_of_the_leader() {
+    let cluster = Cluster::start();
+    let victim = cluster.leader();
+    wills_yield(cluster, victim, |_| ());
+}
+
+/// The pattern is added while the wills are stored. Another client writes to the topics below `late` right after the kill, and to
+/// those below `early` before it.
+fn wills_yield(mut cluster: Cluster, victim: usize, afterwards: fn(&mut Broker)) {
+    const EACH: usize = 8;
+    let other = (victim + 1) % 3;
+    let topic = |when: &str, number| format!("{when}/fleet/d{number}/status");
+    block_on(async {
+        let mut devices = Vec::new();
+        for (when, number) in ["early", "late"]
+            .into_iter()
+            .flat_map(|when| (0..EACH).map(move |n| (when, n)))
+        {
+            let last = will(topic(when, number), "offline").qos(1);
+            let last = if number % 2 == 0 { last.retain() } else { last };
+            devices.push(come(cluster.mqtt(victim), connect(fresh("c")).will(last)).await);
+        }
+        let added = ctl(
+            cluster.nodes[other].admin(),
+            &["device-topics", "add", "+/fleet/{client}/status"],
+        );
+        assert_eq!(added.1, Some(0), "{}", added.0);
+        let (mut writers, mut watcher) = (Vec::new(), guest(cluster.mqtt(other)).await);
+        for number in 0..EACH {
+            writers.push(guest(cluster.mqtt(other)).await);
+            retain(&mut writers[number], &topic("early", number), "online").await;
+        }
+        // No retained messages.
+        watcher.subscribe("+/fleet/+/status", 0b10_0001).await;
+        tokio::time::sleep(APART).await;
+        cluster.nodes[victim].kill9();
+        tokio::time::sleep(APART).await;
+        let late = writers.iter_mut().enumerate();
+        let late = late
+            .map(async |(number, writer)| retain(writer, &topic("late", number), "online").await);
+        futures::future::join_all(late).await;
+        afterwards(&mut cluster.nodes[victim]);
+        for message in take(&mut watcher, 2 * EACH).await {
+            let is_early = message.topic().starts_with("early");
+            assert_eq!(
+                message.payload() == b"offline",
+                is_early,
+                "{}",
+                message.topic()
+            );
+        }
+        watcher.expect_silence(5 * APART).await;
+        let online = (0..EACH).map(|number| (topic("late", number), "online".to_owned()));
+        expect_replay(
+            &mut guest(cluster.mqtt(other)).await,
+            "late/#",
+            1,
+            &online.collect(),
+        )
+        .await;
+    });
+}
+
+#[test]
+fn a_restart_and_a_recovery_keep_patterns_and_messages() {
+    let mut cluster = Cluster::start_with(patterned);
+    let all = block_on(async {
+        device(cluster.mqtt(0), "d")
+            .await
+            .subscribe("s/fleet/d/cmd", 1)
+            .await;
+        retain_fleet(cluster.mqtt(0), "s", 50).await
+    });
+    for node in &cluster.nodes {
+        block_on(until_metric(node.admin(), "flotte_retained_messages", 50.0));
+    }
+    cluster.nodes.iter_mut().for_each(|node| node.kill9());
+    let mut node = cluster.nodes.remove(0);
+    node.set_env("FLOTTE_CLUSTER__DEVICE_TOPICS", "");
+    node.respawn();
+    let plan = crate::membership::recovery::recover(&node, &[]);
+    assert_eq!(plan["retained"], 50);
+    block_on(async {
+        expect_replay(&mut guest(node.mqtt()).await, "s/+/+/state", 1, &all).await;
+        retain(&mut guest(node.mqtt()).await, "s/fleet/d/cmd", "go").await;
+        device(node.mqtt(), "d").await.take("go").await;
+        assert_eq!(
+            admin::metric(node.admin(), "flotte_routes{kind=\"group\"}"),
+            Some(0.0)
+        );
+    });
+}

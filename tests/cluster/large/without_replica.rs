@@ -1,0 +1,317 @@
+//! In a large cluster, most clients are at a node without a replica of their group. That node serves them like any other.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use flotte_tests::bridge::wait_for;
+use flotte_tests::broker::START_LIMIT;
+use flotte_tests::cluster::{launches, steady};
+use flotte_tests::packets::Connect;
+use flotte_tests::run::until_blocking;
+use flotte_tests::{
+    Broker, Client, Cluster, Launch, Version, Volume, admin, block_on, connect, disconnect, fresh,
+    publish, skip, will,
+};
+use futures::{StreamExt, stream};
+
+use super::is_long;
+use crate::common::{durable, numbers, publish_numbers, take};
+
+const V5: Version = Version::V5;
+const PATIENCE: Duration = Duration::from_secs(60);
+const QUOTA_EXCEEDED: u8 = 0x97;
+
+pub fn start(nodes: usize, adjust: impl Fn(usize, Launch) -> Launch) -> Cluster {
+    let all = launches(nodes).into_iter().enumerate();
+    let nodes = all.map(|(at, launch)| adjust(at, launch).spawn()).collect();
+    let mut cluster = Cluster { nodes };
+    cluster.wait_ready();
+    cluster
+}
+
+/// Each session group has its only replica on one node.
+pub fn sparse(launch: Launch, groups: u32) -> Launch {
+    steady(launch)
+        .env("FLOTTE_CLUSTER__REPLICATION_FACTOR", 1)
+        .env("FLOTTE_CLUSTER__SESSION_GROUPS", groups)
+}
+
+/// The node with the replica of the only session group, and the two others.
+fn near_and_far(cluster: &Cluster) -> (usize, [usize; 2]) {
+    let has_replica = |node: &Broker| applied(node) > 0.0;
+    let near = until_blocking(START_LIMIT, "the replica", || {
+        cluster.nodes.iter().position(has_replica)
+    });
+    (near, [(near + 1) % 3, (near + 2) % 3])
+}
+
+fn applied(node: &Broker) -> f64 {
+    admin::metric(node.admin(), r#"flotte_raft_applied_index{group="1"}"#).unwrap_or_default()
+}
+
+/// Sends one CONNECT. Returns the client and the reason code.
+async fn try_once(node: SocketAddr, packet: Connect) -> (Client, u8) {
+    let mut client = Client::dial(node, V5).await;
+    client.patience = PATIENCE;
+    client.send(packet).await;
+    let connack = client.recv_kind(2).await;
+    let reason = connack.reason();
+    client.connack = Some(connack);
+    (client, reason)
+}
+
+async fn come(node: SocketAddr, id: &str) -> Client {
+    let (client, reason) = try_once(node, durable(V5, id)).await;
+    assert_eq!(reason, 0, "{id} is refused");
+    client
+}
+
+#[test]
+fn a_client_that_changes_nodes_costs_one_commit() {
+    const MOVES: usize = 10;
+    let cluster = start(3, |_, launch| sparse(launch, 1));
+    let (near, far) = near_and_far(&cluster);
+    let committed = r#"flotte_raft_proposals_total{group="1",result="committed"}"#;
+    // The count stands still for longer than a node trusts an epoch.
+    let settled = || {
+        let count = || admin::metric(cluster.nodes[near].admin(), committed);
+        until_blocking(START_LIMIT, "a group at rest", || {
+            let before = count()?;
+            std::thread::sleep(Duration::from_millis(150));
+            (count()? == before).then_some(before)
+        })
+    };
+    block_on(async {
+        let mut costs = Vec::new();
+        for turn in 0..=MOVES {
+            let before = settled();
+            let mut client = come(cluster.mqtt(far[turn % 2]), "roamer").await;
+            assert_eq!(client.session_present(), turn > 0);
+            costs.push(settled() - before);
+            client.send(disconnect()).await;
+            client.expect_closed().await;
+        }
+        // The group has work of its own now and then, and a busy machine may miss the answer.
+        let single = costs[1..].iter().filter(|cost| **cost == 1.0).count();
+        assert!(single > MOVES / 2, "commits of each CONNECT: {costs:?}");
+    });
+}
+
+#[test]
+fn quotas_count_the_groups_of_other_nodes() {
+    for key in [
+        "FLOTTE_SESSION__DURABLE_MAX_PER_USER",
+        "FLOTTE_SESSION__DURABLE_MAX",
+    ] {
+        let cluster = start(3, |_, launch| sparse(launch, 8).env(key, 5));
+        block_on(async {
+            let mut reasons = Vec::new();
+            for number in 0..20 {
+                let packet = durable(V5, &format!("d{number}"));
+                reasons.push(try_once(cluster.mqtt(number % 3), packet).await.1);
+            }
+            assert_eq!(
+                reasons,
+                [&[0; 5][..], &[QUOTA_EXCEEDED; 15]].concat(),
+                "{key}"
+            );
+            for node in 0..3 {
+                // A session that exists needs no room.
+                come(cluster.mqtt(node), "d0").await;
+            }
+        });
+    }
+}
+
+#[test]
+fn simultaneous_connects_at_one_node_keep_a_quota() {
+    const QUOTA: usize = 20;
+    let cluster = start(3, |_, launch| {
+        sparse(launch, 8).env("FLOTTE_SESSION__DURABLE_MAX_PER_USER", QUOTA)
+    });
+    block_on(async {
+        let node = cluster.mqtt(0);
+        let is_accepted =
+            |number| async move { try_once(node, durable(V5, &format!("d{number}"))).await.1 == 0 };
+        let burst = stream::iter(0..200).map(is_accepted).buffer_unordered(16);
+        let burst: Vec<bool> = burst.collect().await;
+        let mut accepted = burst.into_iter().filter(|one| *one).count();
+        assert!(accepted <= QUOTA, "{accepted} sessions");
+        // Opens in flight count even if they are refused later, so the burst may have left room.
+        for number in 200..=200 + QUOTA {
+            accepted += usize::from(is_accepted(number).await);
+        }
+        assert_eq!(accepted, QUOTA);
+    });
+}
+
+#[test]
+fn a_group_on_a_full_disk_refuses_the_publishers_of_other_nodes() {
+    let volumes = [(); 3].map(|()| Volume::mount(200));
+    let [Some(a), Some(b), Some(c)] = &volumes else {
+        skip!("nothing may be mounted here");
+    };
+    let volumes = [a, b, c];
+    let cluster = start(3, |at, launch| {
+        sparse(launch, 1).data_dir(&volumes[at].data())
+    });
+    let (near, far) = near_and_far(&cluster);
+    block_on(async {
+        let mut device = come(cluster.mqtt(far[0]), "device").await;
+        device.subscribe("queued", 1).await;
+        let mut publisher = try_once(cluster.mqtt(far[1]), connect(fresh("p"))).await.0;
+        publisher.subscribe("live", 0).await;
+        let mut accepted = 0;
+        volumes[near].fill();
+        for wanted in [QUOTA_EXCEEDED, 0] {
+            let began = std::time::Instant::now();
+            loop {
+                publisher.send(publish("queued").qos1(1).payload("x")).await;
+                let reason = publisher.recv_kind(4).await.reason();
+                accepted += usize::from(reason == 0);
+                if reason == wanted {
+                    break;
+                }
+                assert!(began.elapsed() < START_LIMIT, "PUBACK never says {wanted}");
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            let body = serde_json::json!({ "topic": "queued", "qos": 1, "payload": "x" });
+            let asked = admin::post(cluster.nodes[far[1]].admin(), "/api/v1/publish", &body);
+            let (code, said) = asked.expect("an answer");
+            assert_eq!(said.contains("are full"), wanted != 0, "{code} {said}");
+            accepted += usize::from(code < 300);
+            publisher.send(publish("live").payload("on")).await;
+            publisher.take("on").await;
+            if wanted == QUOTA_EXCEEDED {
+                volumes[near].free();
+            }
+        }
+        take(&mut device, accepted).await;
+        device.fence().await;
+    });
+}
+
+#[test]
+fn a_group_on_a_full_disk_admits_only_clients_that_return_or_store_nothing() {
+    const UNAVAILABLE: u8 = 0x88;
+    let volumes = [(); 3].map(|()| Volume::mount(200));
+    let [Some(a), Some(b), Some(c)] = &volumes else {
+        skip!("nothing may be mounted here");
+    };
+    let volumes = [a, b, c];
+    let cluster = start(3, |at, launch| {
+        sparse(launch, 1).data_dir(&volumes[at].data())
+    });
+    let (near, far) = near_and_far(&cluster);
+    let node = cluster.mqtt(far[0]);
+    block_on(async {
+        let mut device = come(node, "device").await;
+        device.subscribe("queued", 1).await;
+        device.leave().await;
+        let mut publisher = try_once(node, connect(fresh("p"))).await.0;
+        publisher
+            .publish(publish("queued").qos1(1).payload("waits"))
+            .await;
+        let new_session_gets = async |wanted: u8| {
+            let began = std::time::Instant::now();
+            while try_once(node, durable(V5, &fresh("n"))).await.1 != wanted {
+                assert!(began.elapsed() < START_LIMIT, "CONNACK never says {wanted}");
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        volumes[near].fill();
+        new_session_gets(UNAVAILABLE).await;
+        let with_will = connect(fresh("w")).will(will("gone", "x"));
+        assert_eq!(try_once(node, with_will).await.1, UNAVAILABLE);
+        assert_eq!(try_once(node, connect(fresh("c"))).await.1, 0);
+        let returning = durable(V5, "device").will(will("gone", "x"));
+        let (mut device, reason) = try_once(node, returning).await;
+        assert_eq!(reason, 0);
+        device.take("waits").await;
+        volumes[near].free();
+        new_session_gets(0).await;
+    });
+}
+
+#[test]
+fn a_node_without_a_replica_holds_a_bridge_and_hands_it_over() {
+    let remote = Launch::new("remote").start();
+    let cluster = start(3, |_, launch| {
+        sparse(launch, 1).bridge("up", remote.mqtt(), &[("topics", "data")])
+    });
+    let (near, far) = near_and_far(&cluster);
+    let drain = |node: usize| {
+        let (said, code) = crate::common::ctl(cluster.nodes[node].admin(), &["drain"]);
+        assert_eq!(code, Some(0), "{said}");
+    };
+    let holder = |among: &[usize]| {
+        let named = |bridge: &serde_json::Value| {
+            among
+                .iter()
+                .copied()
+                .find(|at| bridge["node"] == cluster.nodes[*at].name())
+        };
+        let is_up = |bridge: &serde_json::Value| bridge["state"] == "up" && named(bridge).is_some();
+        named(&wait_for(cluster.nodes[near].admin(), "up", "held", is_up)).expect("a holder")
+    };
+    block_on(async {
+        let mut there = try_once(remote.mqtt(), connect(fresh("r"))).await.0;
+        there.subscribe("data", 1).await;
+        drain(near);
+        let first = holder(&far);
+        let second = far[0] + far[1] - first;
+        let mut publisher = try_once(cluster.mqtt(second), connect(fresh("p"))).await.0;
+        publish_numbers(&mut publisher, "data", 0..100).await;
+        assert_eq!(
+            numbers(&take(&mut there, 100).await),
+            Vec::from_iter(0..100)
+        );
+        drain(first);
+        publish_numbers(&mut publisher, "data", 100..200).await;
+        holder(&[second]);
+        assert_eq!(
+            numbers(&take(&mut there, 100).await),
+            Vec::from_iter(100..200)
+        );
+    });
+}
+
+/// The clients come back all at once, before the cluster has declared their node Down. Each finds its session and its message.
+#[test]
+fn the_clients_of_a_dead_node_among_nine_are_back_without_a_refusal() {
+    let is_long = is_long();
+    let count = if is_long { 15_000 } else { 300 };
+    let mut cluster = start(9, |_, launch| if is_long { launch } else { steady(launch) });
+    let dead = cluster.follower();
+    let left: Vec<SocketAddr> = (1..9).map(|step| cluster.mqtt((dead + step) % 9)).collect();
+    block_on(async {
+        let first = cluster.mqtt(dead);
+        let subscribed = stream::iter(0..count).map(|number| async move {
+            let mut client = come(first, &format!("d{number}")).await;
+            client.subscribe(&format!("cmd/{number}"), 1).await;
+            client
+        });
+        let clients: Vec<Client> = subscribed.buffer_unordered(200).collect().await;
+        let mut publisher = try_once(left[0], connect(fresh("p"))).await.0;
+        for number in 0..count {
+            // The clients do not acknowledge these, so they stay in the queues.
+            let message = publish(format!("cmd/{number}")).payload(number.to_string());
+            publisher.send(message.qos1(number as u16 % 50 + 1)).await;
+            if number % 50 == 49 {
+                for id in 1..=50 {
+                    publisher.recv_ack(4, id).await;
+                }
+            }
+        }
+        cluster.nodes[dead].kill9();
+        drop(clients);
+        let left = &left;
+        let back = (0..count).map(|number| async move {
+            let mut client = come(left[number % left.len()], &format!("d{number}")).await;
+            assert!(client.session_present());
+            client.take(number.to_string()).await;
+            client
+        });
+        futures::future::join_all(back).await;
+    });
+}

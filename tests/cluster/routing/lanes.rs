@@ -1,0 +1,202 @@
+//! The queue of a shared subscription with a lane in each session group.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use flotte_tests::cluster::{launches, steady};
+use flotte_tests::wire::prop;
+use flotte_tests::{
+    Broker, Cluster, Version, admin, block_on, connect, fresh, props, puback, publish, until,
+};
+use futures::future::join_all;
+use serde_json::Value;
+
+use crate::common::{numbers, on_shared, reconnect, take};
+use crate::routing::durable_shares::{come, finish_jobs, open_jobs, take_from};
+use crate::routing::shared::{RECOVERY, part, take_what_is_there};
+
+/// The ids of this many devices are spread evenly over eight groups.
+pub const DEVICES: u64 = 24;
+/// A report is the number `device * STEP + round`.
+const STEP: u64 = 1_000;
+
+/// Each device publishes these rounds at one of the nodes, and waits for each acknowledgement.
+pub async fn report(nodes: &[SocketAddr], topic: &str, qos: u8, rounds: Range<u64>) {
+    let devices = (0..DEVICES).zip(nodes.iter().cycle());
+    let reports = devices.map(async |(device, node)| {
+        let mut client = reconnect(*node, Version::V5, connect(format!("device-{device}"))).await;
+        client.patience = RECOVERY;
+        for (round, id) in rounds.clone().zip(1..) {
+            let payload = (device * STEP + round).to_string();
+            client
+                .publish(publish(topic).qos_bits(qos, id).payload(payload))
+                .await;
+        }
+        client.leave().await;
+    });
+    join_all(reports).await;
+}
+
+/// Checks that each device's rounds came once and in order.
+pub fn assert_rounds(got: &[u64], rounds: Range<u64>) {
+    let mut by_device: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+    for number in got {
+        by_device
+            .entry(number / STEP)
+            .or_default()
+            .push(number % STEP);
+    }
+    let all = (0..DEVICES).map(|device| (device, rounds.clone().collect()));
+    assert_eq!(by_device, all.collect());
+}
+
+/// Waits until the API shows a share with this many messages and lanes. Returns the messages of each lane.
+pub async fn lanes_of(node: SocketAddr, filter: &str, messages: u64, lanes: usize) -> Vec<u64> {
+    let what = format!("{messages} messages in {lanes} lanes");
+    until(RECOVERY, &what, async || {
+        let page = admin::json(node, "/api/v1/shares?limit=1000")?;
+        let mut shares = page["items"].as_array()?.iter();
+        let share = shares.find(|share| share["filter"] == filter)?;
+        let all = share["lanes"].as_array()?;
+        let each = |lane: &Value| lane["messages"].as_u64().expect("a number");
+        let is_it = share["durable"] == true && share["messages"] == messages && all.len() == lanes;
+        is_it.then(|| all.iter().map(each).collect())
+    })
+    .await
+}
+
+fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
+    (0..cluster.nodes.len())
+        .map(|node| cluster.mqtt(node))
+        .collect()
+}
+
+/// Of five nodes, each lacks some lanes. The member's node dies while the member has open messages from all lanes.
+#[test]
+fn reports_spread_over_all_groups_and_keep_their_order_across_a_kill() {
+    block_on(async {
+        let nodes = launches(5).into_iter().map(|launch| steady(launch).spawn());
+        let mut cluster = Cluster {
+            nodes: nodes.collect(),
+        };
+        cluster.wait_ready();
+        let (victim, mut nodes) = (cluster.follower(), addresses(&cluster));
+        let observer = cluster.nodes[(victim + 1) % 5].admin();
+        let mut members = Vec::new();
+        for (qos, topic) in [(1, "once"), (2, "exact")] {
+            let (filter, mut member) = (
+                format!("$share/g/{topic}"),
+                come(nodes[victim], topic).await,
+            );
+            member.subscribe(&filter, qos).await;
+            member.leave().await;
+            report(&nodes, topic, qos, 0..5).await;
+            let lanes = lanes_of(observer, &filter, 5 * DEVICES, 8).await;
+            assert_eq!(lanes, [5 * DEVICES / 8; 8]);
+            let mut member = come(nodes[victim], topic).await;
+            member.recv_publish().await;
+            members.push(member);
+        }
+        cluster.nodes[victim].kill9();
+        nodes.remove(victim);
+        nodes.rotate_left(1);
+        for (qos, topic) in [(1, "once"), (2, "exact")] {
+            report(&nodes, topic, qos, 5..10).await;
+            let mut member = come(nodes[0], topic).await;
+            let got = take_from(std::slice::from_mut(&mut member), 10 * DEVICES as usize).await;
+            assert_rounds(&got, 0..10);
+            lanes_of(observer, &format!("$share/g/{topic}"), 0, 8).await;
+            assert_eq!(take_what_is_there(&mut member).await, [0; 0]);
+        }
+    });
+}
+
+/// The lanes of an ended queue take messages until they hear of its end.
+#[test]
+fn a_subscriber_after_the_end_of_a_queue_gets_all_later_messages_and_no_earlier_one() {
+    block_on(async {
+        let cluster = Cluster::start_steady();
+        let (nodes, filter) = (addresses(&cluster), "$share/g/reports");
+        let mut first = come(nodes[0], "first").await;
+        first.subscribe(filter, 1).await;
+        report(&nodes, "reports", 1, 0..1).await;
+        let open = open_jobs(&mut first, DEVICES as usize).await;
+        part(&mut first, filter).await;
+        first.subscribe(filter, 1).await;
+        finish_jobs(&mut first, &open).await;
+        report(&nodes, "reports", 1, 1..3).await;
+        assert_rounds(
+            &numbers(&take(&mut first, 2 * DEVICES as usize).await),
+            1..3,
+        );
+        first.leave().await;
+        report(&nodes, "reports", 1, 3..4).await;
+        lanes_of(cluster.nodes[1].admin(), filter, DEVICES, 8).await;
+
+        let mut first = come(nodes[0], "first").await;
+        open_jobs(&mut first, DEVICES as usize).await;
+        part(&mut first, filter).await;
+        let mut live = reconnect(nodes[0], Version::V5, connect("live")).await;
+        live.subscribe(filter, 1).await;
+        report(&nodes, "reports", 1, 4..6).await;
+        assert_rounds(&numbers(&take(&mut live, 2 * DEVICES as usize).await), 4..6);
+        until(RECOVERY, "the end of all lanes", async || {
+            let mut nodes = cluster.nodes.iter();
+            let queued = |node: &Broker| admin::metric(node.admin(), "flotte_shared_queued");
+            nodes.all(|node| queued(node) == Some(0.0)).then_some(())
+        })
+        .await;
+    });
+}
+
+/// Each lane assigns a whole window, so the member's node must hold most of them back.
+#[test]
+fn a_member_gets_distinct_and_lasting_packet_ids_within_its_receive_maximum() {
+    const WINDOW: usize = 20;
+    on_shared(async |cluster| {
+        let (id, topic, nodes) = (fresh("d"), fresh("t"), addresses(cluster));
+        let filter = format!("$share/g/{topic}");
+        let mut member = come(nodes[0], &id).await;
+        member.subscribe(&filter, 1).await;
+        report(&nodes, &topic, 1, 0..2).await;
+        let jobs = open_jobs(&mut member, 2 * DEVICES as usize).await;
+        assert_eq!(
+            jobs.iter().map(|job| job.1).collect::<BTreeSet<_>>().len(),
+            jobs.len()
+        );
+        member.leave().await;
+
+        let limits = props()
+            .u16(prop::RECEIVE_MAXIMUM, WINDOW as u16)
+            .u32(prop::SESSION_EXPIRY, 300);
+        let mut member =
+            reconnect(nodes[1], Version::V5, connect(&id).resume().props(limits)).await;
+        member.patience = RECOVERY;
+        let mut again = open_jobs(&mut member, WINDOW).await;
+        assert!(member.collect_to_fence().await.is_empty());
+        for at in 0..jobs.len() - WINDOW {
+            member.send(puback(again[at].1)).await;
+            again.extend(open_jobs(&mut member, 1).await);
+        }
+        again.sort_unstable();
+        let repeats: Vec<_> = jobs.iter().map(|(job, id, _)| (*job, *id, true)).collect();
+        assert_eq!(again, repeats);
+    });
+}
+
+#[test]
+fn the_queue_of_a_member_that_takes_few_jobs_has_no_lanes() {
+    on_shared(async |cluster| {
+        let filter = format!("$share/g/{}", fresh("t"));
+        let limits = props()
+            .u16(prop::RECEIVE_MAXIMUM, 1)
+            .u32(prop::SESSION_EXPIRY, 300);
+        let packet = connect(fresh("d")).props(limits);
+        let mut worker = reconnect(cluster.mqtt(0), Version::V5, packet).await;
+        worker.subscribe(&filter, 1).await;
+        let mut other = come(cluster.mqtt(1), &fresh("d")).await;
+        other.subscribe(&filter, 1).await;
+        lanes_of(cluster.nodes[0].admin(), &filter, 0, 0).await;
+    });
+}
