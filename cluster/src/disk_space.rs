@@ -9,9 +9,6 @@
 
 use flotte_cluster_journal::JournalConfig;
 
-/// No replica is larger. The bound keeps a size from the network from overflowing the sums.
-const REPLICA_BYTES_MAX: u64 = 1 << 50;
-
 /// Limits on the disk usage of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskLimits {
@@ -82,17 +79,6 @@ impl DiskLimits {
         let reserve = self.reserve(usage);
         reserve + reserve / 4
     }
-
-    /// The bytes that the disk lacks for a new replica of this size; 0 if it fits and leaves the disk well clear of being full.
-    /// The replica takes its size twice, as a snapshot and as payload files. Its next snapshot may also raise the reserve.
-    pub fn lacking_for(&self, replica_bytes: u64, usage: &Usage) -> u64 {
-        let bytes = replica_bytes.min(REPLICA_BYTES_MAX);
-        let after = Usage {
-            largest: usage.largest.max(bytes),
-            ..*usage
-        };
-        (2 * bytes + self.enough(&after)).saturating_sub(usage.free + usage.staged)
-    }
 }
 
 /// Tracks whether the disk of a node is full.
@@ -158,19 +144,6 @@ mod tests {
             ..half(90 * MB)
         };
         assert!(disk.handle_usage(&others, &limits));
-    }
-
-    #[test]
-    fn a_replica_that_fits_does_not_fill_the_disk() {
-        let limits = DiskLimits::default();
-        let lacking = |free| limits.lacking_for(100 * MB, &usage(free));
-        assert_eq!((lacking(110 * MB), lacking(405 * MB)), (295 * MB, 0));
-        let arrived = Usage {
-            largest: 100 * MB,
-            ..usage(205 * MB)
-        };
-        assert!(!DiskState::default().handle_usage(&arrived, &limits));
-        assert!(limits.lacking_for(u64::MAX, &arrived) > 0);
     }
 
     #[test]

@@ -14,7 +14,6 @@ use tracing::{debug, error, info, warn};
 
 use super::clients::retained::report_room;
 use super::members::draining::{announce_drain, correct_draining, serving};
-use super::members::unfit_groups::report_unfit_groups;
 use super::node::Node;
 use crate::disk_space::{DiskState, Usage};
 use crate::local::Shed;
@@ -50,7 +49,6 @@ pub async fn run_upkeep(node: Arc<Node>) {
         }
         correct_draining(&node).await;
         report_room(&node).await;
-        report_unfit_groups(&node).await;
         wait_for_check(&node).await;
     }
 }

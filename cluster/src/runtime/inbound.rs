@@ -1,7 +1,6 @@
 //! Handles requests from other nodes.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_net::{Handler, InboundLink, PeerIdentity, Priority};
@@ -21,14 +20,10 @@ use super::callers::{Access, CallerKind, STRANGER, accept, becomes_member, calle
 use super::clients::remote_read_server::read_sessions;
 use super::incoming_links::receive;
 use super::lifecycle::Runtime;
-use super::members::unfit_groups::refuses_snapshot;
 use super::node::Node;
 use super::proposals::submit;
 use super::time_sync::time_of;
 use crate::local::Shed;
-
-/// Delay before the refusal of a snapshot, so that the leader does not retry at once.
-const UNFIT_PAUSE: Duration = Duration::from_millis(300);
 
 /// The request handler. It is created before the node and rejects requests until the node is set.
 #[derive(Default)]
@@ -155,12 +150,6 @@ fn raft(node: &Node, from: NodeId, request: RaftRequest) -> BoxFuture<'static, B
     let Some(group) = node.group(id) else {
         return Box::pin(async move { no_replica(id) });
     };
-    if refuses_snapshot(node, &group, &request) {
-        return Box::pin(async {
-            tokio::time::sleep(UNFIT_PAUSE).await;
-            error("no space for a new replica on the disk of this node")
-        });
-    }
     let response = group.handle(from, request);
     Box::pin(async move { Body::RaftResponse(response.await) })
 }

@@ -24,7 +24,6 @@ use super::backlog_limits::Backlogs;
 use super::captures::Captures;
 use super::devices::Devices;
 use super::incarnation::Incarnation;
-use super::members::unfit_groups::Unfit;
 use super::remote_replicas::RemoteReads;
 use crate::config::Config;
 use crate::disk_space::Usage;
@@ -96,8 +95,6 @@ pub struct Disk {
     /// This node is sending its clients to other nodes that have disk space.
     pub sheds: AtomicBool,
     pub usage: Mutex<Usage>,
-    /// The session groups that were to move here, but do not fit.
-    pub unfit: Mutex<BTreeMap<GroupId, Unfit>>,
     /// The groups whose disks are full, on whichever nodes, as of the last lease.
     full_groups: RwLock<Vec<GroupId>>,
     /// Each publish asks this, so it takes no lock.

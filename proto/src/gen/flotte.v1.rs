@@ -555,9 +555,6 @@ pub struct Member {
     /// The member's `node.zone`; empty = none. From feature level 9 on.
     #[prost(string, tag = "43")]
     pub zone: ::prost::alloc::string::String,
-    /// The session groups for which the member's disk has no room. It gets no new replica of them. From feature level 9 on.
-    #[prost(uint32, repeated, tag = "44")]
-    pub unfit_groups: ::prost::alloc::vec::Vec<u32>,
     /// The memory that the member has for retained messages, in bytes; 0 = no limit. From feature level 8 on.
     #[prost(uint64, tag = "60")]
     pub retained_room: u64,
@@ -579,7 +576,7 @@ pub struct Endpoint {
 pub struct MetaCommand {
     #[prost(
         oneof = "meta_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 30, 40, 41, 42, 50, 60, 61, 62, 63"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 30, 40, 41, 50, 60, 61, 62, 63"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -619,8 +616,6 @@ pub mod meta_command {
         SetZone(super::SetZone),
         #[prost(message, tag = "41")]
         Reshape(super::Reshape),
-        #[prost(message, tag = "42")]
-        SetUnfitGroups(super::SetUnfitGroups),
         #[prost(message, tag = "50")]
         Restore(super::Restore),
         #[prost(message, tag = "60")]
@@ -721,12 +716,6 @@ pub struct SetRetainedRoom {
 pub struct SetZone {
     #[prost(string, tag = "1")]
     pub zone: ::prost::alloc::string::String,
-}
-/// Sets `Member.unfit_groups` of the proposing node. From feature level 9 on.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetUnfitGroups {
-    #[prost(uint32, repeated, tag = "1")]
-    pub groups: ::prost::alloc::vec::Vec<u32>,
 }
 /// Sets whether the proposing node is draining. The next Up overwrites this.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -96,14 +96,10 @@ fn awaited(meta: &MetaState) -> String {
     let away = meta.members().values().filter_map(|one| {
         let why = if !one.up {
             "down"
-        } else if one.leaving {
-            return None;
-        } else if one.draining {
+        } else if one.draining && !one.leaving {
             "draining"
-        } else if one.unfit_groups.is_empty() {
-            return None;
         } else {
-            "too little disk"
+            return None;
         };
         Some(format!("{} ({why})", one.name))
     });
