@@ -70,7 +70,7 @@ pub struct Config {
     pub backlogs: BacklogConfig,
     /// Limits on the disk usage of this node.
     pub disk: DiskLimits,
-    /// The highest feature level that this node supports: [`FeatureLevel::KNOWN`], except in tests.
+    /// The highest feature level that this node offers: [`FeatureLevel::FINISHED`], except in tests.
     pub feature_level: FeatureLevel,
 }
 

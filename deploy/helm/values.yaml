@@ -184,10 +184,6 @@ admin:
       # Empty: the names of the headless Service and of the pods, and localhost.
       dnsNames: []
 
-# Patterns such as "fleet/{client}/status": these topics live in the session group of their device, instead of on every node.
-# They count at the first install. Later, use `flotte ctl device-topics add`.
-deviceTopics: []
-
 # More of flotte.toml, such as [[bridge]] and [sparkplug].
 # Its tables are merged with the chart's. It is stored in a ConfigMap: put secrets into extraSecrets.
 extraConfig: ""

@@ -23,7 +23,7 @@ BASE = "/api/v1"
 ANSWER_CHECKS = [checks.status_code_conformance, checks.content_type_conformance, checks.response_schema_conformance]
 GENERATED_CHECKS = [check.__name__ for check in ANSWER_CHECKS] + ["unsupported_method", "negative_data_rejection", "ignored_auth"]
 # These change the membership, stop a node or flood its log. Only the walk sends them.
-DANGEROUS = "^(addDeviceTopic|join|leave|recover|drain|setLogLevel)$"
+DANGEROUS = "^(join|leave|recover|drain|setLogLevel)$"
 EXAMPLES = 100 if os.environ.get("FLOTTE_LONG") == "1" else 5
 
 
@@ -97,9 +97,7 @@ class Contract:
         trace = api("POST /traces", 201, body={"topic": "plant/#", "payloads": True})["id"]
         api("POST /publish", body={"topic": "plant/pump", "payload": "on", "qos": 1, "retain": True})
         api("POST /bans", 201, body={"kind": "user", "value": "gone", "duration_s": 600})
-        for status in 201, 200:
-            api("POST /device-topics", status, body={"pattern": "contract/{client}/state"})
-        for name in "nodes groups listeners bridges certificates doctor clients top sessions shares retained retained/levels device-topics bans traces".split():
+        for name in "nodes groups listeners bridges certificates doctor clients top sessions shares retained retained/levels bans traces".split():
             api.items(f"GET /{name}")
         for name in "status overview me rebalance cluster/shape openapi.json".split():
             api(f"GET /{name}")

@@ -17,7 +17,7 @@ fn start() -> Cluster {
     Cluster::start_with(|launch| {
         let launch = steady(launch)
             .env("FLOTTE_CLUSTER__REPLICATION_FACTOR", 1)
-            .env("FLOTTE_CLUSTER__DEVICE_TOPICS", "fleet/{client}/#");
+            .device_topics("fleet/{client}/#");
         (0..OWNERS).fold(launch, |launch: Launch, number| {
             let key = |name| format!("FLOTTE_LISTENER__OWNER{number}__{name}");
             launch

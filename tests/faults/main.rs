@@ -311,8 +311,8 @@ fn durable_sessions_outlive_faults_of_a_cluster_of_one() {
 }
 
 #[test]
-fn nine_nodes_serve_through_the_cut_and_the_loss_of_a_zone() {
-    block_on(durable::run(first_seed(), Length::Short, Setting::Zones));
+fn six_nodes_serve_through_the_cut_and_the_loss_of_a_zone() {
+    block_on(durable::run(first_seed(), Length::Short, Setting::Zones(6)));
 }
 
 #[test]
@@ -354,7 +354,7 @@ fn long_run(seed: u64, kind: &str) {
         ("bridge", _) => block_on(bridge::run(seed, 6)),
         ("single", _) => durable(Setting::Single),
         ("seven", _) => durable(Setting::Seven),
-        ("zones", _) => durable(Setting::Zones),
+        ("zones", _) => durable(Setting::Zones(9)),
         ("upgraded", Some(old)) => durable(Setting::UpgradedFrom(old)),
         ("durable" | "upgraded", _) => durable(Setting::Three),
         _ => panic!(

@@ -27,7 +27,8 @@ pub struct Backup {
     /// Shared subscriptions that have a queue.
     pub shares: u64,
     /// The patterns of device topics that its cluster had.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(skip)]
     pub device_topics: Vec<String>,
 }
 
@@ -50,6 +51,7 @@ pub struct RestoreQuery {
     pub over_limits: bool,
     /// Do not add the backup's patterns of device topics to the cluster.
     #[serde(default)]
+    #[schemars(skip)]
     pub without_device_topics: bool,
 }
 
@@ -80,7 +82,8 @@ pub struct Restored {
     /// The limits of the node that the backup exceeds.
     pub over_limits: Vec<String>,
     /// Each pattern of device topics that was not added to the cluster, with the reason.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(skip)]
     pub patterns_left_out: Vec<String>,
 }
 

@@ -91,7 +91,8 @@ pub struct Share {
     #[serde(default)]
     pub durable: bool,
     /// The parts of the queue in the session groups, in the order of the groups. Empty if one group keeps the whole queue.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(skip)]
     pub lanes: Vec<Lane>,
     /// At most 100 members, those with the longest backlog first.
     #[serde(default)]
@@ -99,7 +100,7 @@ pub struct Share {
 }
 
 /// The part of a shared subscription's queue that one session group keeps.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lane {
     /// The number of the session group.
     pub group: u32,

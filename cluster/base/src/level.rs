@@ -49,24 +49,27 @@ impl FeatureLevel {
     /// Members have zones. The planner keeps zones, repairs groups, and follows changes of the cluster's shape.
     pub const ZONES: FeatureLevel = FeatureLevel(9);
 
-    /// A durable shared subscription has a queue in each session group.
-    pub const LANES: FeatureLevel = FeatureLevel(9);
-
-    /// The filters and retained messages of a device's own topics live in its session group.
-    pub const DEVICE_TOPICS: FeatureLevel = FeatureLevel(9);
-
     /// A node passes the barrier for other nodes. A replica answers many reads at once, and reports the usage of its group.
     pub const SHARED_REQUESTS: FeatureLevel = FeatureLevel(9);
 
     /// A session group whose disks are full takes no new durable sessions and wills.
     pub const FULL_GROUPS: FeatureLevel = FeatureLevel(9);
 
+    /// A durable shared subscription has a queue in each session group.
+    pub const LANES: FeatureLevel = FeatureLevel(10);
+
+    /// The filters and retained messages of a device's own topics live in its session group.
+    pub const DEVICE_TOPICS: FeatureLevel = FeatureLevel(10);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 
-    /// The highest level that this version supports. Raise it when you add a command, a field that changes the effect of a
-    /// command, or a kind of snapshot record.
-    pub const KNOWN: FeatureLevel = FeatureLevel(9);
+    /// The level that a node offers by default. The features above it are not finished, and only tests switch them on.
+    pub const FINISHED: FeatureLevel = FeatureLevel(9);
+
+    /// The highest level that this version can apply. A new command, field that changes the effect of a command, or kind of
+    /// snapshot record needs a level that no release has offered.
+    pub const KNOWN: FeatureLevel = FeatureLevel(10);
 
     /// Converts the number from a message. 0 (not set) means the first level.
     pub fn from_wire(number: u32) -> FeatureLevel {

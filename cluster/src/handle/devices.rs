@@ -95,7 +95,8 @@ impl Cluster {
     ) -> BoxFuture<'_, Result<bool, AddPatternError>> {
         Box::pin(async move {
             if self.feature_level() < FeatureLevel::DEVICE_TOPICS {
-                let why = "some nodes run a version without device topics: upgrade them first";
+                let why =
+                    "device topics are not finished, and this cluster has not switched them on";
                 return Err(AddPatternError::Conflict(why.into()));
             }
             self.read_index().await?;
@@ -112,7 +113,7 @@ impl Cluster {
                     self.change_patterns(Step::Withdraw, text, proposed).await?;
                     return Err(AddPatternError::Conflict(format!(
                         "the pattern would hide retained messages, such as that of `{topic}`: delete them first, or restore a \
-                         backup into a new cluster with `cluster.device_topics`"
+                         backup into a new cluster with `unfinished.device_topics`"
                     )));
                 }
                 index = self.change_patterns(Step::Declare, text, proposed).await?;

@@ -60,9 +60,11 @@ impl Cluster {
     /// Resolves when a lane to a session group takes messages of this QoS again.
     pub async fn group_capacity(&self, group: GroupId, lane: Lane, qos: QoS) {
         let Some(life) = self.node.life() else { return };
-        match qos {
-            QoS::AtMostOnce => life.enqueuing.capacity_for_qos0(group, lane).await,
-            _ => life.enqueuing.capacity(group, lane).await,
+        // Without device topics, QoS 0 goes to a group only if the operator wants it queued. It then waits like any message.
+        if qos == QoS::AtMostOnce && !self.device_topics().is_empty() {
+            life.enqueuing.capacity_for_qos0(group, lane).await;
+        } else {
+            life.enqueuing.capacity(group, lane).await;
         }
     }
 

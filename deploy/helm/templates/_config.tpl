@@ -22,9 +22,6 @@
 {{- if and $replicas (gt $groups 8) }}
   {{- $_ := set $cluster "session_groups" $groups }}
 {{- end }}
-{{- with $values.deviceTopics }}
-  {{- $_ := set $cluster "device_topics" . }}
-{{- end }}
 {{- if $values.scaleIn.enabled }}
   {{- $_ := set $cluster "rejoin" true }}
 {{- end }}

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use flotte_tests::cluster::steady;
 use flotte_tests::wire::prop;
-use flotte_tests::{Broker, Cluster, Version, admin, block_on, connect, fresh, props, will};
+use flotte_tests::{
+    Broker, Cluster, Launch, Version, admin, block_on, connect, fresh, props, will,
+};
 
 use super::{
     cluster, come, device, expect_replay, guest, patterned, retain, retain_fleet, until_metric,
@@ -77,14 +79,14 @@ fn a_replay_waits_for_a_silent_group_and_skips_nothing() {
 /// No node is declared Down here, so only the broken streams tell when the victim died.
 #[test]
 fn held_wills_yield_only_to_messages_from_after_a_crash_with_a_restart() {
-    let cluster = Cluster::start_steady();
+    let cluster = super::unpatterned();
     let victim = cluster.follower();
     wills_yield(cluster, victim, Broker::respawn);
 }
 
 #[test]
 fn held_wills_yield_only_to_messages_from_after_the_death_of_the_leader() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(Launch::unfinished);
     let victim = cluster.leader();
     wills_yield(cluster, victim, |_| ());
 }
@@ -161,7 +163,7 @@ fn a_restart_and_a_recovery_keep_patterns_and_messages() {
     }
     cluster.nodes.iter_mut().for_each(|node| node.kill9());
     let mut node = cluster.nodes.remove(0);
-    node.set_env("FLOTTE_CLUSTER__DEVICE_TOPICS", "");
+    node.set_env("FLOTTE_UNFINISHED__DEVICE_TOPICS", "");
     node.respawn();
     let plan = crate::membership::recovery::recover(&node, &[]);
     assert_eq!(plan["retained"], 50);

@@ -22,7 +22,12 @@ const PATIENCE: Duration = Duration::from_secs(30);
 static SPREAD: OnceLock<Option<Cluster>> = OnceLock::new();
 
 fn patterned(launch: Launch) -> Launch {
-    launch.env("FLOTTE_CLUSTER__DEVICE_TOPICS", PATTERNS)
+    launch.device_topics(PATTERNS)
+}
+
+/// Three nodes without patterns, which may get some.
+fn unpatterned() -> Cluster {
+    Cluster::start_with(|launch| steady(launch).unfinished())
 }
 
 /// A cluster with this many nodes and replicas of each session group.

@@ -67,8 +67,7 @@ fn a_bad_pattern_is_refused_with_the_reason_and_changes_nothing() {
         let kept = BTreeMap::from([(format!("{site}/7"), "x".to_owned())]);
         expect_replay(&mut client, &format!("{site}/+"), 1, &kept).await;
     });
-    let launch =
-        Launch::new("overlap").env("FLOTTE_CLUSTER__DEVICE_TOPICS", "a/{client},{client}/b");
+    let launch = Launch::new("overlap").device_topics("a/{client},{client}/b");
     let (code, said) = launch.run_to_end(super::PATIENCE);
     assert!(
         code == Some(64) && said.contains("also fit `a/{client}`"),
@@ -78,7 +77,7 @@ fn a_bad_pattern_is_refused_with_the_reason_and_changes_nothing() {
 
 #[test]
 fn a_pattern_is_added_under_load_and_the_routes_go() {
-    let cluster = Cluster::start_steady();
+    let cluster = super::unpatterned();
     let node = cluster.nodes[2].admin();
     block_on(async {
         let mut owner = device(cluster.mqtt(0), "d").await;
@@ -117,7 +116,7 @@ fn a_pattern_is_added_under_load_and_the_routes_go() {
 /// Either the pattern or the message is first. In both cases the last message stays.
 #[test]
 fn retained_messages_that_race_with_a_new_pattern_are_not_hidden() {
-    let cluster = Cluster::start_steady();
+    let cluster = super::unpatterned();
     let node = cluster.nodes[0].admin();
     block_on(async {
         let mut sender = guest(cluster.mqtt(1)).await;
@@ -233,10 +232,10 @@ fn a_backup_moves_the_messages_into_patterns_other_groups_and_back() {
     let spread = cluster(2, 1, |launch| steady(patterned(launch)));
     // It has a pattern that overlaps one of the backup, and gets the others.
     let three = Launch::new("three")
-        .env("FLOTTE_CLUSTER__DEVICE_TOPICS", "s/fleet/{client}/state")
+        .device_topics("s/fleet/{client}/state")
         .env("FLOTTE_CLUSTER__SESSION_GROUPS", 3)
         .start();
-    let again = Launch::new("again").start();
+    let again = Launch::new("again").unfinished().start();
     block_on(async {
         let mut all = retain_fleet(plain.mqtt(), "s", 60).await;
         for (topic, bytes) in [("s/fleet/large/state", 600_000), ("s/other", 1)] {
@@ -278,9 +277,7 @@ fn a_backup_moves_the_messages_into_patterns_other_groups_and_back() {
 #[test]
 fn sparkplug_commands_may_be_device_topics() {
     let launch = Launch::new("sparkplug").env("FLOTTE_SPARKPLUG__AWARE", true);
-    let node = launch
-        .env("FLOTTE_CLUSTER__DEVICE_TOPICS", "spBv1.0/+/+/{client}/#")
-        .start();
+    let node = launch.device_topics("spBv1.0/+/+/{client}/#").start();
     block_on(async {
         let (mut edge, mut host) = (device(node.mqtt(), "e").await, guest(node.mqtt()).await);
         edge.subscribe("spBv1.0/g/NCMD/e", 1).await;
@@ -297,7 +294,7 @@ fn sparkplug_commands_may_be_device_topics() {
 
 #[test]
 fn the_doctor_suggests_a_pattern_while_the_meta_group_is_busy() {
-    let cluster = cluster(2, 1, steady);
+    let cluster = cluster(2, 1, |launch| steady(launch).unfinished());
     let node = cluster.nodes[0].admin();
     let suggested = move || {
         let mut all = items(node, "doctor").into_iter();

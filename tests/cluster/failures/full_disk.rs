@@ -165,7 +165,7 @@ fn device_topics_on_a_full_disk_take_what_needs_no_room() {
     block_on(async {
         let node = Launch::new("full")
             .data_dir(&volume.data())
-            .env("FLOTTE_CLUSTER__DEVICE_TOPICS", "fleet/{client}/#")
+            .device_topics("fleet/{client}/#")
             .start();
         let mut device = reconnect(node.mqtt(), Version::V5, durable(Version::V5, "d")).await;
         device.subscribe("fleet/d/cmd", 1).await;

@@ -1,11 +1,14 @@
 //! One session group has no majority, and the others work. A publish to that group times out.
 
+use std::convert::identity;
 use std::time::{Duration, Instant};
 
 use flotte_tests::broker::START_LIMIT;
 use flotte_tests::cluster::steady;
 use flotte_tests::run::until_blocking;
-use flotte_tests::{Client, Cluster, Publish, Version, admin, block_on, connect, fresh, publish};
+use flotte_tests::{
+    Client, Cluster, Launch, Publish, Version, admin, block_on, connect, fresh, publish,
+};
 
 use crate::common::durable;
 
@@ -36,14 +39,17 @@ fn homes(cluster: &Cluster) -> Option<Vec<(u32, usize)>> {
     groups["items"].as_array()?.iter().map(home).collect()
 }
 
+fn patterned(launch: Launch) -> Launch {
+    launch.device_topics("fleet/{client}")
+}
+
 /// Returns a cluster and two publishers at one node. The topic "lost" goes to a group whose node is killed, and "busy" to another.
-/// The last result is a device topic of the lost group.
-async fn lose_a_group() -> (Cluster, Client, Client, String) {
+/// The last result is a device topic of the lost group, if `adjust` is [`patterned`].
+async fn lose_a_group(adjust: fn(Launch) -> Launch) -> (Cluster, Client, Client, String) {
     let mut cluster = Cluster::start_with(|launch| {
-        steady(launch)
+        steady(adjust(launch))
             .env("FLOTTE_CLUSTER__REPLICATION_FACTOR", 1)
             .env("FLOTTE_CLUSTER__SESSION_GROUPS", GROUPS)
-            .env("FLOTTE_CLUSTER__DEVICE_TOPICS", "fleet/{client}")
             .env("FLOTTE_MQTT__PUBLISH_TIMEOUT_MS", TIMEOUT.as_millis())
     });
     let here = cluster.leader();
@@ -74,7 +80,7 @@ async fn lose_a_group() -> (Cluster, Client, Client, String) {
 #[test]
 fn publish_to_a_lost_group_times_out_while_its_client_goes_on_publishing() {
     block_on(async {
-        let (_cluster, mut publisher, ..) = lose_a_group().await;
+        let (_cluster, mut publisher, ..) = lose_a_group(identity).await;
         publisher.send(publish("lost").qos1(1)).await;
         publisher.patience = Duration::from_millis(10);
         let (began, mut ids) = (Instant::now(), 2..publisher.server_receive_maximum());
@@ -98,23 +104,25 @@ fn publish_to_a_lost_group_times_out_while_its_client_goes_on_publishing() {
 
 #[test]
 fn publish_to_a_lost_group_times_out_while_another_group_has_a_backlog() {
-    times_out_beside_a_backlog(|_| publish("lost").qos1(1));
+    times_out_beside_a_backlog(identity, |_| publish("lost").qos1(1));
 }
 
 #[test]
 fn retained_message_of_a_lost_group_times_out_while_another_group_has_a_backlog() {
-    times_out_beside_a_backlog(|topic| publish(topic).qos1(1).retain().payload("online"));
+    times_out_beside_a_backlog(patterned, |topic| {
+        publish(topic).qos1(1).retain().payload("online")
+    });
 }
 
 #[test]
 fn retained_qos_0_message_of_a_lost_group_times_out() {
-    times_out_beside_a_backlog(|topic| publish(topic).retain().payload("online"));
+    times_out_beside_a_backlog(patterned, |topic| publish(topic).retain().payload("online"));
 }
 
 #[test]
 fn qos_0_messages_for_a_lost_group_do_not_hold_up_their_publisher() {
     block_on(async {
-        let (_cluster, mut publisher, _, topic) = lose_a_group().await;
+        let (_cluster, mut publisher, _, topic) = lose_a_group(patterned).await;
         let message = publish(&topic).payload(vec![7; 32 << 10]);
         let flood = async {
             for _ in 0..128 {
@@ -129,9 +137,9 @@ fn qos_0_messages_for_a_lost_group_do_not_hold_up_their_publisher() {
 }
 
 /// `stuck` gets a device topic of the lost group.
-fn times_out_beside_a_backlog(stuck: fn(&str) -> Publish) {
+fn times_out_beside_a_backlog(adjust: fn(Launch) -> Launch, stuck: fn(&str) -> Publish) {
     block_on(async {
-        let (_cluster, mut publisher, mut other, topic) = lose_a_group().await;
+        let (_cluster, mut publisher, mut other, topic) = lose_a_group(adjust).await;
         let message = publish("busy").payload(vec![7; 32 << 10]);
         let flood = async {
             for id in (1..=u16::MAX).cycle() {

@@ -58,7 +58,7 @@ fn many_devices_pause_nobody() {
 #[ignore = "repeats the test above: tests/run --long runs it"]
 fn many_devices_with_device_topics_pause_nobody() {
     let patterns = "fleet/{client}/cmd/#,fleet/{client}/status";
-    let scene = Scene::start(|launch| launch.env("FLOTTE_CLUSTER__DEVICE_TOPICS", patterns));
+    let scene = Scene::start(|launch| launch.device_topics(patterns));
     fleet(scene, "device topics");
 }
 

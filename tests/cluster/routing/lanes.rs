@@ -7,7 +7,8 @@ use std::ops::Range;
 use flotte_tests::cluster::{launches, steady};
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Broker, Cluster, Version, admin, block_on, connect, fresh, props, puback, publish, until,
+    Broker, Cluster, Launch, Version, admin, block_on, connect, fresh, props, puback, publish,
+    until,
 };
 use futures::future::join_all;
 use serde_json::Value;
@@ -18,6 +19,10 @@ use crate::routing::shared::{RECOVERY, part, take_what_is_there};
 
 /// The ids of this many devices are spread evenly over eight groups.
 pub const DEVICES: u64 = 24;
+
+fn laned(launch: Launch) -> Launch {
+    steady(launch).unfinished()
+}
 /// A report is the number `device * STEP + round`.
 const STEP: u64 = 1_000;
 
@@ -58,7 +63,7 @@ pub async fn lanes_of(node: SocketAddr, filter: &str, messages: u64, lanes: usiz
         let page = admin::json(node, "/api/v1/shares?limit=1000")?;
         let mut shares = page["items"].as_array()?.iter();
         let share = shares.find(|share| share["filter"] == filter)?;
-        let all = share["lanes"].as_array()?;
+        let all = share["lanes"].as_array().map_or(&[][..], Vec::as_slice);
         let each = |lane: &Value| lane["messages"].as_u64().expect("a number");
         let is_it = share["durable"] == true && share["messages"] == messages && all.len() == lanes;
         is_it.then(|| all.iter().map(each).collect())
@@ -76,7 +81,7 @@ fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 #[test]
 fn reports_spread_over_all_groups_and_keep_their_order_across_a_kill() {
     block_on(async {
-        let nodes = launches(5).into_iter().map(|launch| steady(launch).spawn());
+        let nodes = launches(5).into_iter().map(|launch| laned(launch).spawn());
         let mut cluster = Cluster {
             nodes: nodes.collect(),
         };
@@ -116,7 +121,7 @@ fn reports_spread_over_all_groups_and_keep_their_order_across_a_kill() {
 #[test]
 fn a_subscriber_after_the_end_of_a_queue_gets_all_later_messages_and_no_earlier_one() {
     block_on(async {
-        let cluster = Cluster::start_steady();
+        let cluster = Cluster::start_with(laned);
         let (nodes, filter) = (addresses(&cluster), "$share/g/reports");
         let mut first = come(nodes[0], "first").await;
         first.subscribe(filter, 1).await;
@@ -154,8 +159,9 @@ fn a_subscriber_after_the_end_of_a_queue_gets_all_later_messages_and_no_earlier_
 #[test]
 fn a_member_gets_distinct_and_lasting_packet_ids_within_its_receive_maximum() {
     const WINDOW: usize = 20;
-    on_shared(async |cluster| {
-        let (id, topic, nodes) = (fresh("d"), fresh("t"), addresses(cluster));
+    block_on(async {
+        let cluster = Cluster::start_with(laned);
+        let (id, topic, nodes) = (fresh("d"), fresh("t"), addresses(&cluster));
         let filter = format!("$share/g/{topic}");
         let mut member = come(nodes[0], &id).await;
         member.subscribe(&filter, 1).await;
@@ -187,7 +193,8 @@ fn a_member_gets_distinct_and_lasting_packet_ids_within_its_receive_maximum() {
 
 #[test]
 fn the_queue_of_a_member_that_takes_few_jobs_has_no_lanes() {
-    on_shared(async |cluster| {
+    block_on(async {
+        let cluster = Cluster::start_with(laned);
         let filter = format!("$share/g/{}", fresh("t"));
         let limits = props()
             .u16(prop::RECEIVE_MAXIMUM, 1)
@@ -198,5 +205,18 @@ fn the_queue_of_a_member_that_takes_few_jobs_has_no_lanes() {
         let mut other = come(cluster.mqtt(1), &fresh("d")).await;
         other.subscribe(&filter, 1).await;
         lanes_of(cluster.nodes[0].admin(), &filter, 0, 0).await;
+    });
+}
+
+#[test]
+fn by_default_a_queue_has_no_lanes_and_a_pattern_is_refused() {
+    on_shared(async |cluster| {
+        let (node, filter) = (cluster.nodes[0].admin(), format!("$share/g/{}", fresh("t")));
+        let mut member = come(cluster.mqtt(0), &fresh("d")).await;
+        member.subscribe(&filter, 1).await;
+        lanes_of(node, &filter, 0, 0).await;
+        let pattern = serde_json::json!({ "pattern": "fleet/{client}" });
+        let (code, said) = admin::post(node, "/api/v1/device-topics", &pattern).expect("an answer");
+        assert_eq!(code, 409, "{said}");
     });
 }

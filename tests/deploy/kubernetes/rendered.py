@@ -289,12 +289,6 @@ class Chart(unittest.TestCase):
         ):
             self.assertEqual(config(render(values))["cluster"].get("session_groups"), groups, values)
 
-    def test_device_topics_are_in_the_configuration_only_if_there_are_some(self):
-        patterns = ["fleet/{client}/cmd/#", "+/{client}/status"]
-        objects = render({"deviceTopics": patterns})
-        self.assertEqual(config(objects)["cluster"]["device_topics"], patterns)
-        self.assertNotIn("device_topics", config(render({"deviceTopics": None}))["cluster"])
-
     def test_scaling_never_deletes_a_volume(self):
         policy = workload(RENDERED["everything"])["persistentVolumeClaimRetentionPolicy"]
         self.assertEqual(policy, {"whenDeleted": "Delete", "whenScaled": "Retain"})

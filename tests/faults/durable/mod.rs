@@ -83,8 +83,8 @@ pub enum Setting<'a> {
     Three,
     /// Most clients are at a node without a replica of their group.
     Seven,
-    /// Nine nodes in three zones, with repair and device topics.
-    Zones,
+    /// This many nodes in three zones, with repair.
+    Zones(u8),
     Single,
     /// Three nodes that start with this older binary and are then upgraded.
     UpgradedFrom(&'a Path),
@@ -96,7 +96,7 @@ impl Setting<'_> {
             Self::Single => 1,
             Self::Three | Self::UpgradedFrom(_) => 3,
             Self::Seven => 7,
-            Self::Zones => 9,
+            Self::Zones(nodes) => nodes,
         }
     }
 }
@@ -120,7 +120,7 @@ pub async fn run(seed: u64, length: Length, setting: Setting<'_>) {
     let mut run = Run::start(seed, length, setting).await;
     let mut rng = StdRng::seed_from_u64(seed);
     run.invite(&RECEIVERS, &mut rng).await;
-    if matches!(setting, Setting::Zones) {
+    if matches!(setting, Setting::Zones(_)) {
         run.invite(&[(ADDRESSEE, Role::Addressee, V5)], &mut rng)
             .await;
     }
@@ -152,7 +152,7 @@ pub async fn run(seed: u64, length: Length, setting: Setting<'_>) {
     }
     let situations = match (length, setting) {
         // They take longer than this run may, and the other runs have them.
-        (Length::Short, Setting::Zones) => Vec::new(),
+        (Length::Short, Setting::Zones(_)) => Vec::new(),
         _ => run.await_situations().await,
     };
     run.world.order(|orders| orders.load = false);
@@ -176,12 +176,12 @@ impl<'a> Run<'a> {
         let rules = fresh_dir("rules").join("rules.toml");
         std::fs::write(&rules, ALLOW_ALL).expect("the file can be written");
         let disks = match (length, setting) {
-            (Length::Short, Setting::Zones) => Disks::Shared,
+            (Length::Short, Setting::Zones(_)) => Disks::Shared,
             _ => Disks::Ext4,
         };
         let mut arena = Arena::start(setting.nodes(), disks, |node, launch| {
             let launch = match setting {
-                Setting::Zones => zones::launch(node, launch),
+                Setting::Zones(_) => zones::launch(node, launch),
                 _ => launch,
             };
             let launch = launch
@@ -205,7 +205,7 @@ impl<'a> Run<'a> {
         }
         // Debug builds on a busy machine have to keep up, and so have many nodes on two cores.
         let tick = match (length, setting) {
-            (Length::Short, _) | (_, Setting::Seven | Setting::Zones) => 3 * TICK,
+            (Length::Short, _) | (_, Setting::Seven | Setting::Zones(_)) => 3 * TICK,
             (Length::Long, _) => TICK,
         };
         Self {

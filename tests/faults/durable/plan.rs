@@ -123,7 +123,7 @@ fn faults(seed: u64, length: Length, setting: Setting<'_>, possible: Possible) -
             faults.extend(steps.map(|step| One(Step { node: 1, ..step })));
             faults.push(Rules);
         }
-        (Setting::Zones, Length::Short) => {}
+        (Setting::Zones(_), Length::Short) => {}
         (_, Length::Short) => {
             faults.extend(steps.filter(|step| step.kind == Kind::PauseLong).map(One));
             faults.extend([KillsInTurn, Outage(PowerCut, all)]);
@@ -141,7 +141,7 @@ fn faults(seed: u64, length: Length, setting: Setting<'_>, possible: Possible) -
     if matches!(setting, Setting::UpgradedFrom(_)) {
         faults.extend([Downgrade; 2]);
     }
-    if matches!(setting, Setting::Zones) {
+    if matches!(setting, Setting::Zones(_)) {
         let rounds = if length == Length::Long { 3 } else { 1 };
         faults.extend([Repair].repeat(rounds));
         faults.extend([ZoneCut].repeat(if possible.cuts { rounds } else { 0 }));

@@ -137,6 +137,7 @@ enum Command {
         command: Option<RetainedCommand>,
     },
     /// The patterns of the topics that live in the session group of their device.
+    #[command(hide = true)]
     DeviceTopics {
         #[command(subcommand)]
         command: Option<device_topics::DeviceTopicsCommand>,

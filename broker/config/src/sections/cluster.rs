@@ -51,10 +51,6 @@ section! {
         /// The number of replicas of each session group. The value counts when the cluster is created; `flotte ctl reshape` changes
         /// it later.
         replication_factor: u8 = 3, in 1..=7;
-        /// The device topics of a new cluster: patterns such as `fleet/{client}/cmd/#`, in which one level is a client id. Their
-        /// retained messages, and the device's own subscriptions, live in its session group instead of on every node. A running
-        /// cluster gets more by `flotte ctl device-topics add`.
-        device_topics: Vec<String> = Vec::new();
         /// A node that is silent for this time is declared Down. Its lease to serve clients lasts three quarters of this time.
         node_down_after_ms: u32 = 2_000, in NODE_DOWN_AFTER_MS_MIN..=600_000;
         /// A node without a quorum disconnects its clients after this time.

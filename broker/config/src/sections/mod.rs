@@ -20,3 +20,4 @@ pub mod shared;
 pub mod sn;
 pub mod sparkplug;
 pub mod sys;
+pub mod unfinished;

@@ -41,10 +41,5 @@ section! {
         /// Few assignments change when members join or leave.
         /// "sticky": each node sends its clients' messages to one member until that member leaves. Nodes may share a member.
         strategy: Strategy = Strategy::RoundRobin;
-        /// Spread each new queue over all session groups, so that no node holds all of it. Each publisher's messages keep their
-        /// order. The limits of the queue and the window of a member apply to each group's part, called a lane.
-        /// A queue has no lanes on a single node, with "sticky", or if its first durable member takes fewer than 16 messages at a
-        /// time. Then one group keeps all messages, in the order of their arrival. Existing queues do not change.
-        lanes: bool = true;
     }
 }

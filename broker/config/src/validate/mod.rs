@@ -36,6 +36,17 @@ impl Checked<'_> {
         self.admin();
         self.otlp();
         self.bridges();
+        self.unfinished();
+    }
+
+    fn unfinished(&mut self) {
+        const KEY: &str = "unfinished.device_topics";
+        let config = &self.config.unfinished;
+        if let Err(why) = flotte_mqtt::topic::DeviceTopics::parse(&config.device_topics) {
+            self.refuse(KEY, &why);
+        } else if !config.enabled && !config.device_topics.is_empty() {
+            self.refuse(KEY, "device topics need `unfinished.enabled = true`");
+        }
     }
 
     fn authentication(&mut self) {
@@ -304,9 +315,6 @@ impl Checked<'_> {
         }
         if cluster.voters.is_multiple_of(2) {
             self.refuse("cluster.voters", "expected 3 or 5");
-        }
-        if let Err(why) = flotte_mqtt::topic::DeviceTopics::parse(&cluster.device_topics) {
-            self.refuse("cluster.device_topics", &why);
         }
         let finds_none = cluster.join.is_empty() && cluster.discover_dns.is_none();
         let only_joins = !cluster.may_found(&self.config.node.effective_name());

@@ -79,8 +79,6 @@ pub struct Router {
     permits: Permits,
     /// How the member of a shared subscription is chosen.
     strategy: Strategy,
-    /// `shared.lanes`.
-    has_lanes: bool,
     /// What an acknowledgement promises.
     durability: durability::Config,
     /// The shared subscriptions that this node publishes to. Before the map grows, entries that no publisher has cached are
@@ -129,7 +127,6 @@ impl Router {
             announcements: Mutex::default(),
             permits: Permits::default(),
             strategy: config.shared.strategy,
-            has_lanes: config.shared.lanes,
             durability: config.durability.clone(),
             shares: Mutex::default(),
             consumers: Mutex::default(),

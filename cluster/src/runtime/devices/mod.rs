@@ -70,7 +70,7 @@ pub async fn maintain(node: Arc<Node>, life: Arc<Incarnation>) {
         if !(declared().topics().patterns().iter()).any(|one| one.as_str() == pattern) {
             warn!(
                 pattern,
-                "`cluster.device_topics` counts only when a cluster is founded, and this cluster lacks a pattern: \
+                "`unfinished.device_topics` counts only when a cluster is founded, and this cluster lacks a pattern: \
                  add it with `flotte ctl device-topics add`"
             );
         }

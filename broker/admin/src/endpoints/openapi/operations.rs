@@ -16,7 +16,7 @@ use flotte_api::page::{Page, PageQuery};
 use flotte_api::publish::{Publish, Published};
 use flotte_api::recovery::{Plan, Recover};
 use flotte_api::retained::{
-    DeviceTopic, RetainedAnswer, RetainedLevel, RetainedLevelsQuery, RetainedQuery, TopicQuery,
+    RetainedAnswer, RetainedLevel, RetainedLevelsQuery, RetainedQuery, TopicQuery,
 };
 use flotte_api::sessions::{PurgeQuery, Session, SessionsQuery};
 use flotte_api::sparkplug::{SparkplugEntity, SparkplugQuery};
@@ -226,13 +226,6 @@ fn messages(api: &mut Document) {
         .query::<RetainedLevelsQuery>()
         .ok::<Page<RetainedLevel>>()
         .errors(&[503]);
-    api.add("GET /device-topics", "listDeviceTopics", "The patterns")
-        .ok::<Page<DeviceTopic>>();
-    api.add("POST /device-topics", "addDeviceTopic", "Add a pattern")
-        .body::<DeviceTopic>()
-        .answer::<DeviceTopic>(201, "All nodes use the pattern")
-        .answer::<DeviceTopic>(200, "The cluster already had the pattern")
-        .errors(&[409, 503, 504]);
     api.add("GET /sparkplug", "listSparkplug", "Edge nodes and devices")
         .query::<SparkplugQuery>()
         .ok::<Page<SparkplugEntity>>();

@@ -140,8 +140,7 @@ fn show(plan: &Plan) -> String {
     let missing = numbers(missing.map(|group| group.id));
     if !missing.is_empty() {
         text += &format!(
-            "Lost: all sessions, queued messages and wills of groups {missing}, which have no replica on {node}. So are their \
-             retained messages of device topics.\n"
+            "Lost: all sessions, queued messages and wills of groups {missing}, which have no replica on {node}.\n"
         );
     }
     text += "May be lost: all that the cluster acknowledged after the last entry of a group. Delivered messages may come again.\n";

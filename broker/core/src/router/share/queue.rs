@@ -227,6 +227,9 @@ impl Router {
         let is_durable = session.stored().is_some();
         let is_stored = is_durable && (options.qos > QoS::AtMostOnce || self.queue.qos0);
         if !is_stored && self.cluster().share_keeper(filter).is_none() {
+            if self.cluster().feature_level() < FeatureLevel::LANES {
+                return None;
+            }
             // Other nodes may still have the route to the lanes of a queue that has ended.
             let applied = self.cluster().meta_index();
             return Some(Box::pin(std::future::ready(Ok(Some(applied)))));
@@ -264,8 +267,7 @@ impl Router {
             return count;
         }
         // Each lane would choose its own sticky member.
-        let is_wanted = self.has_lanes && self.strategy != Strategy::Sticky;
-        if is_wanted && window >= LANES_WINDOW_MIN {
+        if self.strategy != Strategy::Sticky && window >= LANES_WINDOW_MIN {
             self.cluster().possible_lanes()
         } else {
             0
