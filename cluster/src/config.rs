@@ -52,8 +52,8 @@ pub struct Config {
     pub device_topics: Vec<String>,
     /// T: a node that is silent for this long is declared Down.
     pub node_down_after: Duration,
-    /// The replicas of a member that is Down for this long are made anew on other members.
-    pub replace_after: Duration,
+    /// The replicas of a member that is Down for this long are made anew on other members. `None` means never.
+    pub replace_after: Option<Duration>,
     /// A member that is Down for this long is removed. `None` means never.
     pub forget_after: Option<Duration>,
     /// Limits on retained messages, applied to the clients of this node.

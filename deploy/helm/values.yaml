@@ -11,7 +11,7 @@ zones:
   #   endpoints  an init container reads it from the endpoints of the headless Service
   #   auto       whichever fits the version of Kubernetes
   #   none       the chart names no zone
-  source: auto
+  source: none
 
 image:
   repository: flotte

@@ -15,6 +15,18 @@ use flotte_transport::NodeTls;
 /// The part of the memory mark for each durable session. One takes about 1 KiB, so a third of the mark stays free. Above the mark
 /// a node would refuse all clients, also those that it knows.
 const MARK_BYTES_PER_SESSION: u64 = 1_536;
+/// The limits of `[session]` whose keys are unset, if the memory has room for them.
+const UNSET: Usage = Usage {
+    sessions: 10_000_000,
+    bytes: 4 << 30,
+};
+const UNSET_OF_USER: Usage = Usage {
+    sessions: 5_000_000,
+    bytes: 2 << 30,
+};
+/// 0.3.0 allows this much with any memory, and an upgraded node must not refuse it.
+const SESSIONS_ROOM_MIN: u64 = 1_000_000;
+const USER_BYTES_ROOM_MIN: u64 = 128 << 20;
 
 fn discover(name: &DiscoverDns) -> Discover {
     match name {
@@ -55,7 +67,7 @@ pub(super) fn cluster_config(
         replication_factor: u32::from(cluster.replication_factor),
         device_topics: config.unfinished.device_topics.clone(),
         node_down_after: Duration::from_millis(u64::from(cluster.node_down_after_ms)),
-        replace_after: Duration::from_secs(cluster.replace_after_s),
+        replace_after: cluster.replace_after_s.map(Duration::from_secs),
         forget_after: cluster.forget_after_s.map(Duration::from_secs),
         retained: RetainedLimits {
             messages_max: config.retained.max_messages,
@@ -80,44 +92,36 @@ pub(super) fn cluster_config(
     }
 }
 
-/// The memory bounds only those limits that have their default values.
+/// The memory bounds only those limits whose keys are unset.
 fn storage_limits(session: &config::session::Config, mark: Option<u64>) -> StorageLimits {
-    let (all, user) = set_limits(session);
-    let (usual_all, usual_user) = set_limits(&config::session::Config::default());
-    let sessions = mark.map(|mark| mark / MARK_BYTES_PER_SESSION);
-    let sessions = sessions.filter(|_| all.sessions == usual_all.sessions);
-    let bytes = mark.map(|mark| mark / 8);
-    let bytes = bytes.filter(|_| all.bytes == usual_all.bytes);
-    // One user must not lock out all others.
-    let of_user = |room: Option<u64>| room.map_or(u64::MAX, |room| room / 4 * 3);
-    StorageLimits {
-        all,
-        user,
-        node_room: Usage {
-            sessions: sessions.unwrap_or(u64::MAX),
-            bytes: bytes.unwrap_or(u64::MAX),
-        },
-        node_room_of_user: Usage {
-            sessions: of_user(sessions.filter(|_| user.sessions == usual_user.sessions)),
-            bytes: of_user(bytes.filter(|_| user.bytes == usual_user.bytes)),
-        },
-    }
-}
-
-/// The limits for all clients and for one user, as the keys give them.
-fn set_limits(session: &config::session::Config) -> (Usage, Usage) {
-    let usage = |sessions: u32, bytes: Size| Usage {
-        sessions: sessions.into(),
-        bytes: bytes.value(),
+    let limit = |sessions: Option<u32>, bytes: Option<Size>, unset: Usage| Usage {
+        sessions: sessions.map_or(unset.sessions, u64::from),
+        bytes: bytes.map_or(unset.bytes, Size::value),
     };
-    let (sessions, bytes) = (
-        session.durable_max_per_user,
-        session.wills_max_bytes_per_user,
-    );
-    (
-        usage(session.durable_max, session.wills_max_bytes),
-        usage(sessions, bytes),
-    )
+    let room = |sessions: Option<u64>, bytes: Option<u64>| Usage {
+        sessions: sessions.unwrap_or(u64::MAX),
+        bytes: bytes.unwrap_or(u64::MAX),
+    };
+    let sessions = mark.filter(|_| session.durable_max.is_none());
+    let sessions = sessions.map(|mark| (mark / MARK_BYTES_PER_SESSION).max(SESSIONS_ROOM_MIN));
+    let bytes = mark.filter(|_| session.wills_max_bytes.is_none());
+    let bytes = bytes.map(|mark| mark / 8);
+    // One user must not lock out all others.
+    let user_sessions = sessions.filter(|_| session.durable_max_per_user.is_none());
+    let user_bytes = bytes.filter(|_| session.wills_max_bytes_per_user.is_none());
+    StorageLimits {
+        all: limit(session.durable_max, session.wills_max_bytes, UNSET),
+        user: limit(
+            session.durable_max_per_user,
+            session.wills_max_bytes_per_user,
+            UNSET_OF_USER,
+        ),
+        node_room: room(sessions, bytes),
+        node_room_of_user: room(
+            user_sessions.map(|all| all / 4 * 3),
+            user_bytes.map(|all| (all / 4 * 3).max(USER_BYTES_ROOM_MIN)),
+        ),
+    }
 }
 
 #[cfg(test)]
@@ -133,20 +137,31 @@ mod tests {
     #[test]
     fn room_for_sessions_grows_with_the_nodes_that_have_replicas() {
         let usual = config::session::Config::default();
-        assert_eq!(limits(&usual, 192, 12), (131_072, 98_304));
-        assert_eq!(limits(&usual, 192, 4), (393_216, 294_912));
+        assert_eq!(limits(&usual, 3_072, 12), (2_097_152, 1_572_864));
+        assert_eq!(limits(&usual, 3_072, 4), (6_291_456, 4_718_592));
         assert_eq!(limits(&usual, 65_536, 12), (10_000_000, 5_000_000));
+    }
+
+    #[test]
+    fn no_node_allows_less_than_0_3_0() {
+        let usual = config::session::Config::default();
+        for mark in [64 << 20, 192 << 20, 1 << 30, 64 << 30] {
+            let limits = storage_limits(&usual, Some(mark)).within(8, 8);
+            let (all, user) = (limits.all, limits.user);
+            assert!(all.sessions >= 1_000_000 && user.sessions >= 250_000);
+            assert!(all.bytes >= (mark / 8).min(512 << 20) && user.bytes >= 128 << 20);
+        }
     }
 
     #[test]
     fn a_set_limit_counts_whatever_the_memory() {
         let mut session = config::session::Config {
-            durable_max_per_user: 120_000,
+            durable_max_per_user: Some(5_000_000),
             ..Default::default()
         };
-        assert_eq!(limits(&session, 192, 12), (131_072, 120_000));
-        session.durable_max = 200_000;
-        assert_eq!(limits(&session, 192, 12), (200_000, 120_000));
+        assert_eq!(limits(&session, 192, 12), (1_000_000, 5_000_000));
+        session.durable_max = Some(10_000_000);
+        assert_eq!(limits(&session, 192, 12), (10_000_000, 5_000_000));
     }
 
     /// The pods of the chart have 4 GiB, so their mark is 3 GiB.

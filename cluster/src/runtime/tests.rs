@@ -90,7 +90,7 @@ fn config(dir: &std::path::Path) -> Config {
         device_topics: Vec::new(),
         replication_factor: 3,
         node_down_after: Duration::from_secs(2),
-        replace_after: Duration::from_secs(600),
+        replace_after: None,
         forget_after: None,
         rejoin: false,
         retained: RetainedLimits {

@@ -105,11 +105,11 @@ What follows from the values, as JSON. Every template reads it, so each one also
 {{- $snService := dict "type" "ClusterIP" "externalTrafficPolicy" "Local" "affinitySeconds" 86400 }}
 {{- $snService = mergeOverwrite $snService ($values.snService | default dict) }}
 
-{{- $zoneSource := ($values.zones | default dict).source | default "auto" }}
+{{- $zoneSource := ($values.zones | default dict).source | default "none" }}
 {{- if eq $zoneSource "auto" }}
   {{- $zoneSource = ternary "podLabel" "endpoints" (semverCompare ">=1.35.0-0" .Capabilities.KubeVersion.Version) }}
-  {{- /* The images before 0.3.0 know no zones, and would not start. */}}
-  {{- if regexMatch `^v?0\.[12](\.|$)` $values.image.tag }}
+  {{- /* The images before 0.4.0 know no zones, and would not start. */}}
+  {{- if regexMatch `^v?0\.[123](\.|$)` $values.image.tag }}
     {{- $zoneSource = "none" }}
   {{- end }}
 {{- end }}

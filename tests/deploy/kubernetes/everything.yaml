@@ -68,3 +68,4 @@ jobs: {podLabels: {a: b}, podAnnotations: {a: b}}
 podLabels: {a: b}
 podAnnotations: {a: b}
 serviceAccountName: broker
+zones: {source: auto}

@@ -259,7 +259,7 @@ class Chart(unittest.TestCase):
 
     def test_the_zone_comes_from_the_pod_or_the_endpoints_unless_the_user_or_the_image_forbids_it(self):
         def source(values, kubernetes):
-            objects = render(values, kubernetes=kubernetes)
+            objects = render({"zones": {"source": "auto"}} | values, kubernetes=kubernetes)
             pod = workload(objects)["template"]["spec"]
             searches = "initContainers" in pod
             self.assertEqual([("Role", "flotte-zone") in objects, "serviceAccountName" in pod], [searches] * 2)
@@ -268,15 +268,17 @@ class Chart(unittest.TestCase):
             return "endpoints" * searches + "podLabel" * has_label
 
         for values, kubernetes, expected in (
-            ({"zones": None}, "v1.34.9-eks-1", "endpoints"),
+            ({"zones": None}, "1.36.0", ""),
+            ({"zones": {}}, "1.36.0", ""),
+            ({}, "v1.34.9-eks-1", "endpoints"),
             ({}, "v1.35.0-gke.1", "podLabel"),
             ({"zones": {"source": "endpoints"}}, "1.36.0", "endpoints"),
-            ({"image": {"tag": "0.2.0"}}, "1.36.0", ""),
+            ({"image": {"tag": "0.3.0"}}, "1.36.0", ""),
             ({"extraConfig": "node.zone = 'mine'"}, "1.34.0", ""),
             ({"extraEnv": [{"name": "FLOTTE_NODE__ZONE", "value": "mine"}]}, "1.36.0", ""),
         ):
             self.assertEqual(source(values, kubernetes), expected, values)
-        objects = render({"serviceAccountName": "mine"})
+        objects = render({"serviceAccountName": "mine", "zones": {"source": "endpoints"}})
         self.assertEqual([one["name"] for one in objects["RoleBinding", "flotte-zone"]["subjects"]], ["mine"])
         self.assertNotIn(("ServiceAccount", "flotte-zone"), objects)
 

@@ -55,22 +55,22 @@ section! {
         /// connected (0x85; 3.x: 2), and gets a new session afterwards. Clients without a user name own no identifier. With
         /// false, any user can take over the connection and session of any other user.
         belongs_to_user: bool = true;
-        /// The maximum number of durable sessions in the cluster. Further sessions are rejected (0x97; 3.x: 3). With the default
-        /// value, a node stores at most one for each 1.5 KiB of the `limits.memory_high_water` with which it starts.
-        durable_max: u32 = 10_000_000, in 1..=100_000_000;
-        /// Like `durable_max`, but per user. All clients without a user name count as one user. With both default values, one
-        /// user gets at most three quarters of what the memory allows.
-        durable_max_per_user: u32 = 5_000_000, in 1..=100_000_000;
+        /// The maximum number of durable sessions in the cluster. Further sessions are rejected (0x97; 3.x: 3). Unset: one for each
+        /// 1.5 KiB of the `limits.memory_high_water` with which the node starts, from 1 million to 10 million.
+        durable_max: Option<u32> = None, in 1..=100_000_000;
+        /// Like `durable_max`, but per user. All clients without a user name count as one user. Unset: 5 million, and at most three
+        /// quarters of what the memory allows if `durable_max` is unset, too.
+        durable_max_per_user: Option<u32> = None, in 1..=100_000_000;
         /// The maximum size of a will, including topic and properties. A client with a larger will is rejected (0x97; 3.x: 3).
         /// The default fits every 3.x will.
         will_max_bytes: Size = Size::kib(132), in 64..=1_048_576;
         /// The maximum total size of wills and client identifiers in the cluster; each client counts about 60 extra bytes. Above
-        /// the limit, clients with a will or a durable session are rejected (0x97; 3.x: 3). With the default value, a node stores at
-        /// most an eighth of the `limits.memory_high_water` with which it starts.
-        wills_max_bytes: Size = Size::mib(4_096), in 1_024..=1_099_511_627_776;
-        /// Like `wills_max_bytes`, but per user. With both default values, one user gets at most three quarters of what the memory
-        /// allows.
-        wills_max_bytes_per_user: Size = Size::mib(2_048), in 1_024..=1_099_511_627_776;
+        /// the limit, clients with a will or a durable session are rejected (0x97; 3.x: 3). Unset: an eighth of the
+        /// `limits.memory_high_water` with which the node starts, and at most 4 GiB.
+        wills_max_bytes: Option<Size> = None, in 1_024..=1_099_511_627_776;
+        /// Like `wills_max_bytes`, but per user. Unset: 2 GiB. If `wills_max_bytes` is unset, too, at most three quarters of what the
+        /// memory allows, but at least 128 MiB.
+        wills_max_bytes_per_user: Option<Size> = None, in 1_024..=1_099_511_627_776;
     }
 }
 

@@ -77,7 +77,7 @@ fn move_replicas(node: &Node) {
         node.id,
         &node.meta.read(),
         now_ms,
-        node.config.replace_after,
+        node.config.replace_after.unwrap_or(Duration::MAX),
     );
     for moved in moves {
         let line = LogKey::Moves(moved.group, moved.to.clone());

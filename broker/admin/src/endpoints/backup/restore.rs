@@ -253,27 +253,26 @@ fn exceeded_room(backup: &Contents, context: &Context) -> Option<String> {
     ))
 }
 
-/// Describes the memory for durable sessions, if that lowers a limit below what the backup needs.
+/// Describes a limit on durable sessions whose key is unset, if the backup needs more.
 fn exceeded_sessions(backup: &Contents, config: &Config, storage: StorageLimits) -> Option<String> {
     let session = &config.session;
     let all = [
         (
-            "",
+            "session.durable_max",
             session.durable_max,
             storage.all.sessions,
             backup.items.sessions,
         ),
         (
-            " of one user",
+            "session.durable_max_per_user",
             session.durable_max_per_user,
             storage.user.sessions,
             backup.user_sessions_max,
         ),
     ];
-    all.into_iter().find_map(|(whose, max, room, needed)| {
-        (room < needed && room < u64::from(max)).then(|| {
-            format!("`limits.memory_high_water` leaves room for {room} durable sessions{whose}, and the backup needs {needed}")
-        })
+    all.into_iter().find_map(|(key, set, room, needed)| {
+        (set.is_none() && room < needed)
+            .then(|| format!("`{key}` is {room} by default, and the backup needs {needed}"))
     })
 }
 
@@ -300,12 +299,12 @@ fn exceeded(backup: &Contents, config: &Config) -> Vec<String> {
         ),
         (
             "session.durable_max",
-            Some(session.durable_max.into()),
+            session.durable_max.map(u64::from),
             backup.items.sessions,
         ),
         (
             "session.durable_max_per_user",
-            Some(session.durable_max_per_user.into()),
+            session.durable_max_per_user.map(u64::from),
             backup.user_sessions_max,
         ),
         (
