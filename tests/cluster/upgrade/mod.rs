@@ -1,7 +1,7 @@
 //! Upgrades from earlier releases: what they stored opens without loss, and their clusters can be upgraded node by node under load.
 
 mod from_0_1_0;
-mod from_0_2_0;
+mod from_0_2_0_on;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,9 +1,9 @@
-//! Upgrades from 0.2.0, which stores durable sessions, wills, retained messages, shared queues and bans.
+//! Upgrades from 0.2.0 and later releases, which store durable sessions, wills, retained messages, shared queues and bans.
 //!
 //! The fixtures hold what [`fill`] stores. This command wrote them:
 //!
 //! ```text
-//! FLOTTE_FIXTURES=$PWD/tests/cluster/upgrade cargo test -p flotte-tests --test cluster -- --ignored what_0_2_0_writes
+//! FLOTTE_FIXTURES=$PWD/tests/cluster/upgrade cargo test -p flotte-tests --test cluster -- --ignored what_the_releases_write
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -24,56 +24,88 @@ use crate::backup::{come, come_back, guest, lasting, leave_session, restore, unt
 use crate::common::{numbers, publish_numbers, take};
 use crate::operations::rolling_restart::{restart_all, under_load};
 
-/// The data directories of three nodes, which were killed while two clients were connected.
-const DIRECTORIES: &str = "0.2.0.tar.gz";
-const BACKUP: &str = "0.2.0.backup";
-const FEATURE_LEVEL: u64 = 7;
+/// The releases, each with its feature level.
+const V0_2_0: (Release, u64) = (Release::V0_2_0, 7);
+const V0_3_0: (Release, u64) = (Release::V0_3_0, 8);
 const QUEUED: u64 = 5;
 
 #[test]
-fn data_directories_open_whole() {
-    directories_open_whole(&fixture(DIRECTORIES));
+fn data_directories_of_0_2_0_open_whole() {
+    directories_open_whole(&fixture("0.2.0.tar.gz"));
 }
 
 #[test]
-fn a_backup_is_restored_whole() {
-    backup_is_restored_whole(&fixture(BACKUP));
+fn data_directories_of_0_3_0_open_whole() {
+    directories_open_whole(&fixture("0.3.0.tar.gz"));
 }
 
-/// Writes the fixtures anew, into the folder that `FLOTTE_FIXTURES` names or a temporary one, and opens them.
+#[test]
+fn a_backup_of_0_2_0_is_restored_whole() {
+    backup_is_restored_whole(&fixture("0.2.0.backup"));
+}
+
+#[test]
+fn a_backup_of_0_3_0_is_restored_whole() {
+    backup_is_restored_whole(&fixture("0.3.0.backup"));
+}
+
 #[test]
 #[ignore = "builds 0.2.0: tests/run --long runs it"]
-fn what_0_2_0_writes_opens_whole() {
-    let Some(old) = Release::V0_2_0.binary_or_skip() else {
+fn what_the_releases_write_opens_whole_0_2_0() {
+    write_and_open(V0_2_0);
+}
+
+#[test]
+#[ignore = "builds 0.3.0: tests/run --long runs it"]
+fn what_the_releases_write_opens_whole_0_3_0() {
+    write_and_open(V0_3_0);
+}
+
+#[test]
+#[ignore = "builds 0.2.0: tests/run --long runs it"]
+fn a_rolling_upgrade_from_0_2_0_loses_nothing_and_nobody() {
+    upgrade_under_load(V0_2_0);
+}
+
+#[test]
+#[ignore = "builds 0.3.0: tests/run --long runs it"]
+fn a_rolling_upgrade_from_0_3_0_loses_nothing_and_nobody() {
+    upgrade_under_load(V0_3_0);
+}
+
+/// Writes the fixtures anew, into the folder that `FLOTTE_FIXTURES` names or a temporary one, and opens them. The archive holds the
+/// data directories of three nodes, which were killed while two clients were connected.
+fn write_and_open((release, level): (Release, u64)) {
+    let Some(old) = release.binary_or_skip() else {
         return;
     };
     let output = std::env::var_os("FLOTTE_FIXTURES");
     let output = output.map_or_else(|| fresh_dir("fixtures"), PathBuf::from);
+    let [directories, backup] =
+        ["tar.gz", "backup"].map(|kind| output.join(format!("{}.{kind}", release.0)));
     let dir = fresh_dir("written");
     let mut cluster = start_in(&dir, &old);
-    assert_eq!(feature_level(&cluster.nodes[0]), FEATURE_LEVEL);
+    assert_eq!(feature_level(&cluster.nodes[0]), level);
     block_on(async {
         let _connected = fill(&cluster).await;
         let url = format!("http://{}", cluster.nodes[0].admin());
         let mut ctl = Command::new(&old);
         ctl.args(["ctl", "--url", &url, "backup"]);
-        let written = ctl.arg(output.join(BACKUP)).status();
+        let written = ctl.arg(&backup).status();
         assert!(written.is_ok_and(|status| status.success()));
         cluster.nodes.iter_mut().for_each(Broker::kill9);
     });
     let mut tar = Command::new("tar");
-    tar.arg("-czf").arg(output.join(DIRECTORIES));
+    tar.arg("-czf").arg(&directories);
     tar.args(["--sparse", "--exclude=*.sock", "n1", "n2", "n3"]);
     let packed = tar.current_dir(&dir).status();
     assert!(packed.is_ok_and(|status| status.success()));
-    directories_open_whole(&output.join(DIRECTORIES));
-    backup_is_restored_whole(&output.join(BACKUP));
+    directories_open_whole(&directories);
+    backup_is_restored_whole(&backup);
 }
 
-#[test]
-#[ignore = "builds 0.2.0: tests/run --long runs it"]
-fn a_rolling_upgrade_loses_nothing_and_nobody() {
-    let Some(old) = Release::V0_2_0.binary_or_skip() else {
+fn upgrade_under_load((release, level): (Release, u64)) {
+    let Some(old) = release.binary_or_skip() else {
         return;
     };
     block_on(async {
@@ -81,6 +113,9 @@ fn a_rolling_upgrade_loses_nothing_and_nobody() {
         drop(fill(&cluster).await);
         let upgrade = async |cluster| restart_all(cluster, Broker::take_binary_under_test).await;
         let cluster = under_load(cluster, upgrade).await;
+        until_blocking(START_LIMIT, "a higher feature level", || {
+            (feature_level(&cluster.nodes[0]) > level).then_some(())
+        });
         holds_messages(&cluster).await;
         holds_bans_and_wills(&cluster).await;
     });
@@ -137,7 +172,7 @@ async fn fill(cluster: &Cluster) -> [Client; 2] {
 /// Asserts that the cluster serves what [`fill`] stored, and nothing twice.
 async fn holds_messages(cluster: &Cluster) {
     for node in &cluster.nodes {
-        assert!(feature_level(node) >= FEATURE_LEVEL);
+        assert!(feature_level(node) >= V0_2_0.1);
         let mut reader = guest(node).await;
         reader.subscribe("old/retained", 1).await;
         let retained = reader.take("stays").await;
