@@ -20,8 +20,6 @@ use crate::runtime::{FarUsage, Incarnation, far_groups, is_near_a_limit};
 const EPOCH_FRESH: Duration = Duration::from_millis(50);
 /// How long a CONNECT waits for the newest epoch.
 const EPOCH_WITHIN: Duration = Duration::from_millis(200);
-/// How long a CONNECT near a limit waits for the usage of the other groups.
-const USAGE_WITHIN: Duration = Duration::from_secs(1);
 
 /// What a node has found out for an Open.
 #[derive(Debug)]
@@ -152,11 +150,13 @@ impl Cluster {
         if groups.is_empty() || !node.remote.shares_calls() || !is_near_a_limit(node, life) {
             return None;
         }
+        // One lost group must not lock out the clients of the others.
+        let patience = node.config.node_down_after / 2;
         let asked = groups.into_iter().map(|group| async move {
             let ask = Ask::Usage(UsageAsked {
                 user: user.map(Into::into),
             });
-            let answer = timeout(USAGE_WITHIN, node.remote.ask_replica(group, 0, ask)).await;
+            let answer = timeout(patience, node.remote.ask_replica(group, 0, ask)).await;
             Some((group, answer.ok()??.usage?))
         });
         Some(join_all(asked).await.into_iter().flatten().collect())

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::common::ctl;
 
-/// Nine nodes start on a busy machine.
+/// Six nodes start on a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
 const ANY_ZONE: &str = "the loss of any one zone, or of any one node";
 
@@ -33,7 +33,7 @@ impl Dev {
         let console = dir.join("console");
         let file = File::create(&console).expect("a file");
         let line = format!(
-            "dev --nodes 9 --zones 3 --log-level warn --mqtt-port {port} --cluster-port {} --admin-port {} --data-dir",
+            "dev --nodes 6 --zones 3 --log-level warn --mqtt-port {port} --cluster-port {} --admin-port {} --data-dir",
             port + 1,
             port + 2
         );
@@ -111,23 +111,23 @@ fn a_zone_is_killed_and_brought_back_and_the_cluster_says_what_it_would_survive(
     dev.wait_printed("Type `kill a`");
     dev.wait_said(
         "status",
-        &[ANY_ZONE, "a (3 of 3 up), b (3 of 3 up), c (3 of 3 up)"],
+        &[ANY_ZONE, "a (2 of 2 up), b (2 of 2 up), c (2 of 2 up)"],
     );
     dev.wait_metrics([1.0, 1.0]);
     let status = admin::json(dev.admin, "/api/v1/status").expect("it answers");
-    assert_eq!(status["nodes"][8]["zone"], json!("c"), "{status}");
+    assert_eq!(status["nodes"][5]["zone"], json!("c"), "{status}");
 
     dev.enter("kill d");
     dev.wait_printed("there is no zone or node \"d\"");
     dev.enter("kill a");
-    for node in [1, 4, 7] {
+    for node in [1, 4] {
         dev.wait_printed(&format!("dev-{node} was killed"));
     }
     let critical = "the loss of zone b or c would cost a group its majority";
-    dev.wait_said("status", &["no loss of", "a (0 of 3 up)", critical]);
+    dev.wait_said("status", &["no loss of", "a (0 of 2 up)", critical]);
     dev.wait_said("doctor", &[critical]);
     dev.wait_metrics([0.0, 0.0]);
 
     dev.enter("start a");
-    dev.wait_said("status", &[ANY_ZONE, "a (3 of 3 up)"]);
+    dev.wait_said("status", &[ANY_ZONE, "a (2 of 2 up)"]);
 }

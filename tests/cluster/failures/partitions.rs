@@ -210,12 +210,12 @@ fn among_six_nodes_the_one_that_reaches_only_the_leader_goes_down() {
     others.sort_by_key(|number| state(*number).0);
     let lonely = others.remove(0);
     let before: Vec<_> = others.iter().map(|number| state(*number)).collect();
-    others.iter().for_each(|other| netns.cut(*other, lonely));
+    netns.cut_from(lonely, &others);
     until_blocking(Duration::from_secs(30), "it says why it waits", || {
         let (_, why) = netns.inside(lonely, || admin::get(netns::ADMIN_INSIDE, "/readyz"))?;
         why.contains("for a cut link").then_some(())
     });
-    others.iter().for_each(|other| netns.heal(*other));
+    netns.heal(lonely);
     assert!(wait_is_up(&netns, leader, lonely));
     assert!(others.iter().map(|number| state(*number)).eq(before));
 }

@@ -278,12 +278,17 @@ fn a_node_without_a_replica_holds_a_bridge_and_hands_it_over() {
 
 /// The clients come back all at once, before the cluster has declared their node Down. Each finds its session and its message.
 #[test]
-fn the_clients_of_a_dead_node_among_nine_are_back_without_a_refusal() {
+fn the_clients_of_a_dead_node_are_back_without_a_refusal() {
     let is_long = is_long();
-    let count = if is_long { 15_000 } else { 300 };
-    let mut cluster = start(9, |_, launch| if is_long { launch } else { steady(launch) });
+    let (nodes, count) = if is_long { (9, 15_000) } else { (6, 300) };
+    let mut cluster = start(
+        nodes,
+        |_, launch| if is_long { launch } else { steady(launch) },
+    );
     let dead = cluster.follower();
-    let left: Vec<SocketAddr> = (1..9).map(|step| cluster.mqtt((dead + step) % 9)).collect();
+    let left: Vec<SocketAddr> = (1..nodes)
+        .map(|step| cluster.mqtt((dead + step) % nodes))
+        .collect();
     block_on(async {
         let first = cluster.mqtt(dead);
         let subscribed = stream::iter(0..count).map(|number| async move {

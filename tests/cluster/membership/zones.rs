@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::leaders::groups_led;
 use crate::common::{ctl, durable, numbers, publish_numbers, reconnect, take};
+use crate::large::is_long;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -163,13 +164,14 @@ fn ask_to_leave(node: &Broker) {
 }
 
 #[test]
-fn nine_nodes_serve_all_sessions_after_the_loss_of_a_zone() {
-    let mut cluster = start(9, |at, launch| {
+fn all_sessions_are_served_after_the_loss_of_a_zone() {
+    let count = if is_long() { 9 } else { 6 };
+    let mut cluster = start(count, |at, launch| {
         let launch = launch.arg("--zone").arg(zone(at));
         launch.env("FLOTTE_CLUSTER__REPLACE_AFTER_S", 1)
     });
     let is_in_shape = |shape: &Shape| {
-        shape.is_done && shape.is_safe() && is_even((0..9).map(|node| shape.replicas(node)))
+        shape.is_done && shape.is_safe() && is_even((0..count).map(|node| shape.replicas(node)))
     };
     Shape::wait(&cluster.nodes[0], "the first shape", is_in_shape);
     let (said, code) = ctl(
@@ -194,7 +196,7 @@ fn nine_nodes_serve_all_sessions_after_the_loss_of_a_zone() {
         .iter()
         .for_each(|node| cluster.nodes[*node].restart());
     Shape::wait(&cluster.nodes[survivor], "even replicas", is_in_shape);
-    if std::env::var("FLOTTE_LONG").is_ok_and(|long| long == "1") {
+    if is_long() {
         until_blocking(LIMIT, "even leaders", || {
             let led: Option<Vec<usize>> = cluster.nodes.iter().map(groups_led).collect();
             led.filter(|led| led.iter().sum::<usize>() == 8 && led.iter().all(|count| *count <= 1))
@@ -256,7 +258,7 @@ fn the_replicas_of_a_dead_node_are_made_anew_and_it_may_return() {
 
 #[test]
 fn a_move_whose_target_dies_does_not_block_a_leave() {
-    let mut cluster = start(4, |_, launch| launch.down_after(Duration::from_secs(4)));
+    let mut cluster = start(4, |_, launch| steady(launch));
     let sessions = Sessions::store(&cluster.nodes[0]);
     // The target lacks two groups, and is the only place for them. It has no vote, so the meta group does not need it.
     let shape = Shape::wait(&cluster.nodes[0], "the first shape", |shape| shape.is_done);

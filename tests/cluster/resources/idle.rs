@@ -60,6 +60,7 @@ fn heartbeats_of_all_groups_share_frames() {
 
 /// The meta leader answers four renewals of each node in a second. Apart from that, it talks only to the voters.
 #[test]
+#[ignore = "starts nine nodes: tests/run --long runs it"]
 fn a_further_node_costs_the_busiest_one_only_its_renewals() {
     const NODES: usize = 9;
     let cluster = start(NODES, |_, launch| {
