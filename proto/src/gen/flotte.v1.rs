@@ -376,7 +376,7 @@ pub struct BackupShare {
     #[prost(message, optional, tag = "55")]
     pub lane: ::core::option::Option<ShareLane>,
 }
-/// The part of a shared subscription's queue that one session group keeps. From feature level 9 on.
+/// The part of a shared subscription's queue that one session group keeps. From feature level 10 on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShareLane {
     /// The groups from 1 to this number take messages.
@@ -639,7 +639,7 @@ pub struct Found {
     pub settings: ::core::option::Option<ClusterSettings>,
     #[prost(message, repeated, tag = "4")]
     pub placement: ::prost::alloc::vec::Vec<Placement>,
-    /// The patterns count only if all founders have feature level 9.
+    /// The patterns count only if all founders have feature level 10.
     #[prost(string, repeated, tag = "60")]
     pub device_topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -2225,7 +2225,7 @@ pub struct GroupWants {
     pub wants: i32,
     #[prost(uint64, tag = "2")]
     pub version: u64,
-    /// Since level 9, for a shared subscription: the number of its lanes. 0 = its home group takes all messages.
+    /// Since level 10, for a shared subscription: the number of its lanes. 0 = its home group takes all messages.
     #[prost(uint32, tag = "55")]
     pub lanes: u32,
 }
@@ -2400,23 +2400,23 @@ pub struct JoinShare {
     /// Since level 8: only unsettled messages count against the window, and their bytes are bounded, too.
     #[prost(bool, tag = "75")]
     pub counts_open: bool,
-    /// Since level 9: the number of lanes of the queue, if this command creates it.
+    /// Since level 10: the number of lanes of the queue, if this command creates it.
     #[prost(uint32, tag = "55")]
     pub lanes: u32,
-    /// Since level 9: the client has joined in the home group, and now joins this lane. The lane is created if needed.
+    /// Since level 10: the client has joined in the home group, and now joins this lane. The lane is created if needed.
     #[prost(message, optional, tag = "56")]
     pub lane: ::core::option::Option<ShareLane>,
     /// The number of packet ids that the member has for all lanes together. In a snapshot: for this lane, or 0 without lanes.
     #[prost(uint32, tag = "57")]
     pub ids: u32,
 }
-/// Asks the home group of a shared subscription what its lanes must be. Changes nothing. The reply is SetLane. From level 9 on.
+/// Asks the home group of a shared subscription what its lanes must be. Changes nothing. The reply is SetLane. From level 10 on.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AskLane {
     #[prost(bytes = "bytes", tag = "1")]
     pub share: ::prost::bytes::Bytes,
 }
-/// Brings a lane in line with its home group. The reply is SetLaneReply. From level 9 on.
+/// Brings a lane in line with its home group. The reply is SetLaneReply. From level 10 on.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SetLane {
     /// The name is always set. `lane`, the strategy and some durable members are set if the lane must exist.
@@ -2717,7 +2717,7 @@ pub struct QueueRecord {
     /// Since level 8.
     #[prost(message, repeated, tag = "90")]
     pub former: ::prost::alloc::vec::Vec<FormerMemberRecord>,
-    /// Since level 9.
+    /// Since level 10.
     #[prost(message, optional, tag = "55")]
     pub lane: ::core::option::Option<ShareLane>,
 }
@@ -3843,7 +3843,7 @@ pub struct GroupSummary {
     #[prost(message, optional, tag = "2")]
     pub usage: ::core::option::Option<Usage>,
 }
-/// Asks about the retained messages of device topics. Without `kind`, only for the usage. From feature level 9 on.
+/// Asks about the retained messages of device topics. Without `kind`, only for the usage. From feature level 10 on.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetainedAsked {
     #[prost(oneof = "retained_asked::Kind", tags = "1, 2, 3, 63")]

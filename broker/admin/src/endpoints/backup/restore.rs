@@ -346,7 +346,7 @@ mod tests {
             exceeded_sessions(&backup, &Config::default(), storage).unwrap_or_default()
         };
         assert_eq!(said(400, 300), "");
-        assert!(said(401, 1).contains("400 durable sessions, and the backup needs 401"));
-        assert!(said(400, 301).contains("300 durable sessions of one user"));
+        assert!(said(401, 1).contains("durable_max` is 400 by default, and the backup needs 401"));
+        assert!(said(400, 301).contains("durable_max_per_user` is 300 by default"));
     }
 }
