@@ -105,17 +105,6 @@ impl Launch {
         self.env(DOWN_AFTER_KEY, time.as_millis())
     }
 
-    /// Switches on the features that are not finished: lanes, and the commands for device topics.
-    pub fn unfinished(self) -> Self {
-        self.env("FLOTTE_UNFINISHED__ENABLED", true)
-    }
-
-    /// As [`Launch::unfinished`], and a new cluster has these patterns of device topics. Commas separate them.
-    pub fn device_topics(self, patterns: &str) -> Self {
-        let launch = self.unfinished();
-        launch.env("FLOTTE_UNFINISHED__DEVICE_TOPICS", patterns)
-    }
-
     pub fn bind(mut self, listener: &str, address: SocketAddr) -> Self {
         self.binds.insert(listener.to_owned(), address);
         self

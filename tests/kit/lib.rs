@@ -21,6 +21,7 @@ pub mod run;
 pub mod secret;
 pub mod skip;
 pub mod tls;
+mod unfinished;
 pub mod verify;
 pub mod wire;
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use flotte_tests::broker::fresh_dir;
 use flotte_tests::cluster::steady;
-use flotte_tests::{Broker, Client, Cluster, Launch, admin, block_on, fresh, publish};
+use flotte_tests::{Broker, Client, Launch, admin, block_on, fresh, publish};
 use serde_json::{Value, json};
 
 use super::{
