@@ -6,13 +6,13 @@ make them dial random addresses. So a walk written by hand also gets a success f
 
 import json
 import os
-import signal
 import subprocess
 import sys
 import tempfile
 import traceback
 from pathlib import Path
 
+import node_logs
 import requests
 import schemathesis
 from live_cluster import Failed, Processes, start_cluster, wait_for
@@ -146,7 +146,7 @@ class Contract:
         command += [f"--max-examples={EXAMPLES}", "--suppress-health-check=all", "--generation-deterministic"]
         done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=900)
         print(done.stdout[-(1_000 if done.returncode == 0 else 20_000) :], done.stderr)
-        assert done.returncode == 0
+        assert done.returncode == 0, f"Schemathesis has ended with {done.returncode}"
 
     def test_operations_on_nodes(self):
         api = self.api
@@ -165,7 +165,7 @@ class Contract:
         single("POST /cluster/join", 202, body={"address": self.nodes[0]["cluster"], "force": True})
 
     def test_answers_without_a_node(self):
-        self.processes.running["node-2"].send_signal(signal.SIGKILL)
+        self.processes.kill("node-2")
         for name in "status nodes groups overview listeners doctor clients top sessions subscriptions shares traces".split():
             self.api(f"GET /{name}")
 
@@ -176,20 +176,29 @@ class Contract:
 
 
 def main():
-    failed = 0
-    tests = [name for name in vars(Contract) if name.startswith("test_")]
+    results = []
+
+    def step(name, test, *arguments):
+        """Returns what the test returns, or None if it fails."""
+        try:
+            returned = test(*arguments)
+        # Schemathesis raises a group of failures that is no `Exception`.
+        except (Exception, BaseExceptionGroup) as error:
+            print(f"FAIL {name}: {type(error).__name__}: {error}\n{traceback.format_exc()}")
+            results.append(False)
+            return None
+        print("ok  ", name)
+        results.append(True)
+        return returned
+
     with tempfile.TemporaryDirectory(prefix="flotte-api.") as directory, Processes(directory) as processes:
-        contract = Contract(processes, sys.argv[1])
-        for name in tests:
-            try:
-                getattr(contract, name)()
-                print("ok  ", name)
-            # Schemathesis raises a group of failures that is no `Exception`.
-            except (Exception, BaseExceptionGroup):
-                failed += 1
-                print("FAIL", name, traceback.format_exc())
-    print(f"api: {len(tests) - failed} passed, {failed} failed")
-    return failed > 0
+        if contract := step("three nodes start", Contract, processes, sys.argv[1]):
+            for name in vars(Contract):
+                if name.startswith("test_"):
+                    step(name, getattr(contract, name))
+    results.append(node_logs.report())
+    print(f"api: {results.count(True)} passed, {results.count(False)} failed")
+    return not all(results)
 
 
 if __name__ == "__main__":

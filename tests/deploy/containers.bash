@@ -45,11 +45,14 @@ enter() {
     step "image from the static binary" env STORAGE_DRIVER=vfs "$root/deploy/image/build" \
         --binary "$static" --tag "$image" --source https://git.example/flotte || { finish "$name"; exit 1; }
 
-    local status=0
+    local status=0 log
     FLOTTE_WORKDIR="$workdir" FLOTTE_COUNTS="$passed $failed $skipped" timeout --kill-after=10 "${FLOTTE_CONTAINER_SECONDS:-170}" \
         unshare --net --mount --pid --fork --kill-child --mount-proc "$script" </dev/null || status=$?
     if ((status == 124 || status == 137)); then
-        echo "FAIL        $name took longer than ${FLOTTE_CONTAINER_SECONDS:-170} s"
+        echo "FAIL $name: it took longer than ${FLOTTE_CONTAINER_SECONDS:-170} s"
+        for log in "$workdir"/storage/vfs-containers/*/userdata/ctr.log; do
+            keep_log container "$log"
+        done
     fi
     exit "$status"
 }

@@ -3,6 +3,9 @@
 
 # shellcheck source=tests/tools.bash
 source "$(dirname "${BASH_SOURCE[0]}")/../tools.bash"
+# shellcheck source=tests/deploy/node_logs.bash
+source "$root/tests/deploy/node_logs.bash"
+export PYTHONPATH="$root/tests/runner"
 tools="$target/deploy-tools"
 mkdir -p "$tools"
 
@@ -26,7 +29,9 @@ step() {
         printf 'ok    %3ds  %s\n' "$((SECONDS - began))" "$name"
     else
         failed=$((failed + 1))
-        printf 'FAIL  %3ds  %s (exit %d)\n' "$((SECONDS - began))" "$name" "$status"
+        # A command with steps of its own names the one that failed.
+        printf 'FAIL %s (exit %d, %d s): %s\n' "$name" "$status" "$((SECONDS - began))" \
+            "$(grep -am1 '^FAIL ' "$log" || grep -am1 . "$log")"
         sed 's/^/      | /' "$log" | tail -n 60
     fi
     rm -f "$log"

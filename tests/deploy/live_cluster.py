@@ -4,13 +4,17 @@ import http.server
 import json
 import os
 import re
+import signal
 import subprocess
+import sys
 import threading
 import time
 import urllib.error
 import urllib.parse
 import urllib.request
 from pathlib import Path
+
+import node_logs
 
 PATIENCE_S = float(os.environ.get("FLOTTE_TEST_PATIENCE_S", "60"))
 # The job has no "flotte" in its name, and has characters that are special in a regular expression.
@@ -32,29 +36,41 @@ def wait_for(problems):
 
 
 class Processes:
-    """Runs processes in a directory, with their logs in it. Kills them at the end."""
+    """Runs processes in a directory, with their logs in it. Kills them at the end, and collects the logs."""
 
     def __init__(self, directory):
         self.directory = Path(directory)
-        self.running = {}
+        self.running, self.nodes = {}, set()
 
     def __enter__(self):
+        # A timeout sends SIGTERM. Clean up in that case, too.
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
         return self
 
     def __exit__(self, *_):
-        for process in self.running.values():
+        for name in self.running:
+            self.kill(name)
+            node_logs.collect(self.directory / f"{name}.log")
+
+    def kill(self, name):
+        process = self.running[name]
+        if name in self.nodes:
+            node_logs.stop(name, process)
+        else:
             process.kill()
-            process.wait()
+        process.wait()
 
     def run(self, *command, text=""):
-        done = subprocess.run(command, cwd=self.directory, input=text, capture_output=True, text=True, timeout=PATIENCE_S)
+        done = subprocess.run(
+            command, cwd=self.directory, env=node_logs.environment(), input=text, capture_output=True, text=True, timeout=PATIENCE_S
+        )
         if done.returncode != 0:
             raise Failed(f"{command}: {done.stderr}")
         return done.stdout
 
     def start(self, name, *command):
         with open(self.directory / f"{name}.log", "wb") as log:
-            self.running[name] = subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
+            self.running[name] = subprocess.Popen(command, cwd=self.directory, env=node_logs.environment(), stdout=log, stderr=log)
 
     def log(self, name):
         return (self.directory / f"{name}.log").read_text(encoding="utf-8")
@@ -126,6 +142,7 @@ def start_cluster(processes, flotte, namespace, size):
         name = f"{namespace}-{index}"
         binds = [f"--{port}-bind=127.0.0.1:0" for port in ("mqtt", "cluster", "admin")]
         processes.start(name, flotte, "serve", "--config=flotte.toml", f"--node-name={name}", f"--data-dir={name}", *binds, *join)
+        processes.nodes.add(name)
         nodes[name] = dict(pair.split("=") for pair in processes.logged(name, r"^ready (.*)\n").split())
         join = join or ["--join", nodes[name]["cluster"]]
     return nodes

@@ -12,6 +12,7 @@ import tempfile
 
 import live_cluster
 import monitoring_files
+import node_logs
 from live_cluster import JOB, Failed, Processes, Prometheus, wait_for
 
 BOARD = monitoring_files.dashboard()
@@ -95,8 +96,8 @@ def check(processes, prometheus):
     wait_for(lambda: wrong_numbers(prometheus, "other", {"Nodes serving": 1, "Clients": 1, "Received": 0}))
     wait_for(lambda: wrong_alerts(prometheus, set()))
 
-    processes.running["busy-2"].kill()
-    processes.running["other-0"].kill()
+    processes.kill("busy-2")
+    processes.kill("other-0")
     wait_for(lambda: wrong_numbers(prometheus, "", {"Nodes serving": 2, "Nodes down": 1}))
     expected = {
         ("FlotteNodeDown", "", ""),
@@ -108,13 +109,15 @@ def check(processes, prometheus):
 
 
 def main():
-    with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
-        try:
+    try:
+        with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
             check(processes, start(processes, *sys.argv[1:]))
-        except Failed as failure:
-            print(failure)
-            return 1
-    return 0
+    except Failed as failure:
+        print(f"FAIL queries and alerts: {failure}")
+        return 1
+    finally:
+        nodes_passed = node_logs.report()
+    return 0 if nodes_passed else 1
 
 
 if __name__ == "__main__":

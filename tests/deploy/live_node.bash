@@ -7,7 +7,7 @@ asked_node_starts() {
     mkdir -p "$workdir/live"
     printf 'secret\n' | "$flotte" passwd "$workdir/live/passwords" alice || return 1
     sed "s|/var/lib/flotte|$workdir/live/data|; s|/etc/flotte/|$workdir/live/|" deploy/systemd/flotte.toml >"$workdir/live/flotte.toml"
-    "$flotte" serve --config "$workdir/live/flotte.toml" --mqtt-bind 127.0.0.1:0 --cluster-bind 127.0.0.1:0 \
+    exec_node "$flotte" serve --config "$workdir/live/flotte.toml" --mqtt-bind 127.0.0.1:0 --cluster-bind 127.0.0.1:0 \
         --admin-bind 127.0.0.1:0 >"$workdir/live/log" 2>&1 &
     asked_pid=$!
     local tries
@@ -44,7 +44,7 @@ asked_unit_reloads() {
 }
 
 asked_node_ends() {
-    kill "$asked_pid" && wait "$asked_pid"
+    [[ -n "${asked_pid:-}" ]] && stop_node live "$asked_pid"
 }
 
 # asked BINARY
@@ -55,4 +55,6 @@ asked() {
         step "the unit's reload command works" asked_unit_reloads || true
     fi
     step "the node stops" asked_node_ends || true
+    collect_log live "$workdir/live/log"
+    check_nodes
 }

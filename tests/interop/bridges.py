@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 
+import node_logs
 from clients.base import Filter, Session
 from clients.paho_client import PahoClient
 from cluster import DOWN_AFTER_MS, START_SECONDS, Address, free_ports
@@ -93,12 +94,16 @@ def mosquitto(program, cluster, name, *more):
 def lone_node(cluster, name, keys):
     """Runs a node whose bridge has these keys, and yields its address."""
     address = Address("tcp", port=free_ports(1)[0])
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("FLOTTE_")}
+    environment = node_logs.environment()
     environment |= {f"FLOTTE_BRIDGE__UP__{key}": str(value) for key, value in keys.items()}
     environment["FLOTTE_CLUSTER__NODE_DOWN_AFTER_MS"] = str(DOWN_AFTER_MS)
     binds = [f"--mqtt-bind=127.0.0.1:{address.port}", "--cluster-bind=127.0.0.1:0", "--admin-bind=127.0.0.1:0"]
-    with running([cluster.flotte, "serve", "--data-dir", cluster.workdir / name, *binds], cluster.workdir / f"{name}-node.log", environment):
-        yield address
+    command = [cluster.flotte, "serve", "--data-dir", cluster.workdir / name, *binds]
+    with running(command, cluster.workdir / f"{name}-node.log", environment) as process:
+        try:
+            yield address
+        finally:
+            node_logs.stop(f"{name}-node", process)
 
 
 @contextlib.contextmanager
@@ -106,7 +111,7 @@ def running(command, log_path, environment=None):
     with open(log_path, "w", encoding="utf-8") as log:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
     try:
-        yield
+        yield process
     finally:
         process.kill()
         process.wait()

@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import os
 import pathlib
 import random
 import signal
@@ -14,6 +13,7 @@ import urllib.error
 import urllib.parse
 import urllib.request
 
+import node_logs
 from certificates import Certificates
 from harness import Failure, eventually, expect
 
@@ -105,8 +105,6 @@ class Cluster:
         ports = free_ports(NODES * (2 + len(PROTOCOLS)))
         each = len(ports) // NODES
         self.nodes = [Node(f"n{place + 1}", self.workdir, ports[place * each :][:each]) for place in range(NODES)]
-        # The variables of the tests would be unknown keys to the nodes.
-        self._environment = {key: value for key, value in os.environ.items() if not key.startswith("FLOTTE_")}
 
     def __enter__(self):
         try:
@@ -122,14 +120,17 @@ class Cluster:
 
     def __exit__(self, *_):
         for node in self.nodes:
-            if node.process and node.process.poll() is None:
-                node.process.kill()
+            if node.process:
+                node_logs.stop(node.name, node.process)
                 node.process.wait()
+        # The steps with bridges and with `flotte dev` have their logs here, too.
+        for log in (*self.workdir.glob("*.log"), *self.workdir.glob("dev/*.log")):
+            node_logs.collect(log)
         self._workdir.cleanup()
 
     def kill(self, node, killed):
         """Sends SIGKILL, calls `killed` at once, and returns when the other nodes have noticed."""
-        node.process.send_signal(signal.SIGKILL)
+        node_logs.stop(node.name, node.process)
         node.process.wait()
         killed()
         for other in self.nodes:
@@ -145,7 +146,7 @@ class Cluster:
     def stop(self):
         """Sends SIGTERM to all nodes and expects exit code 0."""
         for node in self.nodes:
-            node.process.terminate()
+            node_logs.stop(node.name, node.process, signal.SIGTERM)
         codes = [node.process.wait(STOP_SECONDS) for node in self.nodes]
         expect(codes == [0] * NODES, f"exit codes {codes}")
 
@@ -167,7 +168,7 @@ class Cluster:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env=self._environment,
+                env=node_logs.environment(),
             )
 
     def _wait_ready(self, node):

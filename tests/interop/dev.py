@@ -10,6 +10,7 @@ import subprocess
 import urllib.error
 import urllib.request
 
+import node_logs
 from cluster import DOWN_AFTER_MS, Address
 from harness import eventually, expect
 
@@ -60,31 +61,31 @@ class DevCluster:
         self.flotte = flotte
         self.workdir = workdir
         workdir.mkdir()
-        self._console = open(self.workdir / "console", "w", encoding="utf-8")
         mqtt, cluster, admin = free_bases(3)
         self.nodes = [
             Node(f"dev-{index + 1}", mqtt + index * PORT_STEP, admin + index * PORT_STEP) for index in range(NODES)
         ]
-        # The variables of the tests would be unknown keys to the nodes.
-        self._environment = {key: value for key, value in os.environ.items() if not key.startswith("FLOTTE_")}
+        self._environment = node_logs.environment()
         self._environment["FLOTTE_CLUSTER__NODE_DOWN_AFTER_MS"] = str(DOWN_AFTER_MS)
         ports = ["--mqtt-port", mqtt, "--cluster-port", cluster, "--admin-port", admin]
-        self._dev = self._start([flotte, "dev", "--nodes", NODES, "--data-dir", self.workdir / "data", *ports])
-        self._restarted = []
+        self._dev = self._start("dev", [flotte, "dev", "--nodes", NODES, "--data-dir", self.workdir / "data", *ports])
+        # The processes that the test has started, by name, and the names of those of `dev` that it has killed.
+        self._restarted, self._killed = {}, []
         # One entry for each time a node's /readyz returned 200 before the node accepted clients.
         self.early = []
 
-    def _start(self, command):
-        return subprocess.Popen(
-            [str(word) for word in command],
-            stdin=subprocess.DEVNULL,
-            stdout=self._console,
-            stderr=subprocess.STDOUT,
-            env=self._environment,
-        )
+    def _start(self, name, command):
+        with open(self.workdir / f"{name}.log", "ab") as log:
+            return subprocess.Popen(
+                [str(word) for word in command],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                env=self._environment,
+            )
 
     def console(self):
-        return (self.workdir / "console").read_text(encoding="utf-8", errors="replace")
+        return (self.workdir / "dev.log").read_text(encoding="utf-8", errors="replace")
 
     def wait_ready(self):
         """Waits until `dev` prints the PID of each node and all nodes are ready."""
@@ -105,10 +106,12 @@ class DevCluster:
 
     def kill(self, node):
         """Sends SIGKILL and returns when the other nodes have noticed."""
-        os.kill(node.pid, signal.SIGKILL)
-        for process in [process for process in self._restarted if process.pid == node.pid]:
+        if process := self._restarted.pop(node.name, None):
+            node_logs.stop(node.name, process)
             process.wait()
-            self._restarted.remove(process)
+        else:
+            os.kill(node.pid, signal.SIGKILL)
+            self._killed.append(node.name)
         node.pid = None
         others = [other for other in self.nodes if other is not node]
         eventually(
@@ -126,8 +129,8 @@ class DevCluster:
         marker = "to start it again: "
         lines = [line for line in self.console().splitlines() if marker in line and f"--node-name {node.name} " in line]
         expect(lines, f"`flotte dev` does not say how to start {node.name} again")
-        process = self._start(shlex.split(lines[-1].split(marker, 1)[1]))
-        self._restarted.append(process)
+        process = self._start(node.name, shlex.split(lines[-1].split(marker, 1)[1]))
+        self._restarted[node.name] = process
         node.pid = process.pid
         eventually(f"{node.name} is ready again", node.is_ready, START_SECONDS)
         if not node.takes_clients():
@@ -142,21 +145,18 @@ class DevCluster:
 
     def stop(self):
         """Sends SIGINT to `dev` and SIGTERM to the restarted nodes, and expects exit code 0."""
-        for process in self._restarted:
-            if process.poll() is None:
-                process.terminate()
-        if self._dev.poll() is None:
-            self._dev.send_signal(signal.SIGINT)
-        codes = [process.wait(30) for process in (self._dev, *self._restarted)]
+        for name, process in self._restarted.items():
+            node_logs.stop(name, process, signal.SIGTERM)
+        node_logs.stop("dev", self._dev, signal.SIGINT)
+        codes = [process.wait(30) for process in (self._dev, *self._restarted.values())]
         expect(codes == [0] * len(codes), f"exit codes {codes}")
 
     def close(self):
         """Leaves nothing behind, whatever has happened."""
-        for process in (self._dev, *self._restarted):
-            if process.poll() is None:
-                process.kill()
-                process.wait()
-        self._console.close()
+        for name, process in {"dev": self._dev, **self._restarted}.items():
+            node_logs.stop(name, process)
+            process.wait()
+        node_logs.check_dev(self.console(), self._killed)
 
 
 def free_bases(count):

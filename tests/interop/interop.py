@@ -11,6 +11,7 @@ import bridges
 import cli_steps
 import failover
 import mqtt_sn
+import node_logs
 import sparkplug
 from clients.paho_client import PahoClient
 from cluster import Cluster
@@ -39,6 +40,7 @@ def main():
                 print("\n".join(cluster.logs(40)))
     except Failure as error:
         table.check("three nodes and the clients start", expect, False, str(error))
+    table.check(node_logs.STEP, expect, not node_logs.problems, "\n".join(node_logs.problems))
     table.check("every client has a result in every step", lambda: expect(not table.missing(), table.missing()))
     print("\n".join(table.lines()))
     print(f"interop/clients: {table.passed} passed, {table.failed} failed, {table.skipped} skipped")

@@ -15,6 +15,7 @@ import time
 import urllib.request
 
 import namespaces
+import node_logs
 from clients.base import Filter, Session
 from clients.paho_client import PahoClient
 from cluster import START_SECONDS, Node, free_ports
@@ -385,14 +386,16 @@ class Gateway(contextlib.ExitStack):
 
     def _start(self, config):
         config.write_text(self._configuration(), encoding="utf-8")
-        # The variables of the tests would be unknown keys to the node.
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("FLOTTE_")}
+        environment = node_logs.environment()
         with open(self.node.log, "wb") as log:
             command = [self._flotte, "serve", "--config", config]
             self.node.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
+        self.callback(node_logs.collect, self.node.log)
         self.callback(self.node.process.wait)
         self.callback(self.node.process.kill)
         eventually("the gateway is ready", lambda: self.expect_running() or self.node.is_ready(), START_SECONDS)
+        # An earlier exit raises a failure, which one step expects.
+        self.callback(node_logs.stop, f"the gateway at {with_port(*self.address)}", self.node.process)
 
     def _configuration(self):
         node = self.node

@@ -56,7 +56,7 @@ class Table:
         with self._lock:
             self.passed += not complaint
             self.failed += bool(complaint)
-            text = f"FAIL {seconds:6.2f}s  {name}: {complaint}" if complaint else f"ok   {seconds:6.2f}s  {name}"
+            text = f"FAIL {name} ({seconds:.2f} s): {complaint}" if complaint else f"ok   {seconds:6.2f}s  {name}"
             print(text, flush=True)
 
     def missing(self):
@@ -83,5 +83,5 @@ def attempt(test, *arguments):
         test(*arguments)
     except (Failure, OSError, subprocess.SubprocessError, ValueError, LookupError, RuntimeError) as error:
         # Unexpected exceptions get a traceback.
-        complaint = str(error) if isinstance(error, Failure) else traceback.format_exc().rstrip()
+        complaint = str(error) if isinstance(error, Failure) else f"{type(error).__name__}: {error}\n{traceback.format_exc().rstrip()}"
     return time.monotonic() - began, complaint

@@ -2,9 +2,10 @@
 
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { copyFileSync, mkdirSync, mkdtempSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
+import { basename } from "node:path";
 
 import { eventually } from "./tools.mjs";
 
@@ -12,12 +13,27 @@ const workdir = mkdtempSync(`${tmpdir()}/flotte-page.`);
 // The variables of the tests would be unknown keys to the nodes.
 const env = Object.fromEntries(Object.entries(process.env).filter(([key]) => !key.startsWith("FLOTTE_")));
 const started = new Set();
+const ownExits = [];
 
 process.on("exit", () => {
     for (const node of started) node.process.kill("SIGKILL");
+    const folder = process.env.FLOTTE_NODE_LOGS;
+    if (folder) {
+        mkdirSync(folder, { recursive: true });
+        for (const node of started) copyFileSync(node.log, `${folder}/${node.name}.${basename(workdir)}.log`);
+    }
     rmSync(workdir, { recursive: true, force: true, maxRetries: 5 });
 });
 for (const signal of ["SIGINT", "SIGTERM"]) process.on(signal, () => process.exit(130));
+
+/** Kills all nodes. Returns a line for each panic, and for each node that has exited by itself. */
+export async function stopNodes() {
+    await Promise.all([...started].map((node) => node.kill()));
+    const panics = [...started].flatMap(({ name, log }) =>
+        (readFileSync(log, "utf-8").match(/^.* panicked at .*$/gm) ?? []).map((line) => `${name}: ${line}`),
+    );
+    return [...panics, ...ownExits];
+}
 
 export const flotte = (...words) =>
     execFileSync(process.env.FLOTTE_BIN, words, { cwd: workdir, env, encoding: "utf-8", stdio: "pipe" });
@@ -52,7 +68,7 @@ async function freePort() {
 
 class Node {
     static async create(name) {
-        const node = Object.assign(new Node(), { name });
+        const node = Object.assign(new Node(), { name, log: `${workdir}/${name}.log` });
         for (const port of ["admin", "cluster", "mqtt", "mqtts"]) node[port] = await freePort();
         node.url = `http://127.0.0.1:${node.admin}/`;
         return node;
@@ -63,18 +79,22 @@ class Node {
     }
 
     async start() {
-        const log = openSync(`${workdir}/${this.name}.log`, "a");
+        const log = openSync(this.log, "a");
         const words = ["serve", "--config", `${this.name}.toml`];
         this.process = spawn(process.env.FLOTTE_BIN, words, { cwd: workdir, env, stdio: ["ignore", log, log] });
+        const child = this.process;
+        this.exited = once(child, "exit").then(([code, signal]) => {
+            if (!child.killed || signal !== "SIGKILL") ownExits.push(`${this.name} has exited by itself with ${signal ?? code}`);
+        });
         started.add(this);
         await eventually(`${this.name} is ready`, async () => (await fetch(`${this.url}readyz`)).ok).catch((error) => {
-            throw new Error(`${error.message}:\n${readFileSync(`${workdir}/${this.name}.log`, "utf-8").slice(-2000)}`);
+            throw new Error(`${error.message}:\n${readFileSync(this.log, "utf-8").slice(-2000)}`);
         });
     }
 
     async kill() {
         this.process.kill("SIGKILL");
-        await once(this.process, "exit");
+        await this.exited;
     }
 
     async api(path, method = "GET", body = undefined) {

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 
 import { Tab, launch } from "./browser.mjs";
-import { startCluster } from "./cluster.mjs";
+import { startCluster, stopNodes } from "./cluster.mjs";
 import { startFleet } from "./fleet.mjs";
 import { steps as access } from "./steps/access.mjs";
 import { steps as actions } from "./steps/actions.mjs";
@@ -15,9 +15,24 @@ import { steps as keyboard } from "./steps/keyboard.mjs";
 import { steps as text } from "./steps/text.mjs";
 import { steps as views } from "./steps/views.mjs";
 
-const [browser, { nodes, tokens }] = await Promise.all([launch(), startCluster()]);
-await startFleet(nodes, 60);
 const results = { passed: 0, failed: 0 };
+const [browser, { nodes, tokens }] = await Promise.all([launch(), startCluster()]).catch(failToStart);
+await startFleet(nodes, 60).catch(failToStart);
+
+function failToStart(error) {
+    results.failed += 1;
+    console.log(`FAIL the browser, the nodes and their clients start\n${error.stack}`);
+    return finish();
+}
+
+async function finish() {
+    const [name, problems] = ["no node panics or exits by itself", await stopNodes()];
+    const ranSteps = results.passed > 0;
+    results[problems.length ? "failed" : "passed"] += 1;
+    console.log(problems.length ? `FAIL ${name}\n${problems.join("\n")}` : `ok   ${name}`);
+    console.log(`page: ${results.passed} passed, ${results.failed} failed`);
+    process.exit(results.failed || !ranSteps ? 1 : 0);
+}
 
 async function run([name, step]) {
     if (!name.includes(process.argv[2] ?? "")) return;
@@ -53,5 +68,4 @@ await Promise.all([worker(), worker(), worker()]);
 for (const step of Object.entries({ ...failures, ...(process.env.FLOTTE_LONG === "1" && crowd) })) await run(step);
 
 await browser.close();
-console.log(`page: ${results.passed} passed, ${results.failed} failed`);
-process.exit(results.failed || !results.passed ? 1 : 0);
+await finish();

@@ -19,6 +19,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import node_logs
+
 TIMEOUT_S = 60
 # The ports of the first node on the page. `flotte dev` adds 10,000 for each further node.
 PORT_FLAGS = {"--mqtt-port": 1883, "--cluster-port": 7883, "--admin-port": 8080}
@@ -35,16 +37,19 @@ class Reader:
         self.dev: subprocess.Popen[bytes] | None = None
         self.ports: dict[str, str] = {}
         self.first_pid = ""
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("FLOTTE_")}
+        self.killed: list[str] = []
+        self.environment = node_logs.environment()
         self.environment |= {"PATH": f"{folder / 'bin'}:{os.environ['PATH']}", "TMPDIR": str(folder)}
 
     def problem(self, command: str, shown: str) -> str | None:
         """Runs a command of the page. Returns how its result differs from the page, if it does."""
         code, output = self.start_cluster() if command == "flotte dev" else self.run(command)
         if code != (TIMED_OUT if " -W " in command else 0):
-            return f"exit code {code}:\n{output}"
+            return f"exit code {code}: {output}"
+        if command == "kill -9 PID":
+            self.killed.append("dev-1")
         if not matches(self.with_real_ports(shown), output):
-            return f"the page shows:\n{shown}\nthe command printed:\n{output}"
+            return f"the output differs from the page, which shows:\n{shown}\nthe command printed:\n{output}"
         return None
 
     def start_cluster(self) -> tuple[int, str]:
@@ -68,8 +73,12 @@ class Reader:
     def stop_cluster(self) -> None:
         """Presses Ctrl-C. `flotte dev` itself kills nodes that do not stop in time."""
         if self.dev:
-            self.dev.send_signal(signal.SIGINT)
+            node_logs.stop("dev", self.dev, signal.SIGINT)
             self.dev.wait()
+            log = self.folder / "dev.log"
+            node_logs.check_dev(log.read_text(errors="replace"), self.killed)
+            node_logs.collect(log)
+            self.dev, self.killed = None, []
 
     def run(self, command: str) -> tuple[int, str]:
         command = self.with_real_ports(command).replace("PID", self.first_pid)
@@ -138,15 +147,20 @@ def main() -> int:
             for command, shown in commands(page.read_text(encoding="utf-8"), folder):
                 if problem := reader.problem(command, shown):
                     # Each step builds on the one before.
-                    print(f"FAILED {command}: {problem}")
+                    print(f"FAIL {command}: {problem}")
                     failed = 1
                     break
                 print(f"ok     {command}", flush=True)
                 passed += 1
         finally:
             reader.stop_cluster()
+    if node_logs.report():
+        passed += 1
+    else:
+        failed += 1
     print(f"tutorial: {passed} passed, {failed} failed")
-    return 0 if passed and not failed else 1
+    # The last step alone proves nothing.
+    return 0 if passed > 1 and not failed else 1
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 import json
 import os
 import pathlib
+import re
 import subprocess
 import sys
 import unittest
@@ -70,4 +71,8 @@ def read_values(path):
 def main():
     """Runs the tests of the calling module. Fails if there are none."""
     result = unittest.main(exit=False, verbosity=2).result
+    for test, trace in result.failures + result.errors:
+        # The error is the first line of a traceback that is not indented.
+        error = re.search(r"^(?!Traceback)\S.*", trace, re.MULTILINE)
+        print(f"FAIL {test.id().removeprefix('__main__.')}: {error[0] if error else trace}")
     sys.exit(0 if result.wasSuccessful() and result.testsRun else 1)

@@ -17,6 +17,7 @@ import subprocess
 import threading
 import time
 
+import node_logs
 from helm import FLOTTE, NAMESPACE, run
 
 WORKDIR = pathlib.Path("/run/kubelet")
@@ -73,6 +74,8 @@ class Kubelet:
         self.claims = WORKDIR / f"claims-{next(numbers)}"
         # The zone label of the machine of each pod, by the pod's name.
         self.zones = {}
+        # The exit codes that a test expects of a node, by the pod's name.
+        self.expected_exits = {}
 
     def machine_of(self, pod):
         """Each pod has a machine of its own. This is what an endpoint says about it."""
@@ -113,6 +116,8 @@ class Pod:
         self.log.touch()
         self.context = self.spec["securityContext"]
         self.process, self.exits, self.projected = None, [], {}
+        # How many exits were ordered from inside the container.
+        self.ordered_exits = 0
         self.lock, self.stopping = threading.Lock(), threading.Event()
         self.supervisor = threading.Thread(target=self.supervise, daemon=True)
         link = self.network
@@ -201,6 +206,9 @@ class Pod:
 
     def execute(self, *command):
         """Returns the exit code, stdout and stderr of a command in the container."""
+        # The hook for scaling restarts a node that has left in this way.
+        if {"drain", "--stop"} <= set(command):
+            self.ordered_exits += 1
         process = self.spawn(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         output = process.communicate()
         return process.returncode, *output
@@ -214,8 +222,18 @@ class Pod:
                     return
                 self.process = self.spawn(["/flotte", *self.container["args"]], stdout=log, stderr=log)
             self.exits.append(self.process.wait())
+            self.check_exit(self.exits[-1])
             if self.spec.get("restartPolicy") == "Never" or self.stopping.wait(0.2):
                 return
+
+    def check_exit(self, code):
+        """Hooks and clients end by themselves. A node does so only on an order, or if the test expects it."""
+        if self.container["args"][0] != "serve" or self.stopping.is_set():
+            return
+        if code == 0 and self.ordered_exits:
+            self.ordered_exits -= 1
+        elif code not in self.kubelet.expected_exits.get(self.name, ()):
+            node_logs.exited(self.name, code)
 
     def stop(self, how=signal.SIGTERM):
         with self.lock:

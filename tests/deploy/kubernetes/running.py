@@ -12,6 +12,7 @@ import subprocess
 import unittest
 
 import kubelet
+import node_logs
 from api_server import ApiServer
 from helm import FLOTTE, Failed, main, render, run
 from kubelet import HOST, WORKDIR, files_of, until
@@ -36,7 +37,16 @@ class Case(unittest.TestCase):
     def setUp(self):
         self.release = Release()
         self.addCleanup(shutil.rmtree, self.release.kubelet.claims, ignore_errors=True)
+        self.addCleanup(self.check_nodes)
         self.addCleanup(self.release.close)
+
+    def check_nodes(self):
+        for pod in self.release.kubelet.all_pods:
+            node_logs.collect(pod.log, pod.name)
+        problems = "\n".join(node_logs.problems)
+        node_logs.problems.clear()
+        if problems:
+            self.fail(problems)
 
     def run(self, result=None):
         before = len(result.failures + result.errors)
@@ -125,9 +135,11 @@ class Short(Case):
             bind = "{HOST}:8883"
             tls = {{ cert = "server.pem", key = "server.key", client_ca = "ca.pem", client_cert = "required" }}
         """)
-        remote = subprocess.Popen([FLOTTE, "serve", "--config=flotte.toml"], cwd=workdir, env={}, stdout=subprocess.DEVNULL)
+        with open(workdir / "remote.log", "wb") as log:
+            remote = subprocess.Popen([FLOTTE, "serve", "--config=flotte.toml"], cwd=workdir, env={}, stdout=log, stderr=log)
+        self.addCleanup(node_logs.collect, workdir / "remote.log")
         self.addCleanup(remote.wait)
-        self.addCleanup(remote.kill)
+        self.addCleanup(node_logs.stop, "remote", remote)
         self.secret("cloud", certs | {"password": "secret"})
         release.upgrade({
             "replicas": 1,
@@ -212,6 +224,8 @@ class Long(Case):
             kill("flotte-2")
             release.upgrade({"replicas": 1})
             self.assert_members(1)
+            # It learns of its removal and exits. The next start joins as a new member.
+            release.kubelet.expected_exits["flotte-2"] = (1, 73)
             release.upgrade({})
             self.assert_members(3)
 
