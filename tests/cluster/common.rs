@@ -1,64 +1,23 @@
 //! The cluster that non-destructive tests share, and common test steps.
 
-use std::future::Future;
 use std::net::SocketAddr;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::process::Command;
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use flotte_tests::broker::{START_LIMIT, binary};
 use flotte_tests::packets::Connect;
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Client, Cluster, Received, Retries, Version, connect, fresh, props, publish, retries,
+    Client, Cluster, Received, Retries, Shared, Version, connect, fresh, props, publish, retries,
 };
 
 /// Versions whose clients differ in what they see of a cluster.
 pub const VERSIONS: [Version; 2] = [Version::V311, Version::V5];
 
-static SHARED: OnceLock<Option<Cluster>> = OnceLock::new();
-
-/// Runs a test on the shared cluster; on failure the logs of its nodes are printed.
-pub fn on_shared<F, Fut>(body: F)
-where
-    F: FnOnce(&'static Cluster) -> Fut,
-    Fut: Future<Output = ()>,
-{
-    on(&SHARED, Cluster::start_steady, body);
-}
-
-/// Like [`on_shared`], but on the given shared cluster.
-pub fn on<F, Fut>(cluster: &'static OnceLock<Option<Cluster>>, start: fn() -> Cluster, body: F)
-where
-    F: FnOnce(&'static Cluster) -> Fut,
-    Fut: Future<Output = ()>,
-{
-    run_on(
-        cluster,
-        start,
-        Box::new(|cluster| flotte_tests::block_on(body(cluster))),
-    );
-}
-
-/// This function is not generic, so that it is compiled only once.
-fn run_on(
-    cluster: &'static OnceLock<Option<Cluster>>,
-    start: fn() -> Cluster,
-    body: Box<dyn FnOnce(&'static Cluster) + '_>,
-) {
-    let started = cluster.get_or_init(|| catch_unwind(start).ok());
-    let cluster = started
-        .as_ref()
-        .expect("the cluster did not start: see the first failure");
-    let outcome = catch_unwind(AssertUnwindSafe(|| body(cluster)));
-    if let Err(panic) = outcome {
-        cluster
-            .nodes
-            .iter()
-            .for_each(|node| eprintln!("{}", node.log()));
-        resume_unwind(panic);
-    }
+/// Runs a test on the shared cluster with the default settings.
+pub fn on_shared(body: impl AsyncFnOnce(&Cluster)) {
+    static SHARED: Shared = Shared::new(Cluster::start_steady);
+    SHARED.run(body);
 }
 
 /// A CONNECT for a durable session.

@@ -1,12 +1,11 @@
 //! Runs test bodies on device topics. A mountpoint puts all topics of a body below one client id, and the first client of the
 //! body is that owner. Each session group has one replica, so many clients are at a node without theirs.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use flotte_tests::cluster::steady;
-use flotte_tests::{Cluster, Launch, Version, block_on};
+use flotte_tests::{Broker, Cluster, Launch, Shared, Version, block_on};
 
 use crate::target::Target;
 
@@ -28,13 +27,13 @@ fn start() -> Cluster {
 }
 
 fn run(body: &dyn Fn(Target)) {
-    static CLUSTER: OnceLock<Option<Cluster>> = OnceLock::new();
+    static CLUSTER: Shared = Shared::new(start);
+    CLUSTER.run_blocking(Box::new(|cluster| run_as_owner(&cluster.nodes, body)));
+}
+
+fn run_as_owner(nodes: &[Broker], body: &dyn Fn(Target)) {
     static TURNS: [Mutex<()>; OWNERS] = [const { Mutex::new(()) }; OWNERS];
     static NEXT: AtomicUsize = AtomicUsize::new(0);
-    let cluster = CLUSTER.get_or_init(|| catch_unwind(start).ok()).as_ref();
-    let nodes = &cluster
-        .expect("the cluster did not start: see the first failure")
-        .nodes;
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     let _turn = TURNS[number % OWNERS]
         .lock()
@@ -48,10 +47,7 @@ fn run(body: &dyn Fn(Target)) {
         is_ours: true,
         owner: Arc::new(Mutex::new(Some(owner))),
     };
-    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| body(target))) {
-        nodes.iter().for_each(|node| eprintln!("{}", node.log()));
-        resume_unwind(panic);
-    }
+    body(target);
 }
 
 macro_rules! bodies {

@@ -1,14 +1,13 @@
-//! Where a clause test runs: the single node or the follower, both started once for all tests.
+//! Where a clause test runs: the single node or the follower, which the tests share.
 
 use std::future::Future;
 use std::net::SocketAddr;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 
-use flotte_tests::cluster::STEADY_DOWN_AFTER;
+use flotte_tests::cluster::{launches, steady};
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Broker, Client, Cluster, Connect, Launch, Version, connect, fresh, props, publish,
+    Client, Cluster, Connect, Launch, Shared, Version, connect, fresh, props, publish,
 };
 
 /// The broker a test runs against.
@@ -48,13 +47,13 @@ impl Setting {
                 ("MQTT__MAX_TOPIC_LEVELS", "4"),
                 ("MQTT__MAX_CLIENT_ID_BYTES", "40"),
                 ("MQTT__ALLOW_EMPTY_CLIENT_ID", "false"),
-                ("MQTT__SESSION_EXPIRY_MAX_S", "2"),
-                ("MQTT__SESSION_EXPIRY_3X_S", "2"),
+                ("MQTT__SESSION_EXPIRY_MAX_S", "3"),
+                ("MQTT__SESSION_EXPIRY_3X_S", "3"),
                 ("MQTT__RESPONSE_INFORMATION", "reply/%c"),
             ],
             Self::Permissive => &[
                 ("MQTT__MAX_KEEP_ALIVE_S", "8"),
-                ("MQTT__CONNECT_TIMEOUT_S", "1"),
+                ("MQTT__CONNECT_TIMEOUT_S", "3"),
                 ("MQTT__DOLLAR_TOPICS", "allow"),
                 ("MQTT__STRICT", "false"),
                 ("SESSION__INFLIGHT_MAX", "2"),
@@ -173,129 +172,79 @@ where
 
 /// This function is not generic, so that it is compiled once and not for each of hundreds of bodies.
 fn run_boxed(place: Place, setting: Setting, version: Version, body: Box<dyn FnOnce(Target) + '_>) {
-    let target = match std::env::var("FLOTTE_TEST_ADDR") {
-        Err(_) => own_target(place, setting, version),
-        Ok(_) if (place, setting) != (Place::Single, Setting::Usual) => {
-            eprintln!("FLOTTE_TEST_ADDR names a single broker: nothing to do");
-            return;
-        }
-        Ok(text) => {
-            let address = text.parse().expect("FLOTTE_TEST_ADDR is ADDRESS:PORT");
-            Target {
-                address,
-                elsewhere: address,
-                ws: external_ws(),
-                version,
-                is_ours: false,
-                owner: Arc::default(),
-            }
-        }
+    let Ok(text) = std::env::var("FLOTTE_TEST_ADDR") else {
+        let shared = match (place, setting) {
+            (Place::Single, _) => &SINGLES[setting as usize],
+            (Place::Follower, Setting::Usual) => &CLUSTER,
+            (Place::Follower, _) => &MIXED,
+        };
+        return shared.run_blocking(Box::new(|cluster| {
+            body(own_target(cluster, place, setting, version));
+        }));
     };
-    let outcome = catch_unwind(AssertUnwindSafe(|| body(target)));
-    if let Err(panic) = outcome {
-        print_logs(place, setting);
-        resume_unwind(panic);
+    if (place, setting) != (Place::Single, Setting::Usual) {
+        return eprintln!("FLOTTE_TEST_ADDR names a single broker: nothing to do");
     }
+    let address = text.parse().expect("FLOTTE_TEST_ADDR is ADDRESS:PORT");
+    body(Target {
+        address,
+        elsewhere: address,
+        ws: external_ws(),
+        version,
+        is_ours: false,
+        owner: Arc::default(),
+    });
 }
 
-fn own_target(place: Place, setting: Setting, version: Version) -> Target {
-    let (address, elsewhere) = match place {
-        Place::Single => {
-            let address = single(setting).mqtt();
-            (address, address)
+/// In a cluster, other clients connect to a node with the defaults. For `Setting::Usual`, that is the leader.
+fn own_target(cluster: &Cluster, place: Place, setting: Setting, version: Version) -> Target {
+    let (here, elsewhere) = match (place, setting) {
+        (Place::Single, _) => (0, 0),
+        (Place::Follower, Setting::Usual) => {
+            let leader = cluster.leader();
+            ((leader + 1) % cluster.nodes.len(), leader)
         }
-        Place::Follower => follower(setting),
+        (Place::Follower, _) => (setting as usize, Setting::Usual as usize),
     };
     Target {
-        address,
-        elsewhere,
-        ws: nodes(place, setting)
-            .iter()
-            .find(|node| node.mqtt() == address)
-            .map(|node| node.listener("ws")),
+        address: cluster.mqtt(here),
+        elsewhere: cluster.mqtt(elsewhere),
+        ws: Some(cluster.nodes[here].listener("ws")),
         version,
         is_ours: true,
         owner: Arc::default(),
     }
 }
 
-static SINGLES: [OnceLock<Option<Broker>>; 3] = [const { OnceLock::new() }; 3];
-/// A cluster with default settings, and the index of its leader at startup.
-static CLUSTER: OnceLock<Option<(Cluster, usize)>> = OnceLock::new();
-/// A cluster with one node for each setting, in the order of `Setting::ALL`.
-static MIXED: OnceLock<Option<(Cluster, usize)>> = OnceLock::new();
+/// A single node for each setting, in the order of `Setting::ALL`.
+static SINGLES: [Shared; 3] = [
+    Shared::new(|| single(Setting::Usual)),
+    Shared::new(|| single(Setting::Limited)),
+    Shared::new(|| single(Setting::Permissive)),
+];
+static CLUSTER: Shared = Shared::new(|| cluster([Setting::Usual; 3]));
+static MIXED: Shared = Shared::new(|| cluster(Setting::ALL));
 
-/// Starts the node on first use. If that fails, every later test fails at once.
-fn single(setting: Setting) -> &'static Broker {
-    let start = || setting.apply(Launch::new("single")).start();
-    let started = SINGLES[setting as usize].get_or_init(|| catch_unwind(start).ok());
-    started
-        .as_ref()
-        .expect("the single node did not start: see the first failure")
+fn single(setting: Setting) -> Cluster {
+    Cluster {
+        nodes: vec![setting.apply(Launch::new("single")).start()],
+    }
 }
 
-/// Returns the addresses of a cluster node with `setting` and of another node with the defaults. For `Setting::Usual`, these are
-/// a follower and the leader.
-fn follower(setting: Setting) -> (SocketAddr, SocketAddr) {
-    let (cluster, settings) = match setting {
-        Setting::Usual => (&CLUSTER, [Setting::Usual; 3]),
-        Setting::Limited | Setting::Permissive => (&MIXED, Setting::ALL),
+/// A cluster with one node for each of these settings.
+fn cluster(settings: [Setting; 3]) -> Cluster {
+    let nodes = launches(settings.len()).into_iter().zip(settings);
+    let nodes = nodes.map(|(launch, setting)| setting.apply(steady(launch)).spawn());
+    let mut cluster = Cluster {
+        nodes: nodes.collect(),
     };
-    let start = || {
-        let mut settings = settings.into_iter();
-        let next = Mutex::new(|| settings.next().unwrap_or(Setting::Usual));
-        let cluster = Cluster::start_with(|launch| {
-            let setting = (next.lock().expect("the lock is not poisoned"))();
-            // These tests are not about node failures, so a busy host must not cause a node to be marked down.
-            let launch = launch.down_after(STEADY_DOWN_AFTER);
-            setting.apply(launch)
-        });
-        let leader = cluster.leader();
-        (cluster, leader)
-    };
-    let started = cluster.get_or_init(|| catch_unwind(AssertUnwindSafe(start)).ok());
-    let (cluster, leader) = started
-        .as_ref()
-        .expect("the cluster did not start: see the first failure");
-    match setting {
-        Setting::Usual => {
-            let follower = (leader + 1) % cluster.nodes.len();
-            (cluster.mqtt(follower), cluster.mqtt(*leader))
-        }
-        Setting::Limited | Setting::Permissive => (
-            cluster.mqtt(setting as usize),
-            cluster.mqtt(Setting::Usual as usize),
-        ),
-    }
+    cluster.wait_ready();
+    cluster
 }
 
 fn external_ws() -> Option<SocketAddr> {
     let text = std::env::var("FLOTTE_TEST_WS_ADDR").ok()?;
     Some(text.parse().expect("FLOTTE_TEST_WS_ADDR is ADDRESS:PORT"))
-}
-
-fn print_logs(place: Place, setting: Setting) {
-    let nodes = nodes(place, setting);
-    nodes.iter().for_each(|node| eprintln!("{}", node.log()));
-}
-
-/// The nodes started so far for this place and setting.
-fn nodes(place: Place, setting: Setting) -> Vec<&'static Broker> {
-    match place {
-        Place::Single => {
-            let single = SINGLES[setting as usize].get();
-            single.and_then(Option::as_ref).into_iter().collect()
-        }
-        Place::Follower => {
-            let cluster = if setting == Setting::Usual {
-                CLUSTER.get()
-            } else {
-                MIXED.get()
-            };
-            let cluster = cluster.and_then(Option::as_ref);
-            cluster.map_or(Vec::new(), |(cluster, _)| cluster.nodes.iter().collect())
-        }
-    }
 }
 
 /// Generates two tests per line, `single::NAME` and `follower::NAME`, and the list `NAMES`. An optional setting after the version

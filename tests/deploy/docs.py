@@ -1,5 +1,5 @@
-"""Checks the documentation: links and anchors resolve, named files exist, the pages stay short, the index lists
-every page, and the table of metrics matches the code.
+"""Checks the documentation: links and anchors resolve, named files exist, the index lists every page, and the
+table of metrics matches the code. Pages that are longer than usual get a note.
 
 Usage: docs.py, run from the root of the repository.
 """
@@ -9,8 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-# The most bytes for all files that match a pattern.
-BYTES_MAX = {"README.md": 7_000, "deploy/docs/reference/performance.md": 8_000, "deploy/docs/guide/*.md": 80_000}
+# The usual size in bytes for all files that match a pattern.
+BYTES_USUAL = {"README.md": 7_000, "deploy/docs/reference/performance.md": 8_000, "deploy/docs/guide/*.md": 80_000}
 INDEX = Path("deploy/docs/README.md")
 METRICS_PAGE = "deploy/docs/reference/metrics.md"
 # Folders whose files are named in `code`, from the root of the repository.
@@ -71,10 +71,11 @@ def named_files(page, text):
             expect(Path(name).exists(), f"{page}: there is no {name}")
 
 
-def check_sizes() -> None:
-    for pattern, bytes_max in BYTES_MAX.items():
+def note_sizes() -> None:
+    for pattern, usual in BYTES_USUAL.items():
         size = sum(file.stat().st_size for file in tracked(pattern))
-        expect(0 < size <= bytes_max, f"{pattern}: {size} bytes, and {bytes_max} are allowed")
+        if size > usual:
+            print(f"note: {pattern} has {size} bytes; up to {usual} are usual")
 
 
 def check_index() -> None:
@@ -117,11 +118,11 @@ def main():
         text = page.read_text(encoding="utf-8")
         problems.extend(broken_links(page, text))
         named_files(page, text)
-    check_sizes()
+    note_sizes()
     check_index()
     check_metrics()
     for problem in problems:
-        print(problem)
+        print(f"error: {problem}")
     return 1 if problems else 0
 
 

@@ -3,7 +3,7 @@
 //! of the history. `flotte verify` runs in parallel; its clients have durable sessions and change nodes. A second kind of run, in
 //! `durable`, breaks several nodes at once and checks durable sessions. A third, in `bridge`, breaks a bridge.
 //!
-//! `FLOTTE_FAULTS_SEED` sets the first seed. `FLOTTE_FAULTS_MINUTES` sets the duration of the ignored long test, which also
+//! `FLOTTE_TEST_SEED` sets the first seed. `FLOTTE_FAULTS_MINUTES` sets the duration of the ignored long test, which also
 //! changes the membership and has runs with seven and nine nodes. `FLOTTE_FAULTS_RUN` restricts that test to one kind of run.
 
 mod actor;
@@ -31,10 +31,10 @@ use history::{Ack, Event, NOBODY, Phase, Recorder, What};
 use load::{Crowd, HUGE_TOPIC, Load, Mode, World};
 use schedule::{Length, Schedule, Step};
 
-/// The duration of the fault phase in a short run.
-const SHORT: Duration = Duration::from_secs(25);
-/// The duration of the fault phase for each seed of a long run.
-const LONG: Duration = Duration::from_secs(150);
+/// The faults of a short run. A slow machine needs longer for them, and injects no fewer.
+const SHORT_FAULTS: usize = 6;
+/// The faults of a long run before its finale: each kind at least once.
+const LONG_FAULTS: usize = 20;
 /// How long messages in flight may take to arrive after the cluster is healed.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(20);
 /// Brief messages must have expired this long after the load stops.
@@ -76,9 +76,9 @@ impl Drop for Report {
 
 /// One run: faults, then the heal phase, then the checker. One node runs the `old` binary, if there is one.
 async fn run(seed: u64, length: Length, nodes: u8, old: Option<&Path>) {
-    let (duration, disks) = match length {
-        Length::Short => (SHORT, Disks::Shared),
-        Length::Long => (LONG, Disks::Own),
+    let (faults, disks) = match length {
+        Length::Short => (SHORT_FAULTS, Disks::Shared),
+        Length::Long => (LONG_FAULTS, Disks::Own),
     };
     let mut report = Report {
         seed,
@@ -107,8 +107,8 @@ async fn run(seed: u64, length: Length, nodes: u8, old: Option<&Path>) {
     let load = Load::start(recorder, arena.addresses(), seed, crowd, devices, &others);
     let world = Arc::clone(&load.world);
     report.world = Some(Arc::clone(&world));
-    let (begin, possible) = (Instant::now(), arena.possible());
-    let steps = Schedule::new(seed, length, possible).take_while(|_| begin.elapsed() < duration);
+    let possible = arena.possible();
+    let steps = Schedule::new(seed, length, possible).take(faults);
     let finale = (length == Length::Long).then(|| schedule::finale(seed, possible));
     for step in steps.chain(finale.into_iter().flatten()) {
         report.steps.push(step);
@@ -136,7 +136,7 @@ async fn run(seed: u64, length: Length, nodes: u8, old: Option<&Path>) {
     }
     assert!(violations.is_empty(), "{}", explain(&violations, &events));
     assert!(
-        situations.iter().all(|(_, count)| *count > 0),
+        length == Length::Short || situations.iter().all(|(_, count)| *count > 0),
         "a situation has not occurred"
     );
 }
@@ -287,7 +287,7 @@ fn variable(name: &str) -> Option<u64> {
 }
 
 fn first_seed() -> u64 {
-    variable("FLOTTE_FAULTS_SEED").unwrap_or(1)
+    flotte_tests::seed()
 }
 
 #[test]

@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use crate::retries;
 
-const REQUEST_LIMIT: Duration = Duration::from_secs(2);
+/// Only a paused node, or one that is cut off, takes this long.
+const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 /// Timeout for requests that wait until the cluster has executed a command.
 const ORDER_LIMIT: Duration = Duration::from_secs(20);
 
@@ -35,6 +36,11 @@ pub fn post(address: SocketAddr, path: &str, body: &Value) -> Option<(u16, Strin
 
 fn agent(limit: Duration) -> ureq::Agent {
     let config = ureq::Agent::config_builder().timeout_global(Some(limit));
+    // The default buffers are large, and a debug build is slow to fill them.
+    let config = config
+        .input_buffer_size(16 << 10)
+        .output_buffer_size(16 << 10)
+        .max_response_header_size(8 << 10);
     config.http_status_as_error(false).build().into()
 }
 

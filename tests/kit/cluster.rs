@@ -1,19 +1,24 @@
 //! Three nodes that form one cluster.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
 
 use crate::admin;
 use crate::broker::{Broker, Launch, START_LIMIT};
+use crate::budget::Seats;
 use crate::packets::connect;
 use crate::ports::free_address;
 use crate::run::{fresh, until_blocking};
 use crate::{Client, Version};
 
-/// The default of `cluster.node_down_after_ms`, which the kit's clusters use.
-pub const NODE_DOWN_AFTER: Duration = Duration::from_millis(2_000);
+/// The default of `cluster.node_down_after_ms`, for tests that report how long a failure takes.
+pub const DEFAULT_DOWN_AFTER: Duration = Duration::from_millis(2_000);
+
+/// The value that the kit gives to the nodes of a cluster. Their leases outlast a stall of 2 s, so only a fault takes one Down.
+pub const NODE_DOWN_AFTER: Duration = Duration::from_millis(4_000);
 
 /// The value for tests in which no node may be declared Down. It outlasts a short pause or a stall of a busy machine.
 pub const STEADY_DOWN_AFTER: Duration = Duration::from_millis(10_000);
@@ -96,13 +101,22 @@ impl Cluster {
         let name = self.nodes[node].name();
         let what = format!("{} sees {name} {state}", self.nodes[observer].name());
         until_blocking(START_LIMIT, &what, || {
-            let status = admin::json(self.nodes[observer].admin(), "/api/v1/status")?;
-            let found = status["nodes"]
-                .as_array()?
-                .iter()
-                .find(|entry| entry["name"] == name)?;
-            (found["state"] == state).then_some(())
+            (self.state(observer, node)? == state).then_some(())
         });
+    }
+
+    /// The state in which `observer` sees `node` now.
+    pub fn state(&self, observer: usize, node: usize) -> Option<String> {
+        let status = admin::json(self.nodes[observer].admin(), "/api/v1/status")?;
+        let mut nodes = status["nodes"].as_array()?.iter();
+        let found = nodes.find(|entry| entry["name"] == self.nodes[node].name())?;
+        found["state"].as_str().map(str::to_owned)
+    }
+
+    /// How often the running process of `node` has lost its lease.
+    pub fn leases_lost(&self, node: usize) -> f64 {
+        let lost = admin::metrics(self.nodes[node].admin(), ["flotte_leases_lost_total"]);
+        lost.expect("the node answers")[0]
     }
 }
 
@@ -122,9 +136,10 @@ pub fn wait_node_ready(node: &Broker) {
 
 /// Launches of `count` nodes n1, n2, ... that know each other's addresses and expect one another.
 pub fn launches(count: usize) -> Vec<Launch> {
+    let seats = Arc::new(Seats::take(count));
     let cluster_addresses: Vec<_> = (0..count).map(|_| free_address()).collect();
     (0..count)
-        .map(|index| launch(index, &cluster_addresses))
+        .map(|index| launch(index, &cluster_addresses).seated(&seats))
         .collect()
 }
 

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 const LINES_MAX: usize = 20_000;
 /// Begins the line that marks a start of the process.
 const MARK: &str = "--- ";
+/// The panic hook of a node writes these words, as the default one does.
+const PANIC: &str = " panicked at ";
 
 #[derive(Default)]
 pub struct Log {
@@ -25,6 +27,7 @@ struct Lines {
     newest_start: usize,
     /// How many output streams are still open.
     followed: usize,
+    first_panic: Option<String>,
 }
 
 impl Log {
@@ -38,6 +41,9 @@ impl Log {
 
     pub fn add(&self, line: String) {
         let mut lines = self.lock();
+        if lines.first_panic.is_none() && line.contains(PANIC) {
+            lines.first_panic = Some(line.clone());
+        }
         if lines.newest.len() == LINES_MAX {
             lines.newest.pop_front();
             lines.gone += 1;
@@ -91,6 +97,11 @@ impl Log {
     /// Whether the log of any start contains `needle`.
     pub fn contains(&self, needle: &str) -> bool {
         self.lock().newest.iter().any(|line| line.contains(needle))
+    }
+
+    /// The line of the first panic, even if it is no longer stored.
+    pub fn first_panic(&self) -> Option<String> {
+        self.lock().first_panic.clone()
     }
 
     /// The last lines, under a heading with `name`.

@@ -1,6 +1,5 @@
 //! Cleans up after a test process, even if it crashes. A shell waits for EOF on its input, kills the remaining brokers, and
-//! removes the temporary directory, namespaces and bridges. Rust never drops statics, so a broker that is shared by all tests of
-//! a binary needs this.
+//! removes the temporary directory, namespaces and bridges. A shared cluster may still run when the last test ends.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};

@@ -38,14 +38,15 @@ struct Disturbances {
 /// One client's attempts to connect to a node.
 pub struct Retries {
     address: SocketAddr,
-    is_first: bool,
+    /// When the first attempt began, until it is judged.
+    first: Option<Instant>,
 }
 
 impl Retries {
     pub fn at(address: SocketAddr) -> Self {
         Self {
             address,
-            is_first: true,
+            first: Some(Instant::now()),
         }
     }
 
@@ -53,9 +54,9 @@ impl Retries {
     pub fn count(&mut self, why: impl Debug) {
         let (test, address) = (test_name(), self.address);
         append_line("FLOTTE_RETRIES", &format!("{test}: {address}"));
-        if std::mem::take(&mut self.is_first) {
+        if let Some(began) = self.first.take() {
             assert!(
-                is_explained(&test, address),
+                is_explained(&test, address, began),
                 "{address} refused a client, but the test injected no fault: {why:?}"
             );
         }
@@ -87,13 +88,13 @@ pub(crate) fn note_start(test: &str, listeners: impl Iterator<Item = SocketAddr>
     tests.owners.extend(owners);
 }
 
-fn is_explained(test: &str, address: SocketAddr) -> bool {
+fn is_explained(test: &str, address: SocketAddr, attempt: Instant) -> bool {
     let tests = tests();
     let owner = tests.owners.get(&address).map_or(test, String::as_str);
     let mut known = [test, owner]
         .into_iter()
         .filter_map(|name| tests.by_name.get(name));
-    known.any(|one| one.has_fault || one.started.is_some_and(|at| at.elapsed() < START_GRACE))
+    known.any(|one| one.has_fault || one.started.is_some_and(|at| attempt < at + START_GRACE))
 }
 
 impl Tests {
@@ -123,15 +124,18 @@ mod tests {
     fn a_fault_on_a_worker_thread_explains_retries() {
         let injected = block_on(async { tokio::task::spawn_blocking(fault_injected).await });
         injected.expect("no panic");
-        assert!(is_explained(&test_name(), free_address()));
+        assert!(is_explained(&test_name(), free_address(), Instant::now()));
     }
 
     #[test]
     fn a_start_explains_retries_only_for_a_while() {
-        let address = free_address();
+        let (address, before) = (free_address(), Instant::now());
         note_start("owner", [address].into_iter());
-        assert!(is_explained("guest", address));
-        tests().of("owner").started = Instant::now().checked_sub(START_GRACE);
-        assert!(!is_explained("guest", address));
+        assert!(is_explained("guest", address, before));
+        assert!(!is_explained(
+            "guest",
+            address,
+            Instant::now() + START_GRACE
+        ));
     }
 }

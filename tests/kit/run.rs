@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// The polling interval for conditions.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Runs a test body with two worker threads, so its clients continue while the body blocks.
 pub fn block_on<F: Future>(body: F) -> F::Output {
@@ -99,4 +99,12 @@ pub fn patience() -> Duration {
         .ok()
         .and_then(|text| text.parse().ok());
     Duration::from_secs(seconds.unwrap_or(15))
+}
+
+/// The seed of a test's random choices: `FLOTTE_TEST_SEED`, or 1. `tests/run --long` sets a fresh one.
+pub fn seed() -> u64 {
+    let given = std::env::var("FLOTTE_TEST_SEED").ok();
+    given.map_or(1, |text| {
+        text.parse().expect("FLOTTE_TEST_SEED is a number")
+    })
 }

@@ -18,7 +18,7 @@ run_suite() {
         "$executable" --list --format terse </dev/null | sed -n "s|: test\$|\t$executable|p" || return 1
     done <"$state.executables" >"$state.listed"
     [[ -s "$state.listed" ]] || { echo "error: the build has no tests of $suite" && return 1; }
-    select_tests "$suite" "$filter" <"$state.listed" >"$state.selected" || return 1
+    select_tests "$suite" "$filter" <"$state.listed" | keep_wanted >"$state.selected" || return 1
     wc -l <"$state.selected" >"$state.total"
 
     # Two executables run at a time, so that the cores are busy while the last test of one waits.
@@ -31,6 +31,15 @@ run_suite() {
         wait "$job" || status=1
     done
     return "$status"
+}
+
+# Copies the lines "TEST<tab>EXECUTABLE" of the tests that `--test` or `--failed` name. Without names, it copies all lines.
+keep_wanted() {
+    awk -F '\t' '
+        FILENAME != "-" { wanted[$0] = 0; count++; next }
+        !count || $1 in wanted { print; if (count) wanted[$1] = 1 }
+        END { for (name in wanted) if (!wanted[name]) { print "error: this stage has no test " name >"/dev/stderr"; status = 1 } exit status }
+    ' "$FLOTTE_RUN_DIR/state/$FLOTTE_STAGE.wanted" -
 }
 
 # executables SUITE: prints each test executable with the folder of its package, the largest first. `conformance`, `cluster` and

@@ -61,10 +61,13 @@ run_lane() {
     for stage in "${stages[@]}"; do
         state="$FLOTTE_RUN_DIR/state/$stage" began="$SECONDS" status=0
         rm -f "$FLOTTE_RUN_DIR/log/$stage"{,.*}
+        rm -rf "$FLOTTE_RUN_DIR/nodes/$stage"
         touch "$state".{skips,retries} "$FLOTTE_RUN_DIR/log/$stage"
+        # shellcheck disable=SC2154 # tests/run sets it
+        printf '%s' "${wanted["$stage"]:-}" >"$state.wanted"
         echo "$began" >"$state.began"
         # A separate shell lets the timeout kill the whole stage, and keeps errexit active.
-        FLOTTE_STAGE="$stage" FLOTTE_SKIPS="$state.skips" FLOTTE_RETRIES="$state.retries" \
+        FLOTTE_STAGE="$stage" FLOTTE_SKIPS="$state.skips" FLOTTE_RETRIES="$state.retries" FLOTTE_NODE_LOGS="$FLOTTE_RUN_DIR/nodes/$stage" \
             timeout --kill-after=10 "$(seconds_max "$stage")" \
             bash -euo pipefail -c "source tests/runner/stages.bash; provide cc; stage_$stage" \
             >>"$FLOTTE_RUN_DIR/log/$stage" 2>&1 </dev/null &
@@ -102,6 +105,12 @@ report() {
         # A failed stage counts as one failure even if no test failed.
         ((failed)) || failed=1
         show_failure "$log"
+        note_failures "$1" "$status"
+    else
+        rm -rf "$FLOTTE_RUN_DIR/nodes/$1"
+        # shellcheck disable=SC2154 # tests/run sets it
+        [[ " ${static_stages[*]} " != *" $1 "* ]] || ((passed)) || passed=1
+        ! grep -aq '^note: .* are usual$' "$log" || grep -a '^note: ' "$log"
     fi
     echo "$1: $verdict after $seconds s"
     total_passed=$((total_passed + passed))
@@ -130,7 +139,7 @@ show_failure() {
     tail -n 60 "$1" | sed 's/.*\r//'
 }
 
-# summarize SKIPS_MAX: prints the table and the last line. Fails if a test failed, or if there were more skips than a number allows.
+# summarize SKIPS_MAX: prints the table, the failures and the last line. Fails if a test failed, or if there were more skips than a number allows.
 summarize() {
     local skipped
     skipped="$(cat "$FLOTTE_RUN_DIR"/state/*.skips | wc -l)"
@@ -146,6 +155,7 @@ summarize() {
         echo "$skipped skips, and this run allows $1"
         total_failed=$((total_failed + 1))
     fi
+    list_failures
     echo "$total_passed passed, $total_failed failed, $skipped skipped"
     ((total_failed == 0))
 }

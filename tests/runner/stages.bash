@@ -4,6 +4,8 @@
 
 # shellcheck source=tests/runner/libtest.bash
 source "$(dirname "${BASH_SOURCE[0]}")/libtest.bash"
+# shellcheck source=tests/runner/static.bash
+source "$(dirname "${BASH_SOURCE[0]}")/static.bash"
 
 # provide COMMAND...: installs missing commands, except for the quick tests. A test that lacks a command counts as a skip.
 provide() {
@@ -14,38 +16,42 @@ stage_build() {
     CARGO_TERM_PROGRESS_WHEN=always CARGO_TERM_PROGRESS_WIDTH=80 build
 }
 
+# Installs and compiles what later stages need, so that nothing is compiled while their nodes run. They report what is missing.
+stage_tools() {
+    local stage
+    provide "${fault_tools[@]}" openssl xz
+    for stage in page api tutorial interop; do
+        FLOTTE_BIN=none FLOTTE_SKIPS=/dev/null "tests/$stage/run" --prepare || true
+    done
+}
+
+# This matches the names of documentation tests. `--doc` would also compile the crates that have turned them off.
+stage_doctests() {
+    build
+    cargo test --locked --workspace --no-fail-fast -- '(line'
+}
+
 # This includes the tests of the test kit.
 stage_unit() {
-    local status=0
     provide ip nft
-    run_suite unit '' --test-threads "$(($(nproc) * 2))" || status=1
-    if [[ "$FLOTTE_PART" != quick ]]; then
-        # This matches the names of documentation tests. `--doc` would also compile the crates that have turned them off.
-        cargo test --locked --workspace --no-fail-fast -- '(line' || status=1
-    fi
-    return "$status"
+    run_suite unit '' --test-threads "$(($(nproc) * 2))"
 }
 
-# Checks that the mutants still apply. The `mutants` stage runs them.
-stage_kit() {
-    tests/mutants --check
-}
-
-# All tests share one process, so the nodes start once. The tests mostly wait, so many run in parallel.
+# All tests share one process, so they share their nodes. The tests mostly wait, so many run in parallel.
 stage_conformance() {
     run_suite conformance '' --test-threads 16
 }
 
-# A test may start its own cluster, and waits for most of its time. So use more threads than there are cores.
+# A test may start its own cluster, and waits for most of its time. The budget of nodes (kit/budget.rs) limits the load.
 stage_cluster() {
-    cluster_tests "!$(timing_tests)|::soak::data_directories_stay_flat" "$(($(nproc) * 2 + 1))"
+    cluster_tests "!$(timing_tests)|::soak::data_directories_stay_flat" "$(($(nproc) * 5))"
 }
 
 stage_timing() {
     cluster_tests "$(timing_tests)" 1
 }
 
-# Prints a regular expression for the cluster tests that compare latencies. They run alone.
+# Prints a regular expression for the cluster tests that measure latencies or keep the processors busy. They run alone.
 timing_tests() {
     local regex='without_blocking_others|beside_other_traffic|^large::a_paused_node|^large::a_slow_subscriber|^large::pauses::'
     ((!FLOTTE_LONG)) || regex+='|^upgrade::.*rolling|^large::|::many_retained::|::interruptions::|^hostile::many::'
@@ -126,7 +132,7 @@ stage_fuzz() {
 # Timeouts for stages that hang. They allow a busy machine twice the usual time.
 seconds_max() {
     case "$1" in
-        build | unit | image | interop) echo 1800 ;;
+        build | tools | clippy | unit | image | interop) echo 1800 ;;
         cluster | timing) echo $((1500 + FLOTTE_LONG * 2400)) ;;
         deploy) echo $((1200 + FLOTTE_LONG * 1200)) ;;
         mutants) echo 3600 ;;

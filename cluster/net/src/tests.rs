@@ -25,7 +25,7 @@ use tonic::transport::Endpoint;
 
 use super::*;
 
-const LIMIT: Duration = Duration::from_secs(5);
+const LIMIT: Duration = Duration::from_secs(10);
 
 /// Answers in ways the tests can tell apart.
 #[derive(Default)]
@@ -36,6 +36,8 @@ struct Echo {
     unwanted: Mutex<Vec<u64>>,
     /// Nodes with this id or higher are accepted, but not known as members.
     unknown: Mutex<Option<u64>>,
+    /// Kicks wait while a test holds the write lock. Each waiting kick holds a clone.
+    gate: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl Handler for Echo {
@@ -57,11 +59,13 @@ impl Handler for Echo {
                 };
                 futures::future::ready(Body::RaftResponse(response)).boxed()
             }
-            Body::KickRequest(_) => async {
-                tokio::time::sleep(Duration::from_millis(300)).await;
-                Body::KickResponse(KickResponse {})
+            Body::KickRequest(_) => {
+                let gate = Arc::clone(&self.gate);
+                Box::pin(async move {
+                    drop(gate.read().await);
+                    Body::KickResponse(KickResponse {})
+                })
             }
-            .boxed(),
             _ => futures::future::pending().boxed(),
         }
     }
@@ -113,7 +117,11 @@ struct TestNode {
 
 impl TestNode {
     async fn start(id: u64, cluster_id: u64, incarnation: u64) -> Self {
-        Self::start_with(id, cluster_id, incarnation, NetConfig::default()).await
+        let config = NetConfig {
+            keep_alive_timeout: LIMIT,
+            ..NetConfig::default()
+        };
+        Self::start_with(id, cluster_id, incarnation, config).await
     }
 
     async fn start_with(id: u64, cluster_id: u64, incarnation: u64, config: NetConfig) -> Self {
@@ -178,7 +186,7 @@ impl TestNode {
     }
 }
 
-/// Waits for a condition, at most five seconds.
+/// Waits for a condition, at most for [`LIMIT`].
 async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
@@ -246,15 +254,16 @@ async fn a_slow_request_holds_up_no_other() {
     );
     a.knows(&b);
     connected(&a, &b).await;
+    let held = b.handler.gate.write().await;
     let slow = Body::KickRequest(KickRequest::default());
     let slow = a
         .network
         .send(b.id, slow, LIMIT, Priority::Now)
         .await
         .unwrap();
-    let start = Instant::now();
+    until("the kick waits", || Arc::strong_count(&b.handler.gate) > 1).await;
     assert_eq!(a.ask(b.id, 1).await, Ok(2));
-    assert!(start.elapsed() < Duration::from_millis(250));
+    drop(held);
     assert!(matches!(slow.wait().await, Ok(Body::KickResponse(_))));
 }
 
@@ -707,7 +716,10 @@ async fn non_members_evict_only_each_other() {
 /// A node with many peers that never answer their handshake.
 async fn in_a_large_cluster(peers: u64, interval: Duration) -> (TestNode, TcpListener) {
     let config = NetConfig {
+        // A wire accepts only one connection.
+        connect_timeout: LIMIT,
         keep_alive_interval: interval,
+        // The wait has two halves. One stall of the shared thread can use up only one of them.
         keep_alive_timeout: Duration::from_secs(1),
         ..NetConfig::default()
     };
@@ -746,8 +758,8 @@ async fn a_large_cluster_finds_the_cut_of_an_unused_stream() {
 
 #[tokio::test]
 async fn a_large_cluster_pings_seldom_until_one_call_finds_a_cut() {
-    // An unused stream is pinged after 12 seconds.
-    let (a, _mute) = in_a_large_cluster(118, Duration::from_millis(200)).await;
+    // An unused stream is pinged after 18 seconds. That is later than `LIMIT` allows for finding the other cut.
+    let (a, _mute) = in_a_large_cluster(118, Duration::from_millis(300)).await;
     let (b, c, cut) = (patient(2).await, patient(3).await, CancellationToken::new());
     wire(&a, &b, &cut).await;
     wire(&a, &c, &cut).await;

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use flotte_tests::broker::{Launch, fresh_dir};
+use flotte_tests::cluster::steady;
 use flotte_tests::wire::prop;
 use flotte_tests::{
     Broker, Client, Cluster, Connect, Version, admin, block_on, connect, fresh, props, puback,
@@ -291,7 +292,7 @@ fn rules_hold_across_nodes_and_change_on_each_by_its_own_reload() {
         &format!("[[rule]]\neffect = \"allow\"\nclient = \"root*\"\n{RULES}"),
         "",
     );
-    let cluster = Cluster::start_with(|launch| files.configure(launch));
+    let cluster = Cluster::start_with(|launch| files.configure(steady(launch)));
     block_on(async {
         for version in VERSIONS {
             let mut root = Client::connect(cluster.mqtt(1), version, connect(fresh("root"))).await;

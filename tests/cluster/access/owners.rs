@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use flotte_tests::broker::Broker;
+use flotte_tests::cluster::steady;
 use flotte_tests::wire::prop;
 use flotte_tests::{
     Client, Cluster, Connect, Version, block_on, connect, fresh, props, publish, until, will,
@@ -29,7 +30,7 @@ async fn is_refused(node: &Broker, version: Version, packet: Connect, reason: u8
 #[test]
 fn another_user_gets_neither_the_connection_nor_the_session() {
     let files = Files::new("flotte", ALL, "");
-    let cluster = Cluster::start_with(|launch| files.configure(launch));
+    let cluster = Cluster::start_with(|launch| files.configure(steady(launch)));
     block_on(async {
         for version in VERSIONS {
             let id = fresh("d");

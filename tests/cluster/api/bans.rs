@@ -1,7 +1,6 @@
 //! Bans keep clients out of all nodes, and outlive the nodes that they were added at.
 
 use std::net::SocketAddr;
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use flotte_tests::broker::START_LIMIT;
@@ -10,13 +9,13 @@ use flotte_tests::ports::free_address;
 use flotte_tests::release::Release;
 use flotte_tests::run::until_blocking;
 use flotte_tests::{
-    Authority, Broker, Client, Cluster, Connect, Launch, Version, admin, block_on, connect, fresh,
-    publish, until, will,
+    Authority, Broker, Client, Cluster, Connect, Launch, Shared, Version, admin, block_on, connect,
+    fresh, publish, until, will,
 };
 use serde_json::{Value, json};
 
 use crate::access::acl::{Files, user};
-use crate::common::{ctl, durable, on};
+use crate::common::{ctl, durable};
 use crate::listeners::proxies::dial;
 use crate::listeners::tls::asking;
 use crate::membership::recovery::recover;
@@ -26,7 +25,7 @@ const V5: Version = Version::V5;
 const BANNED: u8 = 0x8A;
 const ADMINISTRATIVE_ACTION: u8 = 0x98;
 
-static SHARED: OnceLock<Option<Cluster>> = OnceLock::new();
+static SHARED: Shared = Shared::new(guarded);
 
 /// A cluster with the users ann and bob, and a listener behind a proxy.
 fn guarded() -> Cluster {
@@ -90,7 +89,7 @@ async fn expect_sent_away(client: &mut Client) {
 
 #[test]
 fn a_banned_client_id_gets_in_nowhere_and_keeps_its_session() {
-    on(&SHARED, guarded, |cluster| async move {
+    SHARED.run(async |cluster| {
         let (id, topic, first) = (fresh("c"), fresh("t"), &cluster.nodes[0]);
         let packet = durable(V5, &id).will(will(&id, "gone"));
         let mut client = Client::connect(cluster.mqtt(1), V5, packet).await;
@@ -141,7 +140,7 @@ fn a_banned_client_id_gets_in_nowhere_and_keeps_its_session() {
 
 #[test]
 fn no_client_of_a_banned_user_stays_connected_however_far_its_handshake_was() {
-    on(&SHARED, guarded, |cluster| async move {
+    SHARED.run(async |cluster| {
         let address = cluster.nodes[0].admin();
         let mut other = Client::connect(cluster.mqtt(1), V5, user("ann", &fresh("c"))).await;
         let mut early = Client::connect(cluster.mqtt(2), V5, user("bob", &fresh("c"))).await;
@@ -195,7 +194,7 @@ fn a_user_ban_judges_the_name_in_a_certificate() {
 
 #[test]
 fn an_address_ban_judges_the_address_that_the_proxy_reports() {
-    on(&SHARED, guarded, |cluster| async move {
+    SHARED.run(async |cluster| {
         let from = async |address: &str| {
             let header = match address.contains(':') {
                 true => format!("PROXY TCP6 {address} ::1 258 1883\r\n"),
@@ -234,7 +233,7 @@ fn an_address_ban_judges_the_address_that_the_proxy_reports() {
 
 #[test]
 fn a_ban_ends_by_itself() {
-    on(&SHARED, guarded, |cluster| async move {
+    SHARED.run(async |cluster| {
         let (id, node, start) = (fresh("c"), &cluster.nodes[1], Instant::now());
         let (said, _) = ctl(
             node.admin(),
@@ -254,7 +253,7 @@ fn a_ban_ends_by_itself() {
 
 #[test]
 fn an_invalid_ban_is_refused_with_the_name_of_its_field() {
-    on(&SHARED, guarded, |cluster| async move {
+    SHARED.run(async |cluster| {
         let address = cluster.nodes[0].admin();
         for (field, ban) in [
             ("value", json!({ "kind": "client", "value": "" })),

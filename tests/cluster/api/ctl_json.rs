@@ -109,7 +109,7 @@ fn commands(path: &str) -> Vec<(String, usize)> {
 #[test]
 fn every_command_prints_one_document() {
     // A join restarts the node, and its admin port must stay the same.
-    let node = Launch::new("n1").bind("admin", free_address()).start();
+    let mut node = Launch::new("n1").bind("admin", free_address()).start();
     let other = Launch::new("n2").start();
     let file = fresh_dir("json").join("backup").display().to_string();
     let trace = admin::post(node.admin(), "/api/v1/traces", &json!({ "client": "x" }));
@@ -132,6 +132,8 @@ fn every_command_prints_one_document() {
             assert!(is_right, "{line} ended with {ended:?}: {document:#}");
         }
     });
+    // The last step is `leave`.
+    assert!(node.wait_end(flotte_tests::broker::STOP_LIMIT).success());
 
     // The help also lists commands that have no step, so a new command is checked here, too.
     let (all, closed) = (commands(""), free_address());

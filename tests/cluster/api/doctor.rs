@@ -84,7 +84,7 @@ fn a_wrong_clock_and_a_stopped_node_are_found_from_any_node() {
     }
     upsets.set(2, Upset::NONE);
 
-    cluster.nodes[2].sigterm();
+    cluster.nodes[2].stop();
     let asked = &cluster.nodes[0];
     assert_eq!(
         wait_finding(asked, "n3 status fail", "the node is down"),

@@ -27,7 +27,7 @@ fn ctl(node: &Broker, arguments: &[&str]) -> (Vec<u8>, Option<i32>) {
 /// As in a container: nothing but the data directory is known.
 #[test]
 fn ctl_uses_the_private_socket_in_the_data_directory() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let node = &cluster.nodes[1];
         let path = node.data_dir().join("admin.sock");
         let mode = std::fs::metadata(&path).expect("it is there").permissions();
@@ -72,7 +72,7 @@ fn every_reload_is_answered() {
 
 #[test]
 fn clients_of_the_whole_cluster_are_listed_page_by_page() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let id = fresh("everywhere");
         let mut clients = Vec::new();
         for number in 0..6 {
@@ -104,7 +104,7 @@ fn clients_of_the_whole_cluster_are_listed_page_by_page() {
 
 #[test]
 fn routes_tell_where_a_topic_goes() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let topic = fresh("routes/a");
         let mut plain = cluster.client(1, Version::V5).await;
         plain.subscribe(&topic, 1).await;
@@ -127,7 +127,7 @@ fn routes_tell_where_a_topic_goes() {
 
 #[test]
 fn subscriptions_of_a_client_are_listed_by_every_node() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let id = fresh("subs");
         let (plain, shared) = (format!("{id}/+/thing"), format!("$share/g/{id}/#"));
         let mut client = Client::connect(cluster.mqtt(0), Version::V5, connect(&id)).await;
@@ -153,7 +153,7 @@ fn subscriptions_of_a_client_are_listed_by_every_node() {
 
 #[test]
 fn retained_messages_are_listed_shown_and_deleted() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let root = fresh("kept");
         let payload = b"\xff\x00binary";
         let mut publisher = cluster.client(0, Version::V5).await;

@@ -39,7 +39,7 @@ fn assert_refused(node: &Broker, message: &Value, wanted: u16, words: &str) {
 
 #[test]
 fn a_message_reaches_live_durable_shared_and_later_subscribers_with_its_properties() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let (topic, id, node) = (fresh("t"), fresh("d"), &cluster.nodes[0]);
         assert!(!published(
             node,
@@ -90,7 +90,7 @@ fn a_message_reaches_live_durable_shared_and_later_subscribers_with_its_properti
 
 #[test]
 fn ctl_publishes_and_the_audit_log_has_no_payload() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let (topic, node, file) = (
             fresh("t"),
             &cluster.nodes[0],
@@ -166,7 +166,7 @@ fn ctl_reads_no_more_of_a_payload_than_the_node_accepts() {
 
 #[test]
 fn what_a_client_may_not_send_is_refused() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let long = STANDARD.encode(vec![0; 65_536]);
         for (field, value) in [
             ("topic", json!("")),

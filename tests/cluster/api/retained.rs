@@ -134,7 +134,7 @@ fn counting_stops_in_a_large_branch_and_the_next_branch_follows() {
 
 #[test]
 fn every_node_shows_a_message_that_another_node_has_confirmed() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let parent = fresh("t");
         for number in 0..9 {
             let message =

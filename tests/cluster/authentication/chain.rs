@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use flotte_tests::block_on;
+use futures::future::join_all;
 use serde_json::json;
 
 use super::issuer::{SECRET, token};
@@ -10,7 +11,7 @@ use super::service::{Reply, Service, ok};
 use super::*;
 use crate::access::acl::{HASH, PASSWORD, ask};
 
-const TIMEOUT: Duration = Duration::from_millis(700);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A node whose file has ann. Its service accepts bob, denies eve and ignores all others.
 fn with_all(chain: &str, more: &str) -> (Broker, Service) {
@@ -34,25 +35,35 @@ fn with_all(chain: &str, more: &str) -> (Broker, Service) {
 fn the_first_yes_or_no_decides() {
     let (node, service) = with_all("", "");
     let (valid, expired) = (token(json!({})), token(json!({"exp": 1})));
-    for (packet, expected, method, asked) in [
-        (login("ann", PASSWORD), OK, "password-file", 0),
-        (login("ann", "wrong"), BAD, "password-file", 0),
-        (login("bob", &valid), OK, "jwt", 0),
-        (login("bob", &expired), BAD, "jwt", 0),
-        (connect("c"), OK, "anonymous", 0),
-        (login("bob", "no.token.here"), OK, "http", 1),
-        (login("eve", "any"), BAD, "http", 2),
-        (login("nobody", "any"), BAD, "none", 3),
+    for (packet, method, asked) in [
+        (login("ann", PASSWORD), "password-file", 0),
+        (login("bob", &valid), "jwt", 0),
+        (connect("c"), "anonymous", 0),
+        (login("bob", "no.token.here"), "http", 1),
     ] {
-        assert_eq!(block_on(code(&node, packet)), expected, "{method}");
-        let result = if expected == OK {
-            "ok"
-        } else {
-            "bad_credentials"
-        };
-        assert_eq!(decided(&node, method, result), 1.0, "{method}");
+        assert_eq!(block_on(code(&node, packet)), OK, "{method}");
+        assert_eq!(decided(&node, method, "ok"), 1.0, "{method}");
         assert_eq!(service.requests().len(), asked, "{method}");
     }
+    // A refusal may take the whole timeout, so these run together.
+    let refused = [
+        ("ann", "wrong", "password-file"),
+        ("bob", expired.as_str(), "jwt"),
+        ("eve", "any", "http"),
+        ("nobody", "any", "none"),
+    ];
+    let codes = refused.map(|(user, password, _)| code(&node, login(user, password)));
+    assert_eq!(block_on(join_all(codes)), [BAD; 4]);
+    for (_, _, method) in refused {
+        assert_eq!(decided(&node, method, "bad_credentials"), 1.0, "{method}");
+    }
+    let requests = service.requests();
+    let mut asked: Vec<_> = requests[1..]
+        .iter()
+        .map(|request| request.json["username"].as_str())
+        .collect();
+    asked.sort_unstable();
+    assert_eq!(asked, [Some("eve"), Some("nobody")]);
 }
 
 #[test]

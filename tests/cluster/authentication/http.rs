@@ -83,7 +83,7 @@ fn the_service_gets_the_credentials_over_tls_and_names_the_user() {
     );
     let node = with(
         &service,
-        &format!("ca = {ca:?}\nheaders_file = {headers:?}"),
+        &format!("ca = {ca:?}\nheaders_file = {headers:?}\ntimeout_ms = 5000"),
     );
     service.always(allow());
     assert_eq!(tries(&node, "ann", "ann's password"), AWAY);
@@ -114,7 +114,7 @@ fn the_service_gets_the_credentials_over_tls_and_names_the_user() {
         let prefixed = connect("nameless").username(format!("Bearer {token}"));
         assert_eq!(code(&node, prefixed).await, AWAY);
         service.always(ok(
-            json!({"result": "allow", "user": "bob", "expires_at": now_s() + 2.5}),
+            json!({"result": "allow", "user": "bob", "expires_at": now_s() + 4.0}),
         ));
         let mut named =
             Client::connect(node.mqtt(), Version::V5, connect("named").username(&token)).await;
@@ -128,7 +128,7 @@ fn the_service_gets_the_credentials_over_tls_and_names_the_user() {
 #[test]
 fn invalid_answers_let_nobody_in() {
     let service = Service::start(None);
-    let node = with(&service, "timeout_ms = 1500\nbreaker_failures = 100");
+    let node = with(&service, "timeout_ms = 3000\nbreaker_failures = 100");
     let text = |status, body: &str| Reply::With(status, body.into());
     let allowed = r#"{"result": "allow"}"#;
     for (reply, why) in [

@@ -8,7 +8,7 @@ use aws_lc_rs::digest::{SHA512, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use flotte_tests::broker::{START_LIMIT, fresh_dir};
-use flotte_tests::cluster::{launches, steady};
+use flotte_tests::cluster::{DEFAULT_DOWN_AFTER, NODE_DOWN_AFTER, launches, steady};
 use flotte_tests::run::until_blocking;
 use flotte_tests::tls::Authority;
 use flotte_tests::{
@@ -78,10 +78,12 @@ fn wait_learned(node: &Broker, count: usize) {
 }
 
 /// Connects `count` users to one node, kills it, and returns how long they need to be back at the others.
-fn fail_over(count: usize) -> (Cluster, Duration) {
+fn fail_over(count: usize, down_after: Duration) -> (Cluster, Duration) {
     let (ca, users) = (Authority::new(), users(count, PASSWORD));
     let secret = secret(&ca, &[&ca]);
-    let mut cluster = Cluster::start_with(|launch| with_users(with_tls(launch, &secret), &users));
+    let mut cluster = Cluster::start_with(|launch| {
+        with_users(with_tls(launch, &secret), &users).down_after(down_after)
+    });
     let clients = log_in_all(&[cluster.mqtt(0)], count, 1);
     for survivor in &cluster.nodes[1..] {
         wait_learned(survivor, count);
@@ -101,7 +103,7 @@ fn fail_over(count: usize) -> (Cluster, Duration) {
 
 #[test]
 fn the_clients_of_a_dead_node_need_no_slow_hash_at_the_others() {
-    let (cluster, _) = fail_over(10);
+    let (cluster, _) = fail_over(10, NODE_DOWN_AFTER);
     assert_eq!(block_on(log_in(cluster.mqtt(1), 0, "wrong")).1, 0x86);
     assert_eq!(slow_hashes(&cluster.nodes[1]), 1);
 }
@@ -109,7 +111,7 @@ fn the_clients_of_a_dead_node_need_no_slow_hash_at_the_others() {
 #[test]
 #[ignore = "needs 15,000 connections: tests/run --long runs it"]
 fn fifteen_thousand_users_are_back_without_a_slow_hash() {
-    let (_, took) = fail_over(15_000);
+    let (_, took) = fail_over(15_000, DEFAULT_DOWN_AFTER);
     figure("15,000 users are back, s", took.as_secs_f64());
 }
 

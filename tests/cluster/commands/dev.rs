@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use flotte_tests::broker::{binary, fresh_dir};
+use flotte_tests::budget::Seats;
 use flotte_tests::ports::free_block;
 use flotte_tests::run::until_blocking;
 use flotte_tests::{admin, reaper};
@@ -107,6 +108,7 @@ impl Drop for Dev {
 
 #[test]
 fn a_zone_is_killed_and_brought_back_and_the_cluster_says_what_it_would_survive() {
+    let _seats = Seats::take(6);
     let mut dev = Dev::start();
     dev.wait_printed("Type `kill a`");
     dev.wait_said(
@@ -130,4 +132,7 @@ fn a_zone_is_killed_and_brought_back_and_the_cluster_says_what_it_would_survive(
 
     dev.enter("start a");
     dev.wait_said("status", &[ANY_ZONE, "a (2 of 2 up)"]);
+    let printed = std::fs::read_to_string(&dev.console).expect("the console");
+    let panic = printed.lines().find(|line| line.contains(" panicked at "));
+    assert_eq!(panic, None);
 }

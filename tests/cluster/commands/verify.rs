@@ -44,7 +44,7 @@ fn three_nodes_lose_nothing_when_each_is_killed_in_turn() {
     for node in 0..3 {
         std::thread::sleep(WHILE);
         cluster.nodes[node].kill9();
-        std::thread::sleep(WHILE);
+        cluster.wait_state((node + 1) % 3, node, "down");
         cluster.nodes[node].restart();
         cluster.wait_ready();
     }

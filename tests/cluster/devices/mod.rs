@@ -6,20 +6,17 @@ mod protocol;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use flotte_tests::cluster::{launches, steady};
 use flotte_tests::{
-    Client, Cluster, Connect, Launch, Version, admin, connect, fresh, publish, until,
+    Client, Cluster, Connect, Launch, Shared, Version, admin, connect, fresh, publish, until,
 };
 
 use crate::common::{durable, reconnect, take};
 
 const PATTERNS: &str = "+/fleet/{client}/cmd/#,+/fleet/{client}/status,+/fleet/{client}/state";
 const PATIENCE: Duration = Duration::from_secs(30);
-
-static SPREAD: OnceLock<Option<Cluster>> = OnceLock::new();
 
 fn patterned(launch: Launch) -> Launch {
     launch.device_topics(PATTERNS)
@@ -43,15 +40,15 @@ fn cluster(nodes: usize, replicas: u32, adjust: impl Fn(Launch) -> Launch) -> Cl
 }
 
 /// Runs a test on three nodes with one replica of each group. So of any two nodes, at least one lacks a device's group.
-fn on_spread<Fut: Future<Output = ()>>(body: impl FnOnce(&'static Cluster) -> Fut) {
-    let start = || {
+fn on_spread(body: impl AsyncFnOnce(&Cluster)) {
+    static SHARED: Shared = Shared::new(|| {
         cluster(3, 1, |launch| {
             let launch =
                 steady(patterned(launch)).env("FLOTTE_LISTENER__TENANT__BIND", "127.0.0.1:0");
             launch.env("FLOTTE_LISTENER__TENANT__MOUNTPOINT", "mounted")
         })
-    };
-    crate::common::on(&SPREAD, start, body);
+    });
+    SHARED.run(body);
 }
 
 async fn come(node: SocketAddr, packet: Connect) -> Client {

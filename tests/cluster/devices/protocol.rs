@@ -332,16 +332,16 @@ fn access_rules_hold_for_the_owner_at_every_qos() {
 fn a_retained_message_expires_in_its_group() {
     on_spread(async |cluster| {
         let topic = format!("{}/fleet/d/state", fresh("s"));
-        let expiry = props().u32(prop::MESSAGE_EXPIRY, 4);
+        let expiry = props().u32(prop::MESSAGE_EXPIRY, 5);
         let mut client = guest(cluster.mqtt(0)).await;
+        let readers = [guest(cluster.mqtt(0)).await, guest(cluster.mqtt(1)).await];
         client
             .publish(publish(&topic).qos1(1).retain().payload("x").props(expiry))
             .await;
-        for node in 0..2 {
-            let mut reader = guest(cluster.mqtt(node)).await;
+        for mut reader in readers {
             reader.subscribe(&topic, 1).await;
             let left = reader.take("x").await.int_prop(prop::MESSAGE_EXPIRY);
-            assert!(matches!(left, Some(1..=4)), "{left:?}");
+            assert!(matches!(left, Some(1..=5)), "{left:?}");
         }
         let path = format!("/api/v1/retained?topic={topic}");
         let is_gone =

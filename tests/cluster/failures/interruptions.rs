@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use flotte_tests::cluster::{NODE_DOWN_AFTER, wait_node_ready};
+use flotte_tests::cluster::{DEFAULT_DOWN_AFTER, NODE_DOWN_AFTER, wait_node_ready};
 use flotte_tests::{Client, Cluster, Version, block_on, connect, figure, fresh, publish};
 
 use crate::common::reconnect;
@@ -12,7 +12,9 @@ use crate::common::reconnect;
 const PACE: Duration = Duration::from_millis(10);
 /// Messages before the kill.
 const RUN_UP: u16 = 50;
-/// Longer than any interruption that is allowed.
+/// Messages after the kill that must not wait until the node is Down.
+const EARLY: u16 = 10;
+/// How long the pairs go on after the kill.
 const AFTERMATH: Duration = Duration::from_secs(6);
 
 /// How long each pair of clients was stalled.
@@ -22,6 +24,8 @@ struct Interruption {
     apart: Duration,
     /// The same, with one more subscriber at the node that is killed.
     waiting: Duration,
+    /// The first pair passed `EARLY` messages before the killed node was Down.
+    was_early: bool,
     /// The killed node led the meta group.
     led: bool,
 }
@@ -39,9 +43,7 @@ impl Pair {
         let topic = fresh("pair");
         let client = async |node| {
             let address = cluster.mqtt(node);
-            let mut client = reconnect(address, Version::V5, connect(fresh("c"))).await;
-            client.patience = 2 * AFTERMATH;
-            client
+            reconnect(address, Version::V5, connect(fresh("c"))).await
         };
         let (publisher, mut subscriber) = (client(from).await, client(to).await);
         subscriber.subscribe(&topic, 1).await;
@@ -89,8 +91,13 @@ async fn kill(cluster: &mut Cluster, victim: usize) -> Interruption {
     futures::join!(apart.flow(run_up), waiting.flow(run_up));
     cluster.nodes[victim].kill9();
     let killed = Instant::now();
-    let over = |_| killed.elapsed() >= AFTERMATH;
-    let (apart, waiting) = futures::join!(apart.flow(over), waiting.flow(over));
+    let over = |published| published > RUN_UP + EARLY && killed.elapsed() >= AFTERMATH;
+    let apart = async {
+        let early = apart.flow(|published| published >= RUN_UP + EARLY).await;
+        let was_early = cluster.state(from, victim).as_deref() == Some("up");
+        (early.max(apart.flow(over).await), was_early)
+    };
+    let ((apart, was_early), waiting) = futures::join!(apart, waiting.flow(over));
     cluster.wait_state(from, victim, "down");
     cluster.nodes[victim].restart();
     wait_node_ready(&cluster.nodes[victim]);
@@ -100,14 +107,15 @@ async fn kill(cluster: &mut Cluster, victim: usize) -> Interruption {
     Interruption {
         apart,
         waiting,
+        was_early,
         led,
     }
 }
 
 /// Kills one node per round. Every second round kills the meta leader.
-fn kills(count: usize) -> Vec<Interruption> {
+fn kills(count: usize, down_after: Duration) -> Vec<Interruption> {
     block_on(async {
-        let mut cluster = Cluster::start();
+        let mut cluster = Cluster::start_with(|launch| launch.down_after(down_after));
         let mut found = Vec::new();
         for round in 0..count {
             let leader = cluster.leader();
@@ -136,19 +144,18 @@ fn longest(found: &[Interruption]) -> [Duration; 3] {
     ]
 }
 
-/// Clients that do not need the dead node do not wait until it is Down. The others go on before the round ends.
+/// Clients that do not need the dead node do not wait until it is Down. The others go on after that.
 #[test]
 fn a_killed_node_interrupts_only_the_clients_that_need_it() {
-    let [apart, waiting, waiting_for_leader] = longest(&kills(2));
-    assert!(apart < NODE_DOWN_AFTER, "{apart:?}");
-    let waiting = waiting.max(waiting_for_leader);
-    assert!(waiting < AFTERMATH, "{waiting:?}");
+    let found = kills(2, NODE_DOWN_AFTER);
+    assert!(found.iter().all(|kill| kill.was_early), "{found:?}");
 }
 
 #[test]
 #[ignore = "twenty kills; tests/run --long runs it"]
 fn twenty_killed_nodes_lose_no_message_of_the_others() {
-    let [apart, waiting, waiting_for_leader] = longest(&kills(20)).map(|time| time.as_secs_f64());
+    let [apart, waiting, waiting_for_leader] =
+        longest(&kills(20, DEFAULT_DOWN_AFTER)).map(|time| time.as_secs_f64());
     figure("kill, pause of unrelated clients, s", apart);
     figure("kill of a follower, pause of its publishers, s", waiting);
     figure(

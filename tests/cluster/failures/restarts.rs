@@ -9,7 +9,7 @@ use crate::common::{Stubborn, VERSIONS, durable, reconnect, take_all_numbers};
 
 /// The longest delay of an acknowledgement after a node dies. The node is Down within T plus an election.
 /// The rest is slack for a debug build on a busy machine.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(10);
+const RECOVERY_LIMIT: Duration = NODE_DOWN_AFTER.saturating_add(Duration::from_secs(8));
 
 #[derive(Clone, Copy, Debug)]
 enum Role {
@@ -83,40 +83,34 @@ fn killed_follower_is_survived_and_returns() {
     block_on(rest_goes_on(Role::Follower));
 }
 
-/// An election of the meta group is shorter than a serve lease. So messages of live sessions keep flowing between the
-/// surviving nodes while the leader is dead but not yet Down.
+/// A serve lease outlasts an election of the meta group. So messages of live sessions keep flowing between the surviving nodes
+/// while the leader is dead but not yet Down. `interruptions` measures their pause.
 #[test]
 fn messages_flow_on_through_an_election() {
     block_on(async {
         let mut cluster = Cluster::start();
         let (victim, from, to) = pick(&cluster, Role::Leader);
         let topic = fresh("election");
-        let mut subscriber = reconnect(cluster.mqtt(to), Version::V5, connect(fresh("s"))).await;
+        let mut subscriber = cluster.client(to, Version::V5).await;
         subscriber.subscribe(&topic, 1).await;
-        let mut publisher = Stubborn::connect(cluster.mqtt(from), Version::V5).await;
-        publisher.publish(&topic, 0).await;
-        let killed = std::time::Instant::now();
+        let mut publisher = cluster.client(from, Version::V5).await;
+        let before = [from, to].map(|node| cluster.leases_lost(node));
         cluster.nodes[victim].kill9();
-        let mut number = 0;
-        while killed.elapsed() < NODE_DOWN_AFTER {
-            number += 1;
-            publisher.publish(&topic, number).await;
+        for number in 1..=1_500 {
+            let message = publish(&topic).qos1(number).payload(number.to_string());
+            publisher.publish(message).await;
+            subscriber.take(number.to_string()).await;
+            if cluster.state(from, victim).as_deref() == Some("down") {
+                break;
+            }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        eprintln!("slowest PUBACK {:?} of {number}", publisher.slowest);
-        take_all_numbers(&mut subscriber, number).await;
-        // Without the lease, each publish would wait for the election and the next renewal.
-        assert!(
-            publisher.slowest < NODE_DOWN_AFTER / 2,
-            "{:?} until a PUBACK",
-            publisher.slowest
-        );
-        // New clients and subscriptions need the new leader, which is elected before the dead node is Down, or soon after.
-        let asked = std::time::Instant::now();
-        let mut late = reconnect(cluster.mqtt(to), Version::V5, connect(fresh("s"))).await;
-        late.patience = RECOVERY_LIMIT;
+        assert_eq!(cluster.state(from, victim).as_deref(), Some("down"));
+        // Without the lease, a publish would have waited for the election and the next renewal.
+        assert_eq!([from, to].map(|node| cluster.leases_lost(node)), before);
+        // New clients and subscriptions need the new leader.
+        let mut late = cluster.client(to, Version::V5).await;
         late.subscribe(fresh("late"), 1).await;
-        eprintln!("CONNECT and SUBSCRIBE {:?} after T", asked.elapsed());
     });
 }
 

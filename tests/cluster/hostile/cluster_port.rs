@@ -192,7 +192,7 @@ fn forged_probe_cannot_replace_a_restarting_member() {
     block_on(async {
         let mut cluster = Cluster::start_steady();
         let member = hello_of(cluster.nodes[2].cluster()).await;
-        cluster.nodes[2].sigterm();
+        cluster.nodes[2].stop();
         let others = [cluster.nodes[0].cluster(), cluster.nodes[1].cluster()];
         // Advertise an address where nothing listens, then the address of another node.
         for advertise in ["127.0.0.1:1".to_owned(), others[0].to_string()] {

@@ -96,7 +96,7 @@ fn clients_cannot_forge_log_lines() {
             let _ = second.try_send(b"\xF0\x00".to_vec()).await;
             second.expect_refused(&[0x81, 0x82]).await;
             // The log is complete only when the node has ended.
-            node.sigterm();
+            node.stop();
             let log = node.whole_log();
             assert!(log.contains("forged"), "{log}");
             assert_plain(&log);

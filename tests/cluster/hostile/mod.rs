@@ -64,9 +64,7 @@ fn garbage_is_cut_off() {
     block_on(async {
         let node = impatient().start();
         let mut bystanders = Bystanders::at(&node).await;
-        let seed = rand::rng().random();
-        eprintln!("seed {seed}");
-        let mut random = rand::rngs::StdRng::seed_from_u64(seed);
+        let mut random = rand::rngs::StdRng::seed_from_u64(flotte_tests::seed());
         for round in 0..200 {
             let mut bytes = vec![0; random.random_range(1..2_000)];
             random.fill(bytes.as_mut_slice());
@@ -94,9 +92,9 @@ fn half_packets_end_with_the_connect_timeout() {
             b"\x10\x20\x00\x04MQTT\x05\x02",
         ];
         for half in halves {
+            let start = Instant::now();
             let mut client = Client::dial(node.mqtt(), Version::V5).await;
             client.send(half.to_vec()).await;
-            let start = Instant::now();
             client.expect_refused(&[0x81, 0x8d]).await;
             assert!(
                 start.elapsed() > Duration::from_millis(1_500),

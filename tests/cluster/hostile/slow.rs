@@ -83,9 +83,10 @@ fn publish_of_a_byte_at_a_time_ends_with_the_keep_alive() {
 fn large_publish_on_a_slow_link_is_not_cut_by_its_keep_alive() {
     block_on(async {
         let node = impatient().start();
-        let hello = connect(fresh("slow")).keep_alive(1);
+        let hello = connect(fresh("slow")).keep_alive(3);
         let mut client = Client::connect(node.mqtt(), Version::V5, hello).await;
-        let message = publish("slow").qos1(1).payload(vec![b'x'; 24 * 1024]);
+        // This takes 6 s. The node allows 4.5 s of silence.
+        let message = publish("slow").qos1(1).payload(vec![b'x'; 40 * 1024]);
         for piece in message.encode(Version::V5).chunks(2 * 1024) {
             client.send_raw(piece).await;
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -97,7 +98,7 @@ fn large_publish_on_a_slow_link_is_not_cut_by_its_keep_alive() {
 /// The size of the messages that fill a socket.
 const FILLER_BYTES: usize = 16 << 10;
 
-/// Returns a client with a keep alive of 2 s and more than 1 MiB of unread answers, and a subscriber to its will.
+/// Returns a client with a keep alive of 3 s and more than 1 MiB of unread answers, and a subscriber to its will.
 async fn behind_with_answers(node: &Broker) -> (Client, Client) {
     // The client's own messages fill the socket. Each PUBREL then adds an answer of five bytes.
     let filler = publish("own").payload(vec![0; FILLER_BYTES]);
@@ -110,7 +111,7 @@ async fn behind_with_answers(node: &Broker) -> (Client, Client) {
         .set_recv_buffer_size(64 << 10)
         .expect("a buffer size");
     let stream = socket.connect(node.mqtt()).await.expect("a connection");
-    let hello = connect("behind").keep_alive(2).will(will("will", "gone"));
+    let hello = connect("behind").keep_alive(3).will(will("will", "gone"));
     let mut client = Client::over(stream, Version::V5).accepted(hello).await;
     client.subscribe("own", 0).await;
     client.send_raw(&bytes).await;

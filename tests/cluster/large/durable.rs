@@ -64,7 +64,6 @@ fn large_message_is_queued_for_an_offline_client_without_blocking_others() {
     let (mut subscriber, _) = open(&cluster, 1, &id);
     subscriber.subscribe(&topic);
     subscriber.leave();
-    let at_rest = pair(&cluster).rest();
     let others = pair(&cluster);
     let mut publisher = Raw::connect(cluster.mqtt(0)).patient();
     let nodes = cluster.nodes.iter();
@@ -77,7 +76,7 @@ fn large_message_is_queued_for_an_offline_client_without_blocking_others() {
     eprintln!("{bytes} bytes are committed after {:?}", begin.elapsed());
     publisher.recv_puback(2);
     // The other clients' messages are committed too, and each may have to wait for a part of the large one.
-    others.stop_undisturbed(at_rest, "beside a large message that is queued");
+    others.report("beside a large message that is queued");
     for (node, before) in cluster.nodes.iter().zip(before) {
         let grown = memory(node, "VmHWM:").saturating_sub(before);
         eprintln!("{} grew by {} MiB", node.name(), grown / MIB);

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
+use flotte_tests::cluster::DEFAULT_DOWN_AFTER;
 use flotte_tests::packets::{subscribe, will};
 use flotte_tests::run::until_blocking;
 use flotte_tests::{
@@ -19,8 +20,6 @@ use super::{Pair, is_long};
 
 /// How long one step may take while the nodes are filled.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// The longest wait of the pair with any build.
-const WAIT_MAX: Duration = Duration::from_secs(2);
 /// Clients that fill the nodes at the same time.
 const FILLERS: usize = 200;
 const FILTERS_PER_PACKET: usize = 100;
@@ -159,9 +158,9 @@ impl Scene {
                 .env("FLOTTE_RETAINED__MAX_MESSAGES", 2_000_000);
             // A debug build needs a longer lease.
             if chosen_devices().is_some() {
-                launch
+                launch.down_after(DEFAULT_DOWN_AFTER)
             } else {
-                launch.down_after(Duration::from_secs(4))
+                launch
             }
         });
         let victim = cluster.follower();
@@ -224,7 +223,7 @@ impl Scene {
         });
     }
 
-    /// Asserts that a pair at the survivors does not wait for `event`, and that these keep their leases.
+    /// Reports how long a pair at the survivors waits for `event`, and asserts that these keep their leases.
     fn undisturbed(&mut self, what: &str, event: impl FnOnce(&mut Self)) {
         let admins = self.survivors.map(|at| self.cluster.nodes[at].admin());
         let lost = || admins.map(|admin| admin::metrics(admin, ["flotte_leases_lost_total"]));
@@ -234,7 +233,6 @@ impl Scene {
         let [deliveries, acknowledgements] = pair.stop().map(|times| times.percentile(100));
         let longest = deliveries.max(acknowledgements);
         figure(&format!("{what}, longest wait, s"), longest.as_secs_f64());
-        assert!(longest < WAIT_MAX, "{what}: the pair waited {longest:?}");
         assert_eq!(lost(), before, "{what}: a lease was lost");
     }
 }

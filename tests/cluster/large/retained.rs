@@ -48,7 +48,6 @@ fn large_retained_message_is_replicated_in_bounded_memory_without_blocking_other
     let mut cluster = Cluster::start_with(with_large_packets);
     let (topic, payload) = (fresh("retained"), noise(bytes(), 6));
     let mut publisher = Raw::connect(cluster.mqtt(0));
-    let at_rest = Pair::at_rest(&cluster, 1, 2);
     let pair = Pair::start(&cluster, 1, 2);
     let nodes = cluster.nodes.iter();
     let before: Vec<usize> = nodes.map(|node| memory(node, "VmRSS:")).collect();
@@ -59,7 +58,7 @@ fn large_retained_message_is_replicated_in_bounded_memory_without_blocking_other
         .expect("the node reads");
     publisher.recv_puback(7);
     eprintln!("{} bytes retained in {:?}", bytes(), begin.elapsed());
-    pair.stop_undisturbed(at_rest, "beside a large retained message");
+    pair.report("beside a large retained message");
     for (node, before) in cluster.nodes.iter().zip(&before) {
         until_blocking(LIMIT, "the whole message at this node", || {
             (gauge(node, "flotte_retained_bytes")? >= bytes() as f64).then_some(())

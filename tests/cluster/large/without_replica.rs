@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotte_tests::bridge::wait_for;
 use flotte_tests::broker::START_LIMIT;
-use flotte_tests::cluster::{launches, steady};
+use flotte_tests::cluster::{DEFAULT_DOWN_AFTER, launches, steady};
 use flotte_tests::packets::Connect;
 use flotte_tests::run::until_blocking;
 use flotte_tests::{
@@ -281,10 +281,13 @@ fn a_node_without_a_replica_holds_a_bridge_and_hands_it_over() {
 fn the_clients_of_a_dead_node_are_back_without_a_refusal() {
     let is_long = is_long();
     let (nodes, count) = if is_long { (9, 15_000) } else { (6, 300) };
-    let mut cluster = start(
-        nodes,
-        |_, launch| if is_long { launch } else { steady(launch) },
-    );
+    let mut cluster = start(nodes, |_, launch| {
+        if is_long {
+            launch.down_after(DEFAULT_DOWN_AFTER)
+        } else {
+            steady(launch)
+        }
+    });
     let dead = cluster.follower();
     let left: Vec<SocketAddr> = (1..nodes)
         .map(|step| cluster.mqtt((dead + step) % nodes))

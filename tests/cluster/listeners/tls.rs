@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use flotte_tests::broker::STOP_LIMIT;
 use flotte_tests::client::websocket::{Request, WebSocket};
+use flotte_tests::run::patience;
 use flotte_tests::tls::{self, Authority, Identity};
 use flotte_tests::wire::prop;
 use flotte_tests::{
@@ -371,7 +372,10 @@ fn invalid_tls_files_prevent_startup() {
 fn a_client_with_the_wrong_protocol_is_closed_without_a_reply() {
     block_on(async {
         let authority = Authority::new();
-        let node = node(&authority).start();
+        // The test gives up long before this timeout could close a connection.
+        let node = node(&authority)
+            .env("FLOTTE_MQTT__CONNECT_TIMEOUT_S", (patience() * 2).as_secs())
+            .start();
         let mqtt = b"\x10\x0C\x00\x04MQTT\x04\x02\x00\x00\x00\x00".to_vec();
         let hello = [
             &b"\x16\x03\x01\x00\x20\x01\x00\x00\x1C\x03\x03"[..],
@@ -385,7 +389,7 @@ fn a_client_with_the_wrong_protocol_is_closed_without_a_reply() {
             stream.write_all(bytes).await.expect("it is open");
             let mut answer = Vec::new();
             let read = stream.read_to_end(&mut answer);
-            let read = tokio::time::timeout(Duration::from_secs(2), read).await;
+            let read = tokio::time::timeout(patience(), read).await;
             read.expect("closed at once").expect("an orderly end");
             assert!(answer.is_empty(), "{listener}: {answer:02x?}");
         }

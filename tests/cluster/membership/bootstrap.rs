@@ -260,7 +260,8 @@ fn torn_tail_is_repaired() {
 #[test]
 fn peer_of_another_cluster_is_refused() {
     block_on(async {
-        let mut cluster = Cluster::start();
+        // The killed member must go Down soon, but a stalled one must not.
+        let mut cluster = Cluster::start_with(|launch| launch.down_after(Duration::from_secs(5)));
         let mut stranger = Launch::new("n3").start();
         assert_eq!(stranger.sigterm(), Some(0));
         let foreign = stranger.data_dir().to_owned();

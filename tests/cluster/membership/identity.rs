@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use flotte_tests::broker::{START_LIMIT, STOP_LIMIT};
-use flotte_tests::cluster::wait_node_ready;
+use flotte_tests::cluster::{NODE_DOWN_AFTER, wait_node_ready};
 use flotte_tests::ports::free_address;
 use flotte_tests::run::until_blocking;
 use flotte_tests::{
@@ -68,7 +68,7 @@ fn a_node_with_a_name_in_use_waits_and_reports_why() {
     });
     until_blocking(START_LIMIT, words, || second.logged(words).then_some(()));
     // Well past the time after which the leader would have declared it Down.
-    let until = std::time::Instant::now() + Duration::from_secs(3);
+    let until = std::time::Instant::now() + NODE_DOWN_AFTER * 3 / 2;
     while std::time::Instant::now() < until {
         assert_eq!(members(&first), Some(1));
         assert!(admin::is_ready(first.admin()), "{}", first.log());

@@ -232,7 +232,7 @@ fn a_member_that_was_down_for_too_long_is_forgotten() {
 #[test]
 fn a_drained_node_is_not_ready_and_stops_on_request() {
     block_on(async {
-        let mut cluster = Cluster::start();
+        let mut cluster = Cluster::start_steady();
         let mut client = cluster.client(0, Version::V5).await;
         let node = &cluster.nodes[0];
         let (code, _) = ask(node, "/api/v1/drain", json!({}));

@@ -4,11 +4,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use flotte_tests::broker::{START_LIMIT, binary};
-use flotte_tests::run::until_blocking;
+use flotte_tests::run::{patience, until_blocking};
 use flotte_tests::{Broker, Cluster, admin};
 use serde_json::{Value, json};
 
-/// Returns the output of `flotte ctl`, and asserts that the command succeeds quickly.
+/// Returns the output of `flotte ctl`, and asserts that the command succeeds in time.
 fn ctl(node: &Broker, what: &str) -> String {
     let url = format!("http://{}", node.admin());
     let asked = Instant::now();
@@ -17,11 +17,7 @@ fn ctl(node: &Broker, what: &str) -> String {
         .output();
     let run = run.expect("it runs");
     assert_eq!(run.status.code(), Some(0));
-    assert!(
-        asked.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        asked.elapsed()
-    );
+    assert!(asked.elapsed() < patience(), "{:?}", asked.elapsed());
     String::from_utf8(run.stdout).expect("text")
 }
 

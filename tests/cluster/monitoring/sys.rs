@@ -1,7 +1,6 @@
 //! `$SYS` and other topics that begin with `$`; and the metrics that every node shows.
 
-use std::time::Duration;
-
+use flotte_tests::run::patience;
 use flotte_tests::{
     Broker, Client, Launch, Version, admin, block_on, connack, connect, fresh, publish, until, will,
 };
@@ -153,7 +152,7 @@ fn an_interval_of_0_turns_sys_off() {
 
 #[test]
 fn every_node_knows_the_cluster() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         for node in &cluster.nodes {
             let nodes = value(node.mqtt(), "$SYS/cluster/nodes").await;
             assert_eq!(nodes, "3");
@@ -219,7 +218,7 @@ fn clients_publish_nothing_to_dollar_topics() {
 /// A bridge may publish its state to the same `$SYS` topic as in mosquitto. The state is visible at every node.
 #[test]
 fn bridges_may_publish_their_connection_state() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         for version in [Version::V311, Version::V5] {
             let name = fresh("host.bridge");
             let topic = format!("$SYS/broker/connection/{name}/state");
@@ -326,7 +325,7 @@ const METRICS: &[&str] = &[
 
 #[test]
 fn every_metric_is_exported_with_help_text() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let topic = fresh("m");
         let mut reader = cluster.client(1, Version::V5).await;
         reader.subscribe(&topic, 1).await;
@@ -392,6 +391,6 @@ fn counters_match_the_packets_exchanged() {
             let ended = metric("flotte_disconnects_total{reason=\"client\"}");
             (ended == 1.0).then_some(())
         };
-        until(Duration::from_secs(5), "the end in the metrics", ended).await;
+        until(patience(), "the end in the metrics", ended).await;
     });
 }

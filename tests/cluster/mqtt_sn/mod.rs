@@ -6,18 +6,17 @@ mod will_updates;
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use flotte_tests::broker::binary;
 use flotte_tests::cluster::steady;
 use flotte_tests::ports::free_address;
 use flotte_tests::{
-    Client, Cluster, Launch, Version, admin, block_on, connect, fresh, publish, until,
+    Client, Cluster, Launch, Shared, Version, admin, block_on, connect, fresh, publish, until,
 };
 
 use crate::access::acl::Files;
-use crate::common::{on, publish_numbers};
+use crate::common::publish_numbers;
 use device::{CLEAN, CONNACK, DISCONNECT, Device, PINGRESP, WILL, frame};
 
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -56,13 +55,12 @@ sn.retry_interval_ms = 300
 sn.retries = 2
 "#;
 
-fn on_shared<F: Future<Output = ()>>(body: impl FnOnce(&'static Cluster) -> F) {
-    static SHARED: OnceLock<Option<Cluster>> = OnceLock::new();
-    let start = || {
+fn on_shared(body: impl AsyncFnOnce(&Cluster)) {
+    static SHARED: Shared = Shared::new(|| {
         let files = Files::new("flotte", RULES, LISTENERS);
         Cluster::start_with(|launch| files.configure(steady(launch)))
-    };
-    on(&SHARED, start, body);
+    });
+    SHARED.run(body);
 }
 
 fn gateway(cluster: &Cluster, node: usize) -> SocketAddr {
@@ -87,7 +85,7 @@ async fn await_queue(node: SocketAddr, id: &str, messages: u64) {
 
 #[test]
 fn messages_of_every_qos_and_kind_of_topic_cross_the_cluster() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let mut far = watcher(cluster, "up/x").await;
         let device = Device::connected(gateway(cluster, 0), CLEAN, &fresh("d")).await;
         device
@@ -167,7 +165,7 @@ fn messages_of_every_qos_and_kind_of_topic_cross_the_cluster() {
 
 #[test]
 fn strangers_get_no_more_bytes_than_they_sent() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let device = Device::new(gateway(cluster, 0)).await;
         let unanswered: [&[u8]; 8] = [
             b"",
@@ -199,7 +197,7 @@ fn strangers_get_no_more_bytes_than_they_sent() {
 
 #[test]
 fn users_come_from_the_configuration_and_their_rules_apply() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let strict = cluster.nodes[0].listener("strict");
         let (id, refused) = (fresh("meter-"), b"\x03\x05\x03");
         Device::new(strict)
@@ -239,7 +237,7 @@ fn users_come_from_the_configuration_and_their_rules_apply() {
 
 #[test]
 fn qos_minus_one_needs_its_network_and_obeys_the_rules() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let mut far = watcher(cluster, "pre/defined").await;
         far.subscribe("no", 0).await;
         let outside = Device::at("127.0.0.2", gateway(cluster, 2)).await;
@@ -259,17 +257,18 @@ fn qos_minus_one_needs_its_network_and_obeys_the_rules() {
 
 #[test]
 fn the_will_fires_after_silence_a_long_sleep_or_unanswered_repeats_but_not_after_disconnect() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let mut far = watcher(cluster, "will/#").await;
         let at = gateway(cluster, 0);
-        let gone = Device::with_will(at, CLEAN, 1, &fresh("d"), "will/gone").await;
+        let gone = Device::with_will(at, CLEAN, 2, &fresh("d"), "will/gone").await;
         gone.ask(DISCONNECT, DISCONNECT).await;
-        let _silent = Device::with_will(at, CLEAN, 1, &fresh("d"), "will/silent").await;
+        let _silent = Device::with_will(at, CLEAN, 2, &fresh("d"), "will/silent").await;
         let id = fresh("d");
-        let rested = Device::with_will(at, CLEAN, 1, &id, "will/rested").await;
+        let rested = Device::with_will(at, CLEAN, 2, &id, "will/rested").await;
         rested.ask(b"\x04\x18\x01\x00", DISCONNECT).await;
         let late = Device::with_will(at, CLEAN, 600, &fresh("d"), "will/late").await;
-        late.ask(b"\x04\x18\x00\x02", DISCONNECT).await;
+        // This sleep outlasts the keep alives above, so a wrong will would come first.
+        late.ask(b"\x04\x18\x00\x03", DISCONNECT).await;
         let strict = cluster.nodes[0].listener("strict");
         let deaf = Device::with_will(strict, CLEAN, 600, &fresh("meter-"), "will/deaf").await;
         deaf.ask(
@@ -294,7 +293,7 @@ fn the_will_fires_after_silence_a_long_sleep_or_unanswered_repeats_but_not_after
 
 #[test]
 fn a_sleeper_fetches_all_its_messages_from_a_new_port_and_then_resumes() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         for (flags, topic) in [(CLEAN, "s1"), (0, "s2")] {
             let (id, at) = (fresh("d"), gateway(cluster, 0));
             let wake = frame(0x16, &[id.as_bytes()]);
@@ -336,7 +335,7 @@ fn a_sleeper_fetches_all_its_messages_from_a_new_port_and_then_resumes() {
 
 #[test]
 fn another_connection_takes_a_device_over() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let id = fresh("d");
         let device = Device::connected(gateway(cluster, 0), CLEAN, &id).await;
         device.ask(b"\x02\x16", PINGRESP).await;
@@ -349,7 +348,7 @@ fn another_connection_takes_a_device_over() {
 
 #[test]
 fn pub_and_sub_speak_mqtt_sn() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let flotte = |node: usize, words: &str| {
             let mut command = Command::new(binary());
             let port = gateway(cluster, node).port().to_string();
@@ -421,7 +420,7 @@ fn a_node_advertises_bounds_unfinished_connects_and_says_goodbye() {
                 listening.address(),
             )
             .env("FLOTTE_LISTENER__MQTT_SN__SN__MAX_PENDING", 3)
-            .env("FLOTTE_MQTT__CONNECT_TIMEOUT_S", 3)
+            .env("FLOTTE_MQTT__CONNECT_TIMEOUT_S", 6)
             .env("FLOTTE_MQTT__SERVER_KEEP_ALIVE_S", 1)
             .start();
         let at = node.listener("mqtt-sn");

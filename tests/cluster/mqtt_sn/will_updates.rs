@@ -17,7 +17,7 @@ async fn take_over(cluster: &Cluster, id: &str) -> Client {
 
 #[test]
 fn a_client_changes_the_topic_and_the_message_of_its_will_one_by_one() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let mut far = watcher(cluster, "upd/#").await;
         let (at, id) = (gateway(cluster, 0), fresh("d"));
         let device = Device::with_will(at, CLEAN, 60, &id, "upd/old").await;
@@ -45,7 +45,7 @@ fn a_client_changes_the_topic_and_the_message_of_its_will_one_by_one() {
 
 #[test]
 fn a_refused_update_leaves_the_will_and_the_connection_and_is_explained() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let mut far = watcher(cluster, "kept/will").await;
         let id = fresh("d");
         let device = Device::with_will(gateway(cluster, 0), CLEAN, 60, &id, "kept/will").await;
@@ -70,7 +70,7 @@ fn a_refused_update_leaves_the_will_and_the_connection_and_is_explained() {
 
 #[test]
 fn the_rules_of_its_user_apply_to_an_updated_will() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let mut far = watcher(cluster, "meters/will").await;
         let id = fresh("meter-");
         let device = Device::connected(cluster.nodes[0].listener("strict"), CLEAN, &id).await;
@@ -110,7 +110,7 @@ fn the_quota_of_an_updated_will_counts_the_groups_of_other_nodes() {
 
 #[test]
 fn a_client_of_mqtt_cannot_use_the_packet_of_the_gateway() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let mut client = cluster.client(0, Version::V5).await;
         client
             .send_raw(b"\xf0\x11\x18\x0f\x15\x00\x07mqtt-sn\x16\x00\x02\x02\x1a")

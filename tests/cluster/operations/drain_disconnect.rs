@@ -1,5 +1,6 @@
 //! How a draining node ends a connection: it stops serving the client, commits the disconnect, then sends DISCONNECT.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use flotte_tests::broker::START_LIMIT;
@@ -79,7 +80,7 @@ fn a_client_is_not_served_while_the_end_of_its_connection_is_committed() {
     let upsets = Upsets::new();
     let launches = launches(3).into_iter().zip(1..);
     let launches = launches.map(|(launch, number)| {
-        let launch = launch.env("FLOTTE_CLUSTER__DRAIN_TIMEOUT_S", 30);
+        let launch = steady(launch).env("FLOTTE_CLUSTER__DRAIN_TIMEOUT_S", 30);
         upsets.load(number, launch).spawn()
     });
     let mut cluster = Cluster {
@@ -97,14 +98,17 @@ fn a_client_is_not_served_while_the_end_of_its_connection_is_committed() {
         client.recv_kind(13).await;
         // No commit is faster than this.
         (2..=3).for_each(|node| upsets.set(node, Upset::slow_disk(SYNC)));
-        client.send(puback(packet_id)).await;
+        // When the last answered packet was sent. A stall can only lengthen the time from then to the DISCONNECT.
         let mut served = Instant::now();
+        client.send(puback(packet_id)).await;
+        let mut pings = VecDeque::new();
         let goodbye = loop {
+            pings.push_back(Instant::now());
             // The socket may be closed already while the DISCONNECT is still readable.
             let _ = client.try_send(pingreq()).await;
             let packet = tokio::time::timeout(Duration::from_millis(20), client.next()).await;
             match packet {
-                Ok(packet) if packet.kind() == 13 => served = Instant::now(),
+                Ok(packet) if packet.kind() == 13 => served = pings.pop_front().expect("a ping"),
                 Ok(packet) => break packet,
                 Err(_) => {}
             }
@@ -142,13 +146,14 @@ fn disconnect_is_sent_only_after_the_commit() {
 fn disconnect_is_sent_at_the_drain_timeout() {
     const TIME: u32 = 6;
     block_on(async {
+        let cluster = with_time(TIME);
         let begin = Instant::now();
         let Waiting {
             cluster,
             mut client,
             packet_id,
             ..
-        } = waiting(with_time(TIME)).await;
+        } = waiting(cluster).await;
         pause_the_others(&cluster);
         client.send(puback(packet_id)).await;
         client.patience = Duration::from_secs(20);

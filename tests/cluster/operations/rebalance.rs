@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotte_tests::packets::Connect;
-use flotte_tests::run::until;
+use flotte_tests::run::{patience, until};
 use flotte_tests::wire::prop;
 use flotte_tests::{Client, Cluster, Version, admin, block_on, connect, fresh, props, will};
 use tokio::sync::Notify;
@@ -14,8 +14,6 @@ use crate::common::{ctl, durable};
 
 const CLIENTS: usize = 30;
 const NODES: usize = 3;
-/// Time for a redirected client to reconnect.
-const GRACE: Duration = Duration::from_secs(5);
 
 /// Follows every redirect, for ever.
 async fn obey(mut client: Client, wills: String) {
@@ -95,7 +93,7 @@ fn clients_are_spread_evenly_when_an_operator_says_so() {
             .expect("it runs");
         assert_eq!(code, Some(0), "{text}");
         // The last client may still be reconnecting.
-        let after = until(GRACE, "all clients are connected", async || {
+        let after = until(patience(), "all clients are connected", async || {
             let after = counts(&cluster);
             (after.iter().sum::<u64>() == CLIENTS as u64).then_some(after)
         });
@@ -107,7 +105,7 @@ fn clients_are_spread_evenly_when_an_operator_says_so() {
         );
         assert_eq!(text.lines().count(), NODES, "{text}");
         assert!(moving.try_join_next().is_none(), "a client failed");
-        let moved = tokio::time::timeout(GRACE, moved.notified()).await;
+        let moved = tokio::time::timeout(patience(), moved.notified()).await;
         moved.expect("a client with a durable session has moved");
         watcher.expect_silence(Duration::from_millis(100)).await;
     });

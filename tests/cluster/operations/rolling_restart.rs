@@ -11,17 +11,23 @@ use flotte_tests::cluster::wait_node_ready;
 use flotte_tests::packets::Publish;
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Broker, Client, Cluster, Received, Version, admin, block_on, connect, fresh, puback, publish,
-    subscribe, will,
+    Broker, Client, Cluster, Received, Version, admin, block_on, connect, fresh, pingreq, puback,
+    publish, subscribe, will,
 };
 
 const PUBLISHERS: u64 = 4;
 const SUBSCRIBERS: usize = 2;
 /// Between two messages of a publisher.
 const PACE: Duration = Duration::from_millis(20);
-/// The margin for the test's own delays. An acknowledgement seen this long before the end of a subscriber's connection
-/// certainly happened before that end.
-const SURELY: Duration = Duration::from_secs(1);
+/// The shortest time between two pings of a subscriber. It has one unanswered ping at most.
+const PING_EVERY: Duration = Duration::from_millis(100);
+/// A message is due at a subscriber whose node answers this many pings that were sent after the acknowledgement. One is not
+/// enough, because a draining node may hold messages back while it waits for a PUBACK.
+const PINGS: usize = 8;
+/// The longest time that a subscriber waits for a message.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// How long the load runs before and after the change.
+const AROUND: Duration = Duration::from_secs(2);
 /// How long one connection attempt may take before the next node is tried.
 const ATTEMPT: Duration = Duration::from_secs(10);
 
@@ -161,8 +167,8 @@ async fn publisher(mut roamer: Roamer, message: Publish) -> Published {
 struct Stay {
     /// When the SUBACK arrived, if it did.
     from: Option<Instant>,
-    /// When the node or the test ended the connection.
-    to: Instant,
+    /// When each answered ping was sent.
+    pings: Vec<Instant>,
     got: BTreeSet<u64>,
 }
 
@@ -171,16 +177,29 @@ async fn subscriber(mut roamer: Roamer, topic: String) -> Vec<Stay> {
     let mut stays = Vec::new();
     loop {
         let mut client = roamer.connect().await;
-        client.patience = Duration::from_secs(30);
+        client.patience = SILENCE_MAX;
         let _ = client.try_send(subscribe(1).to(&topic, 1)).await;
         let (mut from, mut got) = (None, BTreeSet::new());
+        let (mut pings, mut asked) = (Vec::<Instant>::new(), None);
+        let mut heard = Instant::now();
         let end = loop {
-            match client.next_or_end().await.expect("more messages") {
+            assert!(heard.elapsed() < SILENCE_MAX, "{}: no messages", roamer.id);
+            let is_time = pings.last().is_none_or(|at| at.elapsed() >= PING_EVERY);
+            if is_time && asked.is_none() {
+                asked = Some(Instant::now());
+                let _ = client.try_send(pingreq()).await;
+            }
+            let Ok(next) = tokio::time::timeout(PING_EVERY, client.next_or_end()).await else {
+                continue;
+            };
+            match next.expect("more messages") {
+                Some(answer) if answer.kind() == 13 => pings.push(asked.take().expect("a ping")),
                 Some(answer) if answer.kind() == 9 => {
                     assert_eq!(answer.codes(), [1]);
                     from = Some(Instant::now());
                 }
                 Some(message) if message.is_publish() => {
+                    heard = Instant::now();
                     if client.try_send(puback(message.packet_id())).await.is_err() {
                         continue;
                     }
@@ -193,10 +212,12 @@ async fn subscriber(mut roamer: Roamer, topic: String) -> Vec<Stay> {
                 end => break Some(end),
             }
         };
-        let to = Instant::now();
-        stays.push(Stay { from, to, got });
+        stays.push(Stay { from, pings, got });
         match end {
             None => {
+                if asked.is_some() {
+                    client.recv_kind(13).await;
+                }
                 client.leave().await;
                 return stays;
             }
@@ -213,11 +234,11 @@ fn judge(name: &str, published: &Published, stays: &[Stay]) {
         let times = published.sent.iter().zip(&published.acked);
         for (number, (sent, acked)) in (0..).zip(times) {
             let before_others = last.is_some_and(|last| number < last);
-            let is_due = *sent > from && (before_others || *acked + SURELY < stay.to);
+            let pings = stay.pings.len() - stay.pings.partition_point(|at| at <= acked);
+            let is_due = *sent > from && (before_others || pings >= PINGS);
             assert!(
                 !is_due || stay.got.contains(&number),
-                "{name}, connection {index}: {number} is missing; the last is {last:?}, its end {:?} after the acknowledgement",
-                stay.to.saturating_duration_since(*acked)
+                "{name}, connection {index}: {number} is missing; the last is {last:?}, and {pings} later pings were answered"
             );
         }
     }
@@ -293,10 +314,9 @@ pub(crate) async fn under_load(
     let retained = format!("{root}/retained");
     let keeper = Roamer::new(&world, 0, Version::V5);
     let keeper = tokio::spawn(publisher(keeper, publish(&retained).retain()));
-    // The load also runs for a while before and after the change.
-    tokio::time::sleep(SURELY * 2).await;
+    tokio::time::sleep(AROUND).await;
     let cluster = change(cluster).await;
-    tokio::time::sleep(SURELY * 2).await;
+    tokio::time::sleep(AROUND).await;
     world.stop.store(true, Ordering::Release);
     let mut published = Vec::new();
     for task in publishers {

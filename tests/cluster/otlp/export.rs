@@ -102,14 +102,14 @@ fn failures_show_and_a_batch_is_sent_again_only_where_otlp_allows_it() {
     block_on(async {
         let collector = Collector::start(None);
         let node = launch(&collector)
-            .env("FLOTTE_OTLP__TIMEOUT_MS", 1_000)
+            .env("FLOTTE_OTLP__TIMEOUT_MS", 3_500)
             .start();
         let mut client = client(&node).await;
         let answer = |answer| collector.with(|state| state.answer = answer);
         let is_up = || metric(&node, "flotte_otlp_up") == 1.0;
         for (failure, topic, said) in [
             (Answer::Status(503), "busy", "status 503"),
-            (Answer::Hang, "slow", "no answer within 1000 ms"),
+            (Answer::Hang, "slow", "no answer within 3500 ms"),
         ] {
             wait("the collector is up", is_up);
             answer(failure);

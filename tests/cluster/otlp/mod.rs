@@ -4,23 +4,23 @@ mod collector;
 mod export;
 
 use std::collections::BTreeSet;
-use std::sync::{LazyLock, OnceLock};
+use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use flotte_tests::cluster::steady;
 use flotte_tests::run::{patience, until_blocking};
 use flotte_tests::{
-    Client, Cluster, Packet, Props, Version, admin, connect, fresh, props, puback, publish,
+    Client, Cluster, Packet, Props, Shared, Version, admin, connect, fresh, props, puback, publish,
 };
 
 use self::collector::{Collector, Span};
-use crate::common::{durable, on};
+use crate::common::durable;
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const PARENT: &str = "00f067aa0ba902b7";
 
 static COLLECTOR: LazyLock<Collector> = LazyLock::new(|| Collector::start(None));
-static TRACED: OnceLock<Option<Cluster>> = OnceLock::new();
+static TRACED: Shared = Shared::new(start);
 
 fn start() -> Cluster {
     Cluster::start_with(|launch| {
@@ -77,7 +77,7 @@ fn now_ns() -> u64 {
 
 #[test]
 fn a_publish_continues_the_trace_of_its_client_on_all_nodes_and_arrives_unchanged() {
-    on(&TRACED, start, async |cluster| {
+    TRACED.run(async |cluster| {
         let (topic, v5) = ("plant/7/heat", Version::V5);
         let mut local = Client::connect(cluster.mqtt(0), v5, connect("local")).await;
         local.subscribe(topic, 0).await;
@@ -134,7 +134,7 @@ fn a_publish_continues_the_trace_of_its_client_on_all_nodes_and_arrives_unchange
 
 #[test]
 fn a_large_retained_publish_of_3_1_1_is_traced_through_every_log_and_gains_no_property() {
-    on(&TRACED, start, async |cluster| {
+    TRACED.run(async |cluster| {
         let (topic, v5, v3) = ("firmware", Version::V5, Version::V311);
         let mut reader = Client::connect(cluster.mqtt(0), v5, connect("reader")).await;
         reader.subscribe(topic, 2).await;
@@ -175,7 +175,7 @@ fn a_large_retained_publish_of_3_1_1_is_traced_through_every_log_and_gains_no_pr
 
 #[test]
 fn an_unsampled_parent_is_followed_and_an_invalid_one_is_ignored() {
-    on(&TRACED, start, async |cluster| {
+    TRACED.run(async |cluster| {
         let mut client = cluster.client(0, Version::V5).await;
         client.send(publish("unsampled").props(context("00"))).await;
         client.send(publish("invalid").props(context("0x"))).await;
@@ -188,7 +188,7 @@ fn an_unsampled_parent_is_followed_and_an_invalid_one_is_ignored() {
 
 #[test]
 fn a_delivery_says_why_it_failed_and_where_its_copy_went() {
-    on(&TRACED, start, async |cluster| {
+    TRACED.run(async |cluster| {
         let (topic, v5) = ("jobs", Version::V5);
         let mut picky = Client::connect(cluster.mqtt(1), v5, connect("picky")).await;
         picky.subscribe(topic, 1).await;
@@ -225,7 +225,7 @@ fn a_delivery_says_why_it_failed_and_where_its_copy_went() {
 
 #[test]
 fn a_large_fan_out_reaches_everyone_and_makes_few_spans() {
-    on(&TRACED, start, async |cluster| {
+    TRACED.run(async |cluster| {
         let (topic, mut clients) = (fresh("news"), Vec::new());
         for _ in 0..8 {
             let mut client = cluster.client(1, Version::V311).await;

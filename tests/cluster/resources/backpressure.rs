@@ -63,7 +63,7 @@ fn connect_and_subscribe_pass_payloads_on_links_of_100_mbit() {
 #[test]
 fn subscribes_that_wait_for_their_turn_are_answered_in_order() {
     block_on(async {
-        let cluster = Cluster::start();
+        let cluster = Cluster::start_steady();
         let storm = async |_| {
             let (mut client, root) = (cluster.client(0, Version::V5).await, fresh("storm"));
             client.patience = PATIENCE;

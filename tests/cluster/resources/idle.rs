@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use flotte_tests::cluster::steady;
+use flotte_tests::cluster::{DEFAULT_DOWN_AFTER, steady};
 use flotte_tests::run::until_blocking;
 use flotte_tests::{Broker, Cluster, Version, admin, block_on, publish};
 
@@ -37,7 +37,7 @@ impl Sent {
 /// Three nodes with nine groups. Without batching, every heartbeat and every reply would need its own frame.
 #[test]
 fn heartbeats_of_all_groups_share_frames() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     cluster.leader();
     std::thread::sleep(SETTLED);
     let begin = Instant::now();
@@ -52,7 +52,7 @@ fn heartbeats_of_all_groups_share_frames() {
     let (frames, messages) = (sum(|s| s.frames), sum(|s| s.messages));
     let counts = format!("{frames} frames with {messages} messages in {seconds:.1} s");
     assert!(
-        messages > 100.0 * seconds,
+        messages > 100.0 * WATCHED.as_secs_f64(),
         "heartbeats are counted: {counts}"
     );
     assert!(frames < 0.72 * messages, "too little batching: {counts}");
@@ -64,7 +64,9 @@ fn heartbeats_of_all_groups_share_frames() {
 fn a_further_node_costs_the_busiest_one_only_its_renewals() {
     const NODES: usize = 9;
     let cluster = start(NODES, |_, launch| {
-        launch.env("FLOTTE_CLUSTER__SESSION_GROUPS", 1)
+        launch
+            .down_after(DEFAULT_DOWN_AFTER)
+            .env("FLOTTE_CLUSTER__SESSION_GROUPS", 1)
     });
     let mut rates = Vec::new();
     // Elections and moves may go on for a while.

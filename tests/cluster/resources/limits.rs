@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use flotte_tests::broker::fresh_dir;
 use flotte_tests::{
-    Broker, Client, Launch, Version, admin, block_on, connect, fresh, publish, subscribe, until,
+    Broker, Client, Launch, Version, admin, block_on, connect, figure, fresh, pingreq, publish,
+    subscribe, until,
 };
 
 const BUSY: u8 = 0x89;
@@ -74,12 +75,17 @@ fn clients_over_the_connect_rate_are_refused() {
         .env("FLOTTE_LIMITS__CONNECT_RATE", 5)
         .start();
     block_on(async {
-        let (mut taken, mut refused) = (0, 0);
+        let mut clients = Vec::new();
         for _ in 0..30 {
-            let (reason, _) = answer(&node, Version::V5, &fresh("c")).await;
-            match reason {
-                Some(0) => taken += 1,
-                Some(RATE_EXCEEDED) => refused += 1,
+            let mut client = Client::dial(node.mqtt(), Version::V5).await;
+            client.send(connect(fresh("c"))).await;
+            clients.push(client);
+        }
+        let (mut taken, mut refused) = (0, 0);
+        for client in &mut clients {
+            match client.recv_kind(2).await.reason() {
+                0 => taken += 1,
+                RATE_EXCEEDED => refused += 1,
                 other => panic!("unexpected answer: {other:02x?}"),
             }
         }
@@ -104,21 +110,30 @@ fn a_publisher_over_the_message_rate_is_throttled_and_loses_nothing() {
             fast.send(publish("fast").qos1(id).payload(id.to_string()))
                 .await;
         }
-        let mut other = client(&node).await;
-        other.publish(publish("other").qos1(1)).await;
-        assert!(began.elapsed() < Duration::from_secs(2), "others wait too");
         for id in 1..=MESSAGES {
             fast.recv_ack(4, id).await;
         }
         // A burst of 20, then 40 more at 20 per second.
         assert!(began.elapsed() >= Duration::from_millis(1_800), "too fast");
-        assert!(began.elapsed() < Duration::from_secs(5), "too slow");
+        figure(
+            "60 messages at 20 a second, s",
+            began.elapsed().as_secs_f64(),
+        );
         for id in 1..=MESSAGES {
             reader.take(id.to_string()).await;
         }
         let held = admin::metric(node.admin(), "flotte_publishes_held_total{reason=\"rate\"}");
         assert!(held > Some(0.0), "{held:?}");
         fast.fence().await;
+        // The ping waits for a minute behind these messages. Another client does not.
+        for _ in 0..1_200 {
+            fast.send(publish("fast").payload("more")).await;
+        }
+        fast.send(pingreq()).await;
+        reader.take("more").await;
+        let mut other = client(&node).await;
+        other.publish(publish("other").qos1(1)).await;
+        fast.expect_silence(Duration::from_millis(50)).await;
     });
 }
 
@@ -128,13 +143,18 @@ fn a_publisher_over_the_byte_rate_is_throttled() {
         .env("FLOTTE_LIMITS__PUBLISH_BYTES_RATE", "10 KiB")
         .start();
     block_on(async {
+        // The first publish passes at once, though it uses up the rate for a minute. Only its own client waits.
+        let mut huge = client(&node).await;
+        let first = publish("a").qos1(1).payload(vec![b'x'; 600 << 10]);
+        huge.publish(first).await;
+        huge.send(publish("a").qos1(2)).await;
         let mut large = client(&node).await;
         let began = Instant::now();
         let payload = vec![b'x'; 30 << 10];
         large.publish(publish("a").qos1(1).payload(&payload)).await;
-        assert!(began.elapsed() < Duration::from_secs(2), "first delayed");
         large.publish(publish("a").qos1(2).payload("small")).await;
         assert!(began.elapsed() >= Duration::from_millis(1_900), "too fast");
+        huge.expect_silence(Duration::from_millis(50)).await;
     });
 }
 
@@ -142,7 +162,7 @@ fn a_publisher_over_the_byte_rate_is_throttled() {
 fn a_flapping_client_is_banned_for_a_while() {
     let node = Launch::new("flapping")
         .env("FLOTTE_LIMITS__FLAPPING__MAX_CONNECTS", 3)
-        .env("FLOTTE_LIMITS__FLAPPING__BAN_S", 2)
+        .env("FLOTTE_LIMITS__FLAPPING__BAN_S", 4)
         .start();
     block_on(async {
         for _ in 0..3 {

@@ -54,7 +54,8 @@ async fn a_publisher_that_filled_a_link_with_qos_0_resumes_when_the_link_drains(
 /// The link's task acknowledges such publishes itself. The connection must notice that, or it would report a timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn publishes_one_by_one_outlast_the_timeout_for_a_single_publish() {
-    const TIMEOUT: Duration = Duration::from_secs(2);
+    const TIMEOUT: Duration = Duration::from_millis(3_500);
+    const LONGER: Duration = TIMEOUT.saturating_add(Duration::from_secs(1));
     let cluster = Cluster::start_with(|launch| {
         steady(launch).env("FLOTTE_MQTT__PUBLISH_TIMEOUT_MS", TIMEOUT.as_millis())
     });
@@ -63,13 +64,13 @@ async fn publishes_one_by_one_outlast_the_timeout_for_a_single_publish() {
     reader.subscribe(&topic, 1).await;
     let mut publisher = cluster.client(0, Version::V5).await;
     let began = Instant::now();
-    while began.elapsed() < TIMEOUT * 3 / 2 {
+    while began.elapsed() < LONGER {
         publisher
             .publish(publish(&topic).qos1(1).payload("x"))
             .await;
         reader.take("x").await;
         publisher.expect_silence(TIMEOUT / 20).await;
     }
-    publisher.expect_silence(TIMEOUT * 3 / 2).await;
+    publisher.expect_silence(LONGER).await;
     publisher.fence().await;
 }

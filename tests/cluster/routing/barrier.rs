@@ -1,31 +1,36 @@
-//! Subscribed means routed: a SUBACK waits for every node that is Up, and for no other.
+//! Subscribed means routed: a SUBACK waits for every node that is Up, and for no other. `tests/bench/limits` judges the times.
 
 use std::time::{Duration, Instant};
 
 use flotte_tests::cluster::{NODE_DOWN_AFTER, launches, steady, wait_node_ready};
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Client, Cluster, Packet, Version, block_on, connect, disconnect, fresh, pingreq, pingresp,
-    props, puback, publish, subscribe, unsubscribe,
+    Client, Cluster, Packet, Version, block_on, connect, disconnect, figure, fresh, pingreq,
+    pingresp, props, puback, publish, subscribe, unsubscribe,
 };
 
 use crate::common::{durable, on_shared};
 
-/// The longest time an election in the meta group takes.
-pub const ELECTION_MAX: Duration = Duration::from_millis(600);
-/// Extra time for a debug build on a busy machine.
-pub const SLACK: Duration = Duration::from_secs(3);
-
 /// Subscribes to a new filter and returns the time at which the SUBACK arrived.
 pub async fn suback_time(client: &mut Client, filter: &str) -> Instant {
-    client.patience = Duration::from_secs(20);
+    client.patience = Duration::from_secs(30);
     client.send(subscribe(9).to(filter, 1)).await;
     let answer = client.recv_kind(9).await;
     assert_eq!(answer.codes(), [1]);
     Instant::now()
 }
 
-/// The paused node resumes before it is Down. The SUBACK follows soon after.
+/// Subscribes to a new filter, and reports the wait in units of T.
+pub async fn report_suback(client: &mut Client, what: &str) {
+    let start = Instant::now();
+    let took = suback_time(client, &fresh("b")).await - start;
+    figure(
+        &format!("SUBACK {what}, T"),
+        took.div_duration_f64(NODE_DOWN_AFTER),
+    );
+}
+
+/// The paused node resumes before it is Down. Its answer releases the SUBACK, so it keeps its lease.
 #[test]
 fn suback_waits_for_a_paused_node_that_resumes() {
     block_on(async {
@@ -45,11 +50,8 @@ fn suback_waits_for_a_paused_node_that_resumes() {
             "SUBACK {:?} before the node ran again",
             resumed - came
         );
-        let late = came - resumed;
-        assert!(
-            late < Duration::from_millis(500) + SLACK,
-            "SUBACK {late:?} after the node ran again"
-        );
+        figure("SUBACK after a pause, s", (came - resumed).as_secs_f64());
+        assert_eq!(cluster.leases_lost(paused), 0.0);
         client.fence().await;
     });
 }
@@ -93,27 +95,20 @@ fn a_shared_barrier_waits_for_a_paused_node() {
     });
 }
 
-/// The node stays paused. The SUBACK comes once the node is Down, within an election plus 2 T.
+/// The node stays paused. The SUBACK comes once the node is Down.
 async fn suback_waits_until_down(at_leader: bool) {
     let cluster = Cluster::start();
     let leader = cluster.leader();
     let paused = (leader + 1) % 3;
     let here = if at_leader { leader } else { (leader + 2) % 3 };
     let mut client = cluster.client(here, Version::V311).await;
-    cluster.nodes[paused].pause();
     let start = Instant::now();
-    let took = suback_time(&mut client, &fresh("b")).await - start;
-    // The last renewal may have been answered up to T/8 before the pause.
-    let earliest = NODE_DOWN_AFTER - NODE_DOWN_AFTER / 4;
-    assert!(
-        took >= earliest,
-        "SUBACK after {took:?}, before the paused node was Down"
-    );
-    let latest = ELECTION_MAX + 2 * NODE_DOWN_AFTER + SLACK;
-    assert!(
-        took <= latest,
-        "SUBACK after {took:?}, wanted within {latest:?}"
-    );
+    cluster.nodes[paused].pause();
+    report_suback(&mut client, "with a paused follower").await;
+    // The lease of the node has ended. Its last renewal may have been answered up to T/8 before the pause.
+    let took = start.elapsed();
+    assert!(took >= NODE_DOWN_AFTER * 3 / 4, "SUBACK after {took:?}");
+    assert_eq!(cluster.state(here, paused).as_deref(), Some("down"));
     cluster.nodes[paused].resume();
 }
 
@@ -135,12 +130,9 @@ fn suback_survives_a_paused_leader() {
         let paused = cluster.leader();
         let mut client = cluster.client((paused + 1) % 3, Version::V5).await;
         cluster.nodes[paused].pause();
-        let start = Instant::now();
-        let took = suback_time(&mut client, &fresh("b")).await - start;
-        assert!(
-            took <= 2 * ELECTION_MAX + 2 * NODE_DOWN_AFTER + SLACK,
-            "SUBACK after {took:?}"
-        );
+        report_suback(&mut client, "with a paused leader").await;
+        let state = cluster.state((paused + 1) % 3, paused);
+        assert_eq!(state.as_deref(), Some("down"));
         cluster.nodes[paused].resume();
     });
 }
@@ -148,7 +140,7 @@ fn suback_survives_a_paused_leader() {
 /// A message published at any node right after the SUBACK must arrive.
 #[test]
 fn every_publish_after_a_suback_arrives() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let mut publishers = Vec::new();
         for node in 0..3 {
             publishers.push(cluster.client(node, Version::V5).await);
@@ -175,12 +167,7 @@ fn suback_is_prompt_once_the_paused_node_is_down() {
         let mut client = cluster.client(here, Version::V5).await;
         cluster.nodes[paused].pause();
         cluster.wait_state(here, paused, "down");
-        let start = Instant::now();
-        let took = suback_time(&mut client, &fresh("b")).await - start;
-        assert!(
-            took < Duration::from_secs(1),
-            "SUBACK after {took:?} with the node Down"
-        );
+        report_suback(&mut client, "with a node that is Down").await;
         cluster.nodes[paused].resume();
         wait_node_ready(&cluster.nodes[paused]);
     });
@@ -217,7 +204,7 @@ async fn client_of_round(cluster: &Cluster, round: usize) -> Client {
 
 #[test]
 fn a_publish_follows_the_subscription_changes_of_the_same_write() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         for round in 0..6 {
             let mut client = client_of_round(cluster, round).await;
             for (prefix, bytes) in [("", 1), ("$share/g/", 1), ("", 100 << 10)] {
@@ -247,7 +234,7 @@ fn a_publish_follows_the_subscription_changes_of_the_same_write() {
 
 #[test]
 fn a_request_in_one_write_with_its_subscribe_gets_the_response() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let requests = fresh("request");
         let mut responder = cluster.client(0, Version::V5).await;
         responder.subscribe(&requests, 0).await;

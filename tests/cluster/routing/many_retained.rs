@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use flotte_tests::cluster::wait_node_ready;
+use flotte_tests::cluster::{DEFAULT_DOWN_AFTER, steady, wait_node_ready};
 use flotte_tests::ports::free_address;
 use flotte_tests::run::until_blocking;
 use flotte_tests::{
@@ -169,9 +169,17 @@ fn assert_alike(nodes: &[&Broker], model: &Model) {
     }
 }
 
+/// A long run shows whether the default lease outlasts the join.
+fn timed(launch: Launch) -> Launch {
+    match is_long() {
+        true => launch.down_after(DEFAULT_DOWN_AFTER),
+        false => steady(launch),
+    }
+}
+
 /// Starts an empty node, and waits until it serves.
 async fn join(first: &Broker) -> Broker {
-    let launch = Launch::new("n4")
+    let launch = timed(Launch::new("n4"))
         .bind("cluster", free_address())
         .arg("--join")
         .arg(first.cluster().to_string());
@@ -189,7 +197,7 @@ async fn join(first: &Broker) -> Broker {
 #[test]
 fn very_many_retained_messages_reach_a_subscriber_and_an_empty_node_while_they_change() {
     let count = if is_long() { 1_000_000 } else { 20_000 };
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(timed);
     block_on(async {
         let before = cluster.nodes[0].resident_kib();
         let begin = Instant::now();

@@ -1,8 +1,8 @@
 //! Messages between nodes: every QoS, version and pair of nodes; retained; wildcards; shared.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use flotte_tests::run::patience;
 use flotte_tests::{Client, Cluster, Version, connect, fresh, publish, until};
 
 use crate::common::{VERSIONS, durable, numbers, on_shared, publish_numbers, take};
@@ -55,18 +55,18 @@ async fn every_qos_reaches_every_node(cluster: &Cluster, version: Version) {
 
 #[test]
 fn every_qos_of_3_1_1_reaches_every_node() {
-    on_shared(|cluster| every_qos_reaches_every_node(cluster, Version::V311));
+    on_shared(async |cluster| every_qos_reaches_every_node(cluster, Version::V311).await);
 }
 
 #[test]
 fn every_qos_of_5_0_reaches_every_node() {
-    on_shared(|cluster| every_qos_reaches_every_node(cluster, Version::V5));
+    on_shared(async |cluster| every_qos_reaches_every_node(cluster, Version::V5).await);
 }
 
 /// Per topic and QoS the order of the publisher holds across nodes.
 #[test]
 fn order_holds_across_nodes() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let topic = fresh("order");
         let mut subscriber = cluster.client(2, Version::V5).await;
         subscriber.subscribe(&topic, 1).await;
@@ -80,7 +80,7 @@ fn order_holds_across_nodes() {
 /// Once a retained message or its deletion is acknowledged at one node, it is visible at every node.
 #[test]
 fn all_nodes_have_the_same_retained_messages() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         for node in 0..NODES {
             let topic = fresh("kept");
             let mut publisher = cluster.client(node, Version::V5).await;
@@ -110,7 +110,7 @@ fn all_nodes_have_the_same_retained_messages() {
 /// Three publishers on three nodes write the same topic at once: all nodes end with one message.
 #[test]
 fn retained_messages_have_one_order() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let topic = fresh("race");
         let write = |node: usize| {
             let topic = topic.clone();
@@ -144,7 +144,7 @@ fn retained_messages_have_one_order() {
 
 #[test]
 fn wildcards_match_across_nodes() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let root = fresh("w");
         let filters =
             ["+/b/#", "a/+", "#", "a/b", "+", "a/b/c/d"].map(|tail| format!("{root}/{tail}"));
@@ -181,7 +181,7 @@ fn wildcards_match_across_nodes() {
 /// After UNSUBACK the client gets no message from other nodes either.
 #[test]
 fn unsubscribed_means_gone_everywhere() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let topic = fresh("gone");
         let mut subscriber = cluster.client(1, Version::V5).await;
         subscriber.subscribe(&topic, 1).await;
@@ -205,7 +205,7 @@ fn unsubscribed_means_gone_everywhere() {
 #[test]
 fn shared_subscription_spreads_over_nodes() {
     const SLACK: usize = 6;
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         for publisher_node in 0..NODES {
             let topic = fresh("share");
             let mut members = Vec::new();
@@ -244,7 +244,7 @@ async fn take_all_there_is(member: &mut Client) -> Vec<u64> {
 /// The remaining member gets the unacknowledged messages of a member that left, and all later messages.
 #[test]
 fn shared_messages_go_to_the_members_that_stay() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let topic = fresh("share");
         let filter = format!("$share/workers/{topic}");
         let mut leaving = cluster.client(0, Version::V5).await;
@@ -267,7 +267,7 @@ fn shared_messages_go_to_the_members_that_stay() {
 /// Messages from other nodes are queued for an offline durable session.
 #[test]
 fn messages_wait_for_an_offline_session() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         for version in VERSIONS {
             let (id, topic) = (fresh("d"), fresh("wait"));
             let mut first = Client::connect(cluster.mqtt(1), version, durable(version, &id)).await;
@@ -289,7 +289,7 @@ fn messages_wait_for_an_offline_session() {
 
 #[test]
 fn clean_start_at_another_node_ends_the_session() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let (id, topic) = (fresh("d"), fresh("gone"));
         let mut first =
             Client::connect(cluster.mqtt(0), Version::V5, durable(Version::V5, &id)).await;
@@ -307,11 +307,11 @@ fn clean_start_at_another_node_ends_the_session() {
 /// The admin API of each node knows the clients of all nodes.
 #[test]
 fn clients_are_listed() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let id = fresh("listed");
         let _client = Client::connect(cluster.mqtt(1), Version::V5, connect(&id)).await;
         let admin = cluster.nodes[0].admin();
-        let found = until(Duration::from_secs(5), "the client in the list", || async {
+        let found = until(patience(), "the client in the list", || async {
             let path = format!("/api/v1/clients/{id}");
             flotte_tests::admin::json(admin, &path)
         })

@@ -122,7 +122,7 @@ fn a_disconnect_that_ends_the_session_does_not_overtake_qos_2_publishes() {
 
 #[test]
 fn a_will_does_not_overtake_a_publish_to_a_durable_session() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let (topic, id) = (fresh("last-words"), fresh("p"));
         let mut subscriber = Client::connect(cluster.mqtt(0), V5, durable(V5, &fresh("s"))).await;
         subscriber.subscribe(&topic, 1).await;

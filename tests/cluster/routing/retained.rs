@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use flotte_tests::run::patience;
 use flotte_tests::wire::prop;
 use flotte_tests::{
     Broker, Client, Cluster, Launch, Publish, Version, admin, block_on, connect, fresh, props,
@@ -67,22 +68,22 @@ fn a_retained_message_is_delivered_and_acknowledged_only_once_it_is_committed() 
 /// Any node reports the remaining lifetime, and no node delivers the message after it expires.
 #[test]
 fn a_retained_message_expires_at_every_node() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let topic = fresh("brief");
         let mut publisher = cluster.client(0, Version::V5).await;
-        publisher.publish(lasting(&topic, 3).qos1(1)).await;
-        let began = Instant::now();
         let mut reader = cluster.client(2, Version::V5).await;
+        let began = Instant::now();
+        publisher.publish(lasting(&topic, 5).qos1(1)).await;
         reader.subscribe(&topic, 1).await;
         let message = reader.take("kept").await;
         let left = message.int_prop(prop::MESSAGE_EXPIRY).expect("an expiry");
-        assert!(left <= 3 && left + 1 >= 3u32.saturating_sub(began.elapsed().as_secs() as u32));
+        assert!(left <= 5 && left + 1 >= 5u32.saturating_sub(began.elapsed().as_secs() as u32));
         let gone = || async {
             let found = retained(cluster.mqtt(1), Version::V311, &topic).await;
             found.is_empty().then_some(())
         };
-        until(Duration::from_secs(10), "the message expires", gone).await;
-        assert!(began.elapsed() >= Duration::from_millis(2_500), "too soon");
+        until(patience(), "the message expires", gone).await;
+        assert!(began.elapsed() >= Duration::from_millis(4_500), "too soon");
         for node in [0, 2] {
             let found = retained(cluster.mqtt(node), Version::V5, &topic).await;
             assert!(found.is_empty(), "still at node {node}: {found:?}");
@@ -138,7 +139,7 @@ fn expiry_continues_while_the_node_is_down() {
 
 #[test]
 fn deleting_a_missing_message_succeeds_and_reaches_subscribers() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let topic = fresh("never");
         let mut reader = cluster.client(2, Version::V5).await;
         reader.subscribe(&topic, 1).await;

@@ -12,7 +12,7 @@ use crate::routing::shared::*;
 /// Unacknowledged and queued messages go to another member in order, at the same node or another.
 #[test]
 fn unacknowledged_messages_of_a_lost_member_are_reassigned() {
-    on_patient(|cluster| async move {
+    on_patient(async |cluster| {
         for (from, left, stays) in [(0, 1, 2), (1, 1, 2), (0, 1, 0), (0, 1, 1), (2, 0, 2)] {
             let topic = fresh("share");
             let filter = format!("$share/g/{topic}");
@@ -36,7 +36,7 @@ fn unacknowledged_messages_of_a_lost_member_are_reassigned() {
 /// A member that unsubscribes completes its in-flight messages. The rest go to other members.
 #[test]
 fn unsent_messages_are_reassigned_when_a_member_unsubscribes() {
-    on_patient(|cluster| async move {
+    on_patient(async |cluster| {
         let topic = fresh("share");
         let filter = format!("$share/g/{topic}");
         let mut leaving = narrow(cluster, 1, 2).await;
@@ -62,7 +62,7 @@ fn unsent_messages_are_reassigned_when_a_member_unsubscribes() {
 /// A takeover ends the member's session, so its messages go to another member.
 #[test]
 fn messages_are_reassigned_when_a_member_is_taken_over() {
-    on_patient(|cluster| async move {
+    on_patient(async |cluster| {
         let (topic, id) = (fresh("share"), fresh("c"));
         let filter = format!("$share/g/{topic}");
         let mut first = Client::connect(cluster.mqtt(1), Version::V5, connect(&id)).await;
@@ -80,7 +80,7 @@ fn messages_are_reassigned_when_a_member_is_taken_over() {
 /// A QoS 2 message that was sent is never reassigned, with or without PUBREC. Unsent messages are reassigned.
 #[test]
 fn qos_2_that_was_sent_goes_to_nobody_else() {
-    on_patient(|cluster| async move {
+    on_patient(async |cluster| {
         for (left, stays) in [(1, 2), (1, 1), (0, 2)] {
             let topic = fresh("share");
             let filter = format!("$share/g/{topic}");
@@ -107,7 +107,7 @@ fn qos_2_that_was_sent_goes_to_nobody_else() {
 /// A durable member completes its QoS 2 exchange after a reconnect. No other member gets the message.
 #[test]
 fn a_returning_member_completes_its_qos_2_exchange() {
-    on_patient(|cluster| async move {
+    on_patient(async |cluster| {
         let (topic, id) = (fresh("share"), fresh("d"));
         let filter = format!("$share/g/{topic}");
         let packet = durable(Version::V5, &id);
@@ -134,7 +134,7 @@ fn a_returning_member_completes_its_qos_2_exchange() {
 /// An offline member gets messages only if no member is connected. Its unacknowledged messages go to a connected member.
 #[test]
 fn connected_members_are_preferred_to_offline_members() {
-    on_patient(|cluster| async move {
+    on_patient(async |cluster| {
         let (topic, id) = (fresh("share"), fresh("d"));
         let filter = format!("$share/g/{topic}");
         let packet = durable(Version::V5, &id);
@@ -170,7 +170,7 @@ fn connected_members_are_preferred_to_offline_members() {
 /// A member that acknowledges nothing gets only one window of messages while another member has capacity.
 #[test]
 fn a_member_with_a_full_window_is_skipped() {
-    on_patient(|cluster| async move {
+    on_patient(async |cluster| {
         let topic = fresh("share");
         let filter = format!("$share/g/{topic}");
         let mut stuck = narrow(cluster, 1, 3).await;

@@ -1,18 +1,17 @@
 //! Shared subscriptions over three nodes: how each strategy distributes messages, and what happens when a member leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Client, Cluster, Version, admin, block_on, connect, fresh, option, props, puback, publish,
-    unsubscribe, until, will,
+    Client, Cluster, Shared, Version, admin, block_on, connect, fresh, option, props, puback,
+    publish, unsubscribe, until, will,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::common::{numbers, on, publish_numbers, reconnect, take};
+use crate::common::{numbers, publish_numbers, reconnect, take};
 
 pub(crate) const NODES: usize = 3;
 /// Time to recover from the loss of a node, which is Down within T plus an election.
@@ -32,13 +31,9 @@ pub(crate) fn patient_cluster(key: &str, value: &str) -> Cluster {
 }
 
 /// Runs a test on the cluster that the tests of shared subscriptions have in common.
-pub(crate) fn on_patient<F, Fut>(body: F)
-where
-    F: FnOnce(&'static Cluster) -> Fut,
-    Fut: Future<Output = ()>,
-{
-    static PATIENT: OnceLock<Option<Cluster>> = OnceLock::new();
-    on(&PATIENT, || cluster_with("round-robin"), body);
+pub(crate) fn on_patient(body: impl AsyncFnOnce(&Cluster)) {
+    static PATIENT: Shared = Shared::new(|| cluster_with("round-robin"));
+    PATIENT.run(body);
 }
 
 /// A 5.0 client with this Receive Maximum.
@@ -89,7 +84,7 @@ pub(crate) async fn part(member: &mut Client, filter: &str) {
 /// One member at one node and three at another: each gets a quarter, from wherever it is published.
 #[test]
 fn messages_are_balanced_per_member_not_per_node() {
-    on_patient(|cluster| async move {
+    on_patient(async |cluster| {
         for from in 0..NODES {
             let topic = fresh("share");
             let filter = format!("$share/g/{topic}");
@@ -108,7 +103,7 @@ fn messages_are_balanced_per_member_not_per_node() {
 /// The member is chosen for each message, whatever the publisher has cached, so a new member gets its share.
 #[test]
 fn a_member_that_comes_later_gets_its_part() {
-    on_patient(|cluster| async move {
+    on_patient(async |cluster| {
         let topic = fresh("share");
         let filter = format!("$share/g/{topic}");
         let mut all = members(cluster, &[1], &filter).await;
@@ -154,7 +149,8 @@ fn least_inflight_avoids_a_slow_member() {
             for round in 0..20 {
                 publish_numbers(&mut publisher, &topic, round * 5..(round + 1) * 5).await;
                 got.extend(take_what_is_there(&mut fast).await);
-                // Let the fast member's PUBACKs reach the publisher's node.
+                // The fast member's node has read the PUBACKs. Let them reach the publisher's node.
+                fast.fence().await;
                 tokio::time::sleep(Duration::from_millis(40)).await;
             }
             let held = numbers(&slow.collect_to_fence().await);
@@ -274,7 +270,7 @@ fn sticky_keeps_a_member_until_it_leaves() {
 /// A client in two groups and with a subscription of its own gets a copy for each, with the identifier of each.
 #[test]
 fn groups_and_plain_subscriptions_of_a_client_each_get_a_copy() {
-    on_patient(|cluster| async move {
+    on_patient(async |cluster| {
         let topic = fresh("share");
         let filters = [
             format!("$share/a/{topic}"),
@@ -369,11 +365,9 @@ fn messages_held_by_a_stopping_node_are_reassigned() {
 fn nothing_is_lost_while_members_come_and_go() {
     const ROUNDS: u64 = 40;
     const EACH: u64 = 10;
-    let seed: u64 = rand::random();
-    eprintln!("seed {seed}");
     block_on(async {
         let cluster = cluster_with("round-robin");
-        let mut chance = StdRng::seed_from_u64(seed);
+        let mut chance = StdRng::seed_from_u64(flotte_tests::seed());
         let topic = fresh("share");
         let filter = format!("$share/g/{topic}");
         let mut anchor = members(&cluster, &[2], &filter).await.remove(0);
@@ -441,7 +435,7 @@ fn law_holds(cluster: &Cluster) -> Option<()> {
 
 #[test]
 fn a_message_refused_by_a_member_is_not_reassigned() {
-    on_patient(|cluster| async move {
+    on_patient(async |cluster| {
         let topic = fresh("share");
         let filter = format!("$share/g/{topic}");
         let mut refusing = cluster.client(1, Version::V5).await;
@@ -465,7 +459,7 @@ fn a_message_refused_by_a_member_is_not_reassigned() {
 /// A will may be forwarded to one node several times: for a plain subscriber, for each share, and on a retry.
 #[test]
 fn a_will_reaches_every_share_and_subscriber_at_one_node() {
-    on_patient(|cluster| async move {
+    on_patient(async |cluster| {
         let topic = fresh("will");
         let mut watcher = cluster.client(1, Version::V5).await;
         watcher.subscribe(&topic, 1).await;

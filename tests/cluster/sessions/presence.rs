@@ -104,6 +104,7 @@ fn devices_of_a_killed_node_end_online_at_the_others() {
         let live = watcher(others[0], &topic).await;
         cluster.nodes[victim].kill9();
         let _devices = all_online(&others, &topic).await;
+        cluster.wait_state((victim + 1) % 3, victim, "down");
         expect_online(live, others[1], &topic).await;
         drop(before);
     });
@@ -121,7 +122,7 @@ async fn taken_over(cluster: &Cluster, from: usize, to: usize) {
 
 #[test]
 fn devices_that_take_themselves_over_end_online() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         tokio::join!(taken_over(cluster, 0, 1), taken_over(cluster, 1, 1));
     });
 }

@@ -151,9 +151,13 @@ fn a_finished_replay_does_not_begin_again() {
         let (id, topic) = (fresh("d"), fresh("done"));
         let mut client = come(cluster, 0, &id).await;
         client.subscribe(format!("{topic}/#"), 1).await;
-        client.fence().await;
-        sleep(Duration::from_millis(500)).await;
+        // Nothing shows the end of an empty replay. The node gets ten turns for it, and a stall costs only one.
+        for _ in 0..10 {
+            client.fence().await;
+            sleep(Duration::from_millis(50)).await;
+        }
         client.leave().await;
+        until_away(cluster, &id).await;
         retain(cluster, &topic, 1, 3).await;
         let mut client = come(cluster, 1, &id).await;
         for payload in ["1", "2", "3"] {
@@ -232,7 +236,7 @@ fn a_replayed_message_does_not_come_behind_a_later_one_of_its_topic() {
 #[test]
 fn subscribing_again_does_not_replace_the_queued_messages_of_a_retained_topic() {
     const COUNT: u64 = 400;
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let (id, topic) = (fresh("again"), fresh("again"));
         let mut client = come(cluster, 0, &id).await;
         client.subscribe(&topic, 1).await;
@@ -364,7 +368,7 @@ async fn take_until_replays_end(cluster: &Cluster, client: &mut Client) -> Vec<R
 #[test]
 fn a_replay_at_qos_2_ends_when_its_subscription_is_renewed_or_replaced() {
     const WITHOUT_RETAINED: u8 = 0x20;
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let topic = fresh("renewed");
         retain(cluster, &format!("{topic}/a"), 1, 1).await;
         retain(cluster, &format!("{topic}/b"), 2, 1).await;
@@ -396,7 +400,7 @@ fn a_replay_at_qos_2_ends_when_its_subscription_is_renewed_or_replaced() {
 #[test]
 fn two_subscribes_at_once_get_all_retained_messages() {
     const COUNT: u16 = 200;
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let topic = fresh("twice");
         retain(cluster, &format!("{topic}/a"), 2, 1).await;
         retain(cluster, &format!("{topic}/b"), 1, COUNT).await;
@@ -427,7 +431,7 @@ fn two_subscribes_at_once_get_all_retained_messages() {
 #[test]
 fn a_replay_does_not_overtake_the_qos_2_messages_of_an_earlier_one() {
     const COUNT: u16 = 10;
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let (first, second) = (fresh("first"), fresh("second"));
         retain(cluster, &first, 2, COUNT).await;
         retain(cluster, &second, 1, 1).await;

@@ -106,7 +106,7 @@ fn will_size_is_limited_per_will_and_in_total() {
 
 #[test]
 fn what_was_acknowledged_is_not_sent_again_when_a_client_overtakes_its_own_connection() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let (id, topic) = (fresh("back"), fresh("t"));
         let resume = || Client::connect(cluster.mqtt(0), Version::V5, durable(Version::V5, &id));
         let (mut client, mut publisher) = (resume().await, cluster.client(1, Version::V5).await);
@@ -128,7 +128,7 @@ fn what_was_acknowledged_is_not_sent_again_when_a_client_overtakes_its_own_conne
 
 #[test]
 fn an_operator_is_told_why_a_client_gets_a_topic() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let (id, topic) = (fresh("why"), fresh("t"));
         let packet = durable(Version::V5, &id);
         let mut client = Client::connect(cluster.mqtt(0), Version::V5, packet).await;
@@ -169,7 +169,7 @@ fn an_operator_is_told_why_a_client_gets_a_topic() {
 
 #[test]
 fn an_operator_lists_and_purges_sessions() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let (id, other) = (fresh("kept"), fresh("kept"));
         let delay = props().u32(prop::WILL_DELAY, 4_000_000);
         let expiry = props().u32(prop::SESSION_EXPIRY, u32::MAX);
@@ -219,7 +219,7 @@ fn an_operator_lists_and_purges_sessions() {
 #[test]
 fn an_operator_sees_in_flight_and_queued_messages() {
     const PATIENCE: Duration = Duration::from_secs(20);
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let (id, topic) = (fresh("d"), fresh("t"));
         let slow = props()
             .u32(prop::SESSION_EXPIRY, 600)

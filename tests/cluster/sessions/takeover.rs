@@ -45,7 +45,7 @@ fn connections(cluster: &Cluster, id: &str) -> usize {
 
 #[test]
 fn takeover_across_nodes_leaves_one_connection() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         for older in VERSIONS {
             for newer in VERSIONS {
                 take_over(cluster, older, newer).await;
@@ -57,7 +57,7 @@ fn takeover_across_nodes_leaves_one_connection() {
 /// One id connects many times in a row, at all nodes. Only the last connection survives.
 #[test]
 fn rapid_takeovers_end_with_the_last() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let id = fresh("rapid");
         let mut older = Vec::new();
         for round in 0..15 {
@@ -75,7 +75,7 @@ fn rapid_takeovers_end_with_the_last() {
 /// One id connects at all nodes at the same moment. Exactly one connection survives.
 #[test]
 fn simultaneous_connects_leave_one_connection() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         for _ in 0..5 {
             let id = fresh("race");
             let open = |node: usize| {
@@ -118,7 +118,7 @@ async fn stands(client: &mut Client) -> bool {
 
 #[test]
 fn session_follows_its_client_to_every_node() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         for version in VERSIONS {
             let id = fresh("d");
             for (node, is_there) in [(0, false), (0, true), (1, true), (2, true), (0, true)] {
@@ -134,7 +134,7 @@ fn session_follows_its_client_to_every_node() {
 /// Takeover by a clean connection publishes the will of the old one, once, everywhere.
 #[test]
 fn takeover_publishes_the_will_once() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let (id, topic) = (fresh("t"), fresh("will"));
         let mut watchers = Vec::new();
         for node in 0..3 {
@@ -165,7 +165,7 @@ fn takeover_publishes_the_will_once() {
 fn disconnect_discards_the_will_despite_an_immediate_reconnect_elsewhere() {
     /// Longer than a will waits for a previous owner.
     const NO_WILL_COMES: Duration = Duration::from_millis(2_500);
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let topic = fresh("goodbye");
         let mut watcher = cluster.client(2, Version::V5).await;
         watcher.subscribe(&topic, 0).await;
@@ -216,7 +216,7 @@ fn a_disconnect_that_is_still_unread_at_a_takeover_discards_the_will() {
 /// `DELETE /clients/{id}` at any node ends a connection, wherever that is.
 #[test]
 fn kicked_client_is_disconnected_and_may_return() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let id = fresh("kick");
         let mut client = Client::connect(cluster.mqtt(1), Version::V5, connect(&id)).await;
         let path = format!("/api/v1/clients/{id}");
@@ -282,7 +282,7 @@ fn frozen_previous_owner_delivers_nothing_more() {
 /// The group refuses a QoS 2 publish of a connection that was taken over, and that refusal may come before the kick.
 #[test]
 fn a_takeover_during_publishing_reports_its_reason_and_publishes_the_will() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let topic = fresh("w");
         let mut mourner = cluster.client(0, Version::V5).await;
         mourner.subscribe(&topic, 1).await;

@@ -79,12 +79,12 @@ async fn retains(cluster: &Cluster) {
 
 #[test]
 fn conformance_mqtt_qos0() {
-    on_shared(|cluster| publishes_at(cluster, 0));
+    on_shared(async |cluster| publishes_at(cluster, 0).await);
 }
 
 #[test]
 fn conformance_mqtt_qos1() {
-    on_shared(|cluster| publishes_at(cluster, 1));
+    on_shared(async |cluster| publishes_at(cluster, 1).await);
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn conformance_mqtt_retained() {
 
 #[test]
 fn conformance_mqtt_aware_basic() {
-    on_aware(|cluster| async move {
+    on_aware(async |cluster| {
         publishes_at(cluster, 0).await;
         publishes_at(cluster, 1).await;
         publishes_wills(cluster).await;
@@ -110,7 +110,7 @@ fn conformance_mqtt_aware_basic() {
 /// The client leaves without waiting for anything. The last birth is stored, and the original is not retained.
 #[test]
 fn conformance_mqtt_aware_store() {
-    on_aware(|cluster| async move {
+    on_aware(async |cluster| {
         for version in VERSIONS {
             let edge = Edge::new();
             let mut client = cluster.client(0, version).await;
@@ -161,22 +161,22 @@ async fn is_retained_as_certificate(cluster: &Cluster, what: &str) {
 
 #[test]
 fn conformance_mqtt_aware_nbirth_mqtt_topic() {
-    on_aware(|cluster| is_published_as_certificate(cluster, "NBIRTH"));
+    on_aware(async |cluster| is_published_as_certificate(cluster, "NBIRTH").await);
 }
 
 #[test]
 fn conformance_mqtt_aware_nbirth_mqtt_retain() {
-    on_aware(|cluster| is_retained_as_certificate(cluster, "NBIRTH"));
+    on_aware(async |cluster| is_retained_as_certificate(cluster, "NBIRTH").await);
 }
 
 #[test]
 fn conformance_mqtt_aware_dbirth_mqtt_topic() {
-    on_aware(|cluster| is_published_as_certificate(cluster, "DBIRTH/d"));
+    on_aware(async |cluster| is_published_as_certificate(cluster, "DBIRTH/d").await);
 }
 
 #[test]
 fn conformance_mqtt_aware_dbirth_mqtt_retain() {
-    on_aware(|cluster| is_retained_as_certificate(cluster, "DBIRTH/d"));
+    on_aware(async |cluster| is_retained_as_certificate(cluster, "DBIRTH/d").await);
 }
 
 /// Both as a PUBLISH and as a will. The other bytes of the payload stay.
@@ -186,7 +186,7 @@ fn conformance_mqtt_aware_ndeath_timestamp() {
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
         since.expect("after 1970").as_millis()
     };
-    on_aware(|cluster| async move {
+    on_aware(async |cluster| {
         for (version, is_will) in VERSIONS.into_iter().flat_map(|v| [(v, false), (v, true)]) {
             let edge = Edge::new();
             let mut host = subscriber(cluster.mqtt(2), version, &edge.topic("NDEATH")).await;
@@ -210,7 +210,7 @@ fn conformance_mqtt_aware_ndeath_timestamp() {
 
 #[test]
 fn a_cluster_that_is_not_aware_stores_and_changes_nothing() {
-    on_shared(|cluster| async move {
+    on_shared(async |cluster| {
         let edge = Edge::new();
         let mut host = subscriber(cluster.mqtt(0), Version::V5, &edge.topic("NDEATH")).await;
         host.subscribe("$sparkplug/#", 1).await;

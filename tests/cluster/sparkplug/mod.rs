@@ -5,14 +5,13 @@ mod clauses;
 mod state;
 
 use std::net::SocketAddr;
-use std::sync::OnceLock;
 
 use flotte_tests::broker::START_LIMIT;
 use flotte_tests::cluster::steady;
 use flotte_tests::run::until_blocking;
 use flotte_tests::{
-    Broker, Client, Cluster, Connect, Launch, Publish, Version, admin, connect, fresh, publish,
-    will,
+    Broker, Client, Cluster, Connect, Launch, Publish, Shared, Version, admin, connect, fresh,
+    publish, will,
 };
 use serde_json::Value;
 
@@ -20,20 +19,18 @@ const CERTIFICATES: &str = "$sparkplug/certificates";
 /// Field 99 of a payload, which a third party has added.
 const EXTENSION: &[u8] = b"\x9a\x06\x02hi";
 
-static AWARE: OnceLock<Option<Cluster>> = OnceLock::new();
-
 fn aware(launch: Launch) -> Launch {
     launch.env("FLOTTE_SPARKPLUG__AWARE", true)
 }
 
 /// Runs a test on a shared cluster that is aware, and replaces the timestamps of deaths.
-fn on_aware<Fut: Future<Output = ()>>(body: impl FnOnce(&'static Cluster) -> Fut) {
-    let start = || {
+fn on_aware(body: impl AsyncFnOnce(&Cluster)) {
+    static SHARED: Shared = Shared::new(|| {
         Cluster::start_with(|launch| {
             steady(aware(launch)).env("FLOTTE_SPARKPLUG__REPLACE_DEATH_TIMESTAMP", true)
         })
-    };
-    crate::common::on(&AWARE, start, body);
+    });
+    SHARED.run(body);
 }
 
 /// A payload with the timestamp 1, the metric `bdSeq` (below 128) and an unknown field.

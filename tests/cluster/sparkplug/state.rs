@@ -9,7 +9,7 @@ use crate::common::{ctl, reconnect};
 
 #[test]
 fn deaths_take_devices_offline_and_births_bring_them_back() {
-    on_aware(|cluster| async move {
+    on_aware(async |cluster| {
         let (edge, far) = (Edge::new(), &cluster.nodes[2]);
         let mut client = edge
             .born(cluster.mqtt(0), &fresh("e"), 0, &["a", "b"])
@@ -46,7 +46,7 @@ fn deaths_take_devices_offline_and_births_bring_them_back() {
 /// The former connections have other client ids, so they are not taken over, and their wills come late.
 #[test]
 fn the_death_of_a_former_session_changes_nothing() {
-    on_aware(|cluster| async move {
+    on_aware(async |cluster| {
         let (edge, node) = (Edge::new(), &cluster.nodes[1]);
         let mut host = subscriber(node.mqtt(), Version::V5, &edge.topic("NDEATH")).await;
         let first = edge.born(cluster.mqtt(0), &fresh("e"), 1, &[]).await;
@@ -65,7 +65,7 @@ fn the_death_of_a_former_session_changes_nothing() {
 
 #[test]
 fn a_takeover_at_another_node_leaves_the_edge_node_online() {
-    on_aware(|cluster| async move {
+    on_aware(async |cluster| {
         let (edge, id) = (Edge::new(), fresh("e"));
         let mut host = subscriber(cluster.mqtt(2), Version::V5, &edge.topic("NDEATH")).await;
         let _former = edge.born(cluster.mqtt(0), &id, 0, &[]).await;
@@ -77,7 +77,7 @@ fn a_takeover_at_another_node_leaves_the_edge_node_online() {
 
 #[test]
 fn a_birth_is_stored_from_every_source_and_at_every_size() {
-    on_aware(|cluster| async move {
+    on_aware(async |cluster| {
         let (edge, node) = (Edge::new(), &cluster.nodes[0]);
         let filter = format!("{CERTIFICATES}/spBv1.0/{}/#", edge.group);
         let mut host = subscriber(cluster.mqtt(1), Version::V5, &filter).await;
@@ -106,7 +106,7 @@ fn a_birth_is_stored_from_every_source_and_at_every_size() {
 
 #[test]
 fn a_malformed_payload_passes_unchanged_and_is_counted() {
-    on_aware(|cluster| async move {
+    on_aware(async |cluster| {
         let (edge, node) = (Edge::new(), &cluster.nodes[0]);
         let mut host = subscriber(node.mqtt(), Version::V5, &edge.certificate("+")).await;
         host.subscribe(edge.topic("+"), 1).await;
@@ -133,7 +133,7 @@ fn a_malformed_payload_passes_unchanged_and_is_counted() {
 
 #[test]
 fn the_list_has_pages_and_a_text_form() {
-    on_aware(|cluster| async move {
+    on_aware(async |cluster| {
         let (edge, id, node) = (Edge::new(), fresh("e"), &cluster.nodes[1]);
         let mut client = edge.born(node.mqtt(), &id, 7, &["a", "b", "c"]).await;
         for rest in ["NBIRTH/e-2", "NBIRTH/f", "DBIRTH/f/a"] {

@@ -1,6 +1,6 @@
 //! Behaviour that real clients and the test suites of other brokers rely on, beyond single clauses.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flotte_tests::wire::prop;
 use flotte_tests::{connect, disconnect, fresh, props, publish, suback, subscribe, will};
@@ -69,10 +69,10 @@ pub async fn clean_start_ends_the_delay_of_a_session_without_client(t: Target) {
 pub async fn reconnect_without_a_will_clears_the_will(t: Target) {
     let (id, topic) = (fresh("d"), fresh("will"));
     let mut watcher = t.subscriber(&topic, 0).await;
-    let late = will(&topic, "never").props(props().u32(prop::WILL_DELAY, 1));
+    let late = will(&topic, "never").props(props().u32(prop::WILL_DELAY, 3));
     t.connect(t.durable(&id).will(late)).await.cut();
     t.connect(t.durable(&id)).await.cut();
-    watcher.expect_silence(Duration::from_millis(1_700)).await;
+    watcher.expect_silence(Duration::from_millis(3_700)).await;
     t.connect(connect(&id)).await.leave().await;
     watcher.fence().await;
 }
@@ -83,10 +83,12 @@ pub async fn disconnect_with_will_waits_for_its_delay(t: Target) {
     let mut watcher = t.subscriber(&topic, 0).await;
     let late = will(&topic, "gone").props(props().u32(prop::WILL_DELAY, 1));
     let mut client = t.connect(t.durable(&fresh("d")).will(late)).await;
+    let since = Instant::now();
     client.send(disconnect().reason(0x04)).await;
     client.expect_closed().await;
-    watcher.expect_silence(Duration::from_millis(700)).await;
     watcher.take("gone").await;
+    let waited = since.elapsed();
+    assert!(waited >= Duration::from_millis(700), "{waited:?}");
 }
 
 /// An empty user name and an empty password are both valid.

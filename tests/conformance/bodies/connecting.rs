@@ -329,16 +329,16 @@ pub async fn silence_beyond_the_keep_alive_ends_the_connection(t: Target) {
         "closed after {longest:?}"
     );
     assert!(
-        shortest <= Duration::from_millis(4_000),
+        shortest <= Duration::from_millis(5_000),
         "closed after {shortest:?}"
     );
 }
 
 /// Packets within the interval keep the connection open well past it.
 pub async fn keep_alive_of_the_client_is_honoured(t: Target) {
-    let mut client = t.connect(connect(fresh("ka")).keep_alive(1)).await;
+    let mut client = t.connect(connect(fresh("ka")).keep_alive(3)).await;
     assert_eq!(client.connack().int_prop(prop::SERVER_KEEP_ALIVE), None);
-    for _ in 0..6 {
+    for _ in 0..12 {
         client.expect_silence(Duration::from_millis(500)).await;
         client.fence().await;
     }

@@ -123,12 +123,12 @@ pub async fn sent_qos2_message_does_not_expire(t: Target) {
     let (id, topic) = (fresh("d"), fresh("exp"));
     let mut first = t.connect(t.durable(&id)).await;
     first.subscribe(&topic, 2).await;
-    let short = props().u32(prop::MESSAGE_EXPIRY, 1);
+    let short = props().u32(prop::MESSAGE_EXPIRY, 3);
     t.publish_from_elsewhere(publish(&topic).qos2(1).props(short).payload("x"))
         .await;
     let sent = first.recv_publish().await;
     first.cut();
-    tokio::time::sleep(Duration::from_millis(2_200)).await;
+    tokio::time::sleep(Duration::from_millis(4_200)).await;
     let mut again = t.connect(t.durable(&id)).await;
     let resent = again.recv_publish().await;
     assert_eq!((resent.packet_id(), resent.dup()), (sent.packet_id(), true));

@@ -274,7 +274,7 @@ pub async fn session_ends_when_its_expiry_interval_passed(t: Target) {
             .props(props().u32(prop::SESSION_EXPIRY, s))
     };
     t.connect(expiry(1)).await.leave().await;
-    tokio::time::sleep(Duration::from_millis(2_500)).await;
+    tokio::time::sleep(Duration::from_millis(4_000)).await;
     let again = t.connect(expiry(1)).await;
     assert!(!again.session_present());
 }
@@ -348,12 +348,12 @@ pub async fn disconnect_may_lengthen_the_expiry_interval(t: Target) {
         connect(id).resume().props(asked)
     };
     let mut longer = t.connect(expiry(&id, 1)).await;
-    let mut idle = t.connect(expiry(&lasting, 1)).await;
+    let mut idle = t.connect(expiry(&lasting, 3)).await;
     longer
         .send(disconnect().props(props().u32(prop::SESSION_EXPIRY, u32::MAX)))
         .await;
     longer.expect_closed().await;
-    tokio::time::sleep(Duration::from_millis(2_500)).await;
+    tokio::time::sleep(Duration::from_millis(4_500)).await;
     idle.fence().await;
     idle.leave().await;
     assert!(t.connect(expiry(&lasting, 0)).await.session_present());

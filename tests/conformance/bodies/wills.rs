@@ -1,6 +1,6 @@
 //! Wills.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flotte_tests::wire::prop;
 use flotte_tests::{connect, disconnect, fresh, props, publish, will};
@@ -133,9 +133,12 @@ pub async fn will_waits_for_its_delay(t: Target) {
     let topic = fresh("will");
     let mut watcher = t.subscriber(&topic, 0).await;
     let late = will(&topic, "gone").props(props().u32(prop::WILL_DELAY, 1));
-    t.connect(t.durable(&fresh("d")).will(late)).await.cut();
-    watcher.expect_silence(Duration::from_millis(700)).await;
+    let client = t.connect(t.durable(&fresh("d")).will(late)).await;
+    let since = Instant::now();
+    client.cut();
     watcher.take("gone").await;
+    let waited = since.elapsed();
+    assert!(waited >= Duration::from_millis(700), "{waited:?}");
 }
 
 /// The session ends before the delay: the will does not wait.
@@ -150,11 +153,11 @@ pub async fn end_of_the_session_ends_the_delay(t: Target) {
 pub async fn reconnect_within_the_delay_cancels_the_will(t: Target) {
     let (topic, id) = (fresh("will"), fresh("d"));
     let mut watcher = t.subscriber(&topic, 0).await;
-    let late = will(&topic, "never").props(props().u32(prop::WILL_DELAY, 1));
+    let late = will(&topic, "never").props(props().u32(prop::WILL_DELAY, 3));
     t.connect(t.durable(&id).will(late)).await.cut();
     let again = t.connect(t.durable(&id)).await;
     assert!(again.session_present());
-    watcher.expect_silence(Duration::from_millis(2_000)).await;
+    watcher.expect_silence(Duration::from_millis(4_000)).await;
 }
 
 pub async fn user_properties_of_the_will_keep_their_order(t: Target) {
@@ -205,9 +208,12 @@ pub async fn session_expiry_ends_the_delay(t: Target) {
     let late = will(&topic, "gone").props(props().u32(prop::WILL_DELAY, 600));
     let expiry = props().u32(prop::SESSION_EXPIRY, 1);
     let packet = connect(fresh("d")).resume().props(expiry).will(late);
-    t.connect(packet).await.cut();
-    watcher.expect_silence(Duration::from_millis(700)).await;
+    let client = t.connect(packet).await;
+    let since = Instant::now();
+    client.cut();
     watcher.take("gone").await;
+    let waited = since.elapsed();
+    assert!(waited >= Duration::from_millis(700), "{waited:?}");
 }
 
 /// Only the will delay is not forwarded. The expiry interval starts when the will is published.
@@ -248,10 +254,13 @@ pub async fn expired_will_is_not_delivered(t: Target) {
     let mut away = t.connect(t.durable(&id)).await;
     away.subscribe(&topic, 1).await;
     away.leave().await;
+    let mut watcher = t.subscriber(&topic, 1).await;
     let short = will(&topic, "gone")
         .qos(1)
-        .props(props().u32(prop::MESSAGE_EXPIRY, 1));
+        .props(props().u32(prop::MESSAGE_EXPIRY, 3));
     t.connect(connect(fresh("c")).will(short)).await.cut();
-    tokio::time::sleep(Duration::from_millis(2_300)).await;
+    // The interval starts when the will is published.
+    watcher.take("gone").await;
+    tokio::time::sleep(Duration::from_millis(4_300)).await;
     t.connect(t.durable(&id)).await.fence().await;
 }

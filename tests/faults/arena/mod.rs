@@ -431,9 +431,11 @@ fn launches(count: u8) -> (Vec<Launch>, Launch, SocketAddr) {
 
 /// As `launches`, with each node in its own namespace.
 fn launches_in(netns: &Netns, count: u8) -> (Vec<Launch>, Launch, SocketAddr) {
+    let seats = std::sync::Arc::new(flotte_tests::budget::Seats::take(count.into()));
     let founder = |node| {
         netns
             .launch(node, count)
+            .seated(&seats)
             .arg("--bootstrap-expect")
             .arg(count.to_string())
     };

@@ -164,7 +164,7 @@ pub async fn run(seed: u64, length: Length, setting: Setting<'_>) {
     );
     assert!(violations.is_empty(), "{}", explain(&violations));
     assert!(
-        situations.iter().all(|(_, count)| *count > 0),
+        length == Length::Short || situations.iter().all(|(_, count)| *count > 0),
         "a situation has not occurred"
     );
     let ended = run.clients.try_join_next();
@@ -255,12 +255,16 @@ impl<'a> Run<'a> {
         .await;
     }
 
-    /// Lets the load go on until each situation has occurred, but at most `WAIT_MAX`. Returns how often each has.
+    /// Lets the load go on until each situation has occurred, for a limited time. Returns how often each has.
     async fn await_situations(&self) -> Vec<(String, usize)> {
+        let limit = match self.world.length {
+            Length::Short => STANDSTILL_MAX,
+            Length::Long => WAIT_MAX,
+        };
         let began = Instant::now();
         loop {
             let counts = judge::habits::situations(&self.world.record(), self.world.length);
-            if counts.iter().all(|(_, count)| *count > 0) || began.elapsed() > WAIT_MAX {
+            if counts.iter().all(|(_, count)| *count > 0) || began.elapsed() > limit {
                 return counts;
             }
             sleep(5 * TICK).await;

@@ -295,9 +295,16 @@ mod tests {
     }
 
     fn reaches(netns: &Netns, from: u8, to: u8) -> bool {
+        answers_within(netns, from, to, crate::run::patience())
+    }
+
+    fn is_cut(netns: &Netns, from: u8, to: u8) -> bool {
+        !answers_within(netns, from, to, Duration::from_millis(500))
+    }
+
+    fn answers_within(netns: &Netns, from: u8, to: u8, limit: Duration) -> bool {
         let address = netns.socket(to, PORT);
         netns.inside(from, move || {
-            let limit = Duration::from_millis(500);
             let Ok(mut stream) = TcpStream::connect_timeout(&address, limit) else {
                 return false;
             };
@@ -315,7 +322,7 @@ mod tests {
         assert!(reaches(&netns, 1, 2) && reaches(&netns, 2, 1) && reaches(&netns, 1, 3));
         netns.cut(1, 2);
         assert!(
-            !reaches(&netns, 1, 2) && !reaches(&netns, 2, 1),
+            is_cut(&netns, 1, 2) && is_cut(&netns, 2, 1),
             "the cut has no effect"
         );
         assert!(

@@ -164,7 +164,8 @@ async fn sub_answers_every_qos_and_ends_after_its_count() {
 #[tokio::test]
 async fn a_sub_timeout_exits_with_27() {
     let (listener, address) = listen().await;
-    let client = start("sub -t a -W 1", address);
+    // The timeout includes connecting and subscribing.
+    let client = start("sub -t a -W 3", address);
     let mut broker = Broker::accept(&listener, CONNACK).await;
     broker.read_packet().await;
     broker.send(&[0x90, 3, 0, 1, 0]).await;
@@ -238,7 +239,7 @@ async fn garbage_from_the_broker_is_a_decode_error() {
 #[tokio::test]
 async fn a_quiet_client_pings() {
     let (listener, address) = listen().await;
-    let _client = start("sub -t a -k 1 -W 3", address);
+    let _client = start("sub -t a -k 1 -W 30", address);
     let mut broker = Broker::accept(&listener, CONNACK).await;
     broker.read_packet().await;
     broker.send(&[0x90, 3, 0, 1, 0]).await;

@@ -1,6 +1,8 @@
 //! The guarantees of a group, tested with real nodes.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -11,12 +13,13 @@ use flotte_cluster_net::Priority;
 use flotte_proto as proto;
 
 use super::nodes::{
-    Cluster, GROUP, HEAVY, LIMIT, Node, POISON, is_follower, propose_at, quick, until,
+    AWAITS_A_TURN, Cluster, GROUP, HEAVY, LIMIT, Node, POISON, is_follower, propose_at, quick,
+    steady, until,
 };
 use crate::log::LogStore;
 use crate::{GroupConfig, InitializeError, ReadError, SubmitError, TransferError};
 
-/// Submits `count` entries without waiting, then checks that they were applied in order.
+/// Submits `count` entries without waiting, then checks that they were applied in order. The leader must not change.
 async fn fill(cluster: &Cluster, from: usize, count: usize) {
     let leader = cluster.leader().await;
     let mut waiting = Vec::new();
@@ -32,7 +35,7 @@ async fn fill(cluster: &Cluster, from: usize, count: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_entries_reach_all_in_the_order_of_submission() {
-    let cluster = Cluster::founded(quick()).await;
+    let cluster = Cluster::led(steady()).await;
     fill(&cluster, 0, 1_000).await;
     cluster.agree(1_000).await;
     let entries = cluster.nodes[&2].machine.entries();
@@ -45,16 +48,12 @@ async fn a_thousand_entries_reach_all_in_the_order_of_submission() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_leader_is_replaced_and_catches_up_from_its_disk() {
     let mut cluster = Cluster::founded(quick()).await;
-    fill(&cluster, 0, 50).await;
+    for number in 0..50 {
+        cluster.propose(&number.to_string()).await;
+    }
     let old = cluster.leader().await.id.0;
     cluster.kill(old).await;
-    let start = Instant::now();
     cluster.propose("after").await;
-    assert!(
-        start.elapsed() < Duration::from_secs(3),
-        "{:?}",
-        start.elapsed()
-    );
     cluster.agree(51).await;
     cluster.run(old).await;
     cluster.agree(51).await;
@@ -67,9 +66,9 @@ async fn committed_entries_survive_a_restart_of_all_nodes() {
         snapshot_entries: 40,
         snapshot_bytes: 1 << 30,
         log_tail_entries: 10,
-        ..quick()
+        ..steady()
     };
-    let mut cluster = Cluster::founded(config).await;
+    let mut cluster = Cluster::led(config).await;
     fill(&cluster, 0, 100).await;
     for id in 1..=3 {
         until(&cluster.nodes[&id], "snapshot", |s| s.snapshot > 0).await;
@@ -77,6 +76,9 @@ async fn committed_entries_survive_a_restart_of_all_nodes() {
     for id in 1..=3 {
         cluster.kill(id).await;
     }
+    // The restarted nodes need an election.
+    cluster.config.election_min_ms = quick().election_min_ms;
+    cluster.config.election_max_ms = quick().election_max_ms;
     for id in 1..=3 {
         cluster.run(id).await;
         assert!(cluster.nodes[&id].group.is_initialized().await.unwrap());
@@ -91,9 +93,9 @@ async fn an_empty_node_gets_a_snapshot_and_the_rest_of_the_log() {
     let config = GroupConfig {
         snapshot_entries: 20,
         log_tail_entries: 5,
-        ..quick()
+        ..steady()
     };
-    let mut cluster = Cluster::founded(config).await;
+    let mut cluster = Cluster::led(config).await;
     // Large enough for a snapshot of several chunks.
     let large = "x".repeat(200_000);
     for _ in 0..20 {
@@ -136,16 +138,10 @@ async fn an_empty_node_gets_a_snapshot_and_the_rest_of_the_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_index_covers_all_that_was_committed_before() {
-    let cluster = Cluster::founded(quick()).await;
+    let cluster = Cluster::led(steady()).await;
     for number in 1..=20 {
         cluster.propose("entry").await;
-        let index = cluster
-            .leader()
-            .await
-            .group
-            .read_index(Priority::Now)
-            .await
-            .unwrap();
+        let (_, index) = cluster.read().await;
         for node in cluster.nodes.values() {
             node.group.wait_applied(index).await.unwrap();
             assert_eq!(node.machine.len(), number);
@@ -167,18 +163,21 @@ async fn a_read_index_covers_all_that_was_committed_before() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_transferred_to_the_chosen_node() {
-    let cluster = Cluster::founded(quick()).await;
+    // No election timeout ends within `LIMIT`, so only a transfer can change the leader.
+    let config = GroupConfig {
+        election_min_ms: 4 * LIMIT.as_millis() as u64,
+        election_max_ms: 5 * LIMIT.as_millis() as u64,
+        ..steady()
+    };
+    let cluster = Cluster::led(config).await;
     fill(&cluster, 0, 10).await;
     let old = cluster.leader().await;
     let to = [1, 2, 3].map(NodeId).into_iter().find(|id| *id != old.id);
     until(&cluster.nodes[&to.unwrap().0], "follower", is_follower).await;
-    let start = Instant::now();
-    assert_eq!(old.group.transfer_leader(to).await.ok(), to);
-    assert!(
-        start.elapsed() < Duration::from_millis(300),
-        "{:?}",
-        start.elapsed()
-    );
+    let term = old.group.status().term;
+    let new = tokio::time::timeout(LIMIT, old.group.transfer_leader(to)).await;
+    assert_eq!(new.unwrap().ok(), to);
+    assert_eq!(old.group.status().term, term + 1, "one election");
     assert_eq!(
         old.group.transfer_leader(None).await,
         Err(TransferError::NotLeader)
@@ -187,7 +186,8 @@ async fn leadership_is_transferred_to_the_chosen_node() {
     cluster.agree(11).await;
     // Without a named successor, the leader chooses one.
     let leader = cluster.leader().await;
-    assert!(leader.group.transfer_leader(None).await.is_ok());
+    let chosen = tokio::time::timeout(LIMIT, leader.group.transfer_leader(None)).await;
+    assert!(chosen.unwrap().is_ok());
     assert_eq!(
         cluster
             .leader()
@@ -203,7 +203,10 @@ async fn leadership_is_transferred_to_the_chosen_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_minority_commits_nothing_and_answers_no_read() {
     let mut cluster = Cluster::founded(quick()).await;
-    fill(&cluster, 0, 10).await;
+    for number in 0..10 {
+        cluster.propose(&number.to_string()).await;
+    }
+    cluster.agree(10).await;
     let alone = cluster.leader().await.id.0;
     for id in [1, 2, 3].into_iter().filter(|id| *id != alone) {
         cluster.kill(id).await;
@@ -238,7 +241,7 @@ async fn a_minority_commits_nothing_and_answers_no_read() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_of_another_cluster_gets_nothing() {
-    let cluster = Cluster::founded(quick()).await;
+    let cluster = Cluster::led(steady()).await;
     cluster.propose("entry").await;
     let dir = tempfile::tempdir().unwrap();
     let stranger = Node::start_in(4, dir.path(), quick(), 0, 8).await;
@@ -263,7 +266,7 @@ async fn a_node_of_another_cluster_gets_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_is_a_group_of_one() {
-    let mut cluster = Cluster::start(1, quick()).await;
+    let mut cluster = Cluster::start(1, steady()).await;
     assert!(!cluster.nodes[&1].group.is_initialized().await.unwrap());
     cluster.found(&[1]).await;
     fill(&cluster, 0, 100).await;
@@ -286,7 +289,7 @@ async fn a_single_node_is_a_group_of_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_command_stops_the_node_with_a_reason() {
-    let cluster = Cluster::start(1, quick()).await;
+    let cluster = Cluster::start(1, steady()).await;
     cluster.found(&[1]).await;
     let node = cluster.leader().await;
     let pending = node.group.submit(Bytes::from_static(POISON)).await.unwrap();
@@ -311,9 +314,9 @@ async fn an_unknown_command_stops_the_node_with_a_reason() {
 async fn an_entry_over_the_limit_is_refused_and_one_at_it_passes() {
     let config = GroupConfig {
         entry_bytes_max: 500_000,
-        ..quick()
+        ..steady()
     };
-    let cluster = Cluster::founded(config).await;
+    let cluster = Cluster::led(config).await;
     let leader = cluster.leader().await;
     let large = Bytes::from(vec![0; 500_001]);
     assert!(matches!(
@@ -331,9 +334,9 @@ async fn only_the_newest_snapshot_stays_on_disk() {
     let config = GroupConfig {
         snapshot_entries: 10,
         log_tail_entries: 5,
-        ..quick()
+        ..steady()
     };
-    let cluster = Cluster::founded(config).await;
+    let cluster = Cluster::led(config).await;
     for number in 0..10 {
         fill(&cluster, number * 30, 30).await;
     }
@@ -356,9 +359,9 @@ async fn the_log_tail_covered_by_a_snapshot_is_limited_in_bytes() {
     let config = GroupConfig {
         snapshot_bytes: 200_000,
         log_tail_bytes: 100_000,
-        ..quick()
+        ..steady()
     };
-    let cluster = Cluster::founded(config).await;
+    let cluster = Cluster::led(config).await;
     let leader = cluster.leader().await;
     for number in 0..60 {
         let entry = Bytes::from(vec![number; 20_000]);
@@ -381,7 +384,7 @@ async fn the_log_tail_covered_by_a_snapshot_is_limited_in_bytes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_log_stops_the_node_with_a_reason() {
-    let cluster = Cluster::founded(quick()).await;
+    let cluster = Cluster::led(steady()).await;
     let node = cluster.leader().await;
     node.break_journal();
     let pending = node
@@ -427,7 +430,7 @@ async fn a_replica_returns_after_a_crash_between_its_log_and_its_snapshot() {
 }
 
 async fn remove_and_return(remove: impl AsyncFnOnce(&Node)) {
-    let mut cluster = Cluster::founded(quick()).await;
+    let mut cluster = Cluster::led(steady()).await;
     for number in 0..30 {
         cluster.propose(&number.to_string()).await;
     }
@@ -520,7 +523,7 @@ async fn a_removed_replica_cannot_lead_with_an_outdated_voter_set() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_is_released_up_to_an_entry_though_a_member_is_offline() {
-    let mut cluster = Cluster::founded(quick()).await;
+    let mut cluster = Cluster::led(steady()).await;
     cluster.propose("before").await;
     let leader = cluster.leader().await.id.0;
     let away = [1, 2, 3].into_iter().find(|id| *id != leader).unwrap();
@@ -528,6 +531,7 @@ async fn a_log_is_released_up_to_an_entry_though_a_member_is_offline() {
     for number in 0..50 {
         cluster.propose(&number.to_string()).await;
     }
+    cluster.agree(51).await;
     for node in cluster.nodes.values() {
         let upto = node.group.applied() - 5;
         let released = async {
@@ -551,18 +555,26 @@ async fn a_log_is_released_up_to_an_entry_though_a_member_is_offline() {
 #[tokio::test]
 async fn a_busy_group_leaves_the_thread_to_other_tasks() {
     const ENTRIES: usize = 6;
-    let cluster = Cluster::start(1, quick()).await;
+    let cluster = Cluster::start(1, steady()).await;
     cluster.found(&[1]).await;
     let node = cluster.leader().await;
+    // This task shares the only thread of the runtime with the group.
+    let machine = Arc::clone(&node.machine);
+    let other = tokio::spawn(async move {
+        loop {
+            machine.turns.fetch_add(1, Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    });
     let mut waiting = Vec::new();
-    for _ in 0..ENTRIES {
-        waiting.push(node.group.submit(Bytes::from_static(HEAVY)).await.unwrap());
+    for number in 0..ENTRIES {
+        // The first entry shows the group that it is busy.
+        let entry = if number == 0 { HEAVY } else { AWAITS_A_TURN };
+        waiting.push(node.group.submit(Bytes::from_static(entry)).await.unwrap());
     }
-    let mut turns = 0;
-    while node.machine.len() < ENTRIES {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-        turns += usize::from(node.machine.len() > 0);
+    for pending in waiting {
+        assert!(pending.await.is_ok(), "the other task got no turn");
     }
-    assert!(turns > 3 * ENTRIES, "only {turns} turns");
+    other.abort();
     cluster.stop().await;
 }

@@ -30,19 +30,23 @@ use tokio_util::sync::CancellationToken;
 use crate::{Group, GroupConfig, Host, NodeInfo, SnapshotStore, SubmitError};
 
 pub const GROUP: GroupId = GroupId(1);
-pub const LIMIT: Duration = Duration::from_secs(9);
+pub const LIMIT: Duration = Duration::from_secs(30);
 
 /// Keeps all entries, and replies with how many there are.
 #[derive(Default)]
 pub struct Ledger {
     entries: Mutex<Vec<Bytes>>,
+    /// A task of the test counts its turns here.
+    pub turns: AtomicU64,
 }
 
 /// Stops the node, as an unknown command does.
 pub const POISON: &[u8] = b"poison";
 /// Takes [`HEAVY_TIME`] to apply.
 pub const HEAVY: &[u8] = b"heavy";
-pub const HEAVY_TIME: Duration = Duration::from_millis(100);
+/// As [`HEAVY`], and then waits for a change of [`Ledger::turns`]. Stops the node if none comes.
+pub const AWAITS_A_TURN: &[u8] = b"awaits a turn";
+const HEAVY_TIME: Duration = Duration::from_millis(10);
 
 impl Ledger {
     pub fn entries(&self) -> Vec<Bytes> {
@@ -52,6 +56,25 @@ impl Ledger {
     pub(crate) fn len(&self) -> usize {
         self.entries.lock().len()
     }
+
+    fn copies_of(&self, entry: &str) -> usize {
+        let entries = self.entries.lock();
+        entries
+            .iter()
+            .filter(|held| held[..] == *entry.as_bytes())
+            .count()
+    }
+
+    fn await_a_turn(&self) -> Result<(), Fatal> {
+        let (start, before) = (Instant::now(), self.turns.load(Ordering::Relaxed));
+        while self.turns.load(Ordering::Relaxed) == before {
+            if start.elapsed() >= LIMIT {
+                return Err(Fatal("no other task got a turn".to_owned()));
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(())
+    }
 }
 
 impl Machine for Ledger {
@@ -59,8 +82,11 @@ impl Machine for Ledger {
         if entry == POISON {
             return Err(Fatal("an unknown command".to_owned()));
         }
-        if entry == HEAVY {
+        if entry == HEAVY || entry == AWAITS_A_TURN {
             std::thread::sleep(HEAVY_TIME);
+        }
+        if entry == AWAITS_A_TURN {
+            self.await_a_turn()?;
         }
         let mut entries = self.entries.lock();
         entries.push(entry);
@@ -201,13 +227,11 @@ impl Node {
         let address = bound.local_addr();
         let identity = Identity::new(id, &id.to_string(), &address.to_string(), claims);
         let identity = Arc::new(identity);
-        let network = Network::start(
-            NetConfig::default(),
-            bound,
-            identity,
-            handler,
-            shutdown.clone(),
-        );
+        let net_config = NetConfig {
+            keep_alive_timeout: LIMIT,
+            ..NetConfig::default()
+        };
+        let network = Network::start(net_config, bound, identity, handler, shutdown.clone());
         let journal_config = JournalConfig {
             segment_bytes: 1 << 20,
             ..JournalConfig::default()
@@ -270,13 +294,22 @@ pub struct Cluster {
     addresses: BTreeMap<u64, SocketAddr>,
 }
 
-/// Short timeouts for fast tests.
+/// Short timeouts for tests that need elections. The leader may change at any time.
 pub fn quick() -> GroupConfig {
     GroupConfig {
         heartbeat_ms: 50,
         election_min_ms: 150,
         election_max_ms: 300,
         ..GroupConfig::meta()
+    }
+}
+
+/// Long timeouts, so that a stalled thread costs no leader its role.
+pub fn steady() -> GroupConfig {
+    GroupConfig {
+        election_min_ms: 4_000,
+        election_max_ms: 5_000,
+        ..quick()
     }
 }
 
@@ -299,6 +332,23 @@ impl Cluster {
     pub async fn founded(config: GroupConfig) -> Self {
         let cluster = Self::start(3, config).await;
         cluster.found(&[1, 2, 3]).await;
+        cluster
+    }
+
+    /// As [`Self::founded`], but waits for no election timeout: the only candidate starts when it can reach all voters.
+    pub async fn led(config: GroupConfig) -> Self {
+        let cluster = Self::start(3, config).await;
+        let start = Instant::now();
+        for from in cluster.nodes.values() {
+            for to in cluster.nodes.values().filter(|to| to.id != from.id) {
+                while !from.network.connected(to.id) {
+                    assert!(start.elapsed() < LIMIT, "not connected");
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+            }
+        }
+        let members = cluster.members(&[1, 2, 3]);
+        cluster.nodes[&1].group.initialize(members).await.unwrap();
         cluster
     }
 
@@ -329,11 +379,15 @@ impl Cluster {
         self.dirs[&id].path()
     }
 
-    pub async fn found(&self, voters: &[u64]) {
-        let members: BTreeMap<NodeId, NodeInfo> = voters
+    fn members(&self, voters: &[u64]) -> BTreeMap<NodeId, NodeInfo> {
+        voters
             .iter()
             .map(|id| (NodeId(*id), self.info(*id)))
-            .collect();
+            .collect()
+    }
+
+    pub async fn found(&self, voters: &[u64]) {
+        let members = self.members(voters);
         for id in voters {
             // Every voter may initialize. Later calls can fail because the group already exists.
             let _ = self.nodes[id].group.initialize(members.clone()).await;
@@ -349,11 +403,19 @@ impl Cluster {
 
     /// Waits for a leader that can answer a read.
     pub async fn leader(&self) -> &Node {
+        self.read().await.0
+    }
+
+    /// Waits for a leader that can answer a read. Returns it with its read index.
+    pub async fn read(&self) -> (&Node, u64) {
         let start = Instant::now();
         loop {
             for node in self.nodes.values() {
-                if node.group.is_leader() && node.group.read_index(Priority::Now).await.is_ok() {
-                    return node;
+                if !node.group.is_leader() {
+                    continue;
+                }
+                if let Ok(index) = node.group.read_index(Priority::Now).await {
+                    return (node, index);
                 }
             }
             assert!(start.elapsed() < LIMIT, "no leader: {:?}", self.statuses());
@@ -368,12 +430,20 @@ impl Cluster {
             .collect()
     }
 
-    /// Retries at the current leader until the entry is applied. A leader change may duplicate the entry.
-    pub async fn propose(&self, entry: &str) -> Bytes {
-        let start = Instant::now();
+    /// Retries at the current leader until the entry is applied, exactly once.
+    pub async fn propose(&self, entry: &str) {
+        let (start, mut before) = (Instant::now(), None);
         loop {
-            match propose_at(self.leader().await, entry).await {
-                Ok(reply) => return reply,
+            let (leader, index) = self.read().await;
+            let applied = tokio::time::timeout(LIMIT, leader.group.wait_applied(index)).await;
+            assert!(matches!(applied, Ok(Ok(()))), "{:?}", self.statuses());
+            // A new leader may have committed an attempt that failed at the old one.
+            let copies = leader.machine.copies_of(entry);
+            if copies > *before.get_or_insert(copies) {
+                return;
+            }
+            match propose_at(leader, entry).await {
+                Ok(_) => return,
                 Err(error) => assert!(start.elapsed() < LIMIT, "{error:?}"),
             }
             tokio::time::sleep(Duration::from_millis(5)).await;

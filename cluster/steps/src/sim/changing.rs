@@ -3,9 +3,9 @@
 use super::oracle::members::{Situation, Situations};
 use super::world::operator::CHANGING_FROM;
 use super::world::zones::ZONED_FROM;
-use super::{check_seed, fail, number, simulate};
+use super::{check_seed, fail, is_long, number, simulate};
 
-/// Each situation must occur at least once in this many seeds, on average.
+/// In a long run, each situation must occur at least once in this many seeds, on average.
 const EXPECTED: [(Situation, u64); 12] = [
     (Situation::Join, 4),
     (Situation::Leave, 8),
@@ -41,8 +41,7 @@ fn promises_hold_with_zones() {
 }
 
 fn run(first: u64, usual: u64, expected: &[(Situation, u64)]) {
-    let is_long = number("FLOTTE_LONG") == Some(1);
-    let seeds = number("FLOTTE_SIM_SEEDS").unwrap_or(if is_long { usual * 32 } else { usual });
+    let seeds = number("FLOTTE_SIM_SEEDS").unwrap_or(if is_long() { usual * 32 } else { usual });
     let mut total = Situations::new();
     for seed in first..first + seeds {
         let outcome = check_seed(seed, None).unwrap_or_else(|violation| fail(seed, &violation));
@@ -51,10 +50,11 @@ fn run(first: u64, usual: u64, expected: &[(Situation, u64)]) {
         }
     }
     eprintln!("{seeds} seeds: {total:?}");
+    assert!(total.contains_key(&Situation::Move), "no replica moved");
     for (situation, every) in expected {
         let count = total.get(situation).copied().unwrap_or(0);
         assert!(
-            count >= seeds / every,
+            !is_long() || count >= seeds / every,
             "too few of {situation:?}: {total:?}"
         );
     }

@@ -47,6 +47,11 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
+/// Only long runs have enough seeds to demand that rare situations occur.
+fn is_long() -> bool {
+    number("FLOTTE_LONG") == Some(1)
+}
+
 fn fail(seed: u64, violation: &str) -> ! {
     let again = catch_unwind(AssertUnwindSafe(|| simulate(seed, None, true)));
     if let Ok(again) = again {
@@ -61,11 +66,7 @@ fn fail(seed: u64, violation: &str) -> ! {
 
 #[test]
 fn promises_hold_whatever_happens() {
-    let usual = if number("FLOTTE_LONG") == Some(1) {
-        3_000
-    } else {
-        110
-    };
+    let usual = if is_long() { 3_000 } else { 110 };
     let (first, seeds) = match number("FLOTTE_SIM_SEED") {
         Some(seed) => (seed, 1),
         None => (0, number("FLOTTE_SIM_SEEDS").unwrap_or(usual)),
@@ -94,6 +95,10 @@ fn promises_hold_whatever_happens() {
         }
     }
     eprintln!("{seeds} seeds, {steps} steps: {total:?}");
+    assert!(
+        seeds == 1 || total.deliveries > 0,
+        "nothing was judged: {total:?}"
+    );
     let happened = [
         total.acks,
         total.subacks,
@@ -108,7 +113,9 @@ fn promises_hold_whatever_happens() {
     ];
     // A node goes Down in about every third seed. The other events are far more frequent.
     assert!(
-        seeds == 1 || total.levels > 0 && happened.iter().all(|count| *count > seeds / 2),
+        !is_long()
+            || seeds == 1
+            || total.levels > 0 && happened.iter().all(|count| *count > seeds / 2),
         "too few events: {total:?}"
     );
 }

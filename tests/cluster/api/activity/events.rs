@@ -36,7 +36,7 @@ fn assert_says(event: &Value, words: &str) {
 
 #[test]
 fn the_story_of_a_client_is_told_by_any_node_after_it_has_left() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let id = fresh("story");
         let mut stranger = Client::dial(cluster.mqtt(0), Version::V5).await;
         stranger.send(user("bob", &id).password("hunter2")).await;
@@ -84,7 +84,7 @@ fn the_story_of_a_client_is_told_by_any_node_after_it_has_left() {
 
 #[test]
 fn each_way_to_end_a_connection_has_its_reason() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let ids = ["silent", "garbled", "cut"].map(fresh);
         let join = |packet| Client::connect(cluster.mqtt(1), Version::V5, packet);
         let mut silent = join(connect(&ids[0]).keep_alive(1)).await;
@@ -110,7 +110,7 @@ fn each_way_to_end_a_connection_has_its_reason() {
 
 #[test]
 fn drops_are_summed_up_by_reason_and_outlive_the_session() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let (id, topic) = (fresh("slow"), format!("part/{}", fresh("t")));
         let limits = props().u16(prop::RECEIVE_MAXIMUM, 1);
         let packet = connect(&id).props(limits);
@@ -135,7 +135,7 @@ fn drops_are_summed_up_by_reason_and_outlive_the_session() {
 
 #[test]
 fn the_full_queue_of_a_connected_durable_client_makes_events_too() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let (id, topic) = (fresh("slow"), format!("open/{}", fresh("t")));
         let mut slow =
             Client::connect(cluster.mqtt(0), Version::V5, durable(Version::V5, &id)).await;

@@ -57,7 +57,7 @@ async fn close_code(view: &mut WebSocket) -> u16 {
 
 #[test]
 fn a_view_shows_the_whole_cluster_and_is_no_subscriber() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let branch = format!("open/{}", fresh("t"));
         let mut view = open(&cluster.nodes[0], &format!("{branch}/%2B"), None).await;
         let last = will(format!("{branch}/will"), "bye");

@@ -5,20 +5,15 @@ mod live;
 mod sys;
 mod traces;
 
-use std::sync::OnceLock;
-
 use flotte_tests::cluster::steady;
-use flotte_tests::{Cluster, admin, run};
+use flotte_tests::{Cluster, Shared, admin, run};
 use serde_json::Value;
 
 use crate::access::acl::{Files, RULES};
-use crate::common::on;
-
-static SHARED: OnceLock<Option<Cluster>> = OnceLock::new();
 
 /// Runs a test on a cluster with users, rules, short queues and `$SYS` client events. Only ann may read `$SYS`.
-fn on_cluster<F: Future<Output = ()>>(body: impl FnOnce(&'static Cluster) -> F) {
-    let start = || {
+fn on_cluster(body: impl AsyncFnOnce(&Cluster)) {
+    static SHARED: Shared = Shared::new(|| {
         let sys = r#"
 [[rule]]
 effect = "allow"
@@ -30,8 +25,8 @@ topics = ["$SYS/#"]
             "[sys]\nclient_events = true\n[session]\nqueue_max_messages = 20\nqueue_qos0 = true\n";
         let files = Files::new("flotte", &format!("{RULES}{sys}"), config);
         Cluster::start_with(|launch| files.configure(steady(launch)))
-    };
-    on(&SHARED, start, body);
+    });
+    SHARED.run(body);
 }
 
 /// The items of all pages of a list. `path` ends with `?` or `&`.

@@ -21,7 +21,7 @@ async fn next_about(watcher: &mut Client, id: &str) -> (String, Value) {
 
 #[test]
 fn subscribers_at_any_node_get_connects_and_disconnects_once_and_in_order() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let id = fresh("dev");
         let filter = format!("$SYS/brokers/+/clients/{id}/+");
         let mut stranger = cluster.client(1, Version::V5).await;
@@ -70,7 +70,7 @@ fn subscribers_at_any_node_get_connects_and_disconnects_once_and_in_order() {
 
 #[test]
 fn every_identifier_becomes_exactly_one_topic_level_of_its_own() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let watcher = user("ann", &fresh("w"));
         let mut watcher = Client::connect(cluster.mqtt(1), Version::V5, watcher).await;
         let filter = "$SYS/brokers/n3/clients/+/connected";

@@ -46,7 +46,7 @@ fn delete(node: &Broker, trace: &str) -> u16 {
 
 #[test]
 fn a_client_trace_has_all_packets_at_all_nodes_and_no_password() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let (id, topic) = (fresh("traced"), format!("open/{}", fresh("t")));
         let trace = start(&cluster.nodes[2], json!({ "client": id, "payloads": true }));
         let mut stranger = Client::dial(cluster.mqtt(1), Version::V5).await;
@@ -83,7 +83,7 @@ fn a_client_trace_has_all_packets_at_all_nodes_and_no_password() {
 
 #[test]
 fn a_topic_trace_says_who_got_a_message_and_why_others_did_not() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let branch = format!("part/{}", fresh("t"));
         let (filter, topic) = (format!("{branch}/#"), format!("{branch}/a"));
         let mut reader = cluster.client(1, Version::V311).await;
@@ -172,7 +172,7 @@ fn traces_show_each_delivery_that_the_rules_deny_also_for_a_cached_match() {
 
 #[test]
 fn a_trace_ends_at_its_limit_of_records_over_all_nodes() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let topic = format!("open/{}", fresh("t"));
         let trace = start(
             &cluster.nodes[0],
@@ -192,7 +192,7 @@ fn a_trace_ends_at_its_limit_of_records_over_all_nodes() {
 
 #[test]
 fn ctl_follows_a_trace_until_it_is_interrupted_and_then_deletes_it() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let (id, url) = (fresh("followed"), cluster.nodes[0].admin());
         let mut command = Command::new(binary());
         command.args([

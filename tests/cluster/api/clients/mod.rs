@@ -5,18 +5,17 @@ mod cost;
 mod top;
 mod why;
 
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use flotte_tests::cluster::steady;
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Broker, Client, Cluster, Version, connect, fresh, props, publish, subscribe, until,
+    Broker, Client, Cluster, Shared, Version, connect, fresh, props, publish, subscribe, until,
 };
 use serde_json::{Value, json};
 
 use crate::access::acl::Files;
-use crate::common::{self, ctl, durable, publish_numbers, take};
+use crate::common::{ctl, durable, publish_numbers, take};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 const QUEUE_MAX: u64 = 40;
@@ -30,9 +29,8 @@ topics = ["+/secret"]
 effect = "allow"
 "#;
 
-fn on_cluster<F: Future<Output = ()>>(body: impl FnOnce(&'static Cluster) -> F) {
-    static CLUSTER: OnceLock<Option<Cluster>> = OnceLock::new();
-    let start = || {
+fn on_cluster(body: impl AsyncFnOnce(&Cluster)) {
+    static SHARED: Shared = Shared::new(|| {
         let files = Files::new("flotte", RULES, "");
         Cluster::start_with(|launch| {
             (files.configure(steady(launch)))
@@ -41,8 +39,8 @@ fn on_cluster<F: Future<Output = ()>>(body: impl FnOnce(&'static Cluster) -> F) 
                 .env("FLOTTE_LISTENER__TENANT__BIND", "127.0.0.1:0")
                 .env("FLOTTE_LISTENER__TENANT__MOUNTPOINT", "site")
         })
-    };
-    common::on(&CLUSTER, start, body);
+    });
+    SHARED.run(body);
 }
 
 /// Some answers take a second, and more on a busy machine.
@@ -125,7 +123,7 @@ async fn offline(cluster: &Cluster, id: &str, filter: &str, qos: u8) {
 
 #[test]
 fn clients_are_filtered_and_count_their_messages() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let id = fresh("find");
         let name = |suffix: &str| format!("{id}-{suffix}");
         let mut ann = login(cluster, 0, &name("ann"), "ann").await;
@@ -180,7 +178,7 @@ fn clients_are_filtered_and_count_their_messages() {
 
 #[test]
 fn subscriptions_and_receivers_of_all_nodes_are_listed() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let id = fresh("subs");
         let [ann, away, bob] = ["ann", "away", "bob"].map(|name| format!("{id}-{name}"));
         let (all, shared) = (format!("{id}/#"), format!("$share/g/{id}/+"));
@@ -240,7 +238,7 @@ fn subscriptions_and_receivers_of_all_nodes_are_listed() {
 /// One answer of a node holds fewer than 1,000 subscriptions.
 #[test]
 fn a_large_page_is_filled_from_several_answers() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let id = fresh("many");
         let mut client = Client::connect(cluster.mqtt(0), Version::V5, connect(&id)).await;
         client.patience = PATIENCE;
@@ -272,7 +270,7 @@ fn a_large_page_is_filled_from_several_answers() {
 
 #[test]
 fn pages_of_very_long_ids_and_filters_have_short_cursors() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let id = fresh("long");
         let (mut clients, mut rows) = (Vec::new(), Vec::new());
         for node in 0..3 {
@@ -298,7 +296,7 @@ fn pages_of_very_long_ids_and_filters_have_short_cursors() {
 
 #[test]
 fn shared_groups_show_their_members_and_lag() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let id = fresh("lag");
         let (lasting, live) = (format!("$share/{id}k/{id}"), format!("$share/{id}l/{id}"));
         let [away, quick, slow] = ["away", "quick", "slow"].map(|name| format!("{id}-{name}"));

@@ -41,7 +41,7 @@ async fn expect(node: &Broker, id: &str, topic: &str, verdicts: &str, words: &[&
 
 #[test]
 fn rules_and_subscriptions_are_explained() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let (id, asked) = (fresh("why"), &cluster.nodes[2]);
         let (open, secret) = (format!("{id}/open"), format!("{id}/secret"));
         assert_eq!(request(asked, &format!("/why?client={id}&topic=a")).0, 404);
@@ -118,7 +118,7 @@ topics = ["open/#", "own/%u"]
 
 #[test]
 fn refusals_takeovers_and_bans_are_explained() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let (id, asked) = (fresh("why"), &cluster.nodes[2]);
         let mut wrong = Client::dial(cluster.mqtt(0), Version::V5).await;
         wrong
@@ -161,7 +161,7 @@ fn refusals_takeovers_and_bans_are_explained() {
 
 #[test]
 fn queues_of_offline_clients_are_explained() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let (plain, id, asked) = (fresh("why"), fresh("why"), &cluster.nodes[1]);
         offline(cluster, &plain, &id, 0).await;
         expect(
@@ -190,7 +190,7 @@ fn queues_of_offline_clients_are_explained() {
 
 #[test]
 fn connections_that_take_nothing_are_explained() {
-    on_cluster(|cluster| async move {
+    on_cluster(async |cluster| {
         let (id, asked) = (fresh("why"), &cluster.nodes[1]);
         let mut publisher = cluster.client(0, Version::V5).await;
         // The durable session stops at half of its queue, which is less than its window.

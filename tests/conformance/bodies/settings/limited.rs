@@ -15,7 +15,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(8);
 /// One byte more than `mqtt.max_client_id_bytes`.
 const LONG_ID_BYTES: usize = 41;
 /// `mqtt.session_expiry_max_s` and `mqtt.session_expiry_3x_s`, plus a margin for late timers.
-const EXPIRED: Duration = Duration::from_millis(4_000);
+const EXPIRED: Duration = Duration::from_millis(6_000);
 
 fn long_id() -> String {
     format!("{:x<LONG_ID_BYTES$}", fresh("c"))
@@ -155,7 +155,7 @@ pub async fn capabilities_are_announced(t: Target) {
     let mut announced = client.connack().props();
     announced.sort_by_key(|(id, _)| *id);
     let wanted = [
-        (prop::SESSION_EXPIRY, 2),
+        (prop::SESSION_EXPIRY, 3),
         (prop::SERVER_KEEP_ALIVE, 8),
         (prop::RECEIVE_MAXIMUM, 2),
         (prop::MAXIMUM_QOS, 1),
@@ -256,14 +256,14 @@ pub async fn session_expiry_is_limited_and_announced(t: Target) {
     };
     let (lost, left, short) = (fresh("d"), fresh("d"), fresh("d"));
     let client = t.connect(expiry(&lost, u32::MAX)).await;
-    assert_eq!(client.connack().int_prop(prop::SESSION_EXPIRY), Some(2));
+    assert_eq!(client.connack().int_prop(prop::SESSION_EXPIRY), Some(3));
     client.cut();
     let mut client = t.connect(expiry(&left, 1)).await;
     assert_eq!(client.connack().int_prop(prop::SESSION_EXPIRY), None);
     let longer = props().u32(prop::SESSION_EXPIRY, 1_000);
     client.send(disconnect().props(longer)).await;
     client.expect_closed().await;
-    t.connect(expiry(&short, 2)).await.leave().await;
+    t.connect(expiry(&short, 3)).await.leave().await;
     assert!(t.connect(expiry(&short, 0)).await.session_present());
     tokio::time::sleep(EXPIRED).await;
     for id in [&lost, &left] {

@@ -7,41 +7,52 @@ use flotte_tests::{Packet as _, connect, fresh, props, publish, will};
 
 use crate::target::Target;
 
-/// `mqtt.connect_timeout_s` of this broker is one second.
-const CONNECT_TIMEOUT_MAX: Duration = Duration::from_millis(3_500);
+/// `mqtt.connect_timeout_s` of this broker is three seconds.
+const CONNECT_TIMEOUT_MIN: Duration = Duration::from_millis(2_800);
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_millis(7_000);
 
 /// The connect timeout applies whether the client sends nothing, a partial CONNECT, or one byte at a time.
 pub async fn connection_without_connect_ends(t: Target) {
     let whole = connect(fresh("c")).encode(t.version);
-    for begin in [&[][..], &whole[..1], &whole[..whole.len() - 1]] {
-        let mut client = t.dial().await;
-        client.send_raw(begin).await;
-        let since = Instant::now();
-        client.expect_closed().await;
-        let took = since.elapsed();
-        assert!(
-            took >= Duration::from_millis(800) && took <= CONNECT_TIMEOUT_MAX,
-            "{took:?} with {} bytes",
-            begin.len()
-        );
-    }
+    tokio::join!(
+        partial_connect_ends(&t, &[]),
+        partial_connect_ends(&t, &whole[..1]),
+        partial_connect_ends(&t, &whole[..whole.len() - 1]),
+        slow_connect_ends(&t, &whole),
+        accepted_connection_stays(&t),
+    );
+}
+
+async fn partial_connect_ends(t: &Target, begin: &[u8]) {
+    let since = Instant::now();
+    let mut client = t.dial().await;
+    client.send_raw(begin).await;
+    client.expect_closed().await;
+    let took = since.elapsed();
+    assert!(
+        (CONNECT_TIMEOUT_MIN..=CONNECT_TIMEOUT_MAX).contains(&took),
+        "{took:?} with {} bytes",
+        begin.len()
+    );
+}
+
+async fn slow_connect_ends(t: &Target, whole: &[u8]) {
     let mut slow = t.dial().await;
     let since = Instant::now();
-    for byte in whole {
+    for &byte in whole {
         if slow.try_send_raw(&[byte]).await.is_err() {
             break;
         }
-        tokio::time::sleep(Duration::from_millis(120)).await;
+        tokio::time::sleep(Duration::from_millis(400)).await;
     }
     slow.expect_closed().await;
-    assert!(
-        since.elapsed() <= CONNECT_TIMEOUT_MAX,
-        "{:?}",
-        since.elapsed()
-    );
-    // An accepted connection stays open.
+    let took = since.elapsed();
+    assert!(took <= CONNECT_TIMEOUT_MAX, "{took:?}");
+}
+
+async fn accepted_connection_stays(t: &Target) {
     let mut client = t.client().await;
-    client.expect_silence(Duration::from_millis(1_500)).await;
+    client.expect_silence(Duration::from_millis(3_500)).await;
     client.fence().await;
 }
 
@@ -172,9 +183,9 @@ pub async fn keep_alive_is_shortened_and_announced(t: Target) {
         let server = client.connack().int_prop(prop::SERVER_KEEP_ALIVE);
         assert_eq!(server, announced, "{asked} was asked for");
     }
+    let since = Instant::now();
     let mut client = t.connect(connect(fresh("ka")).keep_alive(60)).await;
     client.patience = Duration::from_secs(20);
-    let since = Instant::now();
     client.expect_refused(&[0x8d]).await;
     let silent = since.elapsed();
     assert!(

@@ -72,10 +72,10 @@ pub async fn messages_flow_both_ways(t: Target) {
 /// Pings arrive late on this link. The allowance of 1.5 times the keep alive must cover the delay.
 pub async fn keep_alive_holds(t: Target) {
     let link = link(&t, 21).await;
-    let mut client = join(&t, &link, connect(fresh("ka")).keep_alive(3)).await;
+    let mut client = join(&t, &link, connect(fresh("ka")).keep_alive(4)).await;
     let begin = Instant::now();
     let mut pings = 0;
-    while begin.elapsed() < Duration::from_secs(7) {
+    while begin.elapsed() < Duration::from_secs(8) {
         client.send(pingreq()).await;
         pings += 1;
         tokio::time::sleep(Duration::from_millis(1_000)).await;

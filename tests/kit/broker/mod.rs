@@ -1,27 +1,32 @@
 //! Runs real `flotte` processes on free ports, each with its own data directory and log. A test can kill, pause and restart them.
 //! The API is blocking because tests with different runtimes may share one broker.
+//!
+//! A test fails if one of its nodes panics, crashes, or exits although the test did not wait for that.
+
+mod launch;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
-use crate::cluster::STEADY_DOWN_AFTER;
 use crate::log::Log;
-use crate::run::{test_name, until_blocking};
+use crate::run::{fresh, test_name, until_blocking};
 use crate::{reaper, retries};
+pub use launch::Launch;
 
 /// How long a node may take from its start to the ready line; debug builds on busy machines are slow.
 pub const START_LIMIT: Duration = Duration::from_secs(30);
 /// How long a node may take to end after SIGTERM.
 pub const STOP_LIMIT: Duration = Duration::from_secs(30);
-
-const DOWN_AFTER_KEY: &str = "FLOTTE_CLUSTER__NODE_DOWN_AFTER_MS";
 
 /// The `flotte` binary: `FLOTTE_BIN`, or the one built beside this test executable.
 pub fn binary() -> PathBuf {
@@ -37,188 +42,6 @@ pub fn binary() -> PathBuf {
         beside.display()
     );
     beside
-}
-
-/// The start options of a node.
-#[derive(Clone, Debug)]
-pub struct Launch {
-    name: String,
-    /// Replaces the binary under test with another version or a stub.
-    program: Option<PathBuf>,
-    args: Vec<String>,
-    env: BTreeMap<String, String>,
-    data_dir: Option<PathBuf>,
-    namespace: Option<String>,
-    /// Addresses by listener name: mqtt, cluster, admin. Port 0 is replaced by the real port after the first start.
-    binds: BTreeMap<String, SocketAddr>,
-}
-
-impl Launch {
-    /// A single node on free loopback ports.
-    pub fn new(name: &str) -> Self {
-        let any = SocketAddr::from(([127, 0, 0, 1], 0));
-        Self {
-            name: name.to_owned(),
-            program: None,
-            args: Vec::new(),
-            env: BTreeMap::new(),
-            data_dir: None,
-            namespace: None,
-            binds: ["mqtt", "cluster", "admin"]
-                .map(|listener| (listener.to_owned(), any))
-                .into(),
-        }
-    }
-
-    pub fn program(mut self, path: &Path) -> Self {
-        self.program = Some(path.to_owned());
-        self
-    }
-
-    /// Sets the hard and soft limit of open files, like systemd's `LimitNOFILE`.
-    pub fn open_files_max(self, count: u64) -> Self {
-        use std::os::unix::fs::PermissionsExt as _;
-        retries::fault_injected();
-        let program = self.program.clone().unwrap_or_else(binary);
-        let script = fresh_dir("few-files").join("flotte");
-        let text = format!(
-            "#!/bin/sh\nulimit -n {count}\nexec {} \"$@\"\n",
-            program.display()
-        );
-        std::fs::write(&script, text).expect("it is ours");
-        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).expect("ours");
-        self.program(&script)
-    }
-
-    pub fn arg(mut self, text: impl Into<String>) -> Self {
-        self.args.push(text.into());
-        self
-    }
-
-    pub fn env(mut self, key: &str, value: impl ToString) -> Self {
-        self.env.insert(key.to_owned(), value.to_string());
-        self
-    }
-
-    /// Sets T, after which the others declare a silent node Down; its lease is three quarters of that.
-    pub fn down_after(self, time: Duration) -> Self {
-        self.env(DOWN_AFTER_KEY, time.as_millis())
-    }
-
-    pub fn bind(mut self, listener: &str, address: SocketAddr) -> Self {
-        self.binds.insert(listener.to_owned(), address);
-        self
-    }
-
-    /// The address that a listener is given: mqtt, cluster or admin.
-    pub fn address(&self, listener: &str) -> SocketAddr {
-        self.binds[listener]
-    }
-
-    /// Uses this data directory, which the test keeps, instead of a fresh one.
-    pub fn data_dir(mut self, path: &Path) -> Self {
-        self.data_dir = Some(path.to_owned());
-        self
-    }
-
-    /// Runs the node inside a network namespace.
-    pub fn namespace(mut self, name: &str) -> Self {
-        self.namespace = Some(name.to_owned());
-        self
-    }
-
-    /// Starts the node and waits for its ready line.
-    pub fn start(self) -> Broker {
-        let mut broker = self.spawn();
-        broker.wait_ready();
-        broker
-    }
-
-    /// Starts the node and returns at once.
-    pub fn spawn(mut self) -> Broker {
-        if self.is_alone() && !self.env.contains_key(DOWN_AFTER_KEY) {
-            // A single node needs no fast failover. A long T lets it keep its lease on a busy machine.
-            self = self.down_after(STEADY_DOWN_AFTER);
-        }
-        let data_dir = self
-            .data_dir
-            .get_or_insert_with(|| fresh_dir(&self.name))
-            .clone();
-        let log = Arc::new(Log::default());
-        let child = self.spawn_process(&log);
-        let has = |flag| self.args.iter().any(|arg| arg == flag);
-        if has("--join") && !has("--bootstrap-expect") {
-            // Replicas move to a node that joins, long after it is ready.
-            retries::fault_injected();
-        }
-        let broker = Broker {
-            test: test_name(),
-            launch: self,
-            learned: BTreeMap::new(),
-            child: Some(child),
-            log,
-            data_dir,
-        };
-        broker.note_start();
-        broker
-    }
-
-    /// Whether the node has no peers: it joins no cluster, and its cluster port is not known in advance.
-    fn is_alone(&self) -> bool {
-        let knows_others = self.args.iter().any(|arg| arg == "--join");
-        self.binds["cluster"].port() == 0 && !knows_others
-    }
-
-    /// Starts a node that is expected to end by itself, and returns its exit code and log.
-    pub fn run_to_end(self, limit: Duration) -> (Option<i32>, String) {
-        let mut broker = self.spawn();
-        let status = broker.wait_end(limit);
-        (status.code(), broker.log())
-    }
-
-    fn command(&self) -> Command {
-        let program = self.program.clone().unwrap_or_else(binary);
-        let Some(namespace) = &self.namespace else {
-            return Command::new(program);
-        };
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", namespace]).arg(program);
-        command
-    }
-
-    fn spawn_process(&self, log: &Arc<Log>) -> Child {
-        let mut command = self.command();
-        command
-            .arg("serve")
-            .args(["--node-name", &self.name])
-            .arg("--data-dir");
-        command.arg(self.data_dir.as_ref().expect("set by `spawn`"));
-        for (listener, address) in &self.binds {
-            command
-                .arg(format!("--{listener}-bind"))
-                .arg(address.to_string());
-        }
-        command.args(&self.args);
-        // The kit's own variables would be unknown keys to the node.
-        for (key, _) in
-            std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("FLOTTE_"))
-        {
-            command.env_remove(key);
-        }
-        command.envs(&self.env);
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        let mut child = command
-            .spawn()
-            .unwrap_or_else(|e| panic!("cannot start {command:?}: {e}"));
-        reaper::watch(child.id());
-        log.mark(&format!("{} starts as process {}", self.name, child.id()));
-        log.follow(child.stdout.take().expect("piped"));
-        log.follow(child.stderr.take().expect("piped"));
-        child
-    }
 }
 
 /// A directory that is removed when this test process ends.
@@ -237,6 +60,8 @@ pub struct Broker {
     /// Listeners that have no command-line flag, with their addresses from the ready line.
     learned: BTreeMap<String, SocketAddr>,
     child: Option<Child>,
+    /// Whether the running process got SIGTERM or SIGKILL.
+    is_asked_to_end: AtomicBool,
     log: Arc<Log>,
     data_dir: PathBuf,
 }
@@ -334,7 +159,13 @@ impl Broker {
         self.wait_end(STOP_LIMIT);
     }
 
+    /// Sends SIGTERM, waits, and expects the exit code 0.
+    pub fn stop(&mut self) {
+        assert_eq!(self.sigterm(), Some(0), "the exit code of {}", self.name());
+    }
+
     /// Sends SIGTERM, waits, and returns the exit code.
+    #[must_use]
     pub fn sigterm(&mut self) -> Option<i32> {
         self.signal(Signal::TERM);
         self.wait_end(STOP_LIMIT).code()
@@ -360,15 +191,48 @@ impl Broker {
 
     /// Also works in a namespace: `ip netns exec` execs the node, so the PID is the node's.
     fn signal(&self, signal: Signal) {
+        self.assert_healthy();
         if signal != Signal::HUP {
             retries::fault_injected_by(&self.test);
         }
-        let number = i32::try_from(self.pid()).expect("a process number");
-        let pid = Pid::from_raw(number).expect("not zero");
-        kill_process(pid, signal).unwrap_or_else(|e| panic!("cannot signal {}: {e}", self.name()));
+        if [Signal::TERM, Signal::KILL].contains(&signal) {
+            self.is_asked_to_end.store(true, Ordering::Relaxed);
+        }
+        kill_process(self.process(), signal)
+            .unwrap_or_else(|e| panic!("cannot signal {}: {e}", self.name()));
     }
 
-    /// Waits for the end of the process; panics when it still runs after `limit`.
+    fn process(&self) -> Pid {
+        let number = i32::try_from(self.pid()).expect("a process number");
+        Pid::from_raw(number).expect("not zero")
+    }
+
+    /// Panics if the node has panicked, or has ended by itself.
+    pub fn assert_healthy(&self) {
+        if let Some(fault) = self.panic().or_else(|| self.unasked_end()) {
+            panic!("{fault}");
+        }
+    }
+
+    fn panic(&self) -> Option<String> {
+        let line = self.log.first_panic()?;
+        Some(format!("node {} has a panic: {line}", self.name()))
+    }
+
+    /// Says how the process has ended, unless it runs, or has done what a signal of the test asked for.
+    fn unasked_end(&self) -> Option<String> {
+        self.child.as_ref()?;
+        let peek = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        let end = waitid(WaitId::Pid(self.process()), peek).ok()??;
+        let (code, signal) = (end.exit_status(), end.terminating_signal());
+        let is_orderly = code == Some(0) || signal.is_some_and(is_of_a_test);
+        let is_asked = is_orderly && self.is_asked_to_end.load(Ordering::Relaxed);
+        let name = self.name();
+        (!is_asked)
+            .then(|| format!("node {name} ended by itself: code {code:?}, signal {signal:?}"))
+    }
+
+    /// Waits for the end of the process. Panics if it still runs after `limit`, or if it crashes.
     pub fn wait_end(&mut self, limit: Duration) -> ExitStatus {
         retries::fault_injected_by(&self.test);
         let pid = self.pid();
@@ -377,7 +241,11 @@ impl Broker {
         let status = until_blocking(limit, &what, || child.try_wait().expect("own child"));
         reaper::forget(pid);
         self.child = None;
+        self.is_asked_to_end.store(false, Ordering::Relaxed);
         self.log.wait_complete(STOP_LIMIT);
+        self.assert_healthy();
+        let has_crashed = status.signal().is_some_and(|signal| !is_of_a_test(signal));
+        assert!(!has_crashed, "node {} crashed: {status}", self.name());
         status
     }
 
@@ -433,6 +301,21 @@ impl Broker {
         self.log.tail(self.name())
     }
 
+    /// Saves the log in the folder of the calling test below `FLOTTE_NODE_LOGS`. `tests/run` keeps the folders of failed tests.
+    pub(crate) fn keep_log(&self) {
+        let Some(logs) = std::env::var_os("FLOTTE_NODE_LOGS") else {
+            return;
+        };
+        let test = Some(test_name()).filter(|name| !name.is_empty());
+        let folder = Path::new(&logs).join(test.as_deref().unwrap_or("shared"));
+        let file = folder.join(format!("{}-{}.log", self.name(), fresh("")));
+        let saved =
+            std::fs::create_dir_all(&folder).and_then(|()| std::fs::write(&file, self.whole_log()));
+        if let Err(why) = saved {
+            eprintln!("cannot write {}: {why}", file.display());
+        }
+    }
+
     /// The log of all starts.
     pub fn whole_log(&self) -> String {
         self.log.whole()
@@ -461,19 +344,34 @@ impl Broker {
 
 impl Drop for Broker {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("{}", self.log());
-        }
+        let unasked_end = self.unasked_end();
         if let Some(mut child) = self.child.take() {
             let pid = child.id();
             let _ = child.kill();
             let _ = child.wait();
             reaper::forget(pid);
+            self.log.wait_complete(STOP_LIMIT);
         }
-        if self.data_dir.starts_with(reaper::root()) && !std::thread::panicking() {
+        self.keep_log();
+        let (fault, has_failed) = (self.panic().or(unasked_end), std::thread::panicking());
+        if has_failed || fault.is_some() {
+            eprintln!("{}", self.log());
+        } else if self.data_dir.starts_with(reaper::root()) {
             let _ = std::fs::remove_dir_all(&self.data_dir);
         }
+        match fault {
+            Some(fault) if has_failed => eprintln!("{fault}"),
+            Some(fault) => panic!("{fault}"),
+            None => {}
+        }
     }
+}
+
+/// Whether tests end nodes with this signal.
+fn is_of_a_test(signal: i32) -> bool {
+    [Signal::TERM, Signal::KILL]
+        .map(Signal::as_raw)
+        .contains(&signal)
 }
 
 /// The addresses of `ready mqtt=127.0.0.1:41883 cluster=... admin=...`.
@@ -498,57 +396,4 @@ fn parse_ready(line: &str) -> Option<BTreeMap<String, SocketAddr>> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ready_line_names_every_listener() {
-        let found =
-            parse_ready("ready mqtt=127.0.0.1:41883 admin=127.0.0.1:48080 unix=unix:/run/f.sock")
-                .expect("a ready line");
-        assert_eq!(found["mqtt"], SocketAddr::from(([127, 0, 0, 1], 41883)));
-        assert_eq!(found.len(), 2);
-        let named = parse_ready("ready mqtt=127.0.0.1:4 cluster=node.example:7").expect("a name");
-        assert_eq!(named.len(), 1);
-        assert!(parse_ready("ready mqtt=127.0.0.1:4 cluster=node").is_none());
-        assert!(parse_ready("INFO not ready yet").is_none());
-    }
-
-    /// A stub node: prints a ready line with its MQTT address, and exits with code 0 on SIGTERM.
-    /// A shell runs its trap only between commands, so no command of the stub may block.
-    fn stand_in() -> Launch {
-        use std::os::unix::fs::PermissionsExt as _;
-        let script = fresh_dir("stand-in").join("flotte");
-        let text = "#!/bin/sh\necho starting >&2\nfor a; do case $p in --mqtt-bind) m=$a;; esac; p=$a; done\n\
-                    trap 'exit 0' TERM\necho \"ready mqtt=$m admin=127.0.0.1:9\" >&2\n\
-                    while :; do sleep 0.05; done\n";
-        std::fs::write(&script, text).expect("the script can be written");
-        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755))
-            .expect("it is ours");
-        Launch::new("standin")
-            .program(&script)
-            .bind("mqtt", ([127, 0, 0, 1], 4321).into())
-    }
-
-    #[test]
-    fn node_is_started_stopped_killed_and_started_again() {
-        let mut node = stand_in().start();
-        assert_eq!((node.mqtt().port(), node.admin().port()), (4321, 9));
-        assert_eq!(node.sigterm(), Some(0), "{}", node.log());
-        node.restart();
-        node.pause();
-        node.resume();
-        assert!(node.resident_kib() > 0);
-        node.kill9();
-        assert!(!node.is_started());
-        assert!(node.logged("starting"));
-    }
-
-    #[test]
-    fn run_to_end_returns_the_exit_code() {
-        let (code, log) = Launch::new("gone")
-            .program(Path::new("/bin/false"))
-            .run_to_end(STOP_LIMIT);
-        assert_eq!(code, Some(1), "{log}");
-    }
-}
+pub(crate) use tests::stand_in;
