@@ -331,6 +331,16 @@ impl Journal {
         })
     }
 
+    /// Bytes of the entries above `after` and up to `upto` that are still in the log. It visits all entries above `after`.
+    pub fn bytes_between(&self, group: GroupId, after: u64, upto: u64) -> u64 {
+        self.inner.shared.with_index(|index| {
+            let last = index.last(group).map_or(0, |last| last.index);
+            let newest_first = (after + 1..=last).rev().zip(index.sizes(group));
+            let between = newest_first.filter(|(at, _)| *at <= upto);
+            between.map(|(_, size)| size).sum()
+        })
+    }
+
     /// The term of an entry in the log. Never reads the disk.
     #[cfg(test)]
     pub fn term(&self, group: GroupId, index: u64) -> Option<u64> {

@@ -40,6 +40,9 @@ use crate::status::{
     InitializeError, MembershipError, ReadError, StartError, Stopped, SubmitError, TransferError,
 };
 
+/// A learner that lacks more committed bytes has not caught up, however few entries they are.
+const LEARNER_LAG_BYTES: u64 = 8 << 20;
+
 /// This node's replica of a group. Clones share it.
 #[derive(Clone)]
 pub struct Group {
@@ -232,14 +235,24 @@ impl Group {
         matched.map(|matched| matched.index)
     }
 
-    /// The members that are at most `lag_max` entries behind this leader.
+    /// The members that are at most `lag_max` entries behind this leader. A learner must also be near in bytes: once it votes,
+    /// commits may wait until it has fetched the rest.
     pub fn caught_up(&self, lag_max: u64) -> BTreeSet<NodeId> {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log_index.unwrap_or(0);
+        let applied = metrics.last_applied.map_or(0, |id| id.index);
+        let membership = metrics.membership_config.membership();
+        let is_near = |id: NodeId, index: u64| {
+            let journal = &self.inner.host.journal;
+            let lacks_little =
+                || journal.bytes_between(self.id(), index, applied) <= LEARNER_LAG_BYTES;
+            index + lag_max >= last
+                && (membership.voter_ids().any(|voter| voter == id) || lacks_little())
+        };
         let matched = metrics.replication.iter().flatten();
         let near = matched
-            .filter(|(_, matched)| matched.is_some_and(|matched| matched.index + lag_max >= last));
+            .filter(|(id, matched)| matched.is_some_and(|matched| is_near(**id, matched.index)));
         near.map(|(id, _)| *id).collect()
     }
 

@@ -137,6 +137,32 @@ async fn an_empty_node_gets_a_snapshot_and_the_rest_of_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_that_lacks_a_few_large_entries_has_not_caught_up() {
+    let mut cluster = Cluster::start(2, steady()).await;
+    cluster.found(&[1]).await;
+    let leader = cluster.leader().await;
+    until(leader, "founded", |status| !status.is_changing).await;
+    let group = leader.group.clone();
+    let becomes = async |wanted: bool| {
+        let start = Instant::now();
+        while group.caught_up(1_000).contains(&NodeId(2)) != wanted {
+            assert!(start.elapsed() < LIMIT, "caught up is not {wanted}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    group.add_learner(NodeId(2), cluster.info(2)).await.unwrap();
+    becomes(true).await;
+    cluster.kill(2).await;
+    for _ in 0..40 {
+        cluster.propose(&"x".repeat(256 << 10)).await;
+    }
+    becomes(false).await;
+    cluster.run(2).await;
+    becomes(true).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_index_covers_all_that_was_committed_before() {
     let cluster = Cluster::led(steady()).await;
     for number in 1..=20 {

@@ -42,7 +42,7 @@ pub struct Ledger {
 
 /// Stops the node, as an unknown command does.
 pub const POISON: &[u8] = b"poison";
-/// Takes [`HEAVY_TIME`] to apply.
+/// Takes a while to apply.
 pub const HEAVY: &[u8] = b"heavy";
 /// As [`HEAVY`], and then waits for a change of [`Ledger::turns`]. Stops the node if none comes.
 pub const AWAITS_A_TURN: &[u8] = b"awaits a turn";
