@@ -1,6 +1,7 @@
 //! Assembles a node (storage, cluster, router, workers, listeners, admin port) and shuts it down in order.
 
 mod leaving;
+mod runtime;
 mod settings;
 
 use std::net::SocketAddr;
@@ -71,7 +72,7 @@ pub fn run(loaded: Loaded, sources: Sources, log: log::Handle) -> Exit {
     let exit = runtime
         .block_on(serve(loaded, sources, log, recorder, controls.clone()))
         .unwrap_or_else(|early| early);
-    runtime.shutdown_timeout(Duration::from_secs(1));
+    runtime::stop(runtime);
     match exit == Exit::Done && controls.again.is_cancelled() {
         true => restart(),
         false => exit,
