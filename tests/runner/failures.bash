@@ -27,7 +27,7 @@ note_failures() {
         note_failure "$stage" "" "${line:-$(first_error "$log")}"
     elif ((${#tests[@]})) && [[ -d "$nodes" ]]; then
         for line in "$nodes"/*; do
-            [[ " ${tests[*]} shared " == *" ${line##*/} "* ]] || rm -rf "$line"
+            [[ " ${tests[*]} " == *" ${line##*/} "* ]] || rm -rf "$line"
         done
     fi
 }

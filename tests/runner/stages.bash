@@ -33,8 +33,16 @@ stage_doctests() {
 
 # This includes the tests of the test kit.
 stage_unit() {
+    local filter='!^sim::'
+    [[ "$FLOTTE_PART" != quick ]] || filter=
     provide ip nft
-    run_suite unit '' --test-threads "$(($(nproc) * 2))"
+    run_suite unit "$filter" --test-threads "$(($(nproc) * 2))"
+}
+
+# The simulation only computes, and reads no clock. So it takes the processor time that other stages leave, and no more.
+stage_simulation() {
+    chrt --idle --pid 0 "$BASHPID" || renice 19 "$BASHPID" || true
+    run_suite unit '^sim::' --test-threads "$(nproc)"
 }
 
 # All tests share one process, so they share their nodes. The tests mostly wait, so many run in parallel.
@@ -133,7 +141,7 @@ stage_fuzz() {
 seconds_max() {
     case "$1" in
         build | tools | clippy | unit | image | interop) echo 1800 ;;
-        cluster | timing) echo $((1500 + FLOTTE_LONG * 2400)) ;;
+        cluster | simulation | timing) echo $((1500 + FLOTTE_LONG * 2400)) ;;
         deploy) echo $((1200 + FLOTTE_LONG * 1200)) ;;
         mutants) echo 3600 ;;
         soak) echo $((${FLOTTE_FAULTS_MINUTES:-60} * 60 + 900)) ;;
