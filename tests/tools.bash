@@ -18,7 +18,9 @@ build() {
     # One run of tests/run calls cargo once, so that its stages do not wait for each other at cargo's lock.
     [[ ! -f "$built" ]] || return 0
     mkdir -p "${artifacts%/*}"
-    (cd "$root" && env OUTER_RUSTC_WRAPPER="${RUSTC_WRAPPER:-}" RUSTC_WRAPPER="$root/tests/runner/rustc" \
+    local is_first=
+    [[ -e "$target/debug/flotte" ]] || is_first=1
+    (cd "$root" && env IS_FIRST_BUILD="$is_first" OUTER_RUSTC_WRAPPER="${RUSTC_WRAPPER:-}" RUSTC_WRAPPER="$root/tests/runner/rustc" \
         cargo build --locked --workspace --bins --tests --message-format json-render-diagnostics) >"$output" || status=$?
     mv "$output" "$artifacts"
     [[ -z "$built" || "$status" != 0 ]] || touch "$built"
