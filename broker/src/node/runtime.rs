@@ -41,15 +41,18 @@ mod tests {
         }));
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder
+            .worker_threads(1)
             .thread_name("outliving")
             .enable_all()
             .build()
             .unwrap();
         let ((entered, is_inside), (release, released)) = (mpsc::channel(), mpsc::channel());
         let task = runtime.spawn(async move {
-            entered.send(()).unwrap();
+            // The second task runs only when another thread has taken over the work of this one.
+            tokio::spawn(async move { entered.send(()) });
             tokio::task::block_in_place(|| released.recv()).unwrap();
-            loop {
+            let began = std::time::Instant::now();
+            while began.elapsed() < Duration::from_secs(30) {
                 // This polls a timer and never yields, until the timers have stopped.
                 let mut timer = std::pin::pin!(tokio::time::sleep(Duration::from_secs(60)));
                 let mut context = std::task::Context::from_waker(std::task::Waker::noop());
