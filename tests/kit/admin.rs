@@ -11,6 +11,10 @@ use crate::retries;
 const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 /// Timeout for requests that wait until the cluster has executed a command.
 const ORDER_LIMIT: Duration = Duration::from_secs(20);
+/// A debug build is slow to set up large buffers, and tests poll often.
+const SMALL_BUFFER: usize = 16 << 10;
+/// A body goes out in one write. A node that refuses it closes the connection, so a second write would fail.
+const BODY_BUFFER: usize = 128 << 10;
 
 /// Status code and body of a GET; `None` when the node does not answer.
 pub fn get(address: SocketAddr, path: &str) -> Option<(u16, String)> {
@@ -25,7 +29,7 @@ pub fn delete(address: SocketAddr, path: &str) -> Option<(u16, String)> {
 /// Status code and body of a POST of a JSON document; `None` when the node does not answer.
 pub fn post(address: SocketAddr, path: &str, body: &Value) -> Option<(u16, String)> {
     retries::note_command(path);
-    let sent = agent(ORDER_LIMIT)
+    let sent = agent(ORDER_LIMIT, BODY_BUFFER)
         .post(format!("http://{address}{path}"))
         .content_type("application/json")
         .send(body.to_string());
@@ -34,18 +38,17 @@ pub fn post(address: SocketAddr, path: &str, body: &Value) -> Option<(u16, Strin
     Some((status, answer.body_mut().read_to_string().ok()?))
 }
 
-fn agent(limit: Duration) -> ureq::Agent {
+fn agent(limit: Duration, output_bytes: usize) -> ureq::Agent {
     let config = ureq::Agent::config_builder().timeout_global(Some(limit));
-    // The default buffers are large, and a debug build is slow to fill them.
     let config = config
-        .input_buffer_size(16 << 10)
-        .output_buffer_size(16 << 10)
+        .input_buffer_size(SMALL_BUFFER)
+        .output_buffer_size(output_bytes)
         .max_response_header_size(8 << 10);
     config.http_status_as_error(false).build().into()
 }
 
 fn request(address: SocketAddr, path: &str, method: &str) -> Option<(u16, String)> {
-    let agent = agent(REQUEST_LIMIT);
+    let agent = agent(REQUEST_LIMIT, SMALL_BUFFER);
     let url = format!("http://{address}{path}");
     let sent = if method == "DELETE" {
         agent.delete(&url).call()
