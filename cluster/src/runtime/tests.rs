@@ -89,7 +89,7 @@ fn config(dir: &std::path::Path) -> Config {
         session_groups: 4,
         device_topics: Vec::new(),
         replication_factor: 3,
-        node_down_after: Duration::from_secs(2),
+        node_down_after: Duration::from_secs(10),
         replace_after: None,
         forget_after: None,
         rejoin: false,

@@ -9,7 +9,7 @@ use flotte_tests::{
     unsubscribe, will,
 };
 
-use super::impatient;
+use super::launch;
 use super::watch::Watch;
 
 async fn client_of(node: &Broker, version: Version) -> Client {
@@ -30,7 +30,7 @@ fn alias(number: u16) -> Props {
 #[test]
 fn aliases_out_of_range_or_never_set_are_refused() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         for (number, reasons) in [(0, &[0x82, 0x94][..]), (65, &[0x94]), (u16::MAX, &[0x94])] {
             let mut client = client_of(&node, Version::V5).await;
             client.send(publish("a").props(alias(number))).await;
@@ -46,7 +46,7 @@ fn aliases_out_of_range_or_never_set_are_refused() {
 #[test]
 fn rebinding_aliases_uses_bounded_memory() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let watch = Watch::begin(&node).await;
         let mut client = client_of(&node, Version::V5).await;
         for number in 0..20_000u32 {
@@ -98,7 +98,7 @@ fn memory_of_deep_wildcard_filters_is_bounded_and_released() {
     let is_long = std::env::var("FLOTTE_LONG").is_ok_and(|long| long == "1");
     let count = if is_long { 10_000 } else { 2_000 };
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let watch = Watch::begin(&node).await;
         for round in 0..2 {
             let mut attacker = client_of(&node, Version::V5).await;
@@ -123,7 +123,7 @@ fn memory_of_deep_wildcard_filters_is_bounded_and_released() {
 #[test]
 fn filters_that_all_match_do_not_stop_the_node() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let watch = Watch::begin(&node).await;
         let mut attacker = client_of(&node, Version::V5).await;
         let filter = |number: usize| {
@@ -159,7 +159,7 @@ fn filters_that_all_match_do_not_stop_the_node() {
 fn one_packet_with_thousands_of_filters_is_answered_in_full() {
     const COUNT: usize = 20_000;
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let watch = Watch::begin(&node).await;
         let mut attacker = client_of(&node, Version::V5).await;
         let (mut all, mut back) = (subscribe(1), unsubscribe(2));
@@ -180,7 +180,7 @@ fn one_packet_with_thousands_of_filters_is_answered_in_full() {
 fn subscriptions_beyond_the_limit_are_refused_one_by_one() {
     const MAX: usize = 100;
     block_on(async {
-        let node = impatient()
+        let node = launch()
             .env("FLOTTE_SESSION__SUBSCRIPTIONS_MAX", MAX)
             .start();
         for (version, refusal) in [
@@ -213,7 +213,7 @@ fn subscriptions_beyond_the_limit_are_refused_one_by_one() {
 #[test]
 fn topics_and_filters_of_65535_bytes_are_carried() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let watch = Watch::begin(&node).await;
         let topic = "t".repeat(65_535);
         for version in [Version::V311, Version::V5] {
@@ -235,7 +235,7 @@ fn topics_and_filters_of_65535_bytes_are_carried() {
 #[test]
 fn a_thousand_user_properties_are_carried_in_order() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let watch = Watch::begin(&node).await;
         let user = |count: usize| {
             (0..count).fold(props(), |all, number| all.user("name", number.to_string()))
@@ -272,7 +272,7 @@ fn a_thousand_user_properties_are_carried_in_order() {
 #[test]
 fn properties_too_large_for_a_log_entry_do_not_block_other_clients() {
     block_on(async {
-        let node = impatient()
+        let node = launch()
             .env("FLOTTE_MQTT__MAX_PACKET_SIZE", "16 MiB")
             .start();
         let mut publisher = client_of(&node, Version::V5).await;
@@ -295,7 +295,7 @@ fn properties_too_large_for_a_log_entry_do_not_block_other_clients() {
 #[test]
 fn receive_maximum_is_enforced() {
     block_on(async {
-        let node = impatient().env("FLOTTE_MQTT__RECEIVE_MAXIMUM", 10).start();
+        let node = launch().env("FLOTTE_MQTT__RECEIVE_MAXIMUM", 10).start();
         let watch = Watch::begin(&node).await;
         let mut client = client_of(&node, Version::V5).await;
         let packets = (1..=11).map(|id| publish("over").qos2(id).encode(Version::V5));
@@ -316,7 +316,7 @@ fn receive_maximum_is_enforced() {
 fn connects_with_one_id_leave_one_connection() {
     const COUNT: usize = 1_000;
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let watch = Watch::begin(&node).await;
         let id = fresh("same");
         let address = node.mqtt();
@@ -345,7 +345,7 @@ fn connects_with_one_id_leave_one_connection() {
 #[test]
 fn empty_fields_are_accepted_where_allowed() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let watch = Watch::begin(&node).await;
         for version in [Version::V311, Version::V5] {
             let hello = connect("").username("").password("").will(will("w", ""));

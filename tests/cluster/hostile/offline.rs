@@ -3,7 +3,7 @@
 use flotte_tests::wire::prop;
 use flotte_tests::{Client, Connect, Version, block_on, connect, fresh, props, will};
 
-use super::impatient;
+use super::launch;
 use super::watch::Watch;
 
 /// Each client stores as much as it can and never reconnects.
@@ -24,7 +24,7 @@ fn large(payload: usize, properties: usize) -> Connect {
 #[test]
 fn wills_of_abandoned_sessions_use_bounded_memory() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let watch = Watch::begin(&node).await;
         for _ in 0..CLIENTS {
             let mut client = Client::dial(node.mqtt(), Version::V5).await;

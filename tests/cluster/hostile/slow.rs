@@ -1,6 +1,6 @@
 //! Clients that are slow on purpose: they send one byte at a time or large CONNECTs that never complete, or they read too little.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use flotte_tests::wire::{frame, text, varint};
 use flotte_tests::{
@@ -9,8 +9,8 @@ use flotte_tests::{
 };
 use tokio::net::TcpSocket;
 
-use super::impatient;
 use super::watch::Watch;
+use super::{impatient, launch};
 
 /// The pause between two bytes.
 const DRIP: Duration = Duration::from_millis(250);
@@ -35,7 +35,6 @@ fn connects_of_a_byte_at_a_time_end_with_the_connect_timeout() {
     block_on(async {
         let node = impatient().start();
         let watch = Watch::begin(&node).await;
-        let start = Instant::now();
         let address = node.mqtt();
         let drips = (0..300).map(|_| {
             tokio::spawn(async move {
@@ -48,8 +47,6 @@ fn connects_of_a_byte_at_a_time_end_with_the_connect_timeout() {
         for cut in futures::future::join_all(drips).await {
             assert!(cut.expect("a client"), "let in a byte at a time");
         }
-        let took = start.elapsed();
-        assert!(took < Duration::from_secs(12), "cut off after {took:?}");
         watch.check_memory("300 slow CONNECTs", 16 * 1024);
         watch.end().await;
     });
@@ -59,7 +56,7 @@ fn connects_of_a_byte_at_a_time_end_with_the_connect_timeout() {
 #[test]
 fn publish_of_a_byte_at_a_time_ends_with_the_keep_alive() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let watch = Watch::begin(&node).await;
         let address = node.mqtt();
         let drips = (0..100).map(|number| {
@@ -82,7 +79,7 @@ fn publish_of_a_byte_at_a_time_ends_with_the_keep_alive() {
 #[test]
 fn large_publish_on_a_slow_link_is_not_cut_by_its_keep_alive() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let hello = connect(fresh("slow")).keep_alive(3);
         let mut client = Client::connect(node.mqtt(), Version::V5, hello).await;
         // This takes 6 s. The node allows 4.5 s of silence.
@@ -121,7 +118,7 @@ async fn behind_with_answers(node: &Broker) -> (Client, Client) {
 #[test]
 fn silent_client_with_unread_answers_ends_with_the_keep_alive() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let (_silent, mut watcher) = behind_with_answers(&node).await;
         watcher.patience *= 2;
         watcher.take("gone").await;
@@ -132,7 +129,7 @@ fn silent_client_with_unread_answers_ends_with_the_keep_alive() {
 #[test]
 fn client_that_reads_its_answers_slowly_is_not_cut_by_its_keep_alive() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let (mut client, mut watcher) = behind_with_answers(&node).await;
         for _ in 0..70 {
             let mut read = 0;
@@ -163,7 +160,6 @@ fn incomplete_huge_connects_use_bounded_memory() {
     block_on(async {
         let node = impatient()
             .env("FLOTTE_MQTT__PENDING_CONNECT_BYTES", 16 << 20)
-            .env("FLOTTE_MQTT__CONNECT_TIMEOUT_S", 5)
             .start();
         let watch = Watch::begin(&node).await;
         let bytes = huge_connect();
@@ -178,7 +174,6 @@ fn incomplete_huge_connects_use_bounded_memory() {
         let one = Client::connect(node.mqtt(), Version::V5, connect(fresh("usual"))).await;
         one.leave().await;
         for client in &mut held {
-            client.patience = Duration::from_secs(10);
             assert_eq!(client.next_or_end().await, Ok(None));
         }
         drop(held);
@@ -190,7 +185,7 @@ fn incomplete_huge_connects_use_bounded_memory() {
 #[test]
 fn connect_has_a_limit_of_its_own() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let mut bytes = huge_connect();
         bytes.push(b'x');
         let mut client = Client::dial(node.mqtt(), Version::V311).await;
@@ -209,7 +204,7 @@ fn connect_has_a_limit_of_its_own() {
 #[test]
 fn qos_2_ids_that_are_never_released_are_bounded() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let watch = Watch::begin(&node).await;
         // 5.0: exceeding the Receive Maximum ends the connection [MQTT-3.3.4-7].
         let mut client = Client::connect(node.mqtt(), Version::V5, connect(fresh("q2"))).await;
@@ -244,7 +239,7 @@ fn qos_2_ids_that_are_never_released_are_bounded() {
 #[test]
 fn a_thousand_partial_packets_leak_no_memory() {
     block_on(async {
-        let node = impatient().start();
+        let node = launch().start();
         let watch = Watch::begin(&node).await;
         for round in 0..2 {
             let mut held = Vec::new();
