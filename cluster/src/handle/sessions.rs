@@ -127,13 +127,13 @@ impl DurableSession {
         self.beginning.is_recovered
     }
 
-    /// Registers `follower` to be notified of new messages for the client.
-    pub fn follow(&self, follower: Weak<dyn QueueWatcher>) {
-        let followers = self.node.remote.followers(self.group);
-        followers.insert(&self.client, self.epoch, follower);
+    /// Registers `watcher` to be notified of new messages for the client.
+    pub fn watch(&self, watcher: Weak<dyn QueueWatcher>) {
+        let watchers = self.node.remote.watchers(self.group);
+        watchers.insert(&self.client, self.epoch, watcher);
     }
 
-    /// Returns queued copies from sequence `from` that are available and may be sent now. The follower is notified of more.
+    /// Returns queued copies from sequence `from` that are available and may be sent now. The watcher is notified of more.
     pub fn page(&self, from: u64) -> Vec<QueuedCopy> {
         let Some(machine) = self.machine() else {
             return self.remote().page(from);
@@ -232,13 +232,13 @@ impl DurableSession {
         expires_at_ms.saturating_sub(now_ms)
     }
 
-    /// Records acknowledged or dropped messages. `follower` is notified once the group has committed the received QoS 2 ones.
-    pub fn settle(&self, settled: &[(u64, Fate)], follower: &Weak<dyn QueueWatcher>) {
+    /// Records acknowledged or dropped messages. `watcher` is notified once the group has committed the received QoS 2 ones.
+    pub fn settle(&self, settled: &[(u64, Fate)], watcher: &Weak<dyn QueueWatcher>) {
         // Skipped QoS 2 copies hold back the later ones until the commit.
         let skipped = settled.iter().filter(|(_, fate)| *fate != Fate::Delivered);
         let may_stall = 2 * skipped.count() >= self.unreceived_max.max(1) as usize;
         self.life.acks.add(self.group, |acks| {
-            let is_urgent = acks.handle_settled(self.key(), settled, self.window, follower);
+            let is_urgent = acks.handle_settled(self.key(), settled, self.window, watcher);
             let is_urgent = is_urgent || may_stall;
             if is_urgent { Due::Now } else { Due::Later }
         });
@@ -491,8 +491,8 @@ impl DurableSession {
 
 impl Drop for DurableSession {
     fn drop(&mut self) {
-        let followers = self.node.remote.followers(self.group);
-        followers.remove(&self.client, self.epoch);
+        let watchers = self.node.remote.watchers(self.group);
+        watchers.remove(&self.client, self.epoch);
         if let Some(remote) = self.remote.get() {
             remote.end();
         }

@@ -62,7 +62,7 @@ impl MemberLane {
     pub fn sibling(&self, group: GroupId) -> Arc<Self> {
         let lane = Arc::new(Self::new(&self.node, &self.life, group, self.key.clone()));
         if let Some(watcher) = self.watcher.get() {
-            lane.follow(Weak::clone(watcher));
+            lane.watch(Weak::clone(watcher));
         }
         lane
     }
@@ -72,11 +72,11 @@ impl MemberLane {
     }
 
     /// Registers `watcher` to be notified of new messages.
-    pub fn follow(self: &Arc<Self>, watcher: Weak<dyn QueueWatcher>) {
+    pub fn watch(self: &Arc<Self>, watcher: Weak<dyn QueueWatcher>) {
         let _ = self.watcher.set(watcher);
-        let followers = self.node.remote.followers(self.group);
-        followers.insert(
-            &self.follower(),
+        let watchers = self.node.remote.watchers(self.group);
+        watchers.insert(
+            &self.watcher_key(),
             self.key.epoch,
             Arc::<Self>::downgrade(self),
         );
@@ -97,8 +97,8 @@ impl MemberLane {
             }
             if let Some(lane) = lane.upgrade() {
                 lane.joined.fetch_min(index, Ordering::AcqRel);
-                let followers = lane.node.remote.followers(lane.group);
-                followers.note(vec![lane.follower()]);
+                let watchers = lane.node.remote.watchers(lane.group);
+                watchers.note(vec![lane.watcher_key()]);
             }
         };
         let proposers = &self.life.proposers;
@@ -132,8 +132,8 @@ impl MemberLane {
 
     /// Stops reading, and proposes `leave` with the point that the reading has reached.
     pub fn leave(&self, leave: LeaveShare) {
-        let followers = self.node.remote.followers(self.group);
-        followers.remove(&self.follower(), self.key.epoch);
+        let watchers = self.node.remote.watchers(self.group);
+        watchers.remove(&self.watcher_key(), self.key.epoch);
         if let Some(remote) = self.remote.get() {
             remote.end();
         }
@@ -150,8 +150,8 @@ impl MemberLane {
         drop(self.life.proposers.session(self.group, command));
     }
 
-    fn follower(&self) -> Arc<[u8]> {
-        Shares::follower_of(&self.key.share, &self.key.client)
+    fn watcher_key(&self) -> Arc<[u8]> {
+        Shares::watcher_key(&self.key.share, &self.key.client)
     }
 }
 

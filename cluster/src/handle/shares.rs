@@ -85,9 +85,9 @@ impl ShareMembership {
         keeper.is_some_and(|keeper| keeper.version <= self.lanes.home.joined())
     }
 
-    /// Registers `follower` to be notified of new messages for this member. Call it before the first join.
-    pub fn follow(&self, follower: Weak<dyn QueueWatcher>) {
-        self.lanes.home.follow(follower);
+    /// Registers `watcher` to be notified of new messages for this member. Call it before the first join.
+    pub fn watch(&self, watcher: Weak<dyn QueueWatcher>) {
+        self.lanes.home.watch(watcher);
     }
 
     /// Tells whether all replicas know [`Fate::Refused`] and [`Fate::Accepted`].

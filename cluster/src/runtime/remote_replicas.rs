@@ -44,7 +44,7 @@ pub struct RemoteReads {
 /// The read state of one group.
 #[derive(Default)]
 pub struct GroupReads {
-    pub followers: Arc<QueueWatchers>,
+    pub watchers: Arc<QueueWatchers>,
     pub source: Mutex<Source>,
     pub known: Mutex<Known>,
     pub additions: Mutex<Additions>,
@@ -111,8 +111,8 @@ impl RemoteReads {
     }
 
     /// The local connections that are notified of new messages in a group.
-    pub fn followers(&self, group: GroupId) -> Arc<QueueWatchers> {
-        Arc::clone(&self.of(group).followers)
+    pub fn watchers(&self, group: GroupId) -> Arc<QueueWatchers> {
+        Arc::clone(&self.of(group).watchers)
     }
 
     pub fn of(&self, group: GroupId) -> Arc<GroupReads> {

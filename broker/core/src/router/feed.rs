@@ -14,10 +14,10 @@ use super::access::allowed_qos;
 use crate::session::{Durable, Output, Session, now_ms};
 
 impl Router {
-    /// Creates the follower that feeds `session` whenever its durable queue changes.
-    pub fn feeder(self: &Arc<Self>, session: &Weak<Session>) -> Arc<dyn QueueWatcher> {
+    /// Creates the watcher that feeds `session` whenever its durable queue changes.
+    pub fn queue_watcher(self: &Arc<Self>, session: &Weak<Session>) -> Arc<dyn QueueWatcher> {
         let (router, session) = (Arc::clone(self), Weak::clone(session));
-        Arc::new(Feeder { router, session })
+        Arc::new(SessionWatcher { router, session })
     }
 
     /// Sends from the durable queue until the client has no room or the queue is empty. Reports the outcome of copies to the
@@ -95,12 +95,12 @@ impl Router {
 }
 
 /// Moves messages from the durable queue to the client's output.
-struct Feeder {
+struct SessionWatcher {
     router: Arc<Router>,
     session: Weak<Session>,
 }
 
-impl QueueWatcher for Feeder {
+impl QueueWatcher for SessionWatcher {
     fn news(&self) {
         if let Some(session) = self.session.upgrade() {
             self.router.feed(&session);

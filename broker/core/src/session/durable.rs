@@ -23,7 +23,7 @@ use crate::router::key_of;
 pub struct Durable {
     session: DurableSession,
     /// Notified of new messages. The cluster holds only weak references to it.
-    follower: Arc<dyn QueueWatcher>,
+    watcher: Arc<dyn QueueWatcher>,
     /// Each copy below this sequence number needs an ACL check: its subscription or rules may no longer exist.
     check_before: AtomicU64,
     /// How many copies the full queue had dropped when [`Durable::take_overflows`] last looked.
@@ -43,10 +43,10 @@ impl std::fmt::Debug for Durable {
 }
 
 impl Durable {
-    pub(super) fn new(session: DurableSession, follower: Arc<dyn QueueWatcher>) -> Self {
+    pub(super) fn new(session: DurableSession, watcher: Arc<dyn QueueWatcher>) -> Self {
         Durable {
             session,
-            follower,
+            watcher,
             check_before: AtomicU64::new(0),
             overflows_seen: AtomicU64::new(0),
             caught_up: Mutex::default(),
@@ -60,7 +60,7 @@ impl Durable {
         self.recheck_queue();
         // What the queue dropped earlier does not belong to this connection.
         self.take_overflows();
-        self.session.follow(Arc::downgrade(&self.follower));
+        self.session.watch(Arc::downgrade(&self.watcher));
     }
 
     /// Returns how many copies the full queue has dropped since the last call. Returns 0 if no local replica has the session.
@@ -150,7 +150,7 @@ impl Durable {
         }
         let fates = settled.into_iter();
         let fates: Vec<(u64, Fate)> = fates.map(|(at, settled)| (at, fate_of(settled))).collect();
-        self.session.settle(&fates, &Arc::downgrade(&self.follower));
+        self.session.settle(&fates, &Arc::downgrade(&self.watcher));
     }
 
     /// Converts a stored copy to a delivery. Fails on a disk error.

@@ -179,14 +179,14 @@ impl Session {
         client: ClientId,
         limits: &Limits,
         stored: DurableSession,
-        follower: Arc<dyn QueueWatcher>,
+        watcher: Arc<dyn QueueWatcher>,
     ) -> Session {
         let begun = stored.begun().iter().copied().filter_map(PacketId::new);
         let outbound = Outbound::stored(Arc::clone(&limits.outbound), stored.waited_end());
         Session {
             output: Mutex::new(Output::new(outbound)),
             inbound: Mutex::new(Inbound::resumed(limits.inbound, begun)),
-            stored: Some(Box::new(Durable::new(stored, follower))),
+            stored: Some(Box::new(Durable::new(stored, watcher))),
             ..Session::new(client, limits)
         }
     }

@@ -67,11 +67,11 @@ impl ClientDuties {
     }
 
     async fn notify_watchers(&self, group: GroupId) {
-        let followers = self.node.remote.followers(group);
+        let watchers = self.node.remote.watchers(group);
         loop {
-            followers.wait().await;
-            let notified = followers.take();
-            notified.iter().for_each(|follower| follower.news());
+            watchers.wait().await;
+            let notified = watchers.take();
+            notified.iter().for_each(|watcher| watcher.news());
             self.node.local.flush();
         }
     }
@@ -85,7 +85,7 @@ impl ClientDuties {
             let is_near = caught_up.borrow_and_update().contains(&group);
             if is_near && !was_near {
                 // A connection may have got remote news and read the local replica before it had those messages.
-                reads.followers.note_all();
+                reads.watchers.note_all();
             }
             was_near = is_near;
             let is_idle =
@@ -108,10 +108,10 @@ impl ClientDuties {
                 None => tokio::time::sleep(AGAIN).await,
                 Some(news) => {
                     if news.all {
-                        reads.followers.note_all();
+                        reads.watchers.note_all();
                     }
                     let clients = news.clients.iter().map(|client| (&**client).into());
-                    reads.followers.note(clients.collect());
+                    reads.watchers.note(clients.collect());
                 }
             }
         }

@@ -36,8 +36,8 @@ pub struct RemoteReader {
     life: Arc<Incarnation>,
     group: GroupId,
     whose: QueueKey,
-    /// The connection's key among the followers of the group.
-    follower: Arc<[u8]>,
+    /// The connection's key among the watchers of the group.
+    watcher: Arc<[u8]>,
     /// Reads never see a state older than this log index.
     index: AtomicU64,
     reading: Mutex<Reading>,
@@ -54,16 +54,16 @@ impl RemoteReader {
         index: u64,
         whose: QueueKey,
     ) -> Self {
-        let follower = match &*whose.share {
+        let watcher = match &*whose.share {
             [] => (&*whose.client).into(),
-            share => Shares::follower_of(share, &whose.client),
+            share => Shares::watcher_key(share, &whose.client),
         };
         Self {
             node: Arc::clone(node),
             life: Arc::clone(life),
             group,
             whose,
-            follower,
+            watcher,
             index: AtomicU64::new(index),
             reading: Mutex::default(),
             is_over: AtomicBool::new(false),
@@ -134,8 +134,8 @@ impl RemoteReader {
 
     /// A number that rises with each news. A higher index counts as news.
     fn notifications(&self) -> u64 {
-        let followers = self.node.remote.followers(self.group);
-        followers.notifications(&self.follower) + self.index.load(Ordering::Acquire)
+        let watchers = self.node.remote.watchers(self.group);
+        watchers.notifications(&self.watcher) + self.index.load(Ordering::Acquire)
     }
 
     async fn read(self: Arc<Self>, from: u64) {
@@ -153,8 +153,8 @@ impl RemoteReader {
                 Fetched::Outdated => {}
                 Fetched::Nothing => return,
                 Fetched::Copies => {
-                    let followers = self.node.remote.followers(self.group);
-                    return followers.note_page(Arc::clone(&self.follower));
+                    let watchers = self.node.remote.watchers(self.group);
+                    return watchers.note_page(Arc::clone(&self.watcher));
                 }
             }
         }

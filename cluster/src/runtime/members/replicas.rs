@@ -184,7 +184,7 @@ async fn start_replica(
 ) -> Result<(), String> {
     let groups = node.meta.read().placement().len();
     let payloads = Some(payloads.of_one(groups));
-    let machine = GroupMachine::followed(id, node.remote.followers(id), payloads);
+    let machine = GroupMachine::watched(id, node.remote.watchers(id), payloads);
     let machine = Arc::new(machine);
     let group = Group::start(id, GroupConfig::sessions(), machine.clone(), &node.host);
     let group = group.await.map_err(|e| e.to_string())?;

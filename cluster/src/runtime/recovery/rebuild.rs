@@ -81,7 +81,7 @@ async fn build(config: &Config, old_store: &Store, staging: &Path) -> Result<(),
     let (dir, memory) = (staging.join("payloads"), config.queue_memory_bytes);
     let payloads = PayloadDir::open(dir, memory, FatalSignal::new())?;
     for group in groups {
-        let machine = GroupMachine::followed(group, Default::default(), Some(payloads.clone()));
+        let machine = GroupMachine::watched(group, Default::default(), Some(payloads.clone()));
         if held.contains_key(&group) {
             old.replay(group, &machine).map_err(failed(group))?;
         }

@@ -39,7 +39,7 @@ pub struct GroupMachine {
     /// Work that the runtime has not taken yet.
     applied: Mutex<Applied>,
     /// The connections on this node that send the sessions' messages. They outlive this replica.
-    followers: Arc<QueueWatchers>,
+    watchers: Arc<QueueWatchers>,
     /// Other nodes that read sessions from this replica.
     remote_polls: RemotePolls,
     /// This node no longer holds the replica, so no more entries are applied.
@@ -80,16 +80,16 @@ impl Applied {
 }
 
 impl GroupMachine {
-    /// Creates an empty group without followers.
+    /// Creates an empty group without watchers.
     #[cfg(test)]
     pub fn new(group: GroupId) -> Self {
-        Self::followed(group, Arc::default(), None)
+        Self::watched(group, Arc::default(), None)
     }
 
-    /// Creates an empty group that notifies `followers` of new messages. Payloads of long queues go to `payloads`.
-    pub fn followed(
+    /// Creates an empty group that notifies `watchers` of new messages. Payloads of long queues go to `payloads`.
+    pub fn watched(
         group: GroupId,
-        followers: Arc<QueueWatchers>,
+        watchers: Arc<QueueWatchers>,
         payloads: Option<PayloadDir>,
     ) -> Self {
         let state = GroupState::new(payloads.as_ref());
@@ -102,7 +102,7 @@ impl GroupMachine {
             last_epoch: AtomicU64::new(0),
             backlog: Mutex::default(),
             applied: Mutex::default(),
-            followers,
+            watchers,
             remote_polls: RemotePolls::default(),
             is_retired: AtomicBool::new(false),
             ended_shares: Mutex::default(),
@@ -160,7 +160,7 @@ impl GroupMachine {
     /// looked here for messages that this replica never got.
     pub fn retire(&self) {
         self.is_retired.store(true, Ordering::Release);
-        self.followers.note_all();
+        self.watchers.note_all();
     }
 
     /// Tells whether the replica is retired. If so, its state may be stale.
@@ -194,7 +194,7 @@ impl Machine for GroupMachine {
         *self.backlog.lock() = state.backlog();
         if self.remote_polls.is_asked() {
             let home =
-                |follower: &Arc<[u8]>| Some((state.home_of(follower)?.node, Arc::clone(follower)));
+                |watcher: &Arc<[u8]>| Some((state.home_of(watcher)?.node, Arc::clone(watcher)));
             self.remote_polls.note(effects.news.iter().filter_map(home));
         }
         drop(state);
@@ -202,7 +202,7 @@ impl Machine for GroupMachine {
         let busy = effects.fired || !effects.ended.is_empty();
         self.applied.lock().add(&mut effects);
         if !effects.news.is_empty() {
-            self.followers.note(effects.news);
+            self.watchers.note(effects.news);
         }
         let is_sharing = effects.moves || !effects.ended_shares.is_empty();
         if is_sharing {
@@ -236,7 +236,7 @@ impl Machine for GroupMachine {
         *self.backlog.lock() = state.backlog();
         *self.users.write() = Arc::clone(state.users());
         let former = std::mem::replace(&mut *self.state.write(), state);
-        self.followers.note_all();
+        self.watchers.note_all();
         self.remote_polls.note_all();
         self.work.notify_one();
         // Drop the old state outside the lock, because it may be large.
@@ -261,10 +261,10 @@ mod tests {
 
     #[test]
     fn a_retired_replica_makes_its_connections_read_again() {
-        let followers = Arc::<QueueWatchers>::default();
-        followers.insert(b"a", 1, Weak::<Connection>::new());
-        let machine = GroupMachine::followed(GroupId(1), Arc::clone(&followers), None);
+        let watchers = Arc::<QueueWatchers>::default();
+        watchers.insert(b"a", 1, Weak::<Connection>::new());
+        let machine = GroupMachine::watched(GroupId(1), Arc::clone(&watchers), None);
         machine.retire();
-        assert_eq!(followers.notifications(b"a"), 1);
+        assert_eq!(watchers.notifications(b"a"), 1);
     }
 }

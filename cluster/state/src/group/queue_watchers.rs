@@ -1,4 +1,4 @@
-//! Followers are the connections on this node that send the queued messages of a group's sessions. The local replica or another
+//! Watchers are the connections on this node that send the queued messages of a group's sessions. The local replica or another
 //! node notifies them of new messages. This module never sees the messages.
 
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ pub trait QueueWatcher: Send + Sync + 'static {
     fn received(&self, sequences: &[u64]);
 }
 
-/// The followers of one group, at most one per client.
+/// The watchers of one group, at most one per client.
 #[derive(Default)]
 pub struct QueueWatchers {
     state: Mutex<State>,
@@ -33,7 +33,7 @@ struct State {
 
 struct Following {
     epoch: u64,
-    follower: Weak<dyn QueueWatcher>,
+    watcher: Weak<dyn QueueWatcher>,
     /// Whether the client is in `waiting`.
     waits: bool,
     /// Number of notifications recorded for the client.
@@ -42,23 +42,23 @@ struct Following {
 
 impl std::fmt::Debug for QueueWatchers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Followers").finish_non_exhaustive()
+        f.debug_struct("Watchers").finish_non_exhaustive()
     }
 }
 
 impl QueueWatchers {
-    /// Registers the follower of a client. It replaces the follower of an older connection.
-    pub fn insert(&self, client: &[u8], epoch: u64, follower: Weak<dyn QueueWatcher>) {
+    /// Registers the watcher of a client. It replaces the watcher of an older connection.
+    pub fn insert(&self, client: &[u8], epoch: u64, watcher: Weak<dyn QueueWatcher>) {
         let following = Following {
             epoch,
-            follower,
+            watcher,
             waits: false,
             notifications: 0,
         };
         self.state.lock().all.insert(client.into(), following);
     }
 
-    /// Removes the follower of a closed connection, if the epoch matches.
+    /// Removes the watcher of a closed connection, if the epoch matches.
     pub fn remove(&self, client: &[u8], epoch: u64) {
         let mut state = self.state.lock();
         if state.all.get(client).is_some_and(|one| one.epoch == epoch) {
@@ -66,12 +66,12 @@ impl QueueWatchers {
         }
     }
 
-    /// Records that these clients have new messages. Clients without a follower on this node are ignored.
+    /// Records that these clients have new messages. Clients without a watcher on this node are ignored.
     pub fn note(&self, clients: Vec<Arc<[u8]>>) {
         self.add(clients, 1);
     }
 
-    /// Notifies a follower of a page that was fetched for it. That does not count as news.
+    /// Notifies a watcher of a page that was fetched for it. That does not count as news.
     pub fn note_page(&self, client: Arc<[u8]>) {
         self.add(vec![client], 0);
     }
@@ -94,7 +94,7 @@ impl QueueWatchers {
         }
     }
 
-    /// Number of notifications recorded for a client since its follower was registered.
+    /// Number of notifications recorded for a client since its watcher was registered.
     pub fn notifications(&self, client: &[u8]) -> u64 {
         let state = self.state.lock();
         state
@@ -103,27 +103,27 @@ impl QueueWatchers {
             .map_or(0, |following| following.notifications)
     }
 
-    /// Notifies all followers, for example after a snapshot has replaced the state.
+    /// Notifies all watchers, for example after a snapshot has replaced the state.
     pub fn note_all(&self) {
         let clients = self.state.lock().all.keys().cloned().collect();
         self.note(clients);
     }
 
-    /// Waits until there is a follower to notify. Cancel safe.
+    /// Waits until there is a watcher to notify. Cancel safe.
     pub async fn wait(&self) {
         self.wake.notified().await;
     }
 
-    /// Takes the followers to notify.
+    /// Takes the watchers to notify.
     pub fn take(&self) -> Vec<Arc<dyn QueueWatcher>> {
         let mut state = self.state.lock();
         let state = &mut *state;
         let waiting = std::mem::take(&mut state.waiting).into_iter();
-        let followers = waiting.filter_map(|client| {
+        let watchers = waiting.filter_map(|client| {
             let following = state.all.get_mut(&client)?;
             following.waits = false;
-            following.follower.upgrade()
+            following.watcher.upgrade()
         });
-        followers.collect()
+        watchers.collect()
     }
 }

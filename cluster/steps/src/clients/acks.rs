@@ -55,7 +55,7 @@ impl Acks {
         key: QueueKey,
         settled: &[(u64, Fate)],
         window: u32,
-        follower: &Weak<dyn QueueWatcher>,
+        watcher: &Weak<dyn QueueWatcher>,
     ) -> bool {
         let runs = self.queues.entry(key).or_default();
         let before = runs.runs.len();
@@ -67,7 +67,7 @@ impl Acks {
             if *fate == Fate::Received {
                 let received = &mut runs.received;
                 let (sequences, _) =
-                    received.get_or_insert_with(|| (Vec::new(), Weak::clone(follower)));
+                    received.get_or_insert_with(|| (Vec::new(), Weak::clone(watcher)));
                 sequences.push(*sequence);
                 is_urgent = true;
             }
@@ -108,9 +108,9 @@ impl Acks {
 pub fn notify_received(mut waiting: Vec<(u32, Received)>, reply: &SettleReply) {
     // No PUBREL after a takeover: the next connection may have resent the message, which would then look new.
     waiting.retain(|(place, _)| reply.elsewhere.binary_search(place).is_err());
-    for (_, (sequences, follower)) in waiting {
-        if let Some(follower) = follower.upgrade() {
-            follower.received(&sequences);
+    for (_, (sequences, watcher)) in waiting {
+        if let Some(watcher) = watcher.upgrade() {
+            watcher.received(&sequences);
         }
     }
 }

@@ -274,7 +274,7 @@ impl Arrival {
                 client,
                 &shared.limits.read(),
                 stored,
-                shared.router.feeder(me),
+                shared.router.queue_watcher(me),
             ),
             None => Session::new(client, &shared.limits.read()),
         };

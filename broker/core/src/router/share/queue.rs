@@ -340,8 +340,8 @@ impl Router {
             ids,
             is_stopped: AtomicBool::new(false),
         });
-        let follower: Arc<dyn QueueWatcher> = Arc::clone(&consumer) as _;
-        consumer.member.part.follow(Arc::downgrade(&follower));
+        let watcher: Arc<dyn QueueWatcher> = Arc::clone(&consumer) as _;
+        consumer.member.part.watch(Arc::downgrade(&watcher));
         if let Some(stored) = session.stored() {
             stored.add_consumer(&consumer.member);
         }

@@ -29,11 +29,11 @@ impl GroupState {
         client.is_some_and(|client| client.epoch == epoch && client.is_connected())
     }
 
-    /// Returns the node of a follower. The key is a client id or names a member of a shared subscription.
-    pub fn home_of(&self, follower: &[u8]) -> Option<NodeRef> {
+    /// Returns the node of a watcher. The key is a client id or names a member of a shared subscription.
+    pub fn home_of(&self, watcher: &[u8]) -> Option<NodeRef> {
         let shares = self.sessions.shares();
-        let member = || shares.home_of(follower);
-        self.client(follower)
+        let member = || shares.home_of(watcher);
+        self.client(watcher)
             .map_or_else(member, |client| client.home)
     }
 

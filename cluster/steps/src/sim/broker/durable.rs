@@ -254,11 +254,11 @@ impl Process {
             epoch,
             share: Default::default(),
         };
-        let (acks, follower) = (
+        let (acks, watcher) = (
             sessions.settled.entry(group).or_default(),
             Weak::<NoQos2>::new() as _,
         );
-        let is_urgent = acks.handle_settled(key, &[(sequence, Fate::Delivered)], window, &follower);
+        let is_urgent = acks.handle_settled(key, &[(sequence, Fate::Delivered)], window, &watcher);
         let delay = if is_urgent { ms(0) } else { GATHER };
         self.later(ctx, delay, move |this, ctx| this.flush_acks(ctx, group));
     }

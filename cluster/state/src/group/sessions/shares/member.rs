@@ -51,8 +51,8 @@ pub(super) struct Terms {
 #[derive(Debug, Clone)]
 pub(super) struct Member {
     pub client: Arc<[u8]>,
-    /// The member's key among the followers of the group.
-    pub follower: Arc<[u8]>,
+    /// The member's key among the watchers of the group.
+    pub watcher_key: Arc<[u8]>,
     /// The epoch of the member's latest connection.
     pub epoch: u64,
     /// The node of that connection, or `None` after it has ended.
@@ -122,7 +122,7 @@ impl Member {
     pub fn new(share: &str, client: &[u8], terms: Terms, first: u64) -> Self {
         Self {
             client: client.into(),
-            follower: follower_of(share.as_bytes(), client),
+            watcher_key: watcher_key(share.as_bytes(), client),
             epoch: 0,
             node: None,
             terms,
@@ -258,15 +258,15 @@ impl Member {
     }
 }
 
-/// Separates the share from the client id in a follower key. Neither filters nor client ids contain a null character.
+/// Separates the share from the client id in a watcher key. Neither filters nor client ids contain a null character.
 const BETWEEN: u8 = 0;
 
-pub(super) fn follower_of(share: &[u8], client: &[u8]) -> Arc<[u8]> {
+pub(super) fn watcher_key(share: &[u8], client: &[u8]) -> Arc<[u8]> {
     [share, &[BETWEEN], client].concat().into()
 }
 
-/// Splits a follower key into share and client id. Returns `None` for the follower of a session.
-pub(super) fn parts_of(follower: &[u8]) -> Option<(&[u8], &[u8])> {
-    let at = follower.iter().position(|byte| *byte == BETWEEN)?;
-    Some((&follower[..at], &follower[at + 1..]))
+/// Splits a watcher key into share and client id. Returns `None` for the watcher of a session.
+pub(super) fn parts_of(watcher: &[u8]) -> Option<(&[u8], &[u8])> {
+    let at = watcher.iter().position(|byte| *byte == BETWEEN)?;
+    Some((&watcher[..at], &watcher[at + 1..]))
 }

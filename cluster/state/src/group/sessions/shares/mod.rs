@@ -30,7 +30,7 @@ use flotte_proto::{
     Publication, SettledRun, ShareLane, ShareStrategy, Wants,
 };
 pub use member::lane_window;
-use member::{Member, Terms, follower_of};
+use member::{Member, Terms, watcher_key};
 use moves::Moves;
 pub use share::ShareQueue;
 use share::{SentEnd, Share, ShareContext};
@@ -57,7 +57,7 @@ pub struct Shares {
 /// The effects of a log entry on shares.
 #[derive(Debug, Default)]
 pub struct News {
-    /// The follower keys of members that have new messages.
+    /// The watcher keys of members that have new messages.
     pub members: Vec<Arc<[u8]>>,
     /// There may be messages to move into sessions.
     pub moves: bool,
@@ -181,7 +181,7 @@ impl Shares {
                         let waits = share.returned.remove(sequence);
                         waits.then(|| share.queue.bytes_of(sequence))
                     });
-                    context.news.push(Arc::clone(&member.follower));
+                    context.news.push(Arc::clone(&member.watcher_key));
                 }
             }
             if needs_queue {
@@ -382,14 +382,14 @@ impl Shares {
         member.map_or(Vec::new(), |member| share.page(member, from, size))
     }
 
-    /// Returns a member's key among the followers of the group.
-    pub fn follower_of(share: &[u8], client: &[u8]) -> Arc<[u8]> {
-        follower_of(share, client)
+    /// Returns a member's key among the watchers of the group.
+    pub fn watcher_key(share: &[u8], client: &[u8]) -> Arc<[u8]> {
+        watcher_key(share, client)
     }
 
-    /// Returns the node of the member with this follower key, or `None` if the member is unknown or offline.
-    pub fn home_of(&self, follower: &[u8]) -> Option<NodeRef> {
-        let (share, client) = member::parts_of(follower)?;
+    /// Returns the node of the member with this watcher key, or `None` if the member is unknown or offline.
+    pub fn home_of(&self, watcher: &[u8]) -> Option<NodeRef> {
+        let (share, client) = member::parts_of(watcher)?;
         let share = self.all.get(std::str::from_utf8(share).ok()?)?;
         share.members[share.place_of(client)?].node
     }

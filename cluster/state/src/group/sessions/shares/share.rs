@@ -114,7 +114,7 @@ pub(super) struct ShareContext<'a> {
     /// State time.
     pub now_ms: u64,
     pub room: Room,
-    /// The follower keys of members that have new messages.
+    /// The watcher keys of members that have new messages.
     pub news: &'a mut Vec<Arc<[u8]>>,
 }
 
@@ -228,7 +228,7 @@ impl Share {
                 self.begin_move(at, sequence, context);
                 continue;
             }
-            context.news.push(Arc::clone(&member.follower));
+            context.news.push(Arc::clone(&member.watcher_key));
         }
     }
 
@@ -404,7 +404,7 @@ impl Share {
         {
             if is_taken {
                 self.members[at].note_moved(one.number);
-                context.news.push(Arc::clone(&self.members[at].follower));
+                context.news.push(Arc::clone(&self.members[at].watcher_key));
             } else {
                 // The member's session group knows that the connection has ended.
                 self.members[at].settle(one.number);

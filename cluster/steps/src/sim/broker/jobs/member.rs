@@ -30,7 +30,7 @@ pub(super) type Place = (usize, GroupId);
 /// A member in one lane.
 pub(super) struct Member {
     key: QueueKey,
-    pub follower: Arc<[u8]>,
+    pub watcher: Arc<[u8]>,
     pub has_news: bool,
     /// The log index of the first join, and the number of lanes that its reply named.
     joined: Rc<Cell<(u64, u32)>>,
@@ -165,14 +165,14 @@ impl Process {
                     epoch: join.epoch,
                     share: join.share.clone(),
                 },
-                follower: Shares::follower_of(&join.share, &join.client),
+                watcher: Shares::watcher_key(&join.share, &join.client),
                 has_news: false,
                 joined: Rc::new(Cell::new((NOT_JOINED, 0))),
                 read_end: 0,
                 moved: VecDeque::new(),
                 held: Vec::new(),
             });
-        let (joined, follower) = (Rc::downgrade(&member.joined), Arc::clone(&member.follower));
+        let (joined, watcher) = (Rc::downgrade(&member.joined), Arc::clone(&member.watcher));
         self.flush_acks(ctx, place.1);
         let join = Command::JoinShare(join);
         let stream = BatchStream::of_command(&join);
@@ -188,7 +188,7 @@ impl Process {
                 let reply = JoinShareReply::decode(reply).expect("a replica encoded it");
                 let lanes = reply.lane.map_or(0, |lane| lane.count);
                 joined.set((index.min(joined.get().0), lanes));
-                this.jobs_changed(Some(&[follower]));
+                this.jobs_changed(Some(&[watcher]));
                 then(this, ctx, reply);
             },
         );

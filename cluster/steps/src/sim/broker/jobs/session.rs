@@ -74,14 +74,14 @@ impl Process {
         }
     }
 
-    /// Marks the sessions and members with these follower keys as having new messages. `None` marks all.
-    pub fn jobs_changed(&mut self, followers: Option<&[Arc<[u8]>]>) {
-        let is_meant = |key: &[u8]| followers.is_none_or(|all| all.iter().any(|one| **one == *key));
+    /// Marks the sessions and members with these watcher keys as having new messages. `None` marks all.
+    pub fn jobs_changed(&mut self, watchers: Option<&[Arc<[u8]>]>) {
+        let is_meant = |key: &[u8]| watchers.is_none_or(|all| all.iter().any(|one| **one == *key));
         let sessions = self.sessions().into_iter();
         for session in sessions.flat_map(|all| all.jobs.sessions.values_mut()) {
             session.has_news |= is_meant(&session.key.client);
             for member in session.members.values_mut() {
-                member.has_news |= is_meant(&member.follower);
+                member.has_news |= is_meant(&member.watcher);
             }
         }
     }
@@ -331,9 +331,9 @@ impl Process {
             return None;
         }
         let (key, group) = (session.key.clone(), session.group);
-        let follower = Arc::downgrade(&session.recorded) as _;
+        let watcher = Arc::downgrade(&session.recorded) as _;
         let acks = self.life().sessions.settled.entry(group).or_default();
-        let is_urgent = acks.handle_settled(key, &fates, limits().window, &follower);
+        let is_urgent = acks.handle_settled(key, &fates, limits().window, &watcher);
         let delay = if is_urgent { ms(0) } else { GATHER };
         self.later(ctx, delay, move |this, ctx| this.flush_acks(ctx, group));
         Some(())
