@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::clock::wall_ms;
+use flotte_cluster_base::clock::{boot_instant, wall_ms};
 use flotte_cluster_base::replica::{ProposeError, Role};
 use flotte_cluster_base::task::spawn_until;
 use flotte_cluster_raft::{Group, SubmitError};
@@ -200,7 +200,7 @@ impl Service {
         let mut status = self.group.watch();
         loop {
             let (term, carried) = (self.group.term_led(), self.time.carried());
-            if let Some(time_ms) = self.clock.poll(term, carried, wall_ms(), Instant::now()) {
+            if let Some(time_ms) = self.clock.poll(term, carried, wall_ms(), boot_instant()) {
                 return time_ms;
             }
             tokio::select! {

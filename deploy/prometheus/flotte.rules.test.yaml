@@ -317,6 +317,35 @@ tests:
               runbook_url: deploy/docs/monitoring.md#flottebacklogfillsup
       - {eval_time: 3m, alertname: FlotteBacklogFillsUp, exp_alerts: []}
 
+  - name: a session with messages is announced before it expires, and reported afterwards
+    interval: 1m
+    input_series:
+      - series: flotte_backlog_expiry_seconds_left{job="flotte", instance="a"}
+        values: 86400 90 30 86400x9
+      - series: flotte_backlog_expired_total{job="flotte", instance="a"}
+        values: 0 0 0 70x9
+    alert_rule_test:
+      - {eval_time: 0m, alertname: FlotteBacklogExpires, exp_alerts: []}
+      - eval_time: 1m
+        alertname: FlotteBacklogExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, job: flotte}
+            exp_annotations:
+              summary: "A session of the Flotte cluster flotte will soon expire with queued messages"
+              description: "Its client is offline, and the session ends in 1m 30s. `flotte ctl status` names it."
+              runbook_url: deploy/docs/monitoring.md#flottebacklogexpires
+      - {eval_time: 2m, alertname: FlotteBacklogExpired, exp_alerts: []}
+      - {eval_time: 3m, alertname: FlotteBacklogExpires, exp_alerts: []}
+      - eval_time: 3m
+        alertname: FlotteBacklogExpired
+        exp_alerts:
+          - exp_labels: {severity: warning, job: flotte}
+            exp_annotations:
+              summary: "Sessions of the Flotte cluster flotte have expired with queued messages"
+              description: "The messages are lost. The log names the clients."
+              runbook_url: deploy/docs/monitoring.md#flottebacklogexpired
+      - {eval_time: 10m, alertname: FlotteBacklogExpired, exp_alerts: []}
+
   - name: a disk is named while it fills up, and once it is full
     interval: 10s
     input_series:

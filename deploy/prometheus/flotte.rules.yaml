@@ -236,6 +236,24 @@ groups:
           description: "At the present growth, a queue or the room for all backlogs is full in {{ $value | humanizeDuration }}. `flotte ctl status` names the queue and the limit."
           runbook_url: deploy/docs/monitoring.md#flottebacklogfillsup
 
+      - alert: FlotteBacklogExpires
+        expr: min by (namespace, job) (flotte_backlog_expiry_seconds_left) < 1800
+        labels:
+          severity: warning
+        annotations:
+          summary: "A session of the Flotte cluster {{ $labels.job }} will soon expire with queued messages"
+          description: "Its client is offline, and the session ends in {{ $value | humanizeDuration }}. `flotte ctl status` names it."
+          runbook_url: deploy/docs/monitoring.md#flottebacklogexpires
+
+      - alert: FlotteBacklogExpired
+        expr: sum by (namespace, job) (increase(flotte_backlog_expired_total[5m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Sessions of the Flotte cluster {{ $labels.job }} have expired with queued messages"
+          description: "The messages are lost. The log names the clients."
+          runbook_url: deploy/docs/monitoring.md#flottebacklogexpired
+
       # These messages never reach a session, so FlotteCopiesDropped does not count them.
       - alert: FlotteLinkDrops
         expr: rate(flotte_link_dropped_total[5m]) > 0

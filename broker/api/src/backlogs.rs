@@ -58,3 +58,12 @@ pub struct BacklogRoom {
     /// The time until a limit is reached at the present growth. `None` if the use does not grow.
     pub full_in_s: Option<u64>,
 }
+
+/// The limit that will cost queued messages first: that of a queue or a node, or the expiry of a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct FirstLimit {
+    /// The time until it is reached at the present growth. 0 during an overflow.
+    pub in_s: u64,
+    /// Names the limit and its owner, for people.
+    pub limit: String,
+}

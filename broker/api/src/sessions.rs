@@ -30,6 +30,9 @@ pub struct Session {
     pub away_since: Option<String>,
     /// How long the session outlives its connection. `None` means forever, and 0 means not at all.
     pub expiry_s: Option<u32>,
+    /// The time until the session ends with its messages. `None` while the client is connected, or if it never ends.
+    #[serde(default)]
+    pub expires_in_s: Option<u64>,
     /// 0 if the session has no will.
     pub will_bytes: u64,
     /// The session's queue, if the cluster stores it.

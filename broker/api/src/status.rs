@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::backlogs::BacklogRoom;
+use super::backlogs::{BacklogRoom, FirstLimit};
 
 /// `GET /readyz`: whether a node serves clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -40,6 +40,9 @@ pub struct Status {
     /// `None` while the node knows no cluster, or if its version does not report it.
     #[serde(default)]
     pub survives: Option<Survival>,
+    /// `None` if no backlog of the cluster grows or is about to expire.
+    #[serde(default)]
+    pub first_limit: Option<FirstLimit>,
 }
 
 /// The failures after which every group would still have a majority. Nodes that are down, or that the answering node does not

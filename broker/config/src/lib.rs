@@ -23,9 +23,11 @@ pub use sections::{
     acl, admin, auth, bridge, cluster, durability, limits, listener, log, metrics, mqtt, node,
     otlp, retained, session, shared, sn, sparkplug, sys, unfinished,
 };
+pub use validate::limits::{Capacity, limit_warnings};
 pub use values::address::Address;
 pub use values::discover::DiscoverDns;
-pub use values::types::{HostPort, ListenerName, NoHostPort, NoSize, NodeName, Size, ZoneName};
+pub use values::size::{NoSize, Size};
+pub use values::types::{HostPort, ListenerName, NoHostPort, NodeName, ZoneName};
 pub use values::url::Url;
 pub use values::value::{Raw, quoted};
 pub use values::{host, network};

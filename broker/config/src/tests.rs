@@ -312,9 +312,11 @@ fn the_key_and_the_value_of_an_unknown_method_are_refused() {
 #[test]
 fn a_bad_value_is_named_with_what_is_allowed() {
     assert_eq!(
-        error("[mqtt]\nmax_packet_size = \"1 MB\"\n"),
-        "flotte.toml:2: `mqtt.max_packet_size = \"1 MB\"` is not allowed: expected bytes, or a size like \"64 KiB\", \"1 MiB\" or \"2 GiB\", from 128 B to 268435460 B"
+        error("[mqtt]\nmax_packet_size = \"1 GB\"\n"),
+        "flotte.toml:2: `mqtt.max_packet_size = \"1 GB\"` is not allowed: expected bytes, or a size like \"64 KiB\", \"512 MB\" or \"1.5 GiB\", from 128 B to 268435460 B"
     );
+    let comma = error("[mqtt]\nmax_packet_size = \"1,5 MB\"\n");
+    assert!(comma.contains("must have no comma"), "{comma}");
     assert_eq!(
         error("[session]\noverflow = \"drop\"\n"),
         "flotte.toml:2: `session.overflow = \"drop\"` is not allowed: expected \"drop-old\" or \"drop-new\" or \"refuse\""

@@ -46,40 +46,24 @@ pub async fn publish(
             return Some(done());
         }
     }
-    // The meta group checks a retained will again, in the order of its log.
-    let (cluster, client) = (shared.cluster(), message.publisher.as_bytes());
-    if cluster.will_yields(&message.topic, client, ended_index) {
-        return Some(superseded(&shared, &message));
-    }
-    // The group of a device topic checks a retained will itself. Asking it first is needed only if something precedes that.
-    let asks_group = ended_index > 0 && (!message.retain || shared.config.sparkplug.aware);
-    if asks_group
-        && (cluster
-            .device_will_yields(&message.topic, client, ended_ms)
-            .await)
-            .ok()?
-    {
-        return Some(superseded(&shared, &message));
-    }
     if shared.config.sparkplug.aware {
         // The client may have connected before the cluster was aware.
         if shared.config.sparkplug.reserves(&message.topic) {
             note(&shared, &message, "rule", "is reserved for the broker");
             return Some(done());
         }
-        crate::sparkplug::store(&shared, &mut message).await.ok()?;
+        let (cluster, client) = (shared.cluster(), message.publisher.as_bytes());
+        let yields = cluster.will_yields(&message.topic, client, ended_index)
+            || ended_index > 0
+                && cluster
+                    .device_will_yields(&message.topic, client, ended_ms)
+                    .await
+                    .ok()?;
+        if !yields {
+            crate::sparkplug::store(&shared, &mut message).await.ok()?;
+        }
     }
     route(shared, message, ended_index, ended_ms, wanted).await
-}
-
-fn superseded(shared: &Shared, will: &Outgoing) -> AllEnqueued {
-    note(
-        shared,
-        will,
-        "superseded",
-        "is older than the retained message",
-    );
-    done()
 }
 
 fn note(shared: &Shared, will: &Outgoing, reason: &'static str, what: &str) {
@@ -110,6 +94,7 @@ async fn route(
     ended_ms: u64,
     wanted: Wanted,
 ) -> Option<AllEnqueued> {
+    let mut outcome = ("published", "was published");
     if message.retain {
         message.routing = shared.cluster().begin_routing();
         let retain = Retain {
@@ -121,7 +106,14 @@ async fn route(
             Ok((_, RetainResult::Quota)) => {
                 counter!("flotte_retained_refused_total", "reason" => "quota").increment(1);
             }
-            Ok((_, RetainResult::Overtaken)) => return Some(superseded(&shared, &message)),
+            // Subscribers get every will [MQTT-3.1.2-8]. Without the flag, no bridge retains it either.
+            Ok((_, RetainResult::Overtaken)) => {
+                message.content.retain = false;
+                outcome = (
+                    "superseded",
+                    "was published, but a newer message stays retained",
+                );
+            }
             // The next attempt finds the group of the new pattern.
             Ok((_, RetainResult::Moved)) | Err(_) => return None,
             Ok((index, stored)) => message.handle_retained(index, stored),
@@ -134,7 +126,7 @@ async fn route(
     if !wanted() {
         return None;
     }
-    note(&shared, &message, "published", "was published");
+    note(&shared, &message, outcome.0, outcome.1);
     shared.router.publish_once(&message, Some(&completion));
     flush_dirty(shared.cluster().lease());
     completion.done();

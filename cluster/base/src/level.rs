@@ -55,6 +55,9 @@ impl FeatureLevel {
     /// A session group whose disks are full takes no new durable sessions and wills.
     pub const FULL_GROUPS: FeatureLevel = FeatureLevel(9);
 
+    /// Messages pass a member of a shared subscription that is stalled or busy. A full queue keeps its newest message.
+    pub const FLOWING_QUEUES: FeatureLevel = FeatureLevel(9);
+
     /// A durable shared subscription has a queue in each session group.
     pub const LANES: FeatureLevel = FeatureLevel(10);
 

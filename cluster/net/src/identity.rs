@@ -11,6 +11,12 @@ use tokio::sync::watch;
 /// Version of the protocol between nodes. A peer with a different version is rejected.
 pub const PROTOCOL: u32 = 4;
 
+/// Ends the refusal of a call from this very process, which has the address of a former member.
+pub(super) const CALLED_ITSELF: &str = "has called itself";
+
+/// Part of the refusal of a call that is meant for another node.
+pub(super) const ANSWERS_WHERE: &str = "answers where";
+
 /// The identity that this node sends in handshakes. The cluster id and the incarnation may change at run time. Each change causes
 /// a new handshake with all peers.
 #[derive(Debug)]
@@ -211,6 +217,12 @@ fn check_level(
 /// Checks an inbound handshake: the caller must belong to a cluster and must address this node. Otherwise a stream meant for a
 /// previous node at this address would replace the caller's valid stream to this node.
 pub fn check_caller(ours: &Hello, theirs: &Hello) -> Result<(), String> {
+    if theirs.node_id == ours.node_id && theirs.process == ours.process {
+        let (us, former) = (Named(ours), NodeId(theirs.meant_for));
+        return Err(format!(
+            "{us} has the address of node {former}, and {CALLED_ITSELF}"
+        ));
+    }
     check(ours, theirs)?;
     if theirs.cluster_id == 0 {
         return Err(format!(
@@ -234,7 +246,7 @@ pub fn check_callee(ours: &Hello, theirs: &Hello, expected: NodeId) -> Result<()
 fn check_node_id(caller: &Hello, callee: &Hello, expected: NodeId) -> Result<(), String> {
     if callee.node_id != expected.0 {
         return Err(format!(
-            "{} answers where {} expects node {expected}",
+            "{} {ANSWERS_WHERE} {} expects node {expected}",
             Named(callee),
             Named(caller)
         ));

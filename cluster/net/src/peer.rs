@@ -355,7 +355,13 @@ impl Peer {
             return;
         }
         let (peer, error) = (self.name(), &text);
-        match text.ends_with(NO_MEMBER_YET) {
+        // A node with a new disk keeps its name and address. A peer that never answered may be a former member.
+        let successor = match &*self.name.lock() {
+            Some(name) => format!("({name:?}) {}", identity::ANSWERS_WHERE),
+            None => identity::ANSWERS_WHERE.to_owned(),
+        };
+        let is_replaced = text.contains(&successor) || text.ends_with(identity::CALLED_ITSELF);
+        match is_replaced || text.ends_with(NO_MEMBER_YET) {
             true => tracing::info!(peer, address, error, "no connection to peer yet"),
             false => tracing::warn!(peer, address, error, "no connection to peer"),
         }

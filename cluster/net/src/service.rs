@@ -74,7 +74,10 @@ impl Service {
                 let cause = (theirs.node_id, why.clone());
                 let should_log = known.as_ref() != Some(why)
                     && self.lines.lock().handle(cause, Instant::now()).is_some();
-                match why.ends_with(NO_MEMBER_YET) {
+                // Only the caller can judge a call that was meant for another node.
+                let is_misdirected =
+                    why.ends_with(identity::CALLED_ITSELF) || why.contains(identity::ANSWERS_WHERE);
+                match is_misdirected || why.ends_with(NO_MEMBER_YET) {
                     _ if !should_log => {}
                     true => tracing::info!(peer = theirs.name, reason = why, "refused a peer"),
                     false => tracing::warn!(peer = theirs.name, reason = why, "refused a peer"),

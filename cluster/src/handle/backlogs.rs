@@ -1,7 +1,7 @@
 //! Lets operators read the queues in the local replicas, and the room that this node has for all of them.
 
 use flotte_cluster_base::id::GroupId;
-use flotte_cluster_state::group::{Backlog, Counts};
+use flotte_cluster_state::group::{Backlog, Counts, EndedBacklog};
 
 use super::Cluster;
 
@@ -24,6 +24,8 @@ pub struct GroupCopies {
     /// This node leads the group, so it reports the group's queues.
     pub is_led: bool,
     pub copies: Counts,
+    /// The sessions whose clients are offline.
+    pub offline: u64,
 }
 
 impl Cluster {
@@ -42,12 +44,29 @@ impl Cluster {
     pub fn group_copies(&self) -> Vec<GroupCopies> {
         let node = &self.node;
         let groups = node.groups.read().clone();
-        let all = groups.into_values().map(|replica| GroupCopies {
-            group: replica.machine.group(),
-            is_led: replica.group.status().leader == Some(node.id) && node.lease.held(),
-            copies: *replica.machine.read().sessions().counts(),
+        let all = groups.into_values().map(|replica| {
+            let is_led = replica.group.status().leader == Some(node.id) && node.lease.held();
+            let state = replica.machine.read();
+            GroupCopies {
+                group: replica.machine.group(),
+                is_led,
+                copies: *state.sessions().counts(),
+                offline: state.sessions().sums().away,
+            }
         });
         all.collect()
+    }
+
+    /// The state time of a local replica, or 0.
+    pub fn state_time_ms(&self, group: GroupId) -> u64 {
+        let machine = self.node.machine_of(group);
+        machine.map_or(0, |machine| machine.time().now_ms())
+    }
+
+    /// Takes the queues of a local replica that ended with messages since the last call.
+    pub fn take_ended_backlogs(&self, group: GroupId) -> Vec<EndedBacklog> {
+        let machine = self.node.machine_of(group);
+        machine.map_or(Vec::new(), |machine| machine.take_ended_backlogs())
     }
 
     /// Visits the queues of a local replica that hold messages or have dropped some. It takes time in proportion to the number of
@@ -60,7 +79,7 @@ impl Cluster {
         let end = machine.read().sessions().slots_end();
         for first in (0..end).step_by(BATCH) {
             let state = machine.read();
-            let batch = state.sessions().backlogs(first..first + BATCH);
+            let batch = state.backlogs(first..first + BATCH);
             batch.filter(is_used).for_each(&mut *visit);
         }
         let mut next = Some(String::new());

@@ -33,7 +33,7 @@ pub use flotte_cluster_base::replica::Role;
 pub use flotte_cluster_journal::JournalError;
 pub use flotte_cluster_state::assemblies::PART_BYTES;
 pub use flotte_cluster_state::group::{
-    Backlog, Counts, NEVER_S, OutboxEntry, QueueOwner, QueueWatcher, QueuedCopy, ShareQueue,
+    Backlog, Counts, Expiry, NEVER_S, OutboxEntry, QueueOwner, QueueWatcher, QueuedCopy, ShareQueue,
 };
 use flotte_cluster_state::meta::{Destinations, Retained, ShareMembers, TopicOwner};
 use flotte_cluster_steps::clients::commands;

@@ -95,6 +95,11 @@ impl ShareMembership {
         self.node.meta.read().feature_level() >= FeatureLevel::SHARE_REFUSALS
     }
 
+    /// Tells whether all replicas know [`Fate::Deferred`].
+    pub fn may_defer(&self) -> bool {
+        self.node.meta.read().feature_level() >= FeatureLevel::FLOWING_QUEUES
+    }
+
     /// Joins the shared subscription, or updates the terms. Resolves to the meta index that all nodes must apply before SUBACK.
     /// If no group keeps a queue, the nodes serve all members directly.
     pub fn join(&self, terms: ShareTerms) -> BoxFuture<'static, Result<Option<u64>, Refused>> {

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use flotte_cluster_base::clock::wall_ms;
+use flotte_cluster_base::clock::{boot_instant, wall_ms};
 use flotte_cluster_base::fatal::FatalError;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::task::spawn_until;
@@ -42,7 +42,7 @@ pub fn sync_time(node: &Node, group: Group, time: Arc<StateTime>, stop: &Cancell
                     changed = status.wait_for(|now| sync.is_outdated(now)) => if changed.is_ok() { break } else { return },
                 };
                 let clock_ms = without_lead(wall_ms(), lead_ms);
-                for order in sync.handle(event, clock_ms, Instant::now()) {
+                for order in sync.handle(event, clock_ms, boot_instant()) {
                     events.push(match order {
                         Order::CatchUp => catch_up(&group).map(Event::CaughtUp).boxed(),
                         Order::Ask(peer) => ask(&network, peer, group.id()).boxed(),
@@ -50,7 +50,7 @@ pub fn sync_time(node: &Node, group: Group, time: Arc<StateTime>, stop: &Cancell
                         Order::WhenApplied(index, event) => applied(&group, index, event).boxed(),
                         Order::Carry(stamp) => return time.carry(stamp),
                         Order::Jump(stamp, silent) => {
-                            log_jump(&group, time.now_ms(), stamp.ms_at(Instant::now()), &silent);
+                            log_jump(&group, time.now_ms(), stamp.ms_at(boot_instant()), &silent);
                             return time.carry(stamp);
                         }
                     });
@@ -68,7 +68,7 @@ pub fn time_of(node: &Node, id: GroupId) -> Option<TimeResponse> {
         _ => Arc::clone(node.machine_of(id)?.time()),
     };
     let clock_ms = without_lead(wall_ms(), stored_lead_ms(node, id));
-    Some(time.response(applied, clock_ms, Instant::now()))
+    Some(time.response(applied, clock_ms, boot_instant()))
 }
 
 /// Stores how far the wall clock is ahead of each local replica, whenever that changes.
@@ -76,7 +76,7 @@ pub async fn store_clock_leads(node: Arc<Node>) {
     let (mut ticks, mut unstored) = (tick::interval(LEAD_EVERY), BTreeMap::new());
     loop {
         ticks.tick().await;
-        let (machines, wall_ms, now) = (node.machines(), wall_ms(), Instant::now());
+        let (machines, wall_ms, now) = (node.machines(), wall_ms(), boot_instant());
         let times = machines.iter().map(|one| (one.group(), one.time()));
         for (group, time) in times.chain([(GroupId::META, node.meta.time())]) {
             let Some(lead_ms) = time.measure_lead(wall_ms, now) else {

@@ -2753,6 +2753,15 @@ pub struct MemberRecord {
     /// Since level 8: messages below this delivery number may have been sent on previous connections.
     #[prost(uint64, tag = "7")]
     pub repeated_end: u64,
+    /// Since level 9: the state time since which the member has had no capacity and has settled nothing, or 0.
+    #[prost(uint64, tag = "8")]
+    pub full_since_ms: u64,
+    /// Since level 9: the member's topics go to other members.
+    #[prost(bool, tag = "9")]
+    pub stalled: bool,
+    /// Since level 9: the keys of the pending moves to previous connections of the member.
+    #[prost(uint64, repeated, tag = "10")]
+    pub stray_moves: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeftOpenRecord {
@@ -3157,6 +3166,8 @@ pub enum Fate {
     Refused = 23,
     /// Shared subscriptions, since level 5: the member may read the offered message, so it moves into the member's session.
     Accepted = 24,
+    /// Shared subscriptions, since level 9: the member is busy and was not sent the message. Other members with capacity come first.
+    Deferred = 25,
 }
 impl Fate {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3177,6 +3188,7 @@ impl Fate {
             Self::Abandoned => "ABANDONED",
             Self::Refused => "REFUSED",
             Self::Accepted => "ACCEPTED",
+            Self::Deferred => "DEFERRED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3194,6 +3206,7 @@ impl Fate {
             "ABANDONED" => Some(Self::Abandoned),
             "REFUSED" => Some(Self::Refused),
             "ACCEPTED" => Some(Self::Accepted),
+            "DEFERRED" => Some(Self::Deferred),
             _ => None,
         }
     }

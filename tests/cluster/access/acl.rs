@@ -12,7 +12,7 @@ use flotte_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::common::VERSIONS;
+use crate::common::{VERSIONS, ctl};
 
 /// The password of every user here, and its hash by mosquitto_passwd: $6$ is fast.
 pub(crate) const PASSWORD: &str = "secret é";
@@ -439,6 +439,17 @@ fn a_mosquitto_acl_file_behaves_as_in_mosquitto() {
             }
         }
     });
+    for (filter, decision) in [
+        ("a/secret", "denied: line 5"),
+        ("#", "allowed: line 4"),
+        ("b/+", "denied: no rule"),
+    ] {
+        let (said, _) = ctl(
+            node.admin(),
+            &["acl", "test", "c", "ann", "subscribe", filter],
+        );
+        assert!(said.starts_with(decision), "{filter}: {said}");
+    }
     assert_eq!(node.sigterm(), Some(0));
     let log = node.whole_log();
     assert!(log.contains("(a/secret: line 5)"), "{log}");

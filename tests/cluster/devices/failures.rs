@@ -127,24 +127,25 @@ fn wills_yield(mut cluster: Cluster, victim: usize, afterwards: fn(&mut Broker))
             .map(async |(number, writer)| retain(writer, &topic("late", number), "online").await);
         futures::future::join_all(late).await;
         afterwards(&mut cluster.nodes[victim]);
-        for message in take(&mut watcher, 2 * EACH).await {
-            let is_early = message.topic().starts_with("early");
-            assert_eq!(
-                message.payload() == b"offline",
-                is_early,
-                "{}",
-                message.topic()
-            );
-        }
+        let heard = take(&mut watcher, 3 * EACH).await;
+        let wills = heard
+            .iter()
+            .filter(|message| message.payload() == b"offline");
+        let topics: std::collections::BTreeSet<String> = wills.map(|will| will.topic()).collect();
+        assert_eq!(topics.len(), 2 * EACH, "{topics:?}");
         watcher.expect_silence(5 * APART).await;
-        let online = (0..EACH).map(|number| (topic("late", number), "online".to_owned()));
-        expect_replay(
-            &mut guest(cluster.mqtt(other)).await,
-            "late/#",
-            1,
-            &online.collect(),
-        )
-        .await;
+        for when in ["early", "late"] {
+            let word = |number| {
+                if when == "early" && number % 2 == 0 {
+                    "offline"
+                } else {
+                    "online"
+                }
+            };
+            let states = (0..EACH).map(|number| (topic(when, number), word(number).to_owned()));
+            let mut late = guest(cluster.mqtt(other)).await;
+            expect_replay(&mut late, &format!("{when}/#"), 1, &states.collect()).await;
+        }
     });
 }
 

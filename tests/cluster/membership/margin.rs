@@ -50,6 +50,19 @@ fn disks_can_be_replaced_in_turn_as_soon_as_each_node_is_ready() {
         wait_node_ready(node);
         assert_eq!(replicas(node).len(), 9, "{} is ready", node.name());
     }
+    let false_alarms = [
+        "same node id",
+        "has called itself",
+        "answers where",
+        "of this name",
+    ];
+    for node in &cluster.nodes {
+        let log = node.whole_log();
+        for line in log.lines().filter(|line| line.contains("WARN")) {
+            let is_false = false_alarms.iter().any(|words| line.contains(words));
+            assert!(!is_false, "{}: {line}", node.name());
+        }
+    }
     block_on(async {
         for id in &ids {
             let packet = durable(Version::V5, id);

@@ -11,3 +11,4 @@ mod retained;
 mod share_members;
 mod share_reassignment;
 pub mod shared;
+mod stalled_members;

@@ -1,5 +1,5 @@
 //! Devices use a new client id at each connect, publish a retained "online", and have a retained "offline" as their will. A will
-//! that is held back, because its node dies or stops, must not replace or follow the "online" of the next connection.
+//! that is held back, because its node dies or stops, reaches subscribers, but must not replace the "online" of the next connection.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -158,20 +158,19 @@ impl Fleet {
         join_all(each).await
     }
 
-    /// The devices that returned end as online. The will of each other device comes once.
+    /// Subscribers get the will of each device once. The devices that returned stay retained as online.
     async fn expect_states(&self, node: SocketAddr, live: Client) {
-        let late = async { words(self.watcher(node).await).await };
-        for (kind, heard) in [("live", words(live).await), ("retained", late.await)] {
-            for (number, words) in heard.iter().enumerate() {
-                let wanted = if number < RETURNING {
-                    "online"
-                } else {
-                    "offline"
-                };
-                let wills = words.iter().filter(|word| *word == "offline").count();
-                let is_right = words.last().is_some_and(|last| last == wanted) && wills <= 1;
-                assert!(is_right, "{kind}, device {number}: {heard:?}");
-            }
+        let heard = words(live, 0).await;
+        let wills = |words: &Vec<String>| words.iter().filter(|word| *word == "offline").count();
+        assert!(heard.iter().all(|words| wills(words) == 1), "{heard:?}");
+        let retained = words(self.watcher(node).await, RETURNING).await;
+        for (number, words) in retained.iter().enumerate() {
+            let wanted = if number < RETURNING {
+                "online"
+            } else {
+                "offline"
+            };
+            assert_eq!(words, &[wanted], "device {number}: {retained:?}");
         }
     }
 }
@@ -191,12 +190,12 @@ async fn say(client: &mut Client, topic: &str, word: &str) {
     client.publish(packet).await;
 }
 
-/// The payloads for each device, until all that stay away are offline and no more messages come.
-async fn words(mut watcher: Client) -> Vec<Vec<String>> {
+/// The payloads for each device, until all from `first_offline` on were offline and no more messages come.
+async fn words(mut watcher: Client, first_offline: usize) -> Vec<Vec<String>> {
     let mut words = vec![Vec::new(); DEVICES];
     let is_offline = |words: &Vec<String>| words.iter().any(|word| word == "offline");
     loop {
-        let packet = match words[RETURNING..].iter().all(is_offline) {
+        let packet = match words[first_offline..].iter().all(is_offline) {
             false => watcher.recv_publish().await,
             true => match tokio::time::timeout(SILENCE, watcher.recv_publish()).await {
                 Ok(packet) => packet,

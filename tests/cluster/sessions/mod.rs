@@ -1,6 +1,7 @@
 //! Sessions in a cluster: durability, takeover, wills, and the replay of retained messages.
 
 mod durable;
+mod flow;
 mod held_wills;
 mod presence;
 mod refusals;

@@ -1,7 +1,6 @@
 /* Injects machine faults into one process: a wall clock that jumps, and a disk that is slow or fails. Loaded with LD_PRELOAD.
- * UPSET_FILE names a file of three 64-bit numbers that may change at any time: the wall clock offset in nanoseconds, the delay
- * of each sync in microseconds, and whether syncs fail.
- * The monotonic clock is unchanged, as it is when a real clock is set. */
+ * UPSET_FILE names a file of four 64-bit numbers that may change at any time: the wall clock offset in nanoseconds, the delay
+ * of each sync in microseconds, whether syncs fail, and the nanoseconds that the monotonic clock has missed in a suspension. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -12,7 +11,7 @@
 #include <time.h>
 #include <unistd.h>
 
-static const int64_t calm[3];
+static const int64_t calm[4];
 static const volatile int64_t *upset = calm;
 
 __attribute__((constructor)) static void attach(void) {
@@ -28,8 +27,8 @@ __attribute__((constructor)) static void attach(void) {
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     int result = syscall(SYS_clock_gettime, clock, time);
-    if (result == 0 && clock == CLOCK_REALTIME) {
-        int64_t ns = time->tv_sec * INT64_C(1000000000) + time->tv_nsec + upset[0];
+    if (result == 0 && (clock == CLOCK_REALTIME || clock == CLOCK_MONOTONIC)) {
+        int64_t ns = time->tv_sec * INT64_C(1000000000) + time->tv_nsec + (clock == CLOCK_REALTIME ? upset[0] : -upset[3]);
         time->tv_sec = ns / 1000000000;
         time->tv_nsec = ns % 1000000000;
     }

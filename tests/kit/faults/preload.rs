@@ -16,6 +16,7 @@ pub struct Upset {
     clock_off_ns: i64,
     sync_takes_us: i64,
     sync_fails: i64,
+    suspended_ns: i64,
 }
 
 impl Upset {
@@ -23,6 +24,7 @@ impl Upset {
         clock_off_ns: 0,
         sync_takes_us: 0,
         sync_fails: 0,
+        suspended_ns: 0,
     };
 
     /// Each sync fails with EIO.
@@ -47,12 +49,22 @@ impl Upset {
         }
     }
 
-    fn bytes(self) -> [u8; 24] {
-        let mut bytes = [0; 24];
-        bytes[..8].copy_from_slice(&self.clock_off_ns.to_ne_bytes());
-        bytes[8..16].copy_from_slice(&self.sync_takes_us.to_ne_bytes());
-        bytes[16..].copy_from_slice(&self.sync_fails.to_ne_bytes());
-        bytes
+    /// The monotonic clock has missed this time, as on a suspended machine. Set it while the node is paused for that long.
+    pub fn suspended(time: Duration) -> Self {
+        Self {
+            suspended_ns: i64::try_from(time.as_nanos()).expect("not that long"),
+            ..Self::NONE
+        }
+    }
+
+    fn bytes(self) -> Vec<u8> {
+        let numbers = [
+            self.clock_off_ns,
+            self.sync_takes_us,
+            self.sync_fails,
+            self.suspended_ns,
+        ];
+        numbers.map(i64::to_ne_bytes).concat()
     }
 }
 

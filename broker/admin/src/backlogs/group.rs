@@ -10,6 +10,7 @@ use flotte_cluster::handle::{Backlog as Queue, GroupCopies};
 use foldhash::quality::RandomState;
 use hashbrown::HashMap;
 
+use super::ages::Ages;
 use super::growth::Growth;
 use crate::context::outlook::Pressure;
 use crate::erased;
@@ -45,6 +46,8 @@ pub(super) struct Found {
     pub(super) dropped: u64,
     /// The rate of those drops in offline sessions and shared queues.
     pub(super) unattended_dropped_per_s: f64,
+    /// Empty unless this node leads the group.
+    pub(super) ages: Ages,
 }
 
 /// A queue that grows or has just overflowed.
@@ -66,9 +69,10 @@ struct Trend {
 }
 
 impl Group {
-    /// Tells whether a look would find nothing new.
-    pub(super) fn is_calm(&self, copies: &GroupCopies) -> bool {
-        self.found.urgent.is_empty() && self.seen.is_some_and(|(seen, _)| seen == *copies)
+    /// Tells whether a look at this state time would find nothing new.
+    pub(super) fn is_calm(&self, copies: &GroupCopies, time_ms: u64) -> bool {
+        let is_urgent = !self.found.urgent.is_empty() || self.found.ages.is_due(time_ms);
+        !is_urgent && self.seen.is_some_and(|(seen, _)| seen == *copies)
     }
 
     /// Records a look that was left out, because the group is calm.
@@ -78,11 +82,12 @@ impl Group {
     }
 
     /// Looks at the queues, which `visit` hands over. `pressures` are those of the nodes with a replica of the group.
+    /// `time_ms` is its state time.
     pub(super) fn look(
         &mut self,
         copies: GroupCopies,
         pressures: &[&Pressure],
-        now: Instant,
+        (now, time_ms): (Instant, u64),
         visit: impl FnOnce(&mut dyn FnMut(Queue<'_>)),
     ) {
         // The drops before the first look may be old. Those that a follower sees are reported by the leader.
@@ -96,6 +101,9 @@ impl Group {
                 .is_none_or(|largest| largest.0 < queue.bytes)
             {
                 found.largest = Some((queue.bytes, name_of(&queue), queue.is_shared));
+            }
+            if copies.is_led {
+                found.ages.add(&queue, time_ms);
             }
             if is_small(&queue) {
                 return;
@@ -112,7 +120,14 @@ impl Group {
                 trend.overflow = Some((now, binding(&queue, pressures)));
             }
             let outlook = trend.outlook(&queue, pressures, now);
-            let Some((left_s, limit)) = outlook.filter(|_| copies.is_led) else {
+            // A queue whose session ends first will never be full.
+            let is_reached = |left_s: u64| {
+                queue
+                    .expiry
+                    .is_none_or(|expiry| time_ms + left_s * 1_000 <= expiry.due_ms)
+            };
+            let outlook = outlook.filter(|(left_s, _)| copies.is_led && is_reached(*left_s));
+            let Some((left_s, limit)) = outlook else {
                 return;
             };
             let backlog = Backlog {
@@ -305,10 +320,11 @@ mod tests {
             group: GroupId(1),
             is_led,
             copies: Counts::default(),
+            offline: 0,
         };
         for (second, queue) in (0..).zip(looks) {
             let now = start + Duration::from_secs(second);
-            group.look(copies, pressures, now, |visit| visit(*queue));
+            group.look(copies, pressures, (now, 0), |visit| visit(*queue));
         }
         let one = group.found.urgent.first()?;
         Some((one.backlog.full_in_s?, one.backlog.limit?, one.dropped))

@@ -1,6 +1,7 @@
 //! Watches the queues that the cluster stores, and warns before one is full. It adds no work to a message: a task compares the
 //! queues with its previous look, and leaves out the groups that have not changed. The leader of a group reports its queues.
 
+pub(crate) mod ages;
 mod group;
 mod growth;
 mod lines;
@@ -50,9 +51,9 @@ pub(crate) async fn keep_watching(context: &Context) {
         watcher = returned;
         let notice = findings.notice.clone();
         // The first empty notice withdraws the previous one.
-        let has_news = [&notice, &outlook.own().notice]
-            .iter()
-            .any(|one| !one.problems.is_empty() || one.pressure.is_some());
+        let has_news = [&notice, &outlook.own().notice].iter().any(|one| {
+            !one.problems.is_empty() || one.pressure.is_some() || one.first_limit.is_some()
+        });
         outlook.set_own(findings);
         if has_news {
             queries::ask_all_within(shared, &notice, ANSWER_MAX).await;

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use flotte_api::backlogs::BacklogLimit;
+use flotte_api::backlogs::{BacklogLimit, FirstLimit};
 use flotte_cluster::handle::{BacklogRoom, Cluster, GroupCopies};
 use flotte_cluster::id::GroupId;
 use flotte_core::metrics::Count;
+use metrics::counter;
 use tracing::warn;
 
+use super::ages::{Ages, Expiring};
 use super::group::{BURST_MAX, Group, Urgent, keep_most_urgent};
 use super::growth::Growth;
 use super::lines::Lines;
@@ -21,6 +23,7 @@ const URGENT_MAX: usize = 400;
 const NAMED_MAX: usize = 3;
 const OTHERS: &str =
     "further queues are full, and drop messages: `flotte ctl top --sort drops` lists them";
+const OTHER_ENDS: &str = "further sessions have expired, and their queued messages are lost";
 
 #[derive(Default)]
 pub(super) struct Watcher {
@@ -29,7 +32,8 @@ pub(super) struct Watcher {
     room: Option<(BacklogRoom, Growth, Growth)>,
     is_room_filling: bool,
     drops: Lines,
-    /// The drops of the queues that find no place in `drops`.
+    ends: Lines,
+    /// The drops of the queues that find no place in `drops` or `ends`.
     other_drops: Lines,
     warnings: Lines,
     room_warnings: Lines,
@@ -42,7 +46,7 @@ impl Watcher {
         let is_calm = |one: &GroupCopies| {
             self.groups
                 .get(&one.group)
-                .is_some_and(|group| group.is_calm(one))
+                .is_some_and(|group| group.is_calm(one, cluster.state_time_ms(one.group)))
         };
         let is_same_room = self
             .room
@@ -74,13 +78,15 @@ impl Watcher {
                 .filter(|one| one.groups.contains(&copies.group.0));
             let pressures: Vec<&Pressure> = pressure.iter().chain(holders).collect();
             let group = self.groups.entry(copies.group).or_default();
-            if group.is_calm(&copies) {
+            let time_ms = cluster.state_time_ms(copies.group);
+            if group.is_calm(&copies, time_ms) {
                 group.rest(copies, now);
             } else {
-                group.look(copies, &pressures, now, |visit| {
+                group.look(copies, &pressures, (now, time_ms), |visit| {
                     cluster.visit_backlogs(copies.group, visit)
                 });
             }
+            self.note_ends(cluster, copies);
         }
         let found = || self.groups.values().map(|group| &group.found);
         let mut urgent: Vec<Urgent> = found().flat_map(|one| one.urgent.clone()).collect();
@@ -99,15 +105,27 @@ impl Watcher {
                 .add(String::new(), || sentence.clone(), 0);
             problems.push(sentence);
         }
+        if let Some(sentence) = self.expiry_warning(cluster) {
+            self.room_warnings
+                .add("expiry".into(), || sentence.clone(), 0);
+            problems.push(sentence);
+        }
+        let first_limit = self.first_limit(cluster, &urgent, pressure.as_ref());
         self.note(&urgent, dropped);
         self.log_due(now);
         Findings {
             urgent: urgent.into_iter().map(|one| one.backlog).collect(),
             unattended_dropped_per_s,
+            ages: self
+                .groups
+                .iter()
+                .map(|(id, group)| (*id, group.found.ages.clone()))
+                .collect(),
             notice: Notice {
                 node,
                 problems,
                 pressure,
+                first_limit,
             },
         }
     }
@@ -174,6 +192,91 @@ impl Watcher {
         ))
     }
 
+    /// The sessions of each group that `pick` chooses, with the seconds until they end.
+    fn expiring<'a>(
+        &'a self,
+        cluster: &Cluster,
+        pick: impl Fn(&'a Ages) -> Option<&'a Expiring>,
+    ) -> impl Iterator<Item = (u64, &'a Expiring)> {
+        self.groups.iter().filter_map(move |(id, group)| {
+            let one = pick(&group.found.ages)?;
+            Some((
+                one.due_ms
+                    .saturating_sub(cluster.state_time_ms(*id))
+                    .div_ceil(1_000),
+                one,
+            ))
+        })
+    }
+
+    fn expiry_warning(&self, cluster: &Cluster) -> Option<String> {
+        let warned = self.expiring(cluster, |ages| ages.warned.as_ref().map(|(_, one)| one));
+        let (left_s, largest) = warned.max_by_key(|(_, one)| one.messages)?;
+        let counts = self
+            .groups
+            .values()
+            .filter_map(|group| group.found.ages.warned.as_ref());
+        let others = counts.map(|(count, _)| count).sum::<u64>() - 1;
+        Some(words::expires(
+            &largest.name,
+            largest.messages,
+            left_s,
+            others,
+        ))
+    }
+
+    /// The limit that costs messages first. An expiry counts only while a queue grows, or when it is near.
+    fn first_limit(
+        &self,
+        cluster: &Cluster,
+        urgent: &[Urgent],
+        pressure: Option<&Pressure>,
+    ) -> Option<FirstLimit> {
+        let of_queue = urgent.first().and_then(|one| {
+            let (queue, limit) = (&one.backlog, one.backlog.limit?);
+            Some((
+                queue.full_in_s?,
+                words::limit_of(limit, &words::owner(&queue.name, queue.shared)),
+            ))
+        });
+        let of_node = pressure.and_then(|room| {
+            Some((
+                room.full_in_s?,
+                words::limit_of(room.limit, &format!("node {}", cluster.node_name())),
+            ))
+        });
+        let is_growing = of_queue.is_some() || of_node.is_some();
+        let first = self.expiring(cluster, |ages| {
+            ages.first
+                .as_ref()
+                .filter(|_| is_growing || ages.warned.is_some())
+        });
+        let of_session = first.map(|(left_s, one)| {
+            (
+                left_s,
+                format!("the session expiry of {}", words::owner(&one.name, false)),
+            )
+        });
+        let (in_s, limit) = of_session
+            .chain(of_queue)
+            .chain(of_node)
+            .min_by_key(|(in_s, _)| *in_s)?;
+        Some(FirstLimit { in_s, limit })
+    }
+
+    /// Counts and logs the queues of a group that have ended with messages. Only its leader does.
+    fn note_ends(&mut self, cluster: &Cluster, copies: GroupCopies) {
+        let ended = cluster.take_ended_backlogs(copies.group);
+        for one in ended.into_iter().filter(|_| copies.is_led) {
+            counter!("flotte_backlog_expired_total").increment(one.messages);
+            let sentence = || words::has_ended(&one.name, one.is_shared);
+            if !self.ends.add(one.name.clone(), sentence, one.messages) {
+                self.other_drops
+                    .add("ended".into(), || OTHER_ENDS.into(), one.messages);
+            }
+        }
+    }
+
     /// Hands the events of one look to the log's limits. `dropped` includes the drops of queues that are not listed.
     fn note(&mut self, urgent: &[Urgent], mut dropped: u64) {
         for one in urgent {
@@ -196,7 +299,7 @@ impl Watcher {
     }
 
     fn log_due(&mut self, now: Instant) {
-        for lines in [&mut self.drops, &mut self.other_drops] {
+        for lines in [&mut self.drops, &mut self.ends, &mut self.other_drops] {
             for (sentence, dropped) in lines.take_due(now) {
                 warn!(dropped, "{sentence}");
             }

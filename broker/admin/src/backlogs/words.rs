@@ -46,6 +46,37 @@ pub(super) fn room_fills(node: &str, limit: BacklogLimit, left_s: u64, largest: 
     )
 }
 
+/// `others` is the number of further sessions that are about to expire.
+pub(super) fn expires(client: &str, messages: u64, left_s: u64, others: u64) -> String {
+    let further = match others {
+        0 => String::new(),
+        _ => format!(", and so do {others} other sessions"),
+    };
+    format!(
+        "the session of {} expires in about {} with its {messages} queued messages{further}: bring the client back, or purge \
+         its session",
+        owner(client, false),
+        time(left_s)
+    )
+}
+
+pub(super) fn has_ended(name: &str, is_shared: bool) -> String {
+    let owner = owner(name, is_shared);
+    match is_shared {
+        true => format!(
+            "the {owner} has ended with the session of its last member, and its queued messages are lost"
+        ),
+        false => format!(
+            "the session of {owner} has expired, and its queued messages are lost: see the client's Session Expiry Interval, or \
+             `mqtt.session_expiry_3x_s`"
+        ),
+    }
+}
+
+pub(super) fn limit_of(limit: BacklogLimit, whose: &str) -> String {
+    format!("`{}` for {whose}", key(limit))
+}
+
 /// Names the limit that binds, and says what to do.
 fn remedy(queue: &Backlog) -> String {
     let action = match (queue.shared, queue.connected) {

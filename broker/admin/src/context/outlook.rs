@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_api::backlogs::{Backlog, BacklogLimit, BacklogRoom};
+use flotte_api::backlogs::{Backlog, BacklogLimit, BacklogRoom, FirstLimit};
+use flotte_cluster::id::GroupId;
 use flotte_core::state::Shared;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+
+use crate::backlogs::ages::Ages;
 
 /// A notice counts for this long. Its node repeats it sooner.
 const NOTICE_LASTS: Duration = Duration::from_secs(25);
@@ -26,6 +29,7 @@ pub(crate) struct Findings {
     pub(crate) urgent: Vec<Backlog>,
     /// The drops of offline sessions and shared queues in those groups.
     pub(crate) unattended_dropped_per_s: f64,
+    pub(crate) ages: Vec<(GroupId, Ages)>,
     pub(crate) notice: Notice,
 }
 
@@ -37,6 +41,7 @@ pub(crate) struct Notice {
     pub(crate) problems: Vec<String>,
     /// `None` if the node's room neither fills up nor is tight.
     pub(crate) pressure: Option<Pressure>,
+    pub(crate) first_limit: Option<FirstLimit>,
 }
 
 /// A node's room for backlogs fills up or is tight.
@@ -73,6 +78,14 @@ impl Outlook {
         let mut heard = self.heard.lock();
         heard.retain(|_, (at, _)| at.elapsed() < NOTICE_LASTS);
         heard.values().map(|(_, notice)| notice.clone()).collect()
+    }
+
+    /// The limit that a backlog of the cluster reaches first.
+    pub(crate) fn first_limit(&self) -> Option<FirstLimit> {
+        let notices = self.heard().into_iter().chain([self.own().notice.clone()]);
+        notices
+            .filter_map(|notice| notice.first_limit)
+            .min_by_key(|first| first.in_s)
     }
 
     /// This node's room for backlogs.

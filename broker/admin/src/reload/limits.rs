@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use flotte_config::Config;
 use flotte_core::session::backlog_config;
 use flotte_core::state::Shared;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::Reloadable;
@@ -11,10 +13,13 @@ use super::Reloadable;
 const LATE: &str = "some durable queues keep their limits for now. They get the new ones when this node is up, their group has a \
                     quorum, and all nodes run this version";
 
-pub(super) fn part(shared: Arc<Shared>) -> Reloadable {
+/// `current` gets the configuration of each reload.
+pub(super) fn part(shared: Arc<Shared>, current: Arc<Mutex<Config>>) -> Reloadable {
     Reloadable::new("limits", move |cause| {
         let (shared, config) = (Arc::clone(&shared), cause.config()?.clone());
+        let current = Arc::clone(&current);
         Ok(Box::new(move || {
+            current.lock().clone_from(&config);
             shared.admission.set(&config.limits);
             shared.limits.write().reload(&config.session);
             let applied = shared.cluster().set_backlog_limits(backlog_config(&config));

@@ -121,6 +121,8 @@ pub struct Reloader {
     /// The configuration values at startup.
     effective: Vec<Effective>,
     parts: Vec<Reloadable>,
+    /// The configuration whose limits were applied last.
+    limits: Arc<Mutex<Config>>,
     log: log::Handle,
     /// Locked during a reload, so that only one runs at a time.
     watched: Mutex<Watched>,
@@ -163,7 +165,11 @@ impl Reloader {
         node_tls: Option<NodeTls>,
         admin: AdminAccess,
     ) -> Arc<Self> {
-        let mut parts = vec![log_level(log.clone()), limits::part(Arc::clone(shared))];
+        let limits = Arc::new(Mutex::new(shared.config.clone()));
+        let mut parts = vec![
+            log_level(log.clone()),
+            limits::part(Arc::clone(shared), Arc::clone(&limits)),
+        ];
         if shared.auth.has_passwords() {
             parts.push(users(Arc::clone(shared)));
         }
@@ -185,6 +191,7 @@ impl Reloader {
             sources,
             effective,
             parts,
+            limits,
             log,
             watched: Mutex::new(watched),
             failures: Mutex::default(),
@@ -289,6 +296,11 @@ impl Reloader {
     /// Sets the log level. The next reload restores the configured level.
     pub fn set_log_level(&self, level: &Level) -> Result<(), log::Error> {
         self.log.set_level(level)
+    }
+
+    /// The limits that cannot hold on a node with this capacity.
+    pub(crate) fn limit_warnings(&self, capacity: config::Capacity) -> Vec<String> {
+        config::limit_warnings(&self.limits.lock(), capacity)
     }
 
     pub fn log_level(&self) -> Level {

@@ -1,6 +1,6 @@
 //! Formats the stored queues, and the room that a node has for them.
 
-use flotte_api::backlogs::{Backlog, BacklogRoom};
+use flotte_api::backlogs::{Backlog, BacklogRoom, FirstLimit};
 use flotte_text::visible::cut;
 
 use super::backup::transfer::size;
@@ -49,15 +49,23 @@ pub(super) fn full_in(seconds: Option<u64>) -> String {
     }
 }
 
-/// What the backlogs use on a node.
-pub(super) fn room(room: &BacklogRoom) -> String {
+/// What the backlogs use on a node, and the limit that comes first in the cluster.
+pub(super) fn room(room: &BacklogRoom, first: Option<&FirstLimit>) -> String {
     let used = |bytes, max: Option<u64>| match max {
         Some(max) => format!("{} of {}", size(bytes), size(max)),
         None => format!("{} (no limit)", size(bytes)),
     };
-    let left = room
-        .full_in_s
-        .map(|left| format!(", full in {}", duration(left)));
+    let left = match first {
+        Some(FirstLimit { in_s: 0, limit }) => Some(format!("; {limit} is reached")),
+        Some(first) => Some(format!(
+            "; {} is reached in {}",
+            first.limit,
+            duration(first.in_s)
+        )),
+        None => room
+            .full_in_s
+            .map(|left| format!(", full in {}", duration(left))),
+    };
     format!(
         "{} in memory, {} on disk{}",
         used(room.memory_bytes, room.memory_max),

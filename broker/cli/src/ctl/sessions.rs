@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::filters::given;
 use super::http::{Api, CtlError, path_segment};
-use super::show::{or_dash, yes_or_no};
+use super::show::{duration, or_dash, yes_or_no};
 use super::table::Table;
 use super::{PAGE, backlogs, list, pretty, write};
 
@@ -55,13 +55,15 @@ pub(super) fn run(
             let asked = given([("user", user), ("prefix", prefix)]);
             let exit = list(api, json, "/sessions", asked, sessions)?;
             if !json
-                && let Ok(Status { node, .. }) = api.get("/status", &[])
+                && let Ok(Status {
+                    node, first_limit, ..
+                }) = api.get("/status", &[])
                 && let Some(room) = &node.backlog_room
             {
                 note(format_args!(
                     "backlogs on {}: {}",
                     node.name,
-                    backlogs::room(room)
+                    backlogs::room(room, first_limit.as_ref())
                 ));
             }
             Ok(exit)
@@ -153,6 +155,7 @@ fn sessions(sessions: &[Session]) -> String {
         "KEPT BY",
         "DROPPED",
         "FULL IN",
+        "EXPIRES IN",
     ]);
     for session in sessions {
         let expiry = match session.expiry_s {
@@ -180,6 +183,7 @@ fn sessions(sessions: &[Session]) -> String {
             session.replicas.join(","),
             number(|queue| queue.dropped),
             backlogs::full_in(queue.and_then(|queue| queue.full_in_s)),
+            or_dash(session.expires_in_s.map(duration).as_deref()),
         ]);
     }
     table.text()

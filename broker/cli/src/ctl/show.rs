@@ -96,7 +96,10 @@ pub fn status(status: &Status) -> String {
         fact("memory", memory_text(memory));
     }
     if let Some(room) = &node.backlog_room {
-        fact("backlogs", backlogs::room(room));
+        fact(
+            "backlogs",
+            backlogs::room(room, status.first_limit.as_ref()),
+        );
     }
     if status.feature_level > 0 {
         fact("feature level", feature_level(status));
@@ -116,6 +119,13 @@ pub fn status(status: &Status) -> String {
         text.push_str("\nlast known state; the cluster may have continued without this node:");
     }
     text.push_str(&format!("\n{}", nodes(&status.nodes)));
+    text.push('\n');
+    text.push_str(&replicas(status));
+    text
+}
+
+/// The consensus groups of which the node has a replica.
+fn replicas(status: &Status) -> String {
     let mut groups = Table::new(&[
         "GROUP",
         "ROLE",
@@ -142,9 +152,7 @@ pub fn status(status: &Status) -> String {
             or_dash(list(&group.missing).as_deref()),
         ]);
     }
-    text.push('\n');
-    text.push_str(&groups.text());
-    text
+    groups.text()
 }
 
 fn zones(zones: &[Zone]) -> String {

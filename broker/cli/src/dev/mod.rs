@@ -263,11 +263,11 @@ fn announce(plan: &Plan, nodes: &Nodes) {
         text.push_str(&format!(
             "\nThe web page: http://{admin}/\n\
              \nTry it:\n\
-             \x20 mosquitto_sub -p {from} -t 'try/#' -v\n\
-             \x20 mosquitto_pub -p {to} -t try/it -m hello\n\
+             \x20 mosquitto_pub -p {to} -t try/it -m hello -q 1 -r\n\
+             \x20 mosquitto_sub -p {from} -t 'try/#' -C 1 -v\n\
              or\n\
-             \x20 {flotte} sub -p {from} -t 'try/#' -v\n\
-             \x20 {flotte} pub -p {to} -t try/it -m hello\n\
+             \x20 {flotte} pub -p {to} -t try/it -m hello -q 1 -r\n\
+             \x20 {flotte} sub -p {from} -t 'try/#' -C 1 -v\n\
              \x20 {flotte} ctl --url http://{admin} status\n\
              Kill a node (kill -9 PID) and the others continue. Ctrl-C stops all.\n\n",
             admin = first.admin

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::host::Host;
 use crate::load::section::section;
 use crate::values::address::Address;
-use crate::values::types::Size;
+use crate::values::size::Size;
 use crate::values::value::{Invalid, Raw, Setting, quoted};
 
 /// The default address of the admin port.

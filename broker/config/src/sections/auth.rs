@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use crate::listener;
 use crate::load::section::section;
-use crate::values::types::{Present, Size};
+use crate::values::size::Size;
+use crate::values::types::Present;
 use crate::values::url::Url;
 use crate::values::value::choice;
 

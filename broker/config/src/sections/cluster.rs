@@ -52,6 +52,7 @@ section! {
         /// it later.
         replication_factor: u8 = 3, in 1..=7;
         /// A node that is silent for this time is declared Down. Its lease to serve clients lasts three quarters of this time.
+        /// If it led the meta group, the election of the next leader adds up to 1.2 s with the defaults.
         node_down_after_ms: u32 = 2_000, in NODE_DOWN_AFTER_MS_MIN..=600_000;
         /// A node without a quorum disconnects its clients after this time.
         minority_grace_ms: u32 = 10_000, in 0..=3_600_000;
@@ -61,8 +62,8 @@ section! {
         /// The replicas of a node that is Down for this time are made anew on other nodes. The node stays a member and may return.
         /// The other nodes need the memory and the disk for its part of the backlogs. Unset: never. Use the same value on all nodes.
         replace_after_s: Option<u64> = None, in 1..=315_360_000;
-        /// A node that is Down for this time is removed from the cluster, unless a group would lose its majority. Unset: never.
-        /// Use the same value on all nodes.
+        /// A node that is Down for this time is removed from the cluster, unless a group would lose its majority. Only the
+        /// time in which another node has been up without a break counts. Unset: never. Use the same value on all nodes.
         forget_after_s: Option<u64> = None, in 1..=315_360_000;
         /// Allows a cluster port without TLS on a non-loopback address. Beside `tls`, nodes use TLS where both have it and
         /// still accept plain connections: this is for changing a running cluster over.

@@ -2,7 +2,7 @@
 
 use crate::load::section::section;
 use crate::memory;
-use crate::values::types::Size;
+use crate::values::size::Size;
 
 section! {
     /// The limits of this node. A reload applies changes.

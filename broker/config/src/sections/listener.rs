@@ -13,7 +13,8 @@ use crate::load::section::section;
 use crate::network::Network;
 use crate::sn;
 use crate::values::address::Address;
-use crate::values::types::{HostPort, ListenerName, ShortText, Size};
+use crate::values::size::Size;
+use crate::values::types::{HostPort, ListenerName, ShortText};
 use crate::values::value::{Invalid, Raw, Setting, TextSetting, choice, quoted};
 
 choice! {

@@ -4,7 +4,8 @@ use flotte_mqtt::QoS;
 use flotte_mqtt::topic::TopicName;
 
 use crate::load::section::section;
-use crate::values::types::{ShortText, Size};
+use crate::values::size::Size;
+use crate::values::types::ShortText;
 use crate::values::value::choice;
 
 choice! {

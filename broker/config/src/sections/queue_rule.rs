@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 use super::session::Overflow;
-use crate::values::types::Size;
+use crate::values::size::Size;
 use crate::values::value::{Invalid, Raw, Setting};
 
 /// The ranges of the limits of a queue.
@@ -71,7 +71,10 @@ fn field<T: Setting>(
     raw: &Raw,
     range: Option<RangeInclusive<u64>>,
 ) -> Result<Option<T>, String> {
-    let value = T::parse(raw).map_err(|Invalid| format!("`{key}` must be {}", T::allowed()))?;
+    let value = T::parse(raw).map_err(|Invalid| match T::why_refused(raw) {
+        Some(why) => format!("`{key}`: {why}"),
+        None => format!("`{key}` must be {}", T::allowed()),
+    })?;
     match range.zip(value.magnitude()) {
         Some((range, magnitude)) if !range.contains(&magnitude) => {
             let [from, to] = [*range.start(), *range.end()].map(T::show_magnitude);

@@ -1,7 +1,7 @@
 //! `[retained]`: the limits of retained messages.
 
 use crate::load::section::section;
-use crate::values::types::Size;
+use crate::values::size::Size;
 
 section! {
     /// The limits of retained messages. Every node stores all retained messages, so use the same limits on all nodes. A message

@@ -3,7 +3,7 @@
 pub use super::queue_rule::QueueRule;
 use super::queue_rule::{BYTES, MESSAGES};
 use crate::load::section::section;
-use crate::values::types::Size;
+use crate::values::size::Size;
 use crate::values::value::choice;
 
 choice! {
@@ -49,8 +49,10 @@ section! {
         overflow: Overflow = Overflow::DropOld, reload Value;
         /// How many subscriptions a session may have; more are refused (0x97, in 3.x 0x80) and counted.
         subscriptions_max: u32 = 200_000, in 1..=100_000_000;
-        /// The maximum number of QoS 1 and 2 messages in flight to a client, even if the client accepts more.
-        inflight_max: u16 = 1024, in 1..=65_535;
+        /// The maximum number of QoS 1 and 2 messages in flight to a client, even if the client accepts more. Unset: 1,024. A
+        /// client with a keep alive and without a Receive Maximum then begins with five for each second of its keep alive, and
+        /// gets more as fast as it acknowledges. So a PINGRESP does not wait behind more than the client can handle.
+        inflight_max: Option<u16> = None, in 1..=65_535;
         /// Whether a client identifier belongs to the user who connects with it. Another user is rejected while that client is
         /// connected (0x85; 3.x: 2), and gets a new session afterwards. Clients without a user name own no identifier. With
         /// false, any user can take over the connection and session of any other user.
@@ -89,6 +91,11 @@ const PROGRAM_BYTES: u64 = 32 << 20;
 const BACKLOG_MEMORY_MIN: u64 = 16 << 20;
 
 impl Config {
+    /// `inflight_max`, or its default.
+    pub fn inflight_limit(&self) -> u16 {
+        self.inflight_max.unwrap_or(1_024)
+    }
+
     /// The limits of a session that ends with its connection.
     pub fn live_limits(&self) -> QueueLimits {
         self.limits_or(10_000, Size::mib(64))

@@ -30,8 +30,9 @@ section! {
     /// If any member has a durable session, QoS 1 and 2 messages wait in one cluster-wide queue until a member has room. Members
     /// then take turns, with these exceptions: "least-inflight" chooses the member with the fewest messages in flight,
     /// "hash-client" and "hash-topic" both choose by topic, and "sticky" chooses the member that has been connected longest.
-    /// A topic waits for its member while that member is connected, and other topics pass. The member of "sticky" loses its place
-    /// if it has no room for ten seconds.
+    /// A topic waits for its member, and other topics pass.
+    /// Under every strategy, a member loses its place if it acknowledges nothing for ten seconds while messages wait for it. With
+    /// a cluster-wide queue, a member with a full window also loses it when that queue is half full and another member is idle.
     "shared" {
         /// "round-robin": each member in turn, across the cluster. "random": a random member.
         /// "least-inflight": the member with the fewest unacknowledged messages. The node is chosen by the unacknowledged QoS 1

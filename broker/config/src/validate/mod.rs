@@ -2,6 +2,7 @@
 
 mod auth_services;
 mod bridge;
+pub mod limits;
 mod otlp;
 mod sn;
 
@@ -37,6 +38,9 @@ impl Checked<'_> {
         self.otlp();
         self.bridges();
         self.unfinished();
+        let capacity = limits::Capacity::of_this_machine(self.config);
+        self.warnings
+            .extend(limits::limit_warnings(self.config, capacity));
     }
 
     fn unfinished(&mut self) {

@@ -4,6 +4,7 @@ pub mod address;
 pub mod discover;
 pub mod host;
 pub mod network;
+pub mod size;
 pub mod types;
 pub mod url;
 pub mod value;

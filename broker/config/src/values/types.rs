@@ -1,4 +1,4 @@
-//! Settings with rules of their own: sizes, host names with a port, names of nodes and listeners, texts for clients.
+//! Settings with rules of their own: host names with a port, names of nodes and listeners, texts for clients.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -6,99 +6,6 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use super::value::{Invalid, Raw, Setting, TextSetting, quoted};
-
-const KIB: u64 = 1024;
-const MIB: u64 = 1024 * KIB;
-const GIB: u64 = 1024 * MIB;
-
-/// A number of bytes; written as bytes or with `B`, `KiB`, `MiB` or `GiB`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Size(u64);
-
-impl Size {
-    /// A size given in KiB.
-    pub const fn kib(kib: u32) -> Self {
-        Self((kib as u64) << 10)
-    }
-
-    /// A size given in MiB.
-    pub const fn mib(mib: u32) -> Self {
-        Self(mib as u64 * MIB)
-    }
-
-    pub const fn value(self) -> u64 {
-        self.0
-    }
-
-    /// The size in bytes, saturating at `isize::MAX`. That leaves room to add a packet to it where `usize` has 32 bits.
-    pub fn as_usize(self) -> usize {
-        self.0.min(isize::MAX as u64) as usize
-    }
-}
-
-impl fmt::Display for Size {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (unit, name) in [(GIB, "GiB"), (MIB, "MiB"), (KIB, "KiB")] {
-            if self.0 >= unit && self.0.is_multiple_of(unit) {
-                return write!(out, "{} {name}", self.0 / unit);
-            }
-        }
-        write!(out, "{} B", self.0)
-    }
-}
-
-/// The text is not a valid size.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a size")]
-pub struct NoSize;
-
-impl FromStr for Size {
-    type Err = NoSize;
-
-    fn from_str(text: &str) -> Result<Self, NoSize> {
-        let text = text.trim();
-        let digits_len = text
-            .find(|char: char| !char.is_ascii_digit() && char != '_')
-            .unwrap_or(text.len());
-        let (digits, unit) = text.split_at(digits_len);
-        let number: u64 = digits.replace('_', "").parse().map_err(|_| NoSize)?;
-        let factor = match unit.trim().to_ascii_lowercase().as_str() {
-            "" | "b" => 1,
-            "kib" => KIB,
-            "mib" => MIB,
-            "gib" => GIB,
-            _ => return Err(NoSize),
-        };
-        number.checked_mul(factor).map(Self).ok_or(NoSize)
-    }
-}
-
-impl Setting for Size {
-    fn kind() -> Cow<'static, str> {
-        "string or integer".into()
-    }
-    fn allowed() -> Cow<'static, str> {
-        "bytes, or a size like \"64 KiB\", \"1 MiB\" or \"2 GiB\"".into()
-    }
-    fn parse(raw: &Raw) -> Result<Self, Invalid> {
-        match raw {
-            Raw::Integer(bytes) => u64::try_from(*bytes).map(Self).map_err(|_| Invalid),
-            other => other
-                .text()
-                .and_then(|text| text.parse().ok())
-                .ok_or(Invalid),
-        }
-    }
-    fn to_toml(&self) -> Option<String> {
-        Some(quoted(&self.to_string()))
-    }
-    fn magnitude(&self) -> Option<u64> {
-        Some(self.0)
-    }
-    fn show_magnitude(magnitude: u64) -> String {
-        Self(magnitude).to_string()
-    }
-}
 
 /// A host name or IP address with a port, resolved when it is used and not before.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -370,58 +277,9 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn sizes_are_read_with_and_without_units() {
-        for (text, bytes) in [
-            ("0", 0),
-            ("17", 17),
-            ("17 B", 17),
-            ("64 KiB", 65_536),
-            ("1MiB", MIB),
-            ("1 mib", MIB),
-            ("2 KIB", 2 * KIB),
-            (" 2  GiB ", 2 * GIB),
-            ("1_000", 1000),
-        ] {
-            assert_eq!(text.parse(), Ok(Size(bytes)), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_packet_can_be_added_to_the_largest_size() {
-        assert_eq!(Size(GIB).as_usize(), 1 << 30);
-        assert!(Size(u64::MAX).as_usize().checked_add(1 << 30).is_some());
-    }
-
-    #[test]
-    fn invalid_sizes_are_refused() {
-        for text in [
-            "",
-            "MiB",
-            "1 MB",
-            "-1",
-            "1.5 MiB",
-            "1 MiB x",
-            "99999999999 GiB",
-        ] {
-            assert_eq!(text.parse::<Size>(), Err(NoSize), "{text}");
-        }
-    }
-
     proptest! {
         #[test]
-        fn a_printed_size_reads_back_as_itself(bytes: u64) {
-            prop_assert_eq!(Size(bytes).to_string().parse(), Ok(Size(bytes)));
-        }
-
-        #[test]
-        fn a_printed_round_size_reads_back_as_itself(count in 0u64..1 << 30, unit in prop::sample::select(vec![KIB, MIB, GIB])) {
-            prop_assert_eq!(Size(count * unit).to_string().parse(), Ok(Size(count * unit)));
-        }
-
-        #[test]
         fn no_text_makes_the_parser_panic(text in ".*") {
-            let _ = text.parse::<Size>();
             let _ = text.parse::<HostPort>();
         }
     }

@@ -261,7 +261,7 @@ impl Connection {
                 }
                 R::UseAnotherServer => ("sent_away", "use_another_server", "the node did not reach the other nodes in time"),
                 R::ImplementationSpecificError => ("sent_away", "internal_error", "the cluster did not accept a publish in time"),
-                R::QuotaExceeded => ("quota", "quota_exceeded", "the client did not read its answers, or the disk is full"),
+                R::QuotaExceeded => ("quota", "quota_exceeded", "the client did not read its answers or left a message open, or the disk is full"),
                 _ => return ("protocol", "protocol_error", format!("the client broke a rule of MQTT or a limit: {}", code.name())),
             },
         };

@@ -11,6 +11,7 @@ mod events;
 mod guard;
 mod handshake;
 mod input;
+mod pacing;
 mod packets;
 mod publish;
 mod subscribe;
@@ -49,6 +50,7 @@ use crate::router::MatchCache;
 use crate::session::{Session, Signal, Wake, mark_dirty, now_ms};
 use events::label_of;
 use input::Input;
+use pacing::Pacing;
 use publish::full_disk::DiskCheck;
 use publish::throttle::Throttle;
 use publish::unflushed::Unflushed;
@@ -127,6 +129,8 @@ struct Rare {
     unflushed: Unflushed,
     /// The state of the publish rate limits. `None` without limits.
     throttle: Option<Box<Throttle>>,
+    /// Set while the client needs more than its smallest window.
+    pacing: Option<Box<Pacing>>,
     /// The tracing span, or `None` if it is disabled.
     span: Option<Box<Span>>,
 }
@@ -402,6 +406,12 @@ impl Connection {
         }
         if wake.has(Wake::BROKEN) {
             return Err(End::Lost);
+        }
+        if wake.has(Wake::UNACKNOWLEDGED) {
+            return Err(self.end_unacknowledged());
+        }
+        if wake.has(Wake::PACED) {
+            self.begin_pacing();
         }
         self.blocked |= wake.has(Wake::BLOCKED);
         if wake.has(Wake::PROGRESS) && self.unacked_since.is_set() {

@@ -10,6 +10,7 @@ use super::worker::timers::Since;
 use super::{Connection, End};
 use crate::activity::Direction;
 use crate::metrics::Count;
+use crate::notices::Cause;
 
 /// The time until the next check of a connection that has no timeout running.
 const IDLE_MS: u64 = 3_600_000;
@@ -24,15 +25,15 @@ impl Connection {
         }
         Count::packets_in(packet.packet_type()).add(1);
         match packet {
-            Packet::PubAck(ack) => self.acknowledge(|out, now, buf| {
+            Packet::PubAck(ack) => self.acknowledge(true, |out, now, buf| {
                 out.handle_puback(ack.packet_id, ack.reason, now, buf)
             }),
-            Packet::PubRec(ack) => self.acknowledge(|out, now, buf| {
+            Packet::PubRec(ack) => self.acknowledge(false, |out, now, buf| {
                 out.handle_pubrec(ack.packet_id, ack.reason, now, buf)
             }),
-            Packet::PubComp(ack) => {
-                self.acknowledge(|out, now, buf| out.handle_pubcomp(ack.packet_id, now, buf))
-            }
+            Packet::PubComp(ack) => self.acknowledge(true, |out, now, buf| {
+                out.handle_pubcomp(ack.packet_id, now, buf)
+            }),
             Packet::PubRel(release) if self.session.stored().is_some() => {
                 self.release_stored(release.packet_id)
             }
@@ -57,7 +58,8 @@ impl Connection {
     }
 
     fn acknowledge(
-        &self,
+        &mut self,
+        frees_place: bool,
         handle: impl FnOnce(
             &mut Outbound,
             u64,
@@ -65,6 +67,10 @@ impl Connection {
         ) -> Result<flotte_mqtt::session::Acked, SessionError>,
     ) -> Result<(), End> {
         let mut output = self.session.output().lock();
+        let rare = self.rare.as_mut().filter(|_| frees_place);
+        if let Some(pacing) = rare.and_then(|rare| rare.pacing.as_mut()) {
+            output.set_pace(pacing.handle_ack(self.worker.wheel.now_ms()));
+        }
         let result =
             output.acknowledge(
                 |outbound, now, buffer| match handle(outbound, now, buffer) {
@@ -79,6 +85,14 @@ impl Connection {
             notes.acknowledged(copy);
         }
         result.map(drop).map_err(|e| End::Refused(e.reason()))
+    }
+
+    /// Only a new connection may send the message again [MQTT-4.4.0-1].
+    pub(super) fn end_unacknowledged(&self) -> End {
+        const WHY: &str = "one message was not acknowledged while 32,765 later ones were sent. The next connection gets it again";
+        let (notices, client) = (&self.worker.shared.notices, self.session.client.as_str());
+        notices.log(Cause::Closed(WHY), client, || "");
+        End::Refused(ReasonCode::QuotaExceeded)
     }
 
     fn disconnected(&self, disconnect: &Disconnect) -> End {
@@ -103,6 +117,7 @@ impl Connection {
         // This deadline is used up. `set_deadline` sets the next one.
         self.deadline.move_to(now + IDLE_MS);
         self.release(now);
+        self.adapt_pace(now);
         if self.login_left_ms() == Some(0) {
             return Err(End::SentAway(ReasonCode::MaximumConnectTime));
         }
@@ -189,6 +204,7 @@ impl Connection {
         // The stall deadline is fixed. Other activity of the client must not postpone it.
         next = next.min(self.stalled_at(now).unwrap_or(next));
         next = next.min(self.held_until_ms().unwrap_or(next));
+        next = next.min(self.pacing_due_ms().unwrap_or(next));
         let Some(since) = self.unacked_since.ms() else {
             return self.deadline.move_to(next);
         };

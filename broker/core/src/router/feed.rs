@@ -1,17 +1,24 @@
 //! Moves messages from the queue of a durable session to the output of its connected client.
 
 use std::io;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use flotte_auth::acl::Rules;
 use flotte_cluster::handle::{QueueWatcher, QueuedCopy};
 use flotte_mqtt::QoS;
-use flotte_mqtt::session::{Delivery, DropReason, Settled, Stage};
+use flotte_mqtt::session::{Delivery, DropReason, Settled, Stage, WINDOW_MAX};
 use flotte_otlp::Span;
 
 use super::Router;
 use super::access::allowed_qos;
-use crate::session::{Durable, Output, Session, now_ms};
+use crate::session::{Durable, Output, Session, Wake, now_ms};
+
+/// How long a client may take for a message, after later ones have used up all other packet ids.
+const BLOCKED_MAX: Duration = Duration::from_secs(5);
+/// The next connection gets this many times as long, because the message may be a slow job that begins again.
+const REPEATED_CHECKS: u32 = 120;
 
 impl Router {
     /// Creates the watcher that feeds `session` whenever its durable queue changes.
@@ -44,10 +51,16 @@ impl Router {
             output.flush(now, leased);
         }
         output.flush(now, leased);
-        let (settled, left) = (output.take_settled(), output.held_stored());
+        stored.review_jobs(&output);
+        let (settled, blocked) = (output.take_settled(), blocked_at(stored, &output));
         drop(output);
-        stored.has_left(left);
         stored.settle(settled);
+        if let Some(blocked) = blocked
+            && !stored.is_block_watched.swap(true, Ordering::AcqRel)
+        {
+            let session = Arc::downgrade(session);
+            self.spawn(|router| watch_block(router, session, blocked));
+        }
     }
 
     fn put(
@@ -91,6 +104,38 @@ impl Router {
         Span::handle_stored(&delivery, void);
         output.enqueue_stored(copy.sequence, stage, void, delivery);
         Ok(())
+    }
+}
+
+/// The sequences of an open message that may block the queue, and of the next message to read.
+fn blocked_at(stored: &Durable, output: &Output) -> Option<(u64, u64)> {
+    let open = output.blocking_stored(stored.session().waited_end())?;
+    Some((open, output.next_stored()))
+}
+
+/// Closes the connection if its queue stays blocked at the same place. The next connection gets the open message again.
+async fn watch_block(router: Arc<Router>, session: Weak<Session>, (open, next): (u64, u64)) {
+    let was_blocked_before = next - open < WINDOW_MAX.into();
+    for check in 1.. {
+        tokio::time::sleep(BLOCKED_MAX).await;
+        let Some(session) = session.upgrade() else {
+            return;
+        };
+        let Some(stored) = session.stored() else {
+            return;
+        };
+        let output = session.output().lock();
+        if blocked_at(stored, &output) != Some((open, next)) {
+            drop(output);
+            stored.is_block_watched.store(false, Ordering::Release);
+            return router.feed(&session);
+        }
+        if !was_blocked_before || check >= REPEATED_CHECKS {
+            output
+                .signal()
+                .inspect(|signal| signal.raise(Wake::UNACKNOWLEDGED));
+            return;
+        }
     }
 }
 

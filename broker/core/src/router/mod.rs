@@ -39,7 +39,7 @@ pub use subscriptions::{Change, Subscriptions, Target};
 
 use std::num::NonZeroU32;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use flotte_auth::acl::Acl;
 use flotte_cluster::fences::Fences;
@@ -55,6 +55,7 @@ use flotte_otlp::Tracer;
 use foldhash::quality::RandomState;
 use hashbrown::HashMap;
 use parking_lot::{Mutex, RwLock};
+use tokio::runtime::Handle;
 
 use crate::activity::Taps;
 use crate::notices::Notices;
@@ -65,6 +66,9 @@ pub type SysValues = Box<dyn Fn(&TopicFilter) -> Vec<Message> + Send + Sync>;
 
 /// The router of this node; shared by all workers.
 pub struct Router {
+    me: Weak<Router>,
+    /// Runs the tasks that any thread begins.
+    runtime: Handle,
     cluster: Cluster,
     acl: Acl,
     /// Logs denied deliveries.
@@ -109,7 +113,7 @@ pub struct Router {
 }
 
 impl Router {
-    /// A router without subscriptions.
+    /// A router without subscriptions. Call it inside the runtime of the node.
     pub fn new(
         cluster: Cluster,
         acl: Acl,
@@ -118,7 +122,9 @@ impl Router {
         queue: QueueLimits,
         records_events: bool,
     ) -> Arc<Router> {
-        Arc::new(Router {
+        Arc::new_cyclic(|me| Router {
+            me: Weak::clone(me),
+            runtime: Handle::current(),
             cluster,
             acl,
             notices,
@@ -142,6 +148,12 @@ impl Router {
             sys: OnceLock::new(),
             retained_rate: NonZeroU32::new(config.retained.delivery_rate),
         })
+    }
+
+    fn spawn<F: Future<Output = ()> + Send + 'static>(&self, task: impl FnOnce(Arc<Router>) -> F) {
+        if let Some(me) = self.me.upgrade() {
+            self.runtime.spawn(task(me));
+        }
     }
 
     pub fn set_sys(&self, sys: SysValues) {

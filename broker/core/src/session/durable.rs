@@ -1,8 +1,8 @@
 //! The local side of a durable session: a connection's access to the replicated queue, and notifications of new messages.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use flotte_cluster::handle::{
@@ -16,7 +16,8 @@ use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_mqtt::{PacketId, QoS};
 use parking_lot::Mutex;
 
-use super::Session;
+use super::share_jobs::ShareJobs;
+use super::{Output, Session};
 use crate::router::key_of;
 
 /// A connection's handle to its durable session.
@@ -30,8 +31,10 @@ pub struct Durable {
     overflows_seen: AtomicU64,
     /// The meta index and the end of the queue at the last [`Durable::catch_up`].
     caught_up: Mutex<(u64, u64)>,
-    /// The session's memberships in the durable queues of shared subscriptions.
-    consumers: Mutex<Vec<Weak<ShareMember>>>,
+    /// The QoS 2 messages that come from shared subscriptions. Most sessions never have one.
+    jobs: Mutex<Option<Box<ShareJobs<Job>>>>,
+    /// A task checks whether an open message blocks the queue.
+    pub(crate) is_block_watched: AtomicBool,
     /// The packet ids of each shared subscription.
     id_blocks: Mutex<BTreeMap<SubscriptionFilter, IdBlock>>,
 }
@@ -50,7 +53,8 @@ impl Durable {
             check_before: AtomicU64::new(0),
             overflows_seen: AtomicU64::new(0),
             caught_up: Mutex::default(),
-            consumers: Mutex::default(),
+            jobs: Mutex::default(),
+            is_block_watched: AtomicBool::new(false),
             id_blocks: Mutex::default(),
         }
     }
@@ -101,11 +105,9 @@ impl Durable {
         &self.session
     }
 
-    /// Registers a membership in a shared subscription, whose QoS 2 messages arrive through this session's queue.
-    pub fn add_consumer(&self, consumer: &Arc<ShareMember>) {
-        let mut consumers = self.consumers.lock();
-        consumers.retain(|one| one.strong_count() > 0);
-        consumers.push(Arc::downgrade(consumer));
+    /// Reads or changes the QoS 2 messages that come from shared subscriptions.
+    pub fn with_jobs<T>(&self, change: impl FnOnce(&mut ShareJobs<Job>) -> T) -> T {
+        change(self.jobs.lock().get_or_insert_default())
     }
 
     /// Returns the packet ids of a shared subscription, and chooses them if it has none. `lanes` is the number of its queue's lanes.
@@ -134,13 +136,23 @@ impl Durable {
         self.id_blocks.lock().remove(filter);
     }
 
-    /// Tells the shared subscriptions how many copies from this session's queue the client has not completed.
-    pub fn has_left(&self, copies: usize) {
-        let consumers: Vec<_> = match &*self.consumers.lock() {
-            none if none.is_empty() => return,
-            some => some.iter().filter_map(Weak::upgrade).collect(),
+    /// Tells the shared subscriptions which of their QoS 2 messages the client has completed, and which it has room for.
+    pub fn review_jobs(&self, output: &Output) {
+        let mut jobs = self.jobs.lock();
+        let Some(jobs) = jobs.as_mut().filter(|jobs| jobs.needs_review()) else {
+            return;
         };
-        consumers.iter().for_each(|each| each.release(copies));
+        let (next, end) = (
+            output.next_stored(),
+            self.caught_up.lock().1.max(self.session.waited_end()),
+        );
+        // The last messages may already be settled, so `next` may never reach the end.
+        let has_unread = next < end && !self.session.is_empty_from(next);
+        let unread = if has_unread { (end - next) as usize } else { 0 };
+        let left = output.held_stored() + unread;
+        let free =
+            usize::from(output.window().unwrap_or(0)).saturating_sub(output.counts().0 + unread);
+        jobs.review(left, free, |job, fate| job.settle(fate));
     }
 
     /// Reports the outcome of copies to the cluster.
@@ -174,22 +186,18 @@ impl Durable {
     }
 }
 
-/// A session's membership in the durable queue of a shared subscription.
+/// A QoS 2 message that a shared subscription has assigned to a durable session.
 #[derive(Debug)]
-pub struct ShareMember {
-    pub(crate) part: ShareMembership,
-    /// Lanes and numbers of QoS 2 messages that moved to the client's session and are not known to be received. Bounded by the windows.
-    pub(crate) moved: Mutex<VecDeque<(LaneId, u64)>>,
+pub struct Job {
+    pub member: Weak<ShareMembership>,
+    pub lane: LaneId,
+    pub number: u64,
 }
 
-impl ShareMember {
-    /// Settles all but the last `left` moved messages. The session holds only `left` copies, so the client has the earlier ones.
-    pub fn release(&self, left: usize) {
-        let mut moved = self.moved.lock();
-        while moved.len() > left {
-            if let Some((lane, number)) = moved.pop_front() {
-                self.part.settle(lane, number, Fate::Handed);
-            }
+impl Job {
+    pub fn settle(&self, fate: Fate) {
+        if let Some(member) = self.member.upgrade() {
+            member.settle(self.lane, self.number, fate);
         }
     }
 }

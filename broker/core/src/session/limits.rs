@@ -29,7 +29,7 @@ impl Limits {
         let (session, mqtt) = (&config.session, &config.mqtt);
         let outbound = OutboundConfig {
             queue_qos0_offline: session.queue_qos0,
-            inflight_max: session.inflight_max,
+            inflight_max: session.inflight_limit(),
             topic_alias_max: mqtt.topic_alias_maximum,
             ..OutboundConfig::default()
         };
@@ -42,7 +42,7 @@ impl Limits {
             queue: QueueLimits {
                 qos0: session.queue_qos0,
                 // Acknowledgements are committed with a short delay, and delivery must continue during that delay.
-                window: (u32::from(session.inflight_max) * WINDOWS).min(REACH_MAX),
+                window: (u32::from(session.inflight_limit()) * WINDOWS).min(REACH_MAX),
                 ..to_wire(session.durable_limits(None))
             },
         };

@@ -9,11 +9,12 @@ mod limits;
 mod output;
 mod registry;
 mod retained_dedup;
+mod share_jobs;
 mod signal;
 mod subscriptions;
 
 pub use acks::ack_packet;
-pub use durable::{Durable, ShareMember};
+pub use durable::{Durable, Job};
 pub use flush::{flush_dirty, mark_dirty};
 pub use limits::{Limits, backlog_config};
 pub use output::{Output, OutputLink};

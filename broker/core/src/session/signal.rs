@@ -35,6 +35,10 @@ impl Wake {
     pub const PROGRESS: Wake = Wake(1024);
     /// An operator has banned the client.
     pub const BANNED: Wake = Wake(2048);
+    /// The client has as many messages in flight as its pace allows.
+    pub const PACED: Wake = Wake(4096);
+    /// A message that the client does not acknowledge blocks its durable queue.
+    pub const UNACKNOWLEDGED: Wake = Wake(8192);
 
     /// Tells whether this set contains any reason of `other`.
     pub fn has(self, other: Wake) -> bool {

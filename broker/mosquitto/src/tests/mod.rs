@@ -173,7 +173,7 @@ fn limits_persistence_and_the_log_are_converted() {
     .config;
     let (session, mqtt) = (&config.session, &config.mqtt);
     assert_eq!(
-        (session.inflight_max, session.queue_max_messages),
+        (session.inflight_limit(), session.queue_max_messages),
         (5, Some(6))
     );
     assert_eq!(session.live_limits().bytes.value(), 7_000);

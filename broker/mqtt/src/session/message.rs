@@ -134,6 +134,11 @@ pub trait SharedCopy: Debug + Send + Sync {
     fn goes_back(&self) -> bool {
         false
     }
+
+    /// Offers an unsent message to the other members, if it came before `came_before_ms`. Returns whether the copy must be dropped.
+    fn defer(&self, _came_before_ms: u64) -> bool {
+        false
+    }
 }
 
 /// A guard that is dropped when a message no longer needs to be kept.

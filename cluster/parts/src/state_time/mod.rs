@@ -6,6 +6,8 @@
 //! replica carries it, which means that all replicas were down.
 //!
 //! So a wall clock that is set forward stays ahead of state time. Its node stores this *lead*, which must not count as an outage.
+//!
+//! Each `Instant` here comes from [`boot_instant`], so the time goes on while a machine is suspended.
 
 mod survey;
 pub mod sync;
@@ -13,6 +15,7 @@ pub mod sync;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use flotte_cluster_base::clock::boot_instant;
 use flotte_proto::TimeResponse;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -66,7 +69,7 @@ pub struct Stamp {
 impl StateTime {
     /// Records the time of an applied entry or an installed snapshot.
     pub fn moved_to(&self, time_ms: u64) {
-        self.moved_at(time_ms, Instant::now());
+        self.moved_at(time_ms, boot_instant());
     }
 
     pub fn moved_at(&self, time_ms: u64, at: Instant) {
@@ -120,7 +123,7 @@ impl StateTime {
 
     /// The approximate current state time in ms since the Unix epoch. 0 while the group has no time yet.
     pub fn now_ms(&self) -> u64 {
-        self.at_ms(Instant::now())
+        self.at_ms(boot_instant())
     }
 
     pub fn at_ms(&self, now: Instant) -> u64 {

@@ -2,6 +2,7 @@
 //! requests of other nodes.
 
 use std::collections::BTreeSet;
+use std::time::Instant;
 
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_net::{MEMBERS_MAX, check};
@@ -18,10 +19,16 @@ const ADDRESS_BYTES_MAX: usize = 512;
 pub(crate) const BANNED: &str =
     "it was removed, another node took its name, or its disk is an older copy";
 
+/// What a node with a new disk waits for.
+pub(crate) const REPLACING: &str = "asking to join the cluster: waiting until the previous member of this name and address is declared down";
+const NOT_UP: &str = "this node is not up";
+
 impl Membership {
     /// Sends join requests until the local replica lists this node as a member.
     pub(crate) async fn ask_to_join(&self) {
         let mut refusals = BTreeSet::new();
+        // A member that is still Up after this time runs somewhere else.
+        let patience = Instant::now() + self.node.config.node_down_after * 3;
         while !self.node.meta.read().members().contains_key(&self.node.id) {
             for (address, response) in self.probe_all(probe_request::Ask::Join).await {
                 self.node.take_addresses(response.members.iter());
@@ -33,7 +40,11 @@ impl Membership {
                 if self.bans(&response) {
                     return self.node.die_banned(BANNED);
                 }
-                self.take_refusal(&address, &response, &mut refusals);
+                if Instant::now() < patience && self.waits_for_predecessor(&response) {
+                    self.node.progress(REPLACING);
+                } else {
+                    self.take_refusal(&address, &response, &mut refusals);
+                }
             }
             tokio::time::sleep(PROBE_EVERY).await;
         }
@@ -43,6 +54,15 @@ impl Membership {
     pub(crate) async fn is_banned(&self) -> bool {
         let answers = self.probe_all(probe_request::Ask::Nothing).await;
         answers.iter().any(|(_, response)| self.bans(response))
+    }
+
+    /// Tells whether a join was refused because of a member with the name and the address of this node.
+    fn waits_for_predecessor(&self, response: &ProbeResponse) -> bool {
+        let ours = self.node.identity.hello();
+        let is_predecessor =
+            |member: &Member| member.name == ours.name && member.advertise == ours.advertise;
+        response.refused.starts_with("a member of this name is up")
+            && response.members.iter().any(is_predecessor)
     }
 
     fn bans(&self, response: &ProbeResponse) -> bool {
@@ -67,7 +87,7 @@ impl Membership {
         if !said.insert(why.clone()) {
             return;
         }
-        match leads {
+        match leads && why != NOT_UP {
             true => warn!(%address, %why, "not joined"),
             false => info!(%address, %why, "not joined there"),
         }
@@ -130,7 +150,7 @@ impl Membership {
             return Err(why);
         }
         self.newcomers.verify(&self.node, hello).await?;
-        let life = self.node.life().ok_or("this node is not up")?;
+        let life = self.node.life().ok_or(NOT_UP)?;
         let (_, reply) = life
             .proposers
             .meta(meta_command::Command::Join(join))

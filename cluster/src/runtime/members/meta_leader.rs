@@ -97,11 +97,27 @@ fn remove_expired_members(node: &Node) {
     let now = node.meta.time().now_ms();
     let (down_after, forget_after) = (node.config.node_down_after, node.config.forget_after);
     let status = node.meta_group.status();
-    let gone = member_to_forget(&node.meta.read(), &status, now, down_after, forget_after);
+    let gone = member_to_forget(
+        node.id,
+        &node.meta.read(),
+        &status,
+        now,
+        down_after,
+        forget_after,
+    );
     let Some(id) = gone else { return };
     let name = node.name_of(id);
     if node.is_due(LogKey::Forgotten(id)).is_some() {
-        warn!(node = name, "removing a member that is down");
+        let is_ordered = node
+            .meta
+            .read()
+            .members()
+            .get(&id)
+            .is_some_and(|member| member.expelled);
+        match is_ordered {
+            true => info!(node = name, "removing a member that is down"),
+            false => warn!(node = name, "removing a member that is down"),
+        }
     }
     let forget = life
         .proposers

@@ -7,9 +7,10 @@ use std::time::Duration;
 use flotte_cluster_net::{Diagnosis, check};
 use flotte_proto::{Hello, ProbeResponse};
 use tokio::time::timeout;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::reporter::Reporter;
+use crate::runtime::members::join_requests::REPLACING;
 use crate::runtime::members::probes::PROBE_TIMEOUT;
 
 /// Nodes that start together find each other in less than this time.
@@ -102,6 +103,9 @@ impl Reporter {
             .chain(why.flatten())
             .collect();
         let progress = self.node.progress.lock().clone();
+        if progress == REPLACING {
+            return info!("this node is not up yet: {progress}");
+        }
         warn!(
             "this node is not up, and waits: {progress}; {}",
             lines.join("; ")

@@ -16,7 +16,7 @@ use super::pending_kicks::Ended;
 use super::queue_watchers::QueueWatchers;
 use super::records::Restoring;
 use super::remote_polls::RemotePolls;
-use super::sessions::{BacklogSum, PayloadDir, Unwanted, Watch};
+use super::sessions::{BacklogSum, EndedBacklog, PayloadDir, Unwanted, Watch};
 use super::state::{Effects, GroupState};
 use super::users::Users;
 use crate::entries::VoidLog;
@@ -46,6 +46,8 @@ pub struct GroupMachine {
     is_retired: AtomicBool,
     /// Ended shared subscriptions that the runtime has not taken yet. Bounded by [`LEFT_MAX`].
     ended_shares: Mutex<Vec<Unwanted>>,
+    /// Queues that ended with messages and are not reported yet. Bounded by [`LEFT_MAX`].
+    ended_backlogs: Mutex<Vec<EndedBacklog>>,
     /// Wakes the leader's runtime when the outbox has new messages or sessions have ended.
     work: Notify,
     /// Wakes the leader's runtime when there is work for shared subscriptions.
@@ -106,6 +108,7 @@ impl GroupMachine {
             remote_polls: RemotePolls::default(),
             is_retired: AtomicBool::new(false),
             ended_shares: Mutex::default(),
+            ended_backlogs: Mutex::default(),
             work: Notify::new(),
             sharing: Notify::new(),
             voids: VoidLog::default(),
@@ -173,6 +176,11 @@ impl GroupMachine {
         std::mem::take(&mut *self.ended_shares.lock())
     }
 
+    /// Takes the queues that ended with messages since the last call.
+    pub fn take_ended_backlogs(&self) -> Vec<EndedBacklog> {
+        std::mem::take(&mut *self.ended_backlogs.lock())
+    }
+
     /// Waits until a shared subscription ends or may have messages to move into sessions. Supports only one waiter.
     pub async fn sharing(&self) {
         self.sharing.notified().await;
@@ -203,6 +211,12 @@ impl Machine for GroupMachine {
         self.applied.lock().add(&mut effects);
         if !effects.news.is_empty() {
             self.watchers.note(effects.news);
+        }
+        // A replica carries no time while it replays its log. Those ends were reported before.
+        if !effects.ended_backlogs.is_empty() && self.time.carried().is_some() {
+            let mut ended = self.ended_backlogs.lock();
+            let capacity = LEFT_MAX.saturating_sub(ended.len());
+            ended.extend(effects.ended_backlogs.into_iter().take(capacity));
         }
         let is_sharing = effects.moves || !effects.ended_shares.is_empty();
         if is_sharing {

@@ -29,9 +29,9 @@ pub use pending_kicks::{Ended, PendingKicks};
 pub use queue_rules::{QueueOwner, QueueRules};
 pub use queue_watchers::{QueueWatcher, QueueWatchers};
 pub use sessions::{
-    Absent, Backlog, BacklogSum, Captured, Counts, Largest, MOVES, PageSize, PayloadDir,
-    QueuedCopy, Sessions, ShareQueue, Shares, Stored, Sums, Unwanted, Watch, lane_window,
-    parse as parse_filter, records_of,
+    Absent, Backlog, BacklogSum, Captured, Counts, EndedBacklog, Expiry, Largest, MOVES, PageSize,
+    PayloadDir, QueuedCopy, Sessions, ShareQueue, Shares, Stored, Sums, Unwanted, Watch,
+    lane_window, parse as parse_filter, records_of,
 };
 pub use state::{
     GroupState, NEVER_S, OrphanSearch, device_version, device_will_yields, index_of_version,

@@ -1,4 +1,5 @@
-//! Decides whether a will that was held back, because its node died or stopped, yields to the retained message of its topic.
+//! Decides whether a will that was held back, because its node died or stopped, yields to the retained message of its topic. Such
+//! a will is published, but not retained.
 
 use flotte_cluster_base::id::{NodeId, NodeRef};
 use flotte_cluster_base::level::FeatureLevel;

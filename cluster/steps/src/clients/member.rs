@@ -123,5 +123,9 @@ pub fn page(
 
 /// Tells whether the outcome of a message must be proposed at once, for a member with this window.
 pub fn is_urgent(fate: Fate, window: u32) -> bool {
-    window <= FEW || matches!(fate, Fate::Returned | Fate::Refused | Fate::Accepted)
+    window <= FEW
+        || matches!(
+            fate,
+            Fate::Returned | Fate::Refused | Fate::Accepted | Fate::Deferred
+        )
 }

@@ -2,14 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use rustix::time::{ClockId, clock_gettime};
-
-/// CLOCK_BOOTTIME in ns: monotonic, counts suspended time too.
-pub fn boot_ns() -> u64 {
-    let now = clock_gettime(ClockId::Boottime);
-    let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
-    seconds * 1_000_000_000 + u64::try_from(now.tv_nsec).unwrap_or(0)
-}
+use flotte_cluster_base::clock::boot_ns;
 
 /// Converts the remaining lifetime of a message to its end, in ms of [`boot_ns`]. An expired message gets 0, because the time that
 /// the caller compares it with may be from just before this call. Other nodes send 1 for an expired message.

@@ -9,7 +9,8 @@ mod renewer;
 mod sightings;
 mod table;
 
-pub use clock::{Lease, boot_ns, expires_at_ms};
+pub use clock::{Lease, expires_at_ms};
+pub use flotte_cluster_base::clock::boot_ns;
 pub use full_disks::full_groups;
 pub use leader::LeaseLeader;
 pub use renewer::{Renewed, Renewer};

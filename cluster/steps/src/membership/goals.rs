@@ -82,8 +82,9 @@ pub fn taken_back(group: GroupId, meta: &MetaState, status: &GroupStatus) -> Opt
 }
 
 /// The Down member that the meta leader removes next: it was expelled, has been Down for `forget_after`, or handed over all its
-/// replicas but failed before it could commit its leave. `status` and `now_ms` are those of the meta group.
+/// replicas but failed before it could commit its leave. `me` is that leader. `status` and `now_ms` are those of the meta group.
 pub fn member_to_forget(
+    me: NodeId,
     meta: &MetaState,
     status: &GroupStatus,
     now_ms: u64,
@@ -94,11 +95,22 @@ pub fn member_to_forget(
         return None;
     }
     let voters: BTreeSet<NodeId> = status.voters.iter().copied().collect();
+    let since = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
+    // An outage of the whole cluster does not count, only the time in which some member has been Up. For a moment after an
+    // outage, members that have not returned are still listed as Up.
+    let serving = meta
+        .members()
+        .get(&me)
+        .map_or(Duration::ZERO, |me| since(me.since_ms));
+    let open = match serving >= down_after * SILENT_TS {
+        true => since(meta.open_since_ms()),
+        false => serving,
+    };
     let is_due = |id: &NodeId, member: &Member| {
-        let away = Duration::from_millis(now_ms.saturating_sub(member.since_ms));
+        let away = since(member.since_ms);
         let has_handed_over = || !voters.contains(id) && holds_nothing(*id, meta.placement());
         member.expelled
-            || forget_after.is_some_and(|after| away >= after)
+            || forget_after.is_some_and(|after| away.min(open) >= after)
             || member.leaving && away >= down_after * SILENT_TS && has_handed_over()
     };
     let mut down = meta.members().iter().filter(|(_, member)| !member.up);

@@ -210,7 +210,14 @@ pub fn needed_by(
     let sessions = sets.filter(|(_, set)| set.contains(&leaves));
     let mut sessions =
         sessions.filter_map(|(group, set)| Some((*group, lacks(&mut set.iter(), set.len())?)));
-    let (group, (others, count)) = meta.or_else(|| sessions.next())?;
+    let Some((group, (others, count))) = meta.or_else(|| sessions.next()) else {
+        // Before feature level 9 a move does not name its source, which may be any member that is down.
+        let mut moving = placement.iter();
+        let (group, _) =
+            moving.find(|(_, one)| one.has_unknown_source() && one.members.contains(&leaves))?;
+        let is_risky = is_up(&&leaves) && members.keys().any(|id| !is_up(&id));
+        return is_risky.then(|| format!("{group} is moving while another node is down, so it may need this node for its majority"));
+    };
     Some(format!(
         "without it {others} of the {count} replicas of {group} would be up, which is no majority"
     ))
@@ -407,6 +414,25 @@ mod tests {
         members.insert(NodeId(2), expelled);
         assert_eq!(needed(&members, 2), None);
         assert!(needed(&members, 3).is_some());
+    }
+
+    #[test]
+    fn a_node_is_needed_for_the_majority_of_the_set_that_a_group_leaves() {
+        let mut members = all_up(&[1, 2, 3, 4]);
+        for former in [list(&[1, 2, 3]), Vec::new()] {
+            let moving = ReplicaSet {
+                former,
+                moving: true,
+                ..assigned(&[2, 3, 4])
+            };
+            let placement = BTreeMap::from([(GroupId(1), moving)]);
+            let mut is_needed = |first_is_up, id| {
+                members.insert(NodeId(1), member(first_is_up, false));
+                needed_by(NodeId(id), &members, &set(&[2, 3, 4]), &placement).is_some()
+            };
+            assert!(is_needed(false, 2));
+            assert!(!is_needed(true, 2) && !is_needed(false, 1));
+        }
     }
 
     proptest! {

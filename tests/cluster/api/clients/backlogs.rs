@@ -204,3 +204,54 @@ fn a_message_that_moves_to_a_member_is_no_drop() {
         }
     });
 }
+
+#[test]
+fn a_session_that_expires_with_messages_is_announced_and_logged() {
+    block_on(async {
+        let node = Launch::new("expiring")
+            .env("FLOTTE_MQTT__SESSION_EXPIRY_3X_S", 24)
+            .start();
+        let mut device =
+            Client::connect(node.mqtt(), Version::V311, durable(Version::V311, "device")).await;
+        device.subscribe("commands", 1).await;
+        let mut source = Client::connect(node.mqtt(), Version::V5, connect("source")).await;
+        device.leave().await;
+        publish_numbers(&mut source, "commands", 0..7).await;
+        let shown = |words: &[&str]| ctl(node.admin(), words).0;
+        let metric = |name: &str| admin::metric(node.admin(), name).unwrap_or_default();
+        until(2 * PATIENCE, "the warning", async || {
+            let status = shown(&["status"]);
+            let is_named = status.contains("with its 7 queued messages")
+                && status.contains("the session expiry of client `device`");
+            is_named.then_some(())
+        })
+        .await;
+        assert!(metric("flotte_backlog_expiry_seconds_left") <= 12.0);
+        assert!(metric("flotte_backlog_oldest_seconds") > 0.0);
+        assert!(get(&node, "/sessions/device")["expires_in_s"].as_u64() <= Some(13));
+        let client = get(&node, "/clients/device");
+        assert_eq!(
+            (&client["connected"], &client["queued"]),
+            (&json!(false), &json!(7))
+        );
+        assert!(shown(&["clients", "kick", "device"]).contains("is not connected"));
+        until(2 * PATIENCE, "the loss", async || {
+            let is_logged = node.logged("the session of client `device` has expired");
+            (is_logged && metric("flotte_backlog_oldest_seconds") == 0.0).then_some(())
+        })
+        .await;
+        assert_eq!(metric("flotte_backlog_expired_total"), 7.0);
+    });
+}
+
+#[test]
+fn the_doctor_names_a_limit_that_cannot_hold() {
+    let node = Launch::new("limits")
+        .env("FLOTTE_SESSION__BACKLOG_DISK", "1 PiB")
+        .start();
+    let (found, _) = ctl(node.admin(), &["doctor"]);
+    assert!(
+        found.contains("`session.backlog_disk` cannot hold"),
+        "{found}"
+    );
+}

@@ -8,12 +8,12 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use flotte_api::why::{AclAction, AclTestQuery};
-use flotte_auth::acl::{Granted, Refusal, Subject};
+use flotte_auth::acl::{Granted, Refusal, Rules, Subject};
 use flotte_cluster::wire::{AclDecision, AclTest, ClientsAsk};
 use flotte_core::router::qos_from;
 use flotte_core::state::Shared;
-use flotte_mqtt::ClientId;
-use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
+use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter, TopicName};
+use flotte_mqtt::{ClientId, QoS};
 
 use crate::context::Context;
 use crate::problem::problem;
@@ -84,20 +84,9 @@ fn decide(shared: &Shared, who: &Subject, ask: &AclTest) -> Result<AclDecision, 
     let decided = if ask.subscribe {
         let filter = SubscriptionFilter::try_from(ask.topic.as_str());
         let filter = filter.map_err(|error| format!("topic: {error}"))?.filter;
-        rules.as_ref().map(|rules| {
-            let granted = rules.granted(who, &filter, qos);
-            if granted == Some(Granted::Partly) {
-                notes.push("the subscription is granted, but each delivery is checked".into());
-                let exceptions = rules.exceptions(who, &filter, qos).into_iter();
-                notes.extend(
-                    exceptions.map(|rule| format!("{} denies some of its topics", name(rule, who))),
-                );
-            }
-            (
-                granted.is_some(),
-                rules.refusal_to_subscribe(who, &filter, qos),
-            )
-        })
+        rules
+            .as_ref()
+            .map(|rules| decide_subscription(rules, who, &filter, qos, &mut notes))
     } else {
         let topic =
             TopicName::try_from(ask.topic.as_str()).map_err(|error| format!("topic: {error}"))?;
@@ -130,6 +119,33 @@ fn decide(shared: &Shared, who: &Subject, ask: &AclTest) -> Result<AclDecision, 
         rule: name(rule, who),
         notes,
     })
+}
+
+/// Tells whether a subscription delivers anything, and which rule says so.
+fn decide_subscription(
+    rules: &Rules,
+    who: &Subject,
+    filter: &TopicFilter,
+    qos: QoS,
+    notes: &mut Vec<String>,
+) -> (bool, Refusal) {
+    let (granted, covering) = (
+        rules.granted(who, filter, qos),
+        rules.refusal_to_subscribe(who, filter, qos),
+    );
+    if granted != Some(Granted::Partly) {
+        return (granted.is_some(), covering);
+    }
+    let Some(allowing) = rules.grant_of(who, filter, qos) else {
+        notes.push(
+            "the SUBACK reports success, as in Mosquitto, but no message is delivered".into(),
+        );
+        return (false, covering);
+    };
+    notes.push("the subscription is granted, but each delivery is checked".into());
+    let exceptions = rules.exceptions(who, filter, qos).into_iter();
+    notes.extend(exceptions.map(|rule| format!("{} denies some of its topics", name(rule, who))));
+    (true, allowing)
 }
 
 /// Names a deciding rule for operators.

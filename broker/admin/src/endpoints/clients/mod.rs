@@ -17,6 +17,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use flotte_api::clients::{Client, ClientState, ClientsQuery, MqttVersion};
+use flotte_api::page::Page;
 use flotte_cluster::handle::StoredClient;
 use flotte_cluster::wire::{ClientsAsk, Kicked};
 use flotte_config::network::Network;
@@ -57,16 +58,20 @@ pub(crate) async fn clients(
 }
 
 pub(crate) async fn client(State(context): State<Context>, Path(id): Path<String>) -> Response {
-    let find = |window| FindClients {
-        window,
-        id: Some(id.clone()),
-        ..FindClients::default()
-    };
-    let page = paging::page(&context.shared, None, Window::after(None, Some(1)), find).await;
+    let page = find_client(&context.shared, &id).await;
     match page.items.into_iter().next() {
         Some(client) => Json(client).into_response(),
         None => unknown(&id, &page.missing),
     }
+}
+
+async fn find_client(shared: &Shared, id: &str) -> Page<Client> {
+    let find = |window| FindClients {
+        window,
+        id: Some(id.to_owned()),
+        ..FindClients::default()
+    };
+    paging::page(shared, None, Window::after(None, Some(1)), find).await
 }
 
 /// Closes a client's connection. The session remains until it expires.
@@ -81,12 +86,16 @@ pub(crate) async fn kick(State(context): State<Context>, Path(id): Path<String>)
             "Not closed yet",
             &format!("the connection of client `{id}` is still closing"),
         ),
-        Some(Kicked::Offline) => problem(
+        Some(Kicked::Unknown) | None
+            if find_client(&context.shared, &id).await.items.is_empty() =>
+        {
+            unknown(&id, &answers.missing)
+        }
+        Some(Kicked::Offline | Kicked::Unknown) | None => problem(
             StatusCode::CONFLICT,
             "Not connected",
             &format!("client `{id}` is not connected"),
         ),
-        Some(Kicked::Unknown) | None => unknown(&id, &answers.missing),
     }
 }
 
@@ -149,7 +158,22 @@ impl FindClients {
     fn find(&self, shared: &Shared) -> (Vec<Candidate>, Option<String>) {
         if let Some(id) = &self.id {
             let reading = shared.registry.find(id).map(|one| Reading::of(&one));
-            return (reading.map(Candidate::Here).into_iter().collect(), None);
+            let offline = |stored: &StoredClient<'_>| {
+                stored
+                    .offline_since_ms()
+                    .and_then(|_| self.read_stored(stored))
+            };
+            let stored = || {
+                shared
+                    .cluster()
+                    .read_stored(id, offline)?
+                    .map(Box::new)
+                    .map(Candidate::Stored)
+            };
+            return (
+                Vec::from_iter(reading.map(Candidate::Here).or_else(stored)),
+                None,
+            );
         }
         let network = self.address.as_deref().and_then(|text| text.parse().ok());
         let from = self.window.from.as_str().max(&self.prefix);

@@ -15,6 +15,7 @@ use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::{
     ClientSummary, ClientsAsk, ClientsResponse, Kicked, NamedClients, SummaryPage,
 };
+use flotte_core::session::wall_ms;
 use flotte_core::state::Shared;
 
 use crate::backlogs::Estimates;
@@ -222,6 +223,10 @@ impl Names {
 
 fn shown(stored: ClientSummary, names: &Names, estimates: &Estimates) -> Session {
     let client_id = String::from_utf8_lossy(&stored.client).into_owned();
+    let expiry_s = (stored.expiry_s != NEVER_S).then_some(stored.expiry_s);
+    let offline_s = stored
+        .offline_since_ms
+        .map(|since_ms| wall_ms().saturating_sub(since_ms) / 1_000);
     Session {
         queue: stored.queue.map(|queue| Queue {
             subscriptions: queue.subscriptions,
@@ -238,7 +243,10 @@ fn shown(stored: ClientSummary, names: &Names, estimates: &Estimates) -> Session
         node: names.of(stored.home),
         connected: stored.offline_since_ms.is_none(),
         away_since: stored.offline_since_ms.map(rfc3339),
-        expiry_s: (stored.expiry_s != NEVER_S).then_some(stored.expiry_s),
+        expiry_s,
+        expires_in_s: expiry_s
+            .zip(offline_s)
+            .map(|(all, gone)| u64::from(all).saturating_sub(gone)),
         will_bytes: stored.will_bytes,
     }
 }

@@ -110,6 +110,7 @@ impl queries::Query for Examine {
             network::listeners(context.open.is_cancelled(), &listeners(shared)),
         ]);
         judgements.extend(certificates(&context));
+        judgements.extend(limits(&context, &status));
         for problem in &vitals.outlook.own().notice.problems {
             let advice = "`flotte ctl top --sort backlog` lists the longest queues";
             judgements.push(Judgement::warn("backlogs", problem.clone(), advice));
@@ -121,6 +122,22 @@ impl queries::Query for Examine {
         };
         Examination { build, judgements }
     }
+}
+
+fn limits(context: &Context, status: &Status) -> impl Iterator<Item = Judgement> {
+    let capacity = flotte_config::Capacity {
+        memory_bytes: flotte_config::memory::total(),
+        backlog_disk_bytes: Some(context.shared.cluster().backlog_room().disk_max),
+        volume_bytes: Some(status.disk.total).filter(|total| *total > 0),
+    };
+    let warnings = context.reloader.limit_warnings(capacity).into_iter();
+    warnings.map(|finding| {
+        Judgement::warn(
+            "limits",
+            finding,
+            "change the configuration, and run `flotte ctl reload`",
+        )
+    })
 }
 
 fn open_files(shared: &Shared) -> machine::OpenFiles {

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
-use flotte_api::backlogs::BacklogRoom;
+use flotte_api::backlogs::{BacklogRoom, FirstLimit};
 use flotte_api::status::{Group, Memory, Node, ThisNode, VoterChange};
 use flotte_cluster::handle::{NodeStatus, Role, State as NodeState, Status};
 use flotte_cluster::id::NodeId;
@@ -35,6 +35,7 @@ pub(crate) async fn status(State(context): State<Context>) -> Json<flotte_api::s
         context.shared.config.mqtt.max_packet_size.value(),
         memory,
         outlook.room(&context.shared),
+        outlook.first_limit(),
     ))
 }
 
@@ -45,6 +46,7 @@ fn status_model(
     max_packet_size: u64,
     memory: Memory,
     room: BacklogRoom,
+    first_limit: Option<FirstLimit>,
 ) -> flotte_api::status::Status {
     let state = match status.state {
         NodeState::Left => "left",
@@ -79,6 +81,7 @@ fn status_model(
         may_be_old: status.state != NodeState::Up,
         problems: status.problems.clone(),
         survives: Losses::of(status).map(|losses| losses.model()),
+        first_limit,
     }
 }
 

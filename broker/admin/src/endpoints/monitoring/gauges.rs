@@ -6,7 +6,7 @@ use flotte_cluster::handle::{Role, Status};
 use flotte_core::metrics::ShareLags;
 use flotte_core::state::Shared;
 use flotte_core::sys::Census;
-use metrics::gauge;
+use metrics::{counter, gauge};
 
 use crate::checks::survival::Losses;
 use crate::context::Context;
@@ -93,6 +93,20 @@ pub(crate) fn backlogs(context: &Context) {
         .and_then(|one| one.full_in_s);
     let left_s = of_queues.chain(of_room).fold(LEFT_MAX_S, u64::min);
     gauge!("flotte_backlog_seconds_left").set(left_s as f64);
+    let (mut age_ms, mut expiry_ms) = (0, LEFT_MAX_S * 1_000);
+    for (group, ages) in &findings.ages {
+        let now_ms = context.shared.cluster().state_time_ms(*group);
+        age_ms = age_ms.max(now_ms.saturating_sub(ages.oldest_ms.unwrap_or(now_ms)));
+        expiry_ms = expiry_ms.min(
+            ages.warned_due_ms()
+                .unwrap_or(u64::MAX)
+                .saturating_sub(now_ms),
+        );
+    }
+    gauge!("flotte_backlog_oldest_seconds").set(age_ms as f64 / 1_000.0);
+    gauge!("flotte_backlog_expiry_seconds_left").set(expiry_ms as f64 / 1_000.0);
+    // An alert on its increase needs the series before the first event.
+    counter!("flotte_backlog_expired_total").increment(0);
 }
 
 /// Measures the queues of shared subscriptions. Only the leader of a group reports that group's queues.

@@ -45,6 +45,19 @@ impl Rules {
             .collect()
     }
 
+    /// The first rule that lets a subscription deliver anything. With Mosquitto's format, one that delivers nothing is granted too.
+    pub fn grant_of(&self, who: &Subject, filter: &TopicFilter, qos: QoS) -> Option<Refusal> {
+        let filter = self.judged_filter(filter);
+        for rule in self.of_subscriptions(who, qos) {
+            match (rule.relation(&filter, who), rule.effect) {
+                (Relation::Apart, _) | (Relation::Overlaps, Effect::Deny) => {}
+                (Relation::Covers, Effect::Deny) => return None,
+                (_, Effect::Allow) => return Some(rule.refusal),
+            }
+        }
+        (self.default_for(who) == Effect::Allow).then_some(Refusal::Default)
+    }
+
     /// The rule that decides about a subscription.
     pub fn refusal_to_subscribe(&self, who: &Subject, filter: &TopicFilter, qos: QoS) -> Refusal {
         let filter = self.judged_filter(filter);

@@ -13,7 +13,8 @@ pub use remote::{Remote, Remotes};
 pub use topic::{Mapping, Topic};
 
 use crate::load::section::section;
-use crate::values::types::{ListenerName, ShortText, Size};
+use crate::values::size::Size;
+use crate::values::types::{ListenerName, ShortText};
 use crate::values::value::{Invalid, Raw, Setting, choice};
 
 choice! {

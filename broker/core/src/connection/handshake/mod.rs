@@ -374,6 +374,25 @@ impl Arrival {
         }
     }
 
+    fn connect_output(
+        &self,
+        session: &Session,
+        link: OutputLink,
+        peer: Peer,
+        connack: &Packet,
+        keep_alive_s: u16,
+    ) {
+        let is_unlimited = peer.receive_maximum == u16::MAX
+            && self.worker.shared.config.session.inflight_max.is_none();
+        // A bridge and the gateway of MQTT-SN are no real clients.
+        let is_client = self.bridging.is_none() && !self.listener.config.is_sn();
+        let mut output = session.output().lock();
+        output.connect(link, peer, connack, now_ms());
+        if is_client && is_unlimited && keep_alive_s > 0 {
+            output.begin_pace(super::pacing::floor(keep_alive_s.into()));
+        }
+    }
+
     fn connected(
         self,
         admitted: Admitted,
@@ -398,8 +417,7 @@ impl Arrival {
         inbound.set_topic_alias_maximum(shared.config.topic_alias_maximum(listener));
         drop(inbound);
         self.note_connected(&admitted, &session, present);
-        let output = session.output();
-        output.lock().connect(link, peer, &connack.into(), now_ms());
+        self.connect_output(&session, link, peer, &connack.into(), admitted.keep_alive_s);
         let wall_time = Duration::from_millis(wall_ms());
         if !self.socket.is_still_trusted(wall_time) {
             // The certificate was revoked after the TLS handshake, and the reload may have missed this connection.

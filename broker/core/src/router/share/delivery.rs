@@ -5,13 +5,11 @@ use std::sync::Arc;
 use flotte_auth::acl::Rules;
 use flotte_mqtt::QoS;
 use flotte_mqtt::session::{Borrowed, Delivery, InflightGuard, Message, Readiness, SharedCopy};
-use flotte_otlp::Tracer;
 
 use super::members::{Member, Members, Offered};
-use crate::notices::Notices;
-use crate::router::Outgoing;
 use crate::router::access::allowed_qos;
 use crate::router::publish::Frames;
+use crate::router::{Outgoing, Router};
 use crate::session::{Session, mark_dirty};
 
 /// A message that is being offered to local members.
@@ -19,8 +17,7 @@ pub(super) struct Handoff<'a> {
     pub(super) message: &'a Outgoing,
     pub(super) guard: Option<InflightGuard>,
     pub(super) rules: Option<Arc<Rules>>,
-    pub(super) notices: &'a Notices,
-    pub(super) tracer: &'a Tracer,
+    pub(super) router: &'a Router,
     pub(super) frames: Frames,
     /// The message in its queued form. Created for the first member that needs it.
     pub(super) queued: Option<Arc<Message>>,
@@ -30,7 +27,13 @@ impl Handoff<'_> {
     fn granted(&self, session: &Session, qos: QoS) -> Option<QoS> {
         match &self.rules {
             None => Some(qos),
-            Some(rules) => allowed_qos(rules, self.notices, &self.message.topic, session, qos),
+            Some(rules) => allowed_qos(
+                rules,
+                &self.router.notices,
+                &self.message.topic,
+                session,
+                qos,
+            ),
         }
     }
 
@@ -67,7 +70,7 @@ impl Handoff<'_> {
         let readiness = match output.is_too_large(copy, now) {
             // The member would drop the message, so it is the last resort.
             true => Readiness::Full,
-            false => output.readiness(message.held_bytes()),
+            false => member.stall.judge(output.readiness(message.held_bytes())),
         };
         if readiness > worst {
             return Offered::Not(readiness);
@@ -88,8 +91,11 @@ impl Handoff<'_> {
                 subscription_ids: ids,
                 share: Some(copy),
             };
-            output.enqueue(self.tracer.deliver(delivery, &session.client), now)
+            output.enqueue(self.router.tracer.deliver(delivery, &session.client), now)
         });
+        if qos > QoS::AtMostOnce && readiness > Readiness::Ready {
+            member.stall.watch(self.router, session, members.filter());
+        }
         drop(output);
         if dirty {
             mark_dirty(session);

@@ -11,6 +11,7 @@ use flotte_mqtt::session::{InflightGuard, Readiness, SharedCopy};
 use flotte_mqtt::topic::SubscriptionFilter;
 
 use super::node_choice::{Criteria, Round, key_of, mixed};
+use super::stall::Stall;
 use crate::session::Session;
 
 /// The most members that are offered one message. If all of them decline, probably no member has room.
@@ -61,6 +62,7 @@ pub struct Member {
     pub subscriber: Subscriber,
     /// The number of its unfinished QoS 1 and 2 copies from this subscription. A copy decrements it on drop.
     load: Arc<AtomicU32>,
+    pub(super) stall: Arc<Stall>,
     /// Unique within this subscription.
     id: u64,
     /// The hash of the client id, the same on every node.
@@ -107,6 +109,10 @@ impl Members {
         }
     }
 
+    pub(super) fn filter(&self) -> &SubscriptionFilter {
+        &self.filter
+    }
+
     /// Returns the summary that is announced to other nodes.
     pub fn summary(&self) -> ShareMembers {
         let away = self.connected.is_empty();
@@ -141,6 +147,7 @@ impl Members {
         self.connected.push(Member {
             subscriber,
             load: Arc::default(),
+            stall: Arc::default(),
             id: self.next_id,
             key,
         });

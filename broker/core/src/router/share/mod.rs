@@ -16,11 +16,13 @@
 //! QoS 2 that was sent, or may have been, goes to no other member [MQTT-4.8.2-5].
 
 pub(super) mod dedup;
+mod deferral;
 mod delivery;
 pub(super) mod members;
 pub(super) mod node_choice;
 mod pick;
 pub(super) mod queue;
+mod stall;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -60,6 +62,14 @@ struct Attempt {
     round: Round,
     /// Counts toward that node's load while the message is in flight there.
     _given: Option<Given>,
+}
+
+/// What has become of the member that held a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Holder {
+    Gone,
+    /// It can take the message again, which is better than a full queue elsewhere.
+    Stalled,
 }
 
 /// Counts one in-flight message for a node until it is dropped.
@@ -110,6 +120,15 @@ impl Router {
 
     /// Gives a member's undelivered messages to other members. `completion` waits for each message.
     pub fn redeliver(self: &Arc<Self>, taken: Vec<Delivery>, completion: Option<&Arc<Completion>>) {
+        self.redeliver_from(Holder::Gone, taken, completion);
+    }
+
+    fn redeliver_from(
+        self: &Arc<Self>,
+        holder: Holder,
+        taken: Vec<Delivery>,
+        completion: Option<&Arc<Completion>>,
+    ) {
         for delivery in taken {
             let Some(copy) = delivery.share else { continue };
             Span::of(&delivery.message).end(Outcome::Moved);
@@ -128,6 +147,7 @@ impl Router {
                 Outgoing::from(Message::clone(&delivery.message)),
                 share,
                 copy.guard(),
+                holder,
             );
             drop(copy);
             if let Some(completion) = completion {
@@ -226,6 +246,13 @@ impl Router {
                 }
                 round = Round::Last;
                 tried.clear();
+                if pick.holder == Some(Holder::Stalled) {
+                    let criteria = self.criteria(&pick.message, round);
+                    if self.give(&pick.message, &pick.share.filter, &criteria, pick.guard()) {
+                        pick.succeed();
+                        return None;
+                    }
+                }
                 continue;
             };
             if node.node == me {
@@ -307,6 +334,16 @@ impl Router {
             .any(|(_, share)| share.count > 0 && !share.away)
     }
 
+    /// Tells whether more than one member is connected, in the whole cluster.
+    fn has_several_members(&self, filter: &SubscriptionFilter) -> bool {
+        let members = self.members_now(filter, Round::Last);
+        let connected = members.iter().filter(|(_, share)| !share.away);
+        connected
+            .map(|(_, share)| u64::from(share.count))
+            .sum::<u64>()
+            > 1
+    }
+
     fn criteria(&self, message: &Outgoing, round: Round) -> Criteria {
         let strategy = self.strategy;
         Criteria {
@@ -367,8 +404,7 @@ impl Router {
             message,
             guard,
             rules: self.acl().rules(),
-            notices: &self.notices,
-            tracer: &self.tracer,
+            router: self,
             frames: Frames::default(),
             queued: None,
         };

@@ -12,6 +12,7 @@ use flotte_mqtt::session::{DropReason, InflightGuard, Tally};
 use flotte_otlp::Outcome;
 use parking_lot::Mutex;
 
+use super::Holder;
 use super::node_choice::{Round, Tried};
 use crate::metrics;
 use crate::router::completion::Completion;
@@ -24,6 +25,8 @@ pub(super) struct Pick {
     pub(super) router: Arc<Router>,
     pub(super) share: Arc<Share>,
     pub(super) message: Outgoing,
+    /// Set if the message was taken from a member.
+    pub(super) holder: Option<Holder>,
     /// Notified once, when the message is enqueued.
     completion: Mutex<Option<Arc<Completion>>>,
     /// Makes another node keep the message until this node has enqueued it.
@@ -45,7 +48,7 @@ impl Pick {
         completion: Option<&Arc<Completion>>,
     ) -> Arc<Self> {
         let (message, share) = (message.compact(), Arc::clone(share));
-        let pick = Self::of(router, message, share, None, false);
+        let pick = Self::of(router, message, share, None, None);
         if let Some(completion) = completion {
             pick.wait(completion);
         }
@@ -58,8 +61,9 @@ impl Pick {
         message: Outgoing,
         share: Arc<Share>,
         guard: Option<InflightGuard>,
+        holder: Holder,
     ) -> Arc<Self> {
-        Self::of(router, message, share, guard, true)
+        Self::of(router, message, share, guard, Some(holder))
     }
 
     fn of(
@@ -67,7 +71,7 @@ impl Pick {
         message: Outgoing,
         share: Arc<Share>,
         guard: Option<InflightGuard>,
-        moved: bool,
+        holder: Option<Holder>,
     ) -> Arc<Self> {
         Arc::new(Self {
             router: Arc::clone(router),
@@ -75,7 +79,8 @@ impl Pick {
             message,
             completion: Mutex::default(),
             guard: Mutex::new(guard),
-            moved: AtomicBool::new(moved),
+            holder,
+            moved: AtomicBool::new(holder.is_some()),
             was_taken: AtomicBool::new(false),
             is_queue_gone: AtomicBool::new(false),
         })

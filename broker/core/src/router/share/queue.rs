@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Weak};
 
 use flotte_auth::acl::{Granted, Rules};
-use flotte_cluster::handle::{LaneId, QueueOwner, QueueWatcher, QueuedCopy, Refused, ShareTerms};
+use flotte_cluster::handle::{
+    LaneId, QueueOwner, QueueWatcher, QueuedCopy, Refused, ShareMembership, ShareTerms,
+};
 use flotte_cluster::lease::expires_at_ms;
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::{Fate, ShareStrategy};
@@ -17,11 +19,10 @@ use flotte_mqtt::{ClientId, PacketId, QoS};
 use foldhash::quality::RandomState;
 use futures::future::BoxFuture;
 use hashbrown::HashMap;
-use parking_lot::Mutex;
 
 use crate::router::Router;
 use crate::router::access::allowed_qos;
-use crate::session::{Output, Session, ShareMember, now_ms};
+use crate::session::{Job, Output, Session, now_ms};
 
 /// The most messages assigned to one member at a time. The limit leaves messages for faster members.
 const WINDOW_MAX: u32 = 256;
@@ -35,13 +36,17 @@ pub(in crate::router) type Consumers =
 /// One member of one shared subscription.
 pub(in crate::router) struct ShareConsumer {
     me: Weak<ShareConsumer>,
-    router: Arc<Router>,
-    session: Weak<Session>,
-    member: Arc<ShareMember>,
+    pub(super) router: Arc<Router>,
+    pub(super) session: Weak<Session>,
+    pub(super) member: Arc<ShareMembership>,
     /// Set for a durable session, whose packet ids outlive the connection.
     ids: Option<IdBlock>,
     /// The client has unsubscribed, so nothing more is read.
     is_stopped: AtomicBool,
+    /// Other messages use the same window, so a QoS 2 message is accepted only when the client has room for it.
+    awaits_room: AtomicBool,
+    /// A task defers the messages that wait for room.
+    pub(super) is_watched: AtomicBool,
 }
 
 /// Why a member joins the queue.
@@ -59,6 +64,8 @@ struct Fetched {
     consumer: Arc<ShareConsumer>,
     lane: LaneId,
     number: u64,
+    /// When it was read. `None` if a previous connection may have sent it.
+    came_ms: Option<u64>,
     fate: AtomicI32,
 }
 
@@ -82,49 +89,58 @@ impl ShareConsumer {
         if is_stopped || session.is_ended() || output.version().is_none() {
             return;
         }
-        while let Some((lane, page)) = self.member.part.next() {
+        let mut has_offers = false;
+        while let Some((lane, page)) = self.member.next() {
             for copy in &page {
+                has_offers |=
+                    copy.qos == QoS::ExactlyOnce as u8 && self.awaits_room.load(Ordering::Acquire);
                 me.put(lane, copy, &session, rules.as_deref(), &mut output);
             }
             output.flush(now_ms(), leased);
         }
-        self.member.release(output.held_stored());
+        let (held, in_flight) = output.counts();
+        if has_offers || held > in_flight && output.is_at_receive_maximum() {
+            me.watch_unsent();
+        }
+        drop(output);
+        if has_offers {
+            self.router.feed(&session);
+        }
     }
 
     fn put(
         self: &Arc<Self>,
         lane: LaneId,
         copy: &QueuedCopy,
-        session: &Session,
+        session: &Arc<Session>,
         rules: Option<&Rules>,
         output: &mut Output,
     ) {
+        let job = || Job {
+            member: Arc::downgrade(&self.member),
+            lane,
+            number: copy.sequence,
+        };
         let Some(stored) = &copy.message else {
-            self.member.moved.lock().push_back((lane, copy.sequence));
-            return;
+            return self.router.handle_moved(session, job());
         };
         // A disk error stops the node, so it needs no handling here.
-        let Ok(message) = stored.message(|end| expires_at_ms(self.member.part.left_ms(lane, end)))
+        let Ok(message) = stored.message(|end| expires_at_ms(self.member.left_ms(lane, end)))
         else {
             return;
         };
-        let fetched = Arc::new(Fetched {
-            consumer: Arc::clone(self),
-            lane,
-            number: copy.sequence,
-            fate: AtomicI32::new(Fate::Handed.into()),
-        });
+        let settle = |fate: Fate| self.member.settle(lane, copy.sequence, fate);
         let Some(message) = message else {
-            return fetched.set_fate(Fate::Invalid);
+            return settle(Fate::Invalid);
         };
         let mut qos = QoS::try_from(copy.qos).unwrap_or(QoS::AtMostOnce);
         // The queue only offers QoS 2 to a durable member. The client gets the message from its session.
-        let is_offer = qos == QoS::ExactlyOnce && session.stored().is_some();
+        let offered_to = session.stored().filter(|_| qos == QoS::ExactlyOnce);
         if let Some(rules) = rules {
             match allowed_qos(rules, &self.router.notices, &message.topic, session, qos) {
                 Some(allowed) => qos = allowed,
-                None if self.member.part.may_refuse() => return fetched.set_fate(Fate::Refused),
-                None => return fetched.set_fate(Fate::Denied),
+                None if self.member.may_refuse() => return settle(Fate::Refused),
+                None => return settle(Fate::Denied),
             }
         }
         let sent = Borrowed {
@@ -134,11 +150,21 @@ impl ShareConsumer {
             subscription_ids: &copy.subscription_ids,
         };
         if output.is_too_large(sent, now_ms()) && self.router.has_exact_queues() {
-            return fetched.set_fate(Fate::TooLarge);
+            return settle(Fate::TooLarge);
         }
-        if is_offer {
-            return fetched.set_fate(Fate::Accepted);
+        if let Some(durable) = offered_to {
+            return match self.awaits_room.load(Ordering::Acquire) {
+                true => durable.with_jobs(|jobs| jobs.handle_offer(job(), now_ms())),
+                false => settle(Fate::Accepted),
+            };
         }
+        let fetched = Arc::new(Fetched {
+            consumer: Arc::clone(self),
+            lane,
+            number: copy.sequence,
+            came_ms: (!copy.is_repeated).then(now_ms),
+            fate: AtomicI32::new(Fate::Handed.into()),
+        });
         let delivery = Delivery {
             message,
             qos,
@@ -176,7 +202,7 @@ impl Fetched {
 
 impl SharedCopy for Fetched {
     fn filter(&self) -> &SubscriptionFilter {
-        self.consumer.member.part.filter()
+        self.consumer.member.filter()
     }
 
     fn guard(&self) -> Option<InflightGuard> {
@@ -196,19 +222,27 @@ impl SharedCopy for Fetched {
     }
 
     fn goes_back(&self) -> bool {
-        let is_backed = self.consumer.member.part.is_backed();
+        let is_backed = self.consumer.member.is_backed();
         if is_backed {
             self.set_fate(Fate::Returned);
         }
         is_backed
+    }
+
+    fn defer(&self, came_before_ms: u64) -> bool {
+        let is_due = self.came_ms.is_some_and(|came_ms| came_ms < came_before_ms);
+        if is_due {
+            self.set_fate(Fate::Deferred);
+        }
+        is_due
     }
 }
 
 impl Drop for Fetched {
     fn drop(&mut self) {
         let fate = Fate::try_from(self.fate.load(Ordering::Relaxed));
-        let part = &self.consumer.member.part;
-        part.settle(self.lane, self.number, fate.unwrap_or(Fate::Handed));
+        let member = &self.consumer.member;
+        member.settle(self.lane, self.number, fate.unwrap_or(Fate::Handed));
     }
 }
 
@@ -244,14 +278,16 @@ impl Router {
             subject.and_then(|who| rules.granted(&who, &filter.filter, options.qos))
                 != Some(Granted::Whole)
         });
+        let awaits_room =
+            self.share_window(session, &consumer, joining) && options.qos == QoS::ExactlyOnce;
         let owner = QueueOwner::Share(name.as_str());
         let limits = self.cluster().queue_limits(owner, self.queue);
-        Some(consumer.member.part.join(ShareTerms {
+        Some(consumer.member.join(ShareTerms {
             options,
             id,
             window: u32::from(window).min(limits.window).min(WINDOW_MAX),
             is_durable,
-            is_restricted: is_restricted || limits_packets,
+            is_restricted: is_restricted || limits_packets || awaits_room,
             is_known: joining == Joining::Continues,
             limits,
             strategy: strategy_of(self.strategy),
@@ -259,6 +295,44 @@ impl Router {
             // A live session numbers its messages by itself.
             ids: consumer.ids.map_or(u16::MAX.into(), IdBlock::ids),
         }))
+    }
+
+    /// Tells whether a joining member shares its window with other messages, and must therefore be offered QoS 2 messages.
+    fn share_window(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        consumer: &ShareConsumer,
+        joining: Joining,
+    ) -> bool {
+        let Some(stored) = session.stored().filter(|_| consumer.member.may_defer()) else {
+            return false;
+        };
+        let mut others = session.shares();
+        others.retain(|other| other != consumer.member.filter());
+        // A returning client may still have the jobs of its previous connection.
+        let may_have_jobs = || joining == Joining::Continues && !stored.session().is_empty_from(0);
+        if others.is_empty() && !may_have_jobs() {
+            return false;
+        }
+        stored.with_jobs(|jobs| jobs.handle_membership_changed());
+        consumer.awaits_room.store(true, Ordering::Release);
+        if joining == Joining::Subscribes {
+            // An earlier subscription may have joined as the only one.
+            let is_unaware = |one: Arc<ShareConsumer>| !one.awaits_room.load(Ordering::Acquire);
+            others.retain(|other| self.known_consumer(session, other).is_some_and(is_unaware));
+            self.join_shares(session, &others);
+        }
+        true
+    }
+
+    fn known_consumer(
+        &self,
+        session: &Arc<Session>,
+        filter: &SubscriptionFilter,
+    ) -> Option<Arc<ShareConsumer>> {
+        let consumers = self.consumers.lock();
+        let known = consumers.get(filter)?.get(&session.client);
+        known.filter(|known| known.is_of(session)).cloned()
     }
 
     /// The number of lanes that the queue has, or that a member with this window would create.
@@ -330,21 +404,19 @@ impl Router {
             return Some(Arc::clone(known));
         }
         let client = session.client.as_bytes();
-        let part = self.cluster().share_part(filter, client, session.epoch())?;
-        let moved = Mutex::default();
+        let member = self.cluster().share_part(filter, client, session.epoch())?;
         let consumer = Arc::new_cyclic(|me| ShareConsumer {
             me: Weak::clone(me),
             router: Arc::clone(self),
             session: Arc::downgrade(session),
-            member: Arc::new(ShareMember { part, moved }),
+            member: Arc::new(member),
             ids,
             is_stopped: AtomicBool::new(false),
+            awaits_room: AtomicBool::new(false),
+            is_watched: AtomicBool::new(false),
         });
         let watcher: Arc<dyn QueueWatcher> = Arc::clone(&consumer) as _;
-        consumer.member.part.watch(Arc::downgrade(&watcher));
-        if let Some(stored) = session.stored() {
-            stored.add_consumer(&consumer.member);
-        }
+        consumer.member.watch(Arc::downgrade(&watcher));
         let all = consumers.entry(filter.clone()).or_default();
         let previous = all.insert(session.client.clone(), Arc::clone(&consumer));
         drop(consumers);
@@ -354,14 +426,8 @@ impl Router {
 
     /// Reads the messages that the queue of a shared subscription has assigned to this member, without waiting for a notification.
     pub fn fetch_share(&self, session: &Arc<Session>, filter: &SubscriptionFilter) {
-        let consumers = self.consumers.lock();
-        let known = consumers
-            .get(filter)
-            .and_then(|all| all.get(&session.client));
-        let consumer = known.filter(|known| known.is_of(session)).cloned();
-        drop(consumers);
-        if let Some(consumer) = consumer {
-            consumer.member.part.look_again();
+        if let Some(consumer) = self.known_consumer(session, filter) {
+            consumer.member.look_again();
             consumer.fetch();
         }
     }
@@ -391,9 +457,10 @@ impl Router {
             // Only a member can return its unsent messages to their places. Later they would go to the end of the queue.
             stopped.is_stopped.store(true, Ordering::Release);
             self.leave_share(session, filter);
-            stopped.member.part.unsubscribe();
+            stopped.forget_offers(session);
+            stopped.member.unsubscribe();
         } else if !session.is_durable() {
-            stopped.member.part.is_last();
+            stopped.member.is_last();
         }
     }
 

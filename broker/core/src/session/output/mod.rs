@@ -2,6 +2,7 @@
 
 mod direct;
 mod noting;
+mod pacing;
 mod replaying;
 mod sharing;
 mod traffic;
@@ -191,6 +192,11 @@ impl Output {
         self.outbound.stored_done_end()
     }
 
+    /// See [`Outbound::blocking_stored`].
+    pub fn blocking_stored(&self, known_end: u64) -> Option<u64> {
+        self.outbound.blocking_stored(known_end)
+    }
+
     /// Counts the copies outside the main queue: acknowledged, and total. See [`Outbound::secondary_progress`].
     pub fn secondary_progress(&self) -> (u64, u64) {
         self.outbound.secondary_progress()
@@ -312,6 +318,11 @@ impl Output {
     /// Writes the buffer and further queued copies until the socket is full. Writes nothing unless `leased`, because another node
     /// may serve the client by now.
     pub fn flush(&mut self, now_ms: u64, leased: bool) {
+        self.write_all(now_ms, leased);
+        self.report_pace();
+    }
+
+    fn write_all(&mut self, now_ms: u64, leased: bool) {
         self.dirty = None;
         if self.blocked {
             return;

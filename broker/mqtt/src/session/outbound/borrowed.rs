@@ -26,11 +26,12 @@ impl Outbound {
             let is_next = self.stored.is_none() && self.queue.front().is_none();
             if !is_next
                 || self.is_full_for(bytes)
-                || !self.window_allows(IdRange::Ordinary, sequence)
+                || !self.window_allows()
+                || self.flight.is_id_taken(sequence)
             {
                 return None;
             }
-            let (_, id) = self.flight.assign_id(IdRange::Ordinary, sequence);
+            let id = self.flight.packet_id(sequence);
             let link = self.link.as_mut()?;
             link.write(copy, Some(id), Dup::First, 0, dst).ok()?;
             self.queue.skip_sequence();

@@ -44,13 +44,14 @@ impl Flight {
         self.ordinary.used() + self.shared.as_ref().map_or(0, |window| window.used())
     }
 
-    /// Whether a new copy would get a packet id that no copy in flight has [MQTT-2.2.1-4].
-    pub(super) fn has_id_for(&self, range: IdRange, sequence: u64) -> bool {
-        let shared = self.shared.as_ref();
-        match range {
-            IdRange::Ordinary => self.ordinary.has_id_for(sequence),
-            IdRange::Secondary => shared.is_none_or(|window| window.has_id_for(window.end())),
-        }
+    /// Whether a stored copy may be sent. Its id follows from its sequence, so the copies in flight must be near to it.
+    pub(super) fn has_id_for(&self, sequence: u64) -> bool {
+        self.ordinary.has_id_for(sequence)
+    }
+
+    /// Whether an ordinary copy in flight has the packet id of this sequence.
+    pub(super) fn is_id_taken(&self, sequence: u64) -> bool {
+        self.ordinary.is_id_taken(sequence)
     }
 
     pub(super) fn has_resends(&self) -> bool {
@@ -76,13 +77,18 @@ impl Flight {
             .filter(|window| window.has_resends())
     }
 
-    /// Returns the sequence and packet id for the first send of a copy.
-    pub(super) fn assign_id(&mut self, range: IdRange, sequence: u64) -> (u64, PacketId) {
-        if range == IdRange::Secondary {
-            let shared = self.shared();
-            return (shared.end(), shared.packet_id(shared.end()));
+    /// The packet id of an ordinary copy.
+    pub(super) fn packet_id(&self, sequence: u64) -> PacketId {
+        self.ordinary.packet_id(sequence)
+    }
+
+    /// Leaves out the `Secondary` sequences whose packet id is in use, by the window or by `is_taken`. Returns the next one.
+    pub(super) fn next_secondary(&mut self, is_taken: impl Fn(&Window) -> bool) -> (u64, PacketId) {
+        let shared = self.shared();
+        while shared.is_id_taken(shared.end()) || is_taken(shared) {
+            shared.skip();
         }
-        (sequence, self.ordinary.packet_id(sequence))
+        (shared.end(), shared.packet_id(shared.end()))
     }
 
     /// Records a copy that was sent for the first time.

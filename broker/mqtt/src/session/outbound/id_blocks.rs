@@ -105,29 +105,45 @@ impl IdBlock {
 }
 
 impl Outbound {
-    /// Whether no copy in flight has the id that this copy would get [MQTT-2.2.1-4].
+    /// Whether this copy can get an id that no copy in flight has [MQTT-2.2.1-4].
     pub(super) fn is_id_free(&self, waiting: &Waiting) -> bool {
+        if self.stores(waiting.range) {
+            return self.flight.has_id_for(waiting.sequence);
+        }
         let window = self.flight.secondary();
         let Some(window) = window.filter(|_| self.has_blocks(waiting.range)) else {
             return true;
         };
         match brought_id(&waiting.delivery) {
             Some(id) => holder_of(window, id).is_none(),
-            None => window
-                .first_undone()
-                .is_none_or(|first| window.end() - first < PLAIN_IDS),
+            None => (window.len() as u64) < PLAIN_IDS,
         }
     }
 
-    /// Returns the sequence of a copy that is sent for the first time, and the packet id that the client sees.
+    /// Returns the sequence of a copy that is sent for the first time, and the packet id that the client sees. Ids that are still
+    /// in use are left out, so a copy that is never acknowledged stops no other.
     pub(super) fn assign_id(&mut self, waiting: &Waiting) -> (u64, PacketId) {
-        let (sequence, id) = self.flight.assign_id(waiting.range, waiting.sequence);
-        if !self.has_blocks(waiting.range) {
-            return (sequence, id);
+        if waiting.range == IdRange::Ordinary {
+            let mut sequence = waiting.sequence;
+            while self.flight.is_id_taken(sequence) {
+                sequence += 1;
+                self.queue.raise_sequences();
+            }
+            return (sequence, self.flight.packet_id(sequence));
         }
-        let plain = PacketId::new(FIRST + (sequence % PLAIN_IDS) as u16);
-        let id = brought_id(&waiting.delivery).or(plain);
-        (sequence, id.expect("the range starts above 0"))
+        if !self.has_blocks(waiting.range) {
+            return self.flight.next_secondary(|_| false);
+        }
+        if let Some(id) = brought_id(&waiting.delivery) {
+            return (self.flight.next_secondary(|_| false).0, id);
+        }
+        let (sequence, _) = self.flight.next_secondary(|window| {
+            let has_wrapped = window
+                .first_undone()
+                .is_some_and(|first| window.end() - first >= PLAIN_IDS);
+            has_wrapped && plain_holder_of(window, plain_id(window.end())).is_some()
+        });
+        (sequence, plain_id(sequence))
     }
 
     /// The window and sequence of the copy in flight that the client knows by this id.
@@ -162,13 +178,19 @@ fn holder_of(window: &Window, id: PacketId) -> Option<u64> {
     Some(sequence)
 }
 
-/// The sequence of the copy in flight that has this id from below the blocks.
+/// The id of a copy that brings none.
+fn plain_id(sequence: u64) -> PacketId {
+    PacketId::new(FIRST + (sequence % PLAIN_IDS) as u16).expect("the range starts above 0")
+}
+
+/// The sequence of the copy in flight that has this id from below the blocks. Takes time linear in the window.
 fn plain_holder_of(window: &Window, id: PacketId) -> Option<u64> {
-    let (first, offset) = (window.first_undone()?, u64::from(id.value() - FIRST));
-    let sequence = first + (offset + PLAIN_IDS - first % PLAIN_IDS) % PLAIN_IDS;
-    let slot = window.slot(window.sequence_of(window.packet_id(sequence))?);
-    let has_other_id = matches!(slot, Slot::Published(copy) if brought_id(copy).is_some());
-    (!has_other_id).then_some(sequence)
+    let has_other_id =
+        |slot: &Slot| matches!(slot, Slot::Published(copy) if brought_id(copy).is_some());
+    let mut slots = window.slots();
+    let (sequence, _) =
+        slots.find(|(sequence, slot)| plain_id(*sequence) == id && !has_other_id(slot))?;
+    Some(*sequence)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::Outbound;
+use crate::packet::QoS;
 use crate::session::config::Overflow;
 use crate::session::message::Delivery;
 use crate::session::tally::{DropReason, Tally};
@@ -36,7 +37,7 @@ impl Outbound {
                 return self.is_empty();
             }
             let Some(oldest) = self.queue.pop_oldest(delivery.qos) else {
-                return self.is_empty();
+                return self.is_empty() || self.keeps_newest(delivery, bytes_max);
             };
             if oldest.message.is_expired(now_ms) {
                 tally.expired += 1;
@@ -45,6 +46,12 @@ impl Outbound {
             }
         }
         true
+    }
+
+    /// Whether a live queue that is full of sent copies takes one more. That copy has to wait, so the next one replaces it.
+    fn keeps_newest(&self, delivery: &Delivery, bytes_max: usize) -> bool {
+        let waits = delivery.qos > QoS::AtMostOnce && !self.window_allows();
+        waits && self.stored.is_none() && self.queue.len() == 0 && self.bytes() <= bytes_max
     }
 
     /// Whether the session is empty, or stays within a quarter of its limits with a copy of this size.

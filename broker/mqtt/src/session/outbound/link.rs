@@ -4,7 +4,6 @@
 use bytes::{Bytes, BytesMut};
 
 use super::alias::{Alias, AliasTable};
-use super::window::WINDOW_MAX;
 use crate::codec;
 use crate::packet::{Packet, PacketId, PubRel, PublishParts, QoS, Version};
 use crate::reason::ReasonCode;
@@ -60,15 +59,25 @@ pub struct Tail {
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) version: Version,
-    /// The socket is full, so no PUBLISH is written.
-    pub(super) congested: bool,
-    /// The maximum span of the sequences in flight.
+    /// A set of [`Flag`]s. An idle session has no space for more fields.
+    flags: u8,
+    /// How many copies may be in flight now.
     window: u16,
     pub(super) packet_bytes_max: u32,
     /// Set only if the client has topic aliases or a mountpoint.
     topics: Option<Box<Topics>>,
     /// A large payload that is being written. No PUBLISH is written until it is finished.
     pub(super) tail: Option<Box<Tail>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Flag {
+    /// The socket is full, so no PUBLISH is written.
+    Congested = 1,
+    /// The window is limited by `Outbound::set_pace`.
+    Paced = 2,
+    /// The caller wants to know when that window is full.
+    Watched = 4,
 }
 
 /// How topics are rewritten for a client.
@@ -80,7 +89,8 @@ struct Topics {
 }
 
 impl Link {
-    pub(super) fn new(peer: Peer, config: &OutboundConfig) -> Self {
+    /// `window_max` is the window of a client that sets no limit.
+    pub(super) fn new(peer: Peer, config: &OutboundConfig, window_max: u16) -> Self {
         let alias_max = peer.topic_alias_maximum.min(config.topic_alias_max);
         let has_aliases = peer.version == Version::V5 && alias_max > 0;
         let topics = Topics {
@@ -90,12 +100,9 @@ impl Link {
         let is_plain = topics.aliases.is_none() && topics.mountpoint.is_none();
         Self {
             version: peer.version,
-            congested: false,
+            flags: 0,
             // [MQTT-3.3.4-9], [MQTT-4.9.0-1]
-            window: peer
-                .receive_maximum
-                .min(config.inflight_max)
-                .clamp(1, WINDOW_MAX),
+            window: peer.receive_maximum.clamp(1, window_max),
             packet_bytes_max: peer
                 .max_packet_size
                 .unwrap_or(PACKET_BYTES_MAX)
@@ -109,13 +116,25 @@ impl Link {
         u64::from(self.window)
     }
 
+    pub(super) fn set_window(&mut self, window: u16) {
+        self.window = window;
+    }
+
+    pub(super) fn has(&self, flag: Flag) -> bool {
+        self.flags & flag as u8 != 0
+    }
+
+    pub(super) fn set(&mut self, flag: Flag, is_set: bool) {
+        self.flags = self.flags & !(flag as u8) | if is_set { flag as u8 } else { 0 };
+    }
+
     pub(super) fn limits_packets(&self) -> bool {
         self.packet_bytes_max < PACKET_BYTES_MAX
     }
 
     /// Whether a PUBLISH may be written.
     pub(super) fn is_open(&self) -> bool {
-        !self.congested && self.tail.is_none()
+        !self.has(Flag::Congested) && self.tail.is_none()
     }
 
     /// Whether a pre-encoded PUBLISH, with its full topic and no alias, can be sent unchanged.

@@ -11,6 +11,7 @@ mod large_payload;
 mod limits;
 pub(super) mod link;
 pub(super) mod outcome;
+mod pace;
 mod queue;
 mod shared;
 mod stored;
@@ -27,12 +28,12 @@ use super::tally::{DropReason, Tally};
 use crate::packet::{PacketId, QoS, Version};
 use crate::reason::ReasonCode;
 use flight::Flight;
-use link::{Dup, Link, Peer};
+use link::{Dup, Flag, Link, Peer};
 use outcome::{Enqueued, Outcome, Stage};
 use queue::{Queue, Waiting};
 use stored::StoredHalf;
+use window::Slot;
 pub use window::WINDOW_MAX;
-use window::{IdRange, Slot};
 
 /// The copies that are queued or in flight to a client.
 ///
@@ -119,7 +120,7 @@ impl Outbound {
     /// Starts a connection, replacing any previous connection. Resends all copies in flight in order, as PUBLISH with DUP or as
     /// PUBREL [MQTT-4.4.0-1]. Then sends waiting copies, as far as the window and buffer allow.
     pub fn connect(&mut self, peer: Peer, now_ms: u64, dst: &mut BytesMut) -> Tally {
-        self.link = Some(Link::new(peer, &self.config));
+        self.link = Some(Link::new(peer, &self.config, self.window_max()));
         self.flight.rewind();
         self.poll_send(now_ms, dst)
     }
@@ -191,14 +192,14 @@ impl Outbound {
     /// The socket is full: publishes are queued until it is writable again.
     pub fn handle_congested(&mut self) {
         if let Some(link) = &mut self.link {
-            link.congested = true;
+            link.set(Flag::Congested, true);
         }
     }
 
     /// The socket is writable again: sending resumes.
     pub fn handle_writable(&mut self, now_ms: u64, dst: &mut BytesMut) -> Tally {
         if let Some(link) = &mut self.link {
-            link.congested = false;
+            link.set(Flag::Congested, false);
         }
         self.poll_send(now_ms, dst)
     }
@@ -229,10 +230,12 @@ impl Outbound {
         self.flight.check_invariants();
         self.queue.check_invariants(self.flight.sent_end());
         let own = self.queued() - self.held_stored();
-        assert!(own <= self.config.queue_max_messages.max(1));
-        if let Some(link) = &self.link {
-            assert!(self.flight.used() <= link.window());
-        }
+        // The newest copy may wait beside a full window.
+        assert!(own <= self.config.queue_max_messages.max(self.flight.len() + 1));
+        assert!(
+            self.window()
+                .is_none_or(|window| self.flight.used() <= window.into())
+        );
     }
 
     fn enqueue_qos0(
@@ -271,7 +274,7 @@ impl Outbound {
         let range = self.range_of(&delivery);
         let mut waiting = self.queue.number(range, delivery);
         waiting.stage = stage;
-        let is_next = self.queue.front().is_none() && self.window_allows(range, waiting.sequence);
+        let is_next = self.queue.front().is_none() && self.window_allows();
         if is_next && self.has_capacity(dst) && self.is_id_free(&waiting) {
             return self.send_first(waiting, now_ms, dst, tally);
         }
@@ -379,16 +382,13 @@ impl Outbound {
 
     fn may_send_front(&self) -> bool {
         let front = self.queue.front();
-        front.is_some_and(|first| {
-            self.window_allows(first.range, first.sequence) && self.is_id_free(first)
-        })
+        front.is_some_and(|first| self.window_allows() && self.is_id_free(first))
     }
 
     /// Whether a copy may be sent for the first time [MQTT-4.9.0-2]. Pending resends must go first.
-    fn window_allows(&self, range: IdRange, sequence: u64) -> bool {
+    fn window_allows(&self) -> bool {
         let window = self.link.as_ref().map_or(0, Link::window);
-        let has_place = self.flight.used() < window && !self.flight.has_resends();
-        has_place && self.flight.has_id_for(range, sequence)
+        self.flight.used() < window && !self.flight.has_resends()
     }
 
     fn has_capacity(&self, dst: &BytesMut) -> bool {
@@ -747,20 +747,50 @@ mod tests {
     }
 
     #[test]
-    fn sending_waits_before_packet_ids_wrap_around_an_open_message() {
-        for (make, first) in [(copy as fn(&str, u8) -> Delivery, 1), (shared, 32_768)] {
+    fn packet_ids_wrap_around_an_open_message_and_skip_its_id() {
+        for (make, open) in [(copy as fn(&str, u8) -> Delivery, 1), (shared, 32_768)] {
             let mut bench = Bench::connected(OutboundConfig::default(), small_window(2));
-            bench.enqueue(make("open", 1));
-            for id in first + 1..first + WINDOW_MAX {
-                assert_eq!(bench.enqueue(make("x", 1)).outcome, Outcome::Sent);
-                assert_eq!(bench.puback(id).outcome, AckOutcome::Completed);
-                bench.dst.clear();
+            for payload in ["open", "x", "x"] {
+                bench.enqueue(make(payload, 1));
             }
-            assert_eq!(bench.enqueue(make("y", 1)).outcome, Outcome::Queued);
-            bench.puback(first);
-            let id = first + WINDOW_MAX;
-            assert_eq!(bench.written(), [format!("y/{id}")]);
+            let others = (open + 1..=open + WINDOW_MAX).cycle();
+            for id in others.take(70_000) {
+                assert_eq!(bench.written().last(), Some(&format!("x/{id}")));
+                assert_eq!(bench.puback(id).outcome, AckOutcome::Completed);
+                assert_eq!(bench.enqueue(make("x", 1)).outcome, Outcome::Queued);
+            }
+            assert_eq!(bench.puback(open).delivery.unwrap().message.payload, "open");
         }
+    }
+
+    #[test]
+    fn a_pace_limits_the_window_and_is_reported_once() {
+        let mut bench = Bench::connected(OutboundConfig::default(), V4);
+        assert!(bench.outbound.set_pace(2));
+        bench.outbound.watch_pace();
+        let reached = ["a", "b", "c"].map(|payload| {
+            bench.enqueue(copy(payload, 1));
+            bench.outbound.take_pace_reached()
+        });
+        assert_eq!(reached, [false, true, false]);
+        assert_eq!(bench.written(), ["a/1", "b/2"]);
+        assert_eq!(bench.outbound.window(), Some(1_024));
+        assert!(!bench.outbound.set_pace(u16::MAX) && bench.outbound.wants_write());
+    }
+
+    #[test]
+    fn a_queue_that_is_full_of_sent_messages_keeps_the_newest_one() {
+        let config = OutboundConfig {
+            queue_max_messages: 1,
+            ..Default::default()
+        };
+        let mut bench = Bench::connected(config, V4);
+        for payload in ["a", "b", "c"] {
+            bench.enqueue(copy(payload, 1));
+        }
+        assert_eq!(bench.written(), ["a/1"]);
+        bench.puback(1);
+        assert_eq!(bench.written(), ["c/3"]);
     }
 
     #[test]

@@ -128,6 +128,27 @@ impl Queue {
         self.next_sequence += 1;
     }
 
+    /// Raises the sequence numbers of all waiting and later copies by one. Only for a queue that is not stored.
+    pub(super) fn raise_sequences(&mut self) {
+        self.next_sequence += 1;
+        let waiting = self
+            .fifos
+            .get_mut()
+            .into_iter()
+            .flat_map(|fifos| &mut fifos.reliable);
+        waiting.for_each(|one| one.sequence += 1);
+    }
+
+    /// The waiting QoS 1 and 2 copies.
+    pub(super) fn reliable(&self) -> impl Iterator<Item = &Delivery> {
+        let waiting = self
+            .fifos
+            .get()
+            .into_iter()
+            .flat_map(|fifos| &fifos.reliable);
+        waiting.map(|one| &one.delivery)
+    }
+
     /// Gives an ordinary copy its sequence number.
     pub(super) fn number(&mut self, range: IdRange, delivery: Delivery) -> Waiting {
         let sequence = self.next_sequence;

@@ -1,8 +1,8 @@
 //! Shared subscriptions in the outbound half: readiness for one more copy, and handing copies back for other members.
 
 use super::Outbound;
-use super::link::Link;
-use crate::session::message::{Borrowed, Delivery, Readiness};
+use super::link::{Flag, Link};
+use crate::session::message::{Borrowed, Delivery, Readiness, SharedCopy};
 use crate::topic::SubscriptionFilter;
 
 impl Outbound {
@@ -25,13 +25,29 @@ impl Outbound {
     /// Removes the unsent copies of a shared subscription, in order. After unsubscribing, the client completes only the copies
     /// that were already sent [MQTT-3.10.4-3].
     pub fn take_unsent_shared(&mut self, filter: &SubscriptionFilter) -> Vec<Delivery> {
-        let is_of = |copy: &Delivery| copy.share.as_ref().is_some_and(|s| s.filter() == filter);
-        self.queue.extract(is_of)
+        self.take_unsent_shared_if(filter, |_| true)
     }
 
-    /// How many QoS 1 and 2 copies may be in flight. `None` while the client is offline.
-    pub fn window(&self) -> Option<u16> {
-        self.link.as_ref().map(|link| link.window() as u16)
+    /// Like `take_unsent_shared`, for the copies that `is_wanted` chooses. It is asked once for each.
+    pub fn take_unsent_shared_if(
+        &mut self,
+        filter: &SubscriptionFilter,
+        is_wanted: impl Fn(&dyn SharedCopy) -> bool,
+    ) -> Vec<Delivery> {
+        let is_taken = |share: &dyn SharedCopy| share.filter() == filter && is_wanted(share);
+        self.queue
+            .extract(|copy| copy.share.as_deref().is_some_and(is_taken))
+    }
+
+    /// Whether a QoS 1 or 2 copy of this shared subscription waits to be sent.
+    pub fn has_unsent_shared(&self, filter: &SubscriptionFilter) -> bool {
+        let mut shares = self.queue.reliable().filter_map(|copy| copy.share.as_ref());
+        shares.any(|share| share.filter() == filter)
+    }
+
+    /// A number that grows whenever a shared QoS 1 or 2 copy is sent.
+    pub fn shared_sent(&self) -> u64 {
+        self.flight.secondary_progress().1
     }
 
     /// Whether the connected client has set a maximum packet size.
@@ -52,7 +68,7 @@ impl Outbound {
         };
         if self.is_full_for(bytes) && !self.is_empty() {
             Readiness::Full
-        } else if link.congested {
+        } else if link.has(Flag::Congested) {
             Readiness::Blocked
         } else if self.flight.used() >= link.window() {
             Readiness::Waiting

@@ -8,7 +8,7 @@ use super::Outbound;
 use super::link::Dup;
 use super::outcome::{AckOutcome, Acked, Outcome, Settled, Stage};
 use super::queue::{Queue, Waiting};
-use super::window::{IdRange, Slot};
+use super::window::{IdRange, Slot, WINDOW_MAX};
 use crate::packet::QoS;
 use crate::reason::ReasonCode;
 use crate::session::message::Delivery;
@@ -89,6 +89,14 @@ impl Outbound {
     pub fn stored_done_end(&self) -> u64 {
         let first = self.flight.first_undone();
         first.unwrap_or_else(|| self.stored_sent_end())
+    }
+
+    /// The sequence of an open copy that may keep all later ones from being sent, because their packet ids would reach its own.
+    /// `known_end` is an end that the queue has reached.
+    pub fn blocking_stored(&self, known_end: u64) -> Option<u64> {
+        let (first, stored) = (self.flight.first_undone()?, self.stored.as_ref()?);
+        let is_spent = stored.next.max(known_end).saturating_sub(first) >= WINDOW_MAX.into();
+        (is_spent && stored.waiting == 0 && self.window_allows()).then_some(first)
     }
 
     /// Returns how many `Secondary` copies the client has acknowledged without gaps, and their total number.
@@ -208,7 +216,7 @@ impl Outbound {
         let (sequence, stage, qos) = (waiting.sequence, waiting.stage, waiting.delivery.qos);
         let is_begun = stage == Stage::Repeated && qos == QoS::ExactlyOnce;
         if stage == Stage::Received {
-            let (_, id) = self.flight.assign_id(IdRange::Ordinary, sequence);
+            let id = self.flight.packet_id(sequence);
             *tally += self.write_pubrel(id, ReasonCode::Success, dst);
             self.flight
                 .push(IdRange::Ordinary, sequence, Slot::Released);

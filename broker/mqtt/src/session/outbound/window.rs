@@ -9,8 +9,8 @@ use crate::session::message::Delivery;
 
 /// The number of packet ids per range: `Ordinary` uses 1..=32,767, `Secondary` uses 32,768..=65,534.
 const PACKET_IDS: u64 = 32_767;
-/// The maximum window, and the most sequences that the copies in flight may span. It is below the number of ids, so that an id
-/// maps to exactly one sequence. Replicated queues apply this bound, too, so a change needs a feature level.
+/// The maximum window, and the most sequences that the stored copies in flight may span. It is below the number of ids, so that
+/// a free id exists. Replicated queues apply this bound, too, so a change needs a feature level.
 pub const WINDOW_MAX: u16 = PACKET_IDS as u16 - 1;
 /// Slots kept allocated while nothing is in flight.
 const IDLE_SLOTS: usize = 8;
@@ -113,6 +113,24 @@ impl Window {
         first.is_none_or(|first| sequence - first < u64::from(WINDOW_MAX))
     }
 
+    /// Whether a copy in flight has the packet id of this later sequence.
+    pub(super) fn is_id_taken(&self, sequence: u64) -> bool {
+        let mut old = self
+            .slots()
+            .take_while(|(one, _)| one + PACKET_IDS <= sequence);
+        old.any(|(one, _)| (sequence - one).is_multiple_of(PACKET_IDS))
+    }
+
+    /// Leaves out the next sequence.
+    pub(super) fn skip(&mut self) {
+        self.end += 1;
+    }
+
+    /// The copies in flight with their sequences, in order.
+    pub(super) fn slots(&self) -> impl Iterator<Item = &(u64, Slot)> {
+        self.slots.get().into_iter().flatten()
+    }
+
     /// Marks all copies for resending on a new connection.
     pub(super) fn rewind(&mut self) {
         self.sent = 0;
@@ -157,6 +175,11 @@ impl Window {
             return None;
         }
         let first = self.first_undone()?;
+        if self.end - first > PACKET_IDS {
+            // The ids have wrapped around a copy that stays open.
+            let mut sequences = self.slots().map(|(sequence, _)| *sequence);
+            return sequences.find(|sequence| sequence % PACKET_IDS == offset);
+        }
         let sequence = first + (offset + PACKET_IDS - first % PACKET_IDS) % PACKET_IDS;
         self.place(sequence).map(|_| sequence)
     }
@@ -204,20 +227,18 @@ impl Window {
 
     /// The sequences and copies whose message is still held, in order.
     pub(super) fn published(&self) -> impl Iterator<Item = (u64, &Delivery)> {
-        let slots = self.slots.get().into_iter().flatten();
-        slots.filter_map(|(sequence, slot)| match slot {
+        self.slots().filter_map(|(sequence, slot)| match slot {
             Slot::Published(delivery) => Some((*sequence, delivery)),
             _ => None,
         })
     }
 
     pub(super) fn check_invariants(&self) {
-        let slots = || self.slots.get().into_iter().flatten();
-        let bytes: usize = slots().map(|(_, slot)| slot.bytes()).sum();
+        let bytes: usize = self.slots().map(|(_, slot)| slot.bytes()).sum();
         assert_eq!(self.bytes, bytes);
-        let sequences = || slots().map(|(sequence, _)| *sequence);
+        let sequences = || self.slots().map(|(sequence, _)| *sequence);
         assert!(sequences().is_sorted_by(|one, next| one < next));
-        assert!(sequences().all(|one| one < self.end && self.has_id_for(one)));
+        assert!(sequences().all(|one| one < self.end && !self.is_id_taken(one)));
         assert!(usize::from(self.sent) <= self.len());
     }
 

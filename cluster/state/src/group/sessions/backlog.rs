@@ -24,6 +24,26 @@ pub struct Backlog<'a> {
     /// Messages that the full queue has dropped.
     pub overflowed: u64,
     pub limits: QueueLimits,
+    /// The state time at which the oldest message arrived.
+    pub oldest_ms: Option<u64>,
+    /// Set if the session of an offline client ends with these messages.
+    pub expiry: Option<Expiry>,
+}
+
+/// The state times at which a client went offline, and at which its session ends.
+#[derive(Debug, Clone, Copy)]
+pub struct Expiry {
+    pub since_ms: u64,
+    pub due_ms: u64,
+}
+
+/// A queue that has ended with messages while nobody was connected to read it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EndedBacklog {
+    /// The client id, or `$share/NAME/FILTER`.
+    pub name: String,
+    pub is_shared: bool,
+    pub messages: u64,
 }
 
 impl<'a> Backlog<'a> {
@@ -37,6 +57,7 @@ impl<'a> Backlog<'a> {
             bytes: queue.bytes(),
             overflowed: queue.overflowed(),
             limits: *limits,
+            oldest_ms: queue.oldest_ms(),
             ..Self::default()
         }
     }

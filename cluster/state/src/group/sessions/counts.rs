@@ -122,7 +122,7 @@ impl Counts {
             Fate::Denied => self.drop(Dropped::Denied, 1),
             Fate::Handed => self.drop(Dropped::ShareMoved, 1),
             Fate::Abandoned => self.drop(Dropped::SessionEnd, 1),
-            Fate::Received | Fate::Returned | Fate::Refused | Fate::Accepted => {}
+            Fate::Received | Fate::Returned | Fate::Refused | Fate::Accepted | Fate::Deferred => {}
         }
     }
 

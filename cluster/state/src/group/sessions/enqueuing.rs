@@ -185,6 +185,7 @@ impl Sessions {
             copy,
             &room.narrow(session.limits, &session.queue),
             session.is_connected,
+            self.level,
             now_ms,
             &mut self.counts,
         );

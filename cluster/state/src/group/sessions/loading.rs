@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
     BackupCopy, BackupMessage, BackupQueued, BackupSession, BackupSubscription, Publication,
     QueueLimits, RestoreReply, Subscription,
@@ -147,7 +148,7 @@ fn append(
     match (message, last.map(|last| &last.message)) {
         // A queue holds a message once.
         (Some(new), Some(Some(last))) if Arc::ptr_eq(new, last) => return,
-        (Some(_), _) => drop(queue.push(copy, &UNLIMITED, false, 0, counts)),
+        (Some(_), _) => drop(queue.push(copy, &UNLIMITED, false, FeatureLevel::FIRST, 0, counts)),
         // A queue never begins with a settled copy.
         (None, None) if record.done => return,
         (None, _) => {

@@ -25,13 +25,14 @@ mod watch;
 
 use std::sync::Arc;
 
-pub use backlog::Backlog;
+pub use backlog::{Backlog, EndedBacklog, Expiry};
 use bytes::Bytes;
 pub use capture::{Captured, FrozenSessions, records_of};
 pub use counts::{Counts, Sums};
 pub use enqueuing::{Enqueued, To};
 pub use filters::Wanted;
 use filters::{Filters, Subscriber};
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 use flotte_proto::{QueueLimits, QueueSummary, SettledRun, StopRecord, Subscription};
 pub use message::Stored;
@@ -66,6 +67,8 @@ pub struct Sessions {
     pub(super) stops: Vec<StopRecord>,
     /// The limit of the entry that is being applied, or 0.
     pub(super) copies_max: u64,
+    /// The feature level of that entry.
+    pub(super) level: FeatureLevel,
     /// Files for the payloads of long queues. Their contents may differ between replicas.
     files: PayloadFiles,
     /// The backups that watch this replica. They are not part of the replicated state.
@@ -348,15 +351,13 @@ impl Sessions {
     /// Statistics of a session's queue and subscriptions.
     pub fn holds(&self, number: SessionNo) -> Option<QueueSummary> {
         let session = self.get(number)?;
-        let mut waiting = session.queue.copies().iter();
-        let oldest = waiting.find_map(|copy| copy.message.as_ref());
         Some(QueueSummary {
             subscriptions: session.subscriptions.len() as u64,
             messages: session.queue.len().into(),
             bytes: session.queue.bytes(),
             in_flight: session.queue.sent_len(),
             overflowed: session.queue.overflowed(),
-            oldest_ms: oldest.map_or(0, |message| message.since_ms()),
+            oldest_ms: session.queue.oldest_ms().unwrap_or(0),
         })
     }
 
@@ -445,6 +446,7 @@ impl Sessions {
             Apply {
                 counts,
                 now_ms,
+                level: self.level,
                 room,
                 news,
             },

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{Fate, Measure, Overflow, QueueLimits};
 use smallvec::SmallVec;
 
@@ -198,6 +199,7 @@ impl Queue {
         copy: Copy,
         limits: &QueueLimits,
         is_connected: bool,
+        level: FeatureLevel,
         now_ms: u64,
         counts: &mut Counts,
     ) -> bool {
@@ -207,7 +209,10 @@ impl Queue {
         };
         let protected_end = self.protected_end(limits, is_connected);
         let bytes = message.held_bytes();
-        if !self.free_capacity(bytes, limits, protected_end, now_ms, counts) {
+        let fits = self.free_capacity(bytes, limits, protected_end, now_ms, counts)
+            || level >= FeatureLevel::FLOWING_QUEUES
+                && self.keeps_newest(bytes, limits, protected_end);
+        if !fits {
             self.count_overflow(counts);
             return false;
         }
@@ -242,6 +247,13 @@ impl Queue {
         self.undone == 0 || !self.is_full_for(bytes, limits)
     }
 
+    /// Tells whether a queue that is full of sent copies takes one more. With "drop-old", the next message replaces that copy.
+    fn keeps_newest(&self, bytes: u64, limits: &QueueLimits, protected_end: u64) -> bool {
+        limits.overflow() == Overflow::DropOld
+            && self.end() >= protected_end
+            && self.bytes.max(bytes) <= limits.bytes
+    }
+
     pub fn count_overflow(&mut self, counts: &mut Counts) {
         counts.drop(Dropped::QueueFull, 1);
         self.overflowed = self.overflowed.saturating_add(1);
@@ -251,6 +263,16 @@ impl Queue {
     pub fn has_capacity(&self, bytes: u64, limits: &QueueLimits) -> bool {
         let is_short = self.undone < limits.messages.div_ceil(2);
         self.undone == 0 || is_short && !self.is_full_for(bytes, limits)
+    }
+
+    pub fn is_half_full(&self, limits: &QueueLimits) -> bool {
+        self.undone >= limits.messages.div_ceil(2) || self.bytes >= limits.bytes.div_ceil(2)
+    }
+
+    /// The state time at which the oldest message arrived.
+    pub fn oldest_ms(&self) -> Option<u64> {
+        let oldest = self.copies.iter().find_map(|copy| copy.message.as_ref());
+        oldest.map(|message| message.since_ms())
     }
 
     pub fn is_full_for(&self, bytes: u64, limits: &QueueLimits) -> bool {
@@ -469,6 +491,8 @@ mod tests {
 
     use super::*;
 
+    const LEVEL: FeatureLevel = FeatureLevel::FINISHED;
+
     fn copy(expiry_ms: Option<u64>) -> Copy {
         let message = Publication {
             expiry_ms,
@@ -494,7 +518,7 @@ mod tests {
         };
         let (mut queue, mut counts) = (Queue::default(), Counts::default());
         for _ in 0..SPAN_MAX + 9 {
-            queue.push(copy(None), &exact, true, 0, &mut counts);
+            queue.push(copy(None), &exact, true, LEVEL, 0, &mut counts);
         }
         queue.settle(1, 3, Fate::Delivered, &mut counts);
         assert_eq!(queue.window_end(&exact), 7);
@@ -508,6 +532,44 @@ mod tests {
     }
 
     #[test]
+    fn a_queue_that_is_full_of_sent_copies_keeps_the_newest_one() {
+        let size = bytes_of(&copy(None));
+        let kept = |messages, bytes, overflow: Overflow, is_connected, level| {
+            let limits = QueueLimits {
+                messages,
+                bytes,
+                overflow: overflow.into(),
+                window: 1,
+                ..QueueLimits::default()
+            };
+            let (mut queue, mut counts) = (Queue::default(), Counts::default());
+            for now_ms in 1..=4 {
+                let copy = Copy {
+                    message: Some(Arc::new(Stored::new(&Publication::default(), now_ms))),
+                    ..copy(None)
+                };
+                queue.push(copy, &limits, is_connected, level, now_ms, &mut counts);
+                queue.note_sent(1);
+            }
+            let messages = queue.copies().iter().flat_map(|copy| &copy.message);
+            Vec::from_iter(messages.map(|message| message.since_ms()))
+        };
+        for is_connected in [true, false] {
+            assert_eq!(
+                kept(1, u64::MAX / 2, Overflow::DropOld, is_connected, LEVEL),
+                [1, 4]
+            );
+            assert_eq!(
+                kept(9, size, Overflow::DropOld, is_connected, LEVEL),
+                [1, 4]
+            );
+            assert_eq!(kept(1, size, Overflow::DropNew, is_connected, LEVEL), [1]);
+            let before = FeatureLevel::EXACT_QUEUES;
+            assert_eq!(kept(1, size, Overflow::DropOld, is_connected, before), [1]);
+        }
+    }
+
+    #[test]
     fn a_queue_that_grows_quickly_is_scanned_for_expired_copies() {
         let limits = QueueLimits {
             messages: u32::MAX,
@@ -516,7 +578,7 @@ mod tests {
         };
         let (mut queue, mut counts) = (Queue::default(), Counts::default());
         for now_ms in 0..70_000 {
-            queue.push(copy(Some(10)), &limits, false, now_ms, &mut counts);
+            queue.push(copy(Some(10)), &limits, false, LEVEL, now_ms, &mut counts);
         }
         assert!(queue.may_hold_expired(70_000));
     }
@@ -532,7 +594,7 @@ mod tests {
         };
         let push = |queue: &mut Queue, copy, now_ms| {
             let mut counts = Counts::default();
-            assert!(queue.push(copy, &limits, false, now_ms, &mut counts));
+            assert!(queue.push(copy, &limits, false, LEVEL, now_ms, &mut counts));
             counts.record()
         };
         let mut queue = Queue::default();

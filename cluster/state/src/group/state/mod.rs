@@ -74,6 +74,8 @@ pub struct Effects {
     pub moves: bool,
     /// Shared subscriptions that have ended.
     pub ended_shares: Vec<Unwanted>,
+    /// For the log.
+    pub ended_backlogs: Vec<super::EndedBacklog>,
     /// The reason for each void batch. No version can apply such a batch, so it changed nothing.
     pub void: Vec<String>,
 }
@@ -133,7 +135,7 @@ impl GroupState {
         let level = entries::level_of(&entry);
         self.index = index;
         self.time_ms = self.time_ms.max(entry.time_ms);
-        self.sessions.copies_max = entry.copies_max;
+        (self.sessions.copies_max, self.sessions.level) = (entry.copies_max, level);
         self.retained.expire(self.time_ms, devices::EXPIRED_MAX);
         let mut reply = EntryReply::default();
         for batch in entry.batches {
@@ -334,6 +336,7 @@ impl GroupState {
         if let Some(home) = client.home.take() {
             self.leave_behind(home, id, epoch, effects);
         }
+        self.note_expiry(id, &client, effects);
         self.end_session(&mut client, effects);
         if client.will_after_s.is_none()
             && let Some(will) = client.will.take()

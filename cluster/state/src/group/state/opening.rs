@@ -51,6 +51,9 @@ impl GroupState {
         if let Some(mut old) = self.remove(&open.client) {
             // A connection of another user is not a reconnect, so it must not cancel a postponed will.
             old.will_after_s.take_if(|_| is_foreign);
+            if self.is_over(&old) && old.expiry_s > 0 {
+                self.note_expiry(&open.client, &old, effects);
+            }
             open.clean |= self.is_over(&old);
             self.take_over(from, &open, old, &mut client, &mut reply, effects);
         }

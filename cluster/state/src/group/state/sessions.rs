@@ -1,5 +1,7 @@
 //! Applies the commands that clients and publishers send for durable sessions.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
 use flotte_proto::{
@@ -8,16 +10,42 @@ use flotte_proto::{
     StorePublish, StorePublishReply, Subscribe, SubscribeReply,
 };
 
+use super::timers::end_due;
 use super::{Effects, GroupState};
 use crate::group::clients::Client;
 use crate::group::outbox::{Held, OutboxEntry};
-use crate::group::sessions::{BacklogSum, SessionNo, To, parse};
+use crate::group::sessions::{Backlog, BacklogSum, EndedBacklog, Expiry, SessionNo, To, parse};
 use crate::group::{QueueOwner, QueueRules};
 
 impl GroupState {
     /// What the queues of this replica hold.
     pub fn backlog(&self) -> BacklogSum {
         self.sessions.backlog(!self.gate.is_idle())
+    }
+
+    /// The queues of the sessions in these slots.
+    pub fn backlogs(&self, slots: Range<usize>) -> impl Iterator<Item = Backlog<'_>> {
+        self.sessions.backlogs(slots).map(|one| {
+            let is_left = !one.is_connected && one.messages > 0;
+            let client = is_left.then(|| self.clients.get(one.name)).flatten();
+            let times = client.and_then(|client| client.offline_since_ms.zip(end_due(client)));
+            let expiry = times.map(|(since_ms, due_ms)| Expiry { since_ms, due_ms });
+            Backlog { expiry, ..one }
+        })
+    }
+
+    /// Reports the messages of a session that has expired.
+    pub(super) fn note_expiry(&self, id: &[u8], client: &Client, effects: &mut Effects) {
+        let queue = client
+            .session
+            .and_then(|number| self.sessions.holds(number));
+        if let Some(messages @ 1..) = queue.map(|queue| queue.messages) {
+            effects.ended_backlogs.push(EndedBacklog {
+                name: String::from_utf8_lossy(id).into_owned(),
+                is_shared: false,
+                messages,
+            });
+        }
     }
 
     /// Ends the client's durable session, if it has one.

@@ -20,6 +20,7 @@ impl Effects {
     fn add(&mut self, news: News) {
         self.news.extend(news.members);
         self.moves |= news.moves;
+        self.ended_backlogs.extend(news.ended_backlog);
     }
 }
 

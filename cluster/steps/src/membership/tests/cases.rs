@@ -228,3 +228,26 @@ fn the_last_node_of_the_third_zone_may_not_leave() {
     cluster.settle_checking(Cluster::assert_safe);
     assert!(!cluster.meta.members().contains_key(&NodeId(4)));
 }
+
+#[test]
+fn an_outage_of_the_whole_cluster_does_not_count_towards_forgetting() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let mut cluster = Cluster::new("-----", 1, 5);
+    let forgotten = |cluster: &Cluster| {
+        let (status, down_after) = (cluster.status(GroupId::META), Duration::from_secs(2));
+        let (meta, now_ms) = (&cluster.meta, cluster.now_ms);
+        member_to_forget(NodeId(1), meta, &status, now_ms, down_after, Some(HOUR))
+    };
+    cluster.stop(5);
+    cluster.wait(2 * HOUR);
+    for id in 1..=4 {
+        cluster.start(id);
+        assert_eq!(forgotten(&cluster), None);
+    }
+    cluster.wait(HOUR / 2);
+    assert_eq!(forgotten(&cluster), None);
+    cluster.wait(HOUR / 2);
+    cluster.start(1);
+    cluster.wait(HOUR / 60);
+    assert_eq!(forgotten(&cluster), Some(NodeId(5)), "the others stayed up");
+}

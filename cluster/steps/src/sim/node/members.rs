@@ -214,7 +214,7 @@ impl Process {
         self.step_to(ctx, GroupId::META, term, &ready, &goal);
         let (meta, time) = (self.meta(), &self.replicas[&GroupId::META].time);
         let (now_ms, down_after) = (time.at_ms(ctx.instant(self.idx)), ctx.down_after(self.idx));
-        let gone = member_to_forget(meta, &status, now_ms, down_after, None);
+        let gone = member_to_forget(id_of(self.idx), meta, &status, now_ms, down_after, None);
         let moves = next_moves(id_of(self.idx), meta, now_ms, REPLACE_AFTER).into_iter();
         let moves = moves.map(|moved| Command::Place(moved.into()));
         let joins = self.newcomer(ctx).map(Command::Join).into_iter();

@@ -1,5 +1,5 @@
 //! The strategies that bind a message to one member of a shared subscription. With `WaitByTopic` and `WaitSticky`, a message waits
-//! until that member has capacity, and the messages for other members pass it.
+//! until that member has capacity, and the messages for other members pass it. See `stalls` for a member that has none for long.
 
 use flotte_proto::{Fate, Overflow, QueueLimits, ShareStrategy};
 
@@ -13,8 +13,6 @@ use super::tracks::TrackKey;
 const SLOTS: u32 = 4_096;
 /// The most messages that one round of assignments passes. The next command continues, or the leader's sweep.
 pub(super) const PASSES_MAX: usize = 16_384;
-/// The member of `WaitSticky` loses its place if it takes no message for this long, while another member could.
-pub(super) const STALL_MS: u64 = 10_000;
 
 impl Share {
     /// Tells whether messages wait for particular members.
@@ -137,18 +135,7 @@ impl Share {
         let may_pass = self.strategy == ShareStrategy::WaitByTopic
             && self.queue.sent_end() < self.queue.end()
             && self.members.iter().any(Member::has_capacity);
-        may_pass || self.stalled(now_ms).is_some()
-    }
-
-    /// The place of the member of `WaitSticky`, if it has held up the other members for too long.
-    pub fn stalled(&self, now_ms: u64) -> Option<usize> {
-        let is_late = self.strategy == ShareStrategy::WaitSticky
-            && now_ms >= self.assigned_ms + STALL_MS
-            && self.has_waiting()
-            && self.members.iter().any(Member::has_capacity);
-        is_late.then_some(())?;
-        let at = self.members.iter().position(|one| one.node.is_some())?;
-        (!self.members[at].has_capacity()).then_some(at)
+        may_pass || self.stalled(now_ms, false).is_some()
     }
 
     /// Makes a member the last choice of `WaitSticky`.
@@ -166,7 +153,10 @@ fn member_of_track(members: &[Member], strategy: ShareStrategy, key: &TrackKey) 
     });
     match strategy {
         ShareStrategy::WaitSticky => willing.next(),
-        _ => willing.max_by_key(|at| score(key.slot, &members[*at].client)),
+        _ => willing.max_by_key(|at| {
+            let member = &members[*at];
+            (!member.is_stalled, score(key.slot, &member.client))
+        }),
     }
 }
 

@@ -57,7 +57,9 @@ impl Share {
             while let Some((&number, &sequence)) = former.open.range(run.first..end).next() {
                 former.open.remove(&number);
                 match run.fate() {
-                    Fate::Returned => self.give_back(sequence, Fate::Denied, counts),
+                    Fate::Returned | Fate::Deferred => {
+                        self.give_back(sequence, Fate::Denied, counts)
+                    }
                     fate => self.done(sequence, fate, counts),
                 }
             }

@@ -1,7 +1,7 @@
 //! A member of a shared subscription and the messages assigned to it. Each member numbers its own messages, so its node can
 //! report the outcome of many messages as one range.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotte_cluster_base::id::NodeRef;
@@ -63,6 +63,12 @@ pub(super) struct Member {
     pub left_open: BTreeMap<u64, u64>,
     /// Messages below this number may have been sent on previous connections.
     pub repeated_end: u64,
+    /// The state time since which the member has had no capacity and has settled nothing. 0 if that is not timed: see `stalls`.
+    pub full_since_ms: u64,
+    /// The member's topics go to other members.
+    pub is_stalled: bool,
+    /// The keys of the pending moves to previous connections. Those messages may come back, so no later message passes them.
+    pub stray_moves: BTreeSet<u64>,
     /// The number that the next message gets.
     end: u64,
     /// The unsettled messages and their sizes, by number. Bounded by the window.
@@ -128,6 +134,9 @@ impl Member {
             terms,
             left_open: BTreeMap::new(),
             repeated_end: 0,
+            full_since_ms: 0,
+            is_stalled: false,
+            stray_moves: BTreeSet::new(),
             end: first,
             given: BTreeMap::new(),
             bytes: 0,
@@ -140,7 +149,8 @@ impl Member {
             0 => self.bytes < BYTES_MAX,
             _ => self.bytes < LANE_BYTES_MAX,
         };
-        self.node.is_some() && self.load() < self.terms.window.into() && has_room
+        let is_ready = self.node.is_some() && self.stray_moves.is_empty();
+        is_ready && self.load() < self.terms.window.into() && has_room
     }
 
     /// How many places of the window are used.
@@ -208,6 +218,7 @@ impl Member {
     pub fn settle(&mut self, number: u64) -> Option<Given> {
         let (given, bytes) = self.given.remove(&number)?;
         self.bytes -= bytes;
+        self.full_since_ms = 0;
         Some(given)
     }
 
@@ -253,6 +264,7 @@ impl Member {
     /// Marks the member as offline and returns its assigned messages with their numbers. The numbering does not restart.
     pub fn leave(&mut self) -> Vec<(u64, Given)> {
         (self.node, self.bytes) = (None, 0);
+        (self.full_since_ms, self.is_stalled) = (0, false);
         let given = std::mem::take(&mut self.given).into_iter();
         given.map(|(number, (given, _))| (number, given)).collect()
     }

@@ -15,6 +15,7 @@ mod moves;
 mod records;
 mod returned;
 mod share;
+mod stalls;
 #[cfg(test)]
 mod tests;
 mod tracks;
@@ -25,6 +26,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeRef};
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
     Addressee, Enqueue, GroupWants, JoinShare, JoinShareReply, LeaveShare, MovedCopy, OutboxKey,
     Publication, SettledRun, ShareLane, ShareStrategy, Wants,
@@ -37,7 +39,7 @@ use share::{SentEnd, Share, ShareContext};
 
 use super::counts::Counts;
 use super::queue::QueuedCopy;
-use super::{Backlog, Enqueued, PayloadFiles, Room};
+use super::{Backlog, EndedBacklog, Enqueued, PayloadFiles, Room};
 use crate::group::PageSize;
 use crate::outbox_keys::OutboxKeys;
 
@@ -63,6 +65,8 @@ pub struct News {
     pub moves: bool,
     /// The keys that an ended share had accepted.
     pub ended_keys: OutboxKeys,
+    /// Set if the share has ended with the session of an offline member, and still had messages.
+    pub ended_backlog: Option<EndedBacklog>,
 }
 
 /// An offline member of a share. The leader checks whether it is still subscribed.
@@ -95,6 +99,8 @@ pub struct Apply<'a> {
     pub counts: &'a mut Counts,
     /// State time.
     pub now_ms: u64,
+    /// The feature level of the log entry.
+    pub level: FeatureLevel,
     pub room: Room,
     /// Collects who must be notified.
     pub news: News,
@@ -119,6 +125,7 @@ impl Shares {
             moves: &mut self.moves,
             counts: apply.counts,
             now_ms: apply.now_ms,
+            level: apply.level,
             room: apply.room,
             news: &mut apply.news.members,
         };
@@ -174,7 +181,7 @@ impl Shares {
             let is_new_connection = share.members[at].epoch < join.epoch;
             if is_new_connection {
                 // The previous connection may still be open, and all of its assigned messages may have been sent.
-                share.leave(at, SentEnd::Unknown, context.counts);
+                share.leave(at, SentEnd::Unknown, context);
                 if join.resumes {
                     let member = &mut share.members[at];
                     member.resume(|sequence| {
@@ -207,22 +214,28 @@ impl Shares {
     /// Handles the end of a member's connection or subscription. Returns the share's name if the share ends too.
     pub fn leave(&mut self, leave: &LeaveShare, apply: &mut Apply<'_>) -> Option<Arc<str>> {
         let text = std::str::from_utf8(&leave.share).ok()?;
-        self.change(text, apply, |share, context| {
+        let was_offline = self.change(text, apply, |share, context| {
             share.release_former(&leave.client, context.counts);
             let at = share.place_of(&leave.client)?;
             if share.members[at].epoch != leave.epoch {
                 return None;
             }
+            let was_offline = share.members[at].node.is_none();
             share.keep_open(at, leave);
-            share.leave(at, SentEnd::of(leave), context.counts);
+            share.leave(at, SentEnd::of(leave), context);
             if leave.ended || !share.members[at].terms.is_durable {
                 share.remove(at, context.counts);
             }
-            Some(())
+            Some(was_offline)
         })??;
         let share = self.all.get(text)?;
         // Only the home group knows whether the share has members.
         (share.members.is_empty() && share.other_lane().is_none()).then_some(())?;
+        apply.news.ended_backlog = (was_offline && share.queue.len() > 0).then(|| EndedBacklog {
+            name: text.to_owned(),
+            is_shared: true,
+            messages: share.queue.len().into(),
+        });
         self.end(text, apply)
     }
 
@@ -284,7 +297,7 @@ impl Shares {
             };
             self.change(&one.share, apply, |share, context| {
                 if share.version == one.version {
-                    share.moved(&one, copy.taken, context);
+                    share.moved(copy, &one, context);
                 }
             });
         }

@@ -99,6 +99,8 @@ impl Shares {
             let open = member.left_open.iter();
             restored.left_open = open.map(|one| (one.number, one.sequence)).collect();
             restored.repeated_end = member.repeated_end;
+            (restored.full_since_ms, restored.is_stalled) = (member.full_since_ms, member.stalled);
+            restored.stray_moves.extend(member.stray_moves);
             for sequence in member.refused {
                 share.returned.refuse(sequence, &restored.client);
             }
@@ -198,6 +200,9 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
         refused,
         left_open: open.collect(),
         repeated_end: member.repeated_end,
+        full_since_ms: member.full_since_ms,
+        stalled: member.is_stalled,
+        stray_moves: member.stray_moves.iter().copied().collect(),
     }
 }
 

@@ -14,9 +14,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::QoS;
 use flotte_proto::{
-    Fate, LeaveShare, Overflow, Publication, QueueLimits, SettledRun, ShareLane, ShareStrategy,
+    Fate, LeaveShare, MovedCopy, Overflow, Publication, QueueLimits, SettledRun, ShareLane,
+    ShareStrategy,
 };
 use smallvec::SmallVec;
 
@@ -113,6 +115,7 @@ pub(super) struct ShareContext<'a> {
     pub counts: &'a mut Counts,
     /// State time.
     pub now_ms: u64,
+    pub level: FeatureLevel,
     pub room: Room,
     /// The watcher keys of members that have new messages.
     pub news: &'a mut Vec<Arc<[u8]>>,
@@ -159,9 +162,14 @@ impl Share {
         self.make_room_among_passed(bytes, limits, context);
         self.drop_refused(bytes, context);
         // Assigned messages stay. The others may be dropped to free space.
-        let is_in = self
-            .queue
-            .push(copy, &limits, false, context.now_ms, context.counts);
+        let is_in = self.queue.push(
+            copy,
+            &limits,
+            false,
+            context.level,
+            context.now_ms,
+            context.counts,
+        );
         self.deal(context);
         Enqueued {
             is_matched: true,
@@ -198,9 +206,14 @@ impl Share {
 
     /// Assigns waiting messages to members that have capacity.
     pub fn deal(&mut self, context: &mut ShareContext<'_>) {
-        if let Some(at) = self.stalled(context.now_ms) {
-            self.move_to_end(at);
+        self.review_members(context);
+        self.assign(context);
+        while self.pass_over_stalled(context) {
+            self.assign(context);
         }
+    }
+
+    fn assign(&mut self, context: &mut ShareContext<'_>) {
         let mut passes = 0;
         while self.has_waiting() && self.with_capacity().next().is_some() {
             let next = if self.has_affinity() {
@@ -305,6 +318,7 @@ impl Share {
 
     /// Records the outcomes that a member's node reports for assigned messages.
     pub fn settle(&mut self, at: usize, runs: &[SettledRun], context: &mut ShareContext<'_>) {
+        let mut is_busy = false;
         for run in runs {
             let end = run.first.saturating_add(run.count.into());
             let open = self.members[at].given(run.first).map(|(number, ..)| number);
@@ -328,6 +342,10 @@ impl Share {
                         // The member is about to leave. It gets no more messages unless it joins again.
                         self.members[at].terms.window = 0;
                     }
+                    Fate::Deferred => {
+                        self.returned.insert(sequence);
+                        is_busy = true;
+                    }
                     fate @ (Fate::Refused | Fate::TooLarge) => {
                         self.returned.refuse(sequence, &self.members[at].client);
                         let last = if fate == Fate::Refused {
@@ -340,6 +358,12 @@ impl Share {
                     fate => self.done(sequence, fate, context.counts),
                 }
             }
+        }
+        if is_busy {
+            // The other members choose first.
+            let window = std::mem::take(&mut self.members[at].terms.window);
+            self.assign(context);
+            self.members[at].terms.window = window;
         }
         self.deal(context);
     }
@@ -354,11 +378,16 @@ impl Share {
     }
 
     /// Handles the end of a member's connection or subscription. Its messages are released for other members, where allowed.
-    pub fn leave(&mut self, at: usize, sent_end: SentEnd, counts: &mut Counts) {
+    pub fn leave(&mut self, at: usize, sent_end: SentEnd, context: &mut ShareContext<'_>) {
+        let counts = &mut *context.counts;
         self.returned.handle_members_changed();
         for (number, given) in self.members[at].leave() {
-            if let Given::Offered(sequence) = given {
-                self.returned.insert(sequence);
+            match given {
+                Given::Offered(sequence) => drop(self.returned.insert(sequence)),
+                Given::Moving(key) if context.level >= FeatureLevel::FLOWING_QUEUES => {
+                    self.members[at].stray_moves.insert(key);
+                }
+                _ => {}
             }
             let Given::Here(sequence, qos) = given else {
                 continue;
@@ -393,22 +422,24 @@ impl Share {
         }
     }
 
-    /// Finishes a move. `is_taken` tells whether the chosen member's session accepted the message.
-    pub fn moved(&mut self, one: &Move, is_taken: bool, context: &mut ShareContext<'_>) {
-        match is_taken {
+    /// Finishes a move, whether the chosen member's session has taken the message or not.
+    pub fn moved(&mut self, outcome: &MovedCopy, one: &Move, context: &mut ShareContext<'_>) {
+        match outcome.taken {
             true => self.done(one.sequence, Fate::Handed, context.counts),
             false => self.give_back(one.sequence, Fate::Denied, context.counts),
         }
-        if let Some(at) = self.place_of(&one.client)
-            && self.members[at].epoch == one.epoch
-        {
-            if is_taken {
+        let place = self.place_of(&one.client);
+        if let Some(at) = place {
+            self.members[at].stray_moves.remove(&outcome.key);
+        }
+        if let Some(at) = place.filter(|at| self.members[*at].epoch == one.epoch) {
+            if outcome.taken {
                 self.members[at].note_moved(one.number);
                 context.news.push(Arc::clone(&self.members[at].watcher_key));
             } else {
                 // The member's session group knows that the connection has ended.
                 self.members[at].settle(one.number);
-                self.leave(at, SentEnd::Unknown, context.counts);
+                self.leave(at, SentEnd::Unknown, context);
             }
         }
         self.deal(context);
@@ -450,11 +481,6 @@ impl Share {
 
     /// Statistics of the queue and the members.
     pub fn holds(&self) -> ShareQueue {
-        let first = self
-            .queue
-            .copies()
-            .iter()
-            .find_map(|copy| copy.message.as_ref());
         let connected = self
             .members
             .iter()
@@ -470,7 +496,7 @@ impl Share {
             bytes: self.queue.bytes(),
             overflowed: self.queue.overflowed(),
             is_nearly_full: is_nearly_full(&self.queue, &self.limits),
-            oldest_ms: first.map(|message| message.since_ms()),
+            oldest_ms: self.queue.oldest_ms(),
             lane: self.lane,
         }
     }

@@ -1,7 +1,8 @@
 //! Slow and silent members, and long queues.
 
-use super::super::affinity::{PASSES_MAX, STALL_MS};
+use super::super::affinity::PASSES_MAX;
 use super::super::gaps::GAPS_MAX;
+use super::super::stalls::STALL_MS;
 use super::*;
 
 /// A join at feature level 8, to a queue without limits.
@@ -130,6 +131,7 @@ fn a_silent_member_does_not_stop_other_topics_in_a_full_queue() {
         ..terms(client, 1, 1, 1)
     };
     let mut bench = Bench::with(&[join("d1"), join("d2")]);
+    bench.level = Some(FeatureLevel::EXACT_QUEUES);
     bench.flood(&topic_of("d1"), 100);
     bench.publish_to(&topic_of("d2"), 1, &["other"]);
     assert_eq!(bench.held("d2", 1), ["other"]);
@@ -190,4 +192,79 @@ fn a_message_that_is_too_large_for_one_member_goes_to_another() {
     bench.settle(second, 1, 0, 1, Fate::TooLarge);
     let mut dropped = bench.counts.dropped();
     assert!(dropped.any(|(reason, count)| (reason.label(), count) == ("too_large", 1)));
+}
+
+#[test]
+fn the_topics_of_a_silent_member_go_to_another_until_it_acknowledges() {
+    let join = |client| exact(client, 1, ShareStrategy::WaitByTopic);
+    let (mut bench, topic) = (Bench::with(&[join("d1"), join("d2")]), topic_of("d1"));
+    bench.now_ms = 1;
+    bench.publish_to(&topic, 1, &["1", "2", "3", "4"]);
+    bench.now_ms += STALL_MS - 1;
+    bench.settle("d1", 1, 0, 1, Fate::Handed);
+    bench.now_ms += STALL_MS - 1;
+    assert!(!bench.sweep(), "a slow member keeps its topics");
+    bench.check_snapshot();
+    bench.now_ms += 1;
+    assert!(bench.sweep() && !bench.sweep());
+    assert_eq!([bench.held("d1", 1), bench.held("d2", 1)], [["2"], ["3"]]);
+    bench.check_snapshot();
+    bench.settle("d1", 1, 1, 1, Fate::Handed);
+    assert_eq!(bench.held("d1", 1), ["4"]);
+}
+
+#[test]
+fn a_silent_member_loses_its_place_before_the_queue_overflows() {
+    use ShareStrategy::{InTurn, LeastInflight, WaitByTopic, WaitSticky};
+    for strategy in [InTurn, LeastInflight, WaitByTopic, WaitSticky] {
+        for overflow in [Overflow::DropOld, Overflow::DropNew] {
+            let mut bench = Bench::with(&["d1", "d2"].map(|client| {
+                let mut join = exact(client, 2, strategy);
+                let limits = join.limits.as_mut().unwrap();
+                (limits.messages, limits.overflow) = (20, overflow.into());
+                join
+            }));
+            let topic = topic_of("d1");
+            for _ in 0..100 {
+                bench.publish_to(&topic, 1, &["job"]);
+                bench.settle("d2", 1, 0, u32::MAX, Fate::Handed);
+            }
+            let queue = &bench.shares.all[SHARE].queue;
+            let held = bench.numbers("d1").len() as u32;
+            assert_eq!((queue.len(), queue.overflowed()), (held, 0), "{strategy:?}");
+        }
+    }
+}
+
+#[test]
+fn a_deferred_message_goes_to_an_idle_member_or_else_back() {
+    for strategy in [ShareStrategy::InTurn, ShareStrategy::LeastInflight] {
+        let mut bench = Bench::with(&[exact("d1", 1, strategy)]);
+        bench.publish(1, &["1"]);
+        bench.settle("d1", 1, 0, 1, Fate::Deferred);
+        assert_eq!(bench.numbers("d1"), [1]);
+        bench.join(&exact("d2", 9, strategy));
+        bench.publish(1, &["2"]);
+        bench.settle("d1", 1, 1, 1, Fate::Deferred);
+        assert_eq!(bench.held("d2", 1), ["2", "1"]);
+    }
+}
+
+#[test]
+fn no_message_passes_the_moves_to_a_previous_connection() {
+    let join = |epoch| JoinShare {
+        epoch,
+        options: 2,
+        ..exact("d", 2, ShareStrategy::InTurn)
+    };
+    let mut bench = Bench::with(&[join(1)]);
+    bench.publish(2, &["1", "2", "3"]);
+    bench.join(&join(2));
+    bench.check_snapshot();
+    for key in [1, 2] {
+        bench.moved(key, false);
+    }
+    let moves = bench.moving().into_iter();
+    let payloads: Vec<_> = moves.map(|(_, one)| one.message.unwrap().payload).collect();
+    assert_eq!(payloads, ["1", "2"]);
 }

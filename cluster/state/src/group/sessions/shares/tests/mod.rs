@@ -23,6 +23,8 @@ struct Bench {
     news: News,
     index: u64,
     now_ms: u64,
+    /// `None` for the current level.
+    level: Option<FeatureLevel>,
 }
 
 /// A join by a client that takes `window` messages at a time. Clients whose id starts with `d` are durable.
@@ -62,6 +64,7 @@ impl Bench {
         let mut apply = Apply {
             counts: &mut self.counts,
             now_ms: self.now_ms,
+            level: self.level.unwrap_or(FeatureLevel::FINISHED),
             room: Room::default(),
             news: News::default(),
         };

@@ -1,0 +1,127 @@
+//! Keeps the messages of a durable shared queue from waiting at a busy member. A queue assigns as many as fit into the member's
+//! window, but the client's other subscriptions use that window too. The member therefore *defers* what it cannot be sent, and the
+//! queue then prefers an idle member.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use flotte_cluster::wire::Fate;
+use flotte_config::shared::Strategy;
+use flotte_mqtt::session::{DropReason, Tally};
+use flotte_otlp::{Outcome, Span};
+
+use super::queue::ShareConsumer;
+use crate::metrics;
+use crate::router::Router;
+use crate::session::{Job, Session, now_ms};
+
+/// How long a message may wait at a member.
+const WAIT_MS: u64 = 100;
+/// While all members are busy, a deferred message comes back. The pause before the next attempt doubles up to this.
+const PAUSE_MAX: Duration = Duration::from_millis(800);
+/// The pause after a session group has not answered.
+const RETRY_AFTER: Duration = Duration::from_millis(200);
+
+impl ShareConsumer {
+    /// Call with the output locked, when a message may have to wait for room in the client's window.
+    pub(super) fn watch_unsent(self: &Arc<Self>) {
+        // These strategies want a message to wait for its member.
+        let is_bound = matches!(
+            self.router.strategy,
+            Strategy::HashClient | Strategy::HashTopic | Strategy::Sticky
+        );
+        if is_bound || self.is_watched.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let me = Arc::downgrade(self);
+        self.router.spawn(|_| async move {
+            let mut pause = Duration::from_millis(WAIT_MS);
+            loop {
+                tokio::time::sleep(pause).await;
+                if !me.upgrade().is_some_and(|me| me.defer_unsent()) {
+                    return;
+                }
+                pause = PAUSE_MAX.min(2 * pause);
+            }
+        });
+    }
+
+    /// Defers the messages that have waited too long. Returns whether any had to wait.
+    fn defer_unsent(&self) -> bool {
+        let Some(session) = self.session.upgrade().filter(|one| !one.is_ended()) else {
+            return false;
+        };
+        let filter = self.member.filter();
+        let may_defer = self.member.may_defer() && self.router.has_several_members(filter);
+        let came_before_ms = if may_defer { now_ms() + 1 - WAIT_MS } else { 0 };
+        let mut output = session.output().lock();
+        let (mut had_any, mut deferred) = (output.has_unsent_shared(filter), Vec::new());
+        if had_any && may_defer && output.is_at_receive_maximum() {
+            deferred = output.take_unsent_shared_if(filter, |copy| copy.defer(came_before_ms));
+        }
+        self.retain_offers(&session, |job, came_ms| {
+            had_any = true;
+            if came_ms < came_before_ms {
+                job.settle(Fate::Deferred);
+            }
+            came_ms >= came_before_ms
+        });
+        self.is_watched.store(had_any, Ordering::Release);
+        metrics::count(&Tally::of_dropped(DropReason::ShareMoved, deferred.len()));
+        // Dropping a copy reports it. That must happen under the lock, before an UNSUBSCRIBE counts it as sent.
+        for copy in deferred {
+            Span::of(&copy.message).end(Outcome::Moved);
+        }
+        had_any
+    }
+
+    /// Call when the member leaves. The queue takes its offers back.
+    pub(super) fn forget_offers(&self, session: &Session) {
+        self.retain_offers(session, |_, _| false);
+        if let Some(stored) = session.stored() {
+            stored.with_jobs(|jobs| jobs.handle_membership_changed());
+        }
+    }
+
+    /// Asks `keep` about each offer of this member.
+    fn retain_offers(&self, session: &Session, mut keep: impl FnMut(&Job, u64) -> bool) {
+        let is_own = |job: &Job| job.member.as_ptr() == Arc::as_ptr(&self.member);
+        if let Some(stored) = session.stored() {
+            stored.with_jobs(|jobs| {
+                jobs.retain_offers(|job, came_ms| !is_own(job) || keep(job, came_ms))
+            });
+        }
+    }
+}
+
+impl Router {
+    /// Notes a QoS 2 message that has moved into a session. It keeps its place at the shared queue until the client has it.
+    pub(super) fn handle_moved(&self, session: &Arc<Session>, job: Job) {
+        let stored = session.stored();
+        if stored.is_some_and(|stored| stored.with_jobs(|jobs| jobs.handle_moved(job))) {
+            let session = Arc::downgrade(session);
+            self.spawn(|router| catch_up(router, session));
+        }
+    }
+}
+
+/// Waits until the session shows the moved messages. It is in another group than the queue, so its replica may lag.
+async fn catch_up(router: Arc<Router>, session: Weak<Session>) {
+    while let Some(session) = session.upgrade().filter(|one| !one.is_ended()) {
+        let Some(stored) = session.stored() else {
+            return;
+        };
+        let count = stored.with_jobs(|jobs| jobs.unseen());
+        if stored.catch_up_now().await.is_err() {
+            drop(session);
+            tokio::time::sleep(RETRY_AFTER).await;
+            continue;
+        }
+        let left = stored.with_jobs(|jobs| jobs.handle_seen(count));
+        router.feed(&session);
+        if left == 0 {
+            return;
+        }
+    }
+}

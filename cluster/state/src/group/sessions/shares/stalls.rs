@@ -1,0 +1,90 @@
+//! Takes its place from a member that holds up a shared subscription. That happens only while messages wait and another member is
+//! idle: after ten seconds without progress, or at once if the queue is half full. The member keeps the messages that it has.
+
+use flotte_cluster_base::level::FeatureLevel;
+use flotte_proto::ShareStrategy;
+
+use super::member::Member;
+use super::share::{Share, ShareContext};
+
+/// How long a member may make no progress.
+pub(super) const STALL_MS: u64 = 10_000;
+
+impl Share {
+    /// Runs before a round of assignments. A stalled member gets its topics back when half of its window is free, or
+    /// when it has capacity and all others hang.
+    pub fn review_members(&mut self, context: &ShareContext<'_>) {
+        if self.strategy == ShareStrategy::WaitSticky
+            && let Some(at) = self.stalled(context.now_ms, false)
+        {
+            self.move_to_end(at);
+        }
+        if !self.members.iter().any(|one| one.is_stalled) {
+            return;
+        }
+        let mut others = self
+            .members
+            .iter()
+            .filter(|one| one.node.is_some() && !one.is_stalled);
+        let do_others_hang = others.all(|one| hangs(one, context.now_ms));
+        for member in self.members.iter_mut().filter(|one| one.is_stalled) {
+            let has_recovered = 2 * member.load() <= member.terms.window.into();
+            if member.has_capacity() && (has_recovered || do_others_hang) {
+                member.is_stalled = false;
+                self.returned.handle_members_changed();
+            }
+        }
+    }
+
+    /// Runs after a round of assignments. Returns whether a member has lost its place, so that another round is due.
+    pub fn pass_over_stalled(&mut self, context: &ShareContext<'_>) -> bool {
+        if context.level < FeatureLevel::FLOWING_QUEUES || !self.has_affinity() {
+            return false;
+        }
+        for member in &mut self.members {
+            if !is_full(member) {
+                member.full_since_ms = 0;
+            } else if member.full_since_ms == 0 {
+                member.full_since_ms = context.now_ms;
+            }
+        }
+        let limits = context.room.narrow(self.limits, &self.queue);
+        let Some(at) = self.stalled(context.now_ms, self.queue.is_half_full(&limits)) else {
+            return false;
+        };
+        if self.strategy == ShareStrategy::WaitSticky {
+            self.move_to_end(at);
+        } else {
+            self.members[at].is_stalled = true;
+            self.returned.handle_members_changed();
+        }
+        true
+    }
+
+    /// The place of a member that has held up the others for too long.
+    pub fn stalled(&self, now_ms: u64, is_urgent: bool) -> Option<usize> {
+        let is_idle = |member: &Member| member.has_capacity() && !member.is_stalled;
+        let is_held_up =
+            self.has_affinity() && self.has_waiting() && self.members.iter().any(is_idle);
+        is_held_up.then_some(())?;
+        // A member that waits for stray moves must get those messages before later ones go elsewhere.
+        let is_pressed = |member: &Member| is_urgent && member.stray_moves.is_empty();
+        let mut members = self.members.iter();
+        if self.strategy == ShareStrategy::WaitSticky {
+            let at = members.position(|one| one.node.is_some())?;
+            let is_due = is_pressed(&self.members[at]) || now_ms >= self.assigned_ms + STALL_MS;
+            return (is_due && is_full(&self.members[at])).then_some(at);
+        }
+        members.position(|one| {
+            (is_pressed(one) || hangs(one, now_ms)) && is_full(one) && !one.is_stalled
+        })
+    }
+}
+
+fn hangs(member: &Member, now_ms: u64) -> bool {
+    member.full_since_ms != 0 && now_ms >= member.full_since_ms + STALL_MS
+}
+
+fn is_full(member: &Member) -> bool {
+    member.node.is_some() && !member.has_capacity()
+}
