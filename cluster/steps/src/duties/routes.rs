@@ -17,9 +17,10 @@ const LINGER_MS: u64 = 1_000;
 const UNWANTED_MAX: usize = 100_000;
 /// Filters per step. A step holds the locks of the group state and the meta state.
 const STEP: usize = 1_000;
-/// The minimum pause between comparisons. The pause is also at least `PAUSE_TIMES` the duration of the last comparison.
+/// The minimum pause between comparisons. It is also at least ten ticks for each step of the last comparison.
+/// Do not measure that comparison in state time, which jumps when a group begins, and after an outage.
 const PAUSE_MS: u64 = 5_000;
-const PAUSE_TIMES: u64 = 10;
+const PAUSE_PER_STEP_MS: u64 = 1_000;
 
 #[derive(Debug)]
 pub(super) struct RouteSync {
@@ -31,8 +32,8 @@ pub(super) struct RouteSync {
     /// Filters that lost their subscribers since the last step.
     came: Vec<Unwanted>,
     comparison: Comparison,
-    /// State time at which the comparison began.
-    began_ms: u64,
+    /// The steps of the present comparison.
+    steps: u64,
     /// Route proposals are in flight.
     sets: bool,
 }
@@ -56,7 +57,7 @@ impl RouteSync {
             unwanted: VecDeque::new(),
             came: Vec::new(),
             comparison: Comparison::Pause(0),
-            began_ms: 0,
+            steps: 0,
             sets: false,
         }
     }
@@ -112,10 +113,11 @@ impl RouteSync {
         set: &mut Vec<SetGroupRoute>,
     ) {
         let (group, devices) = (self.group, &self.devices);
+        self.steps += 1;
         self.comparison = match self.comparison {
             Comparison::Pause(until_ms) if now_ms < until_ms => return,
             Comparison::Pause(_) => {
-                self.began_ms = now_ms;
+                self.steps = 0;
                 Comparison::Wanted(0)
             }
             Comparison::Wanted(from) => {
@@ -131,8 +133,8 @@ impl RouteSync {
                 let next = routes.for_some_of_group(group, from, STEP, |filter, _| {
                     set.extend(difference(group, filter, state, routes, devices));
                 });
-                let took_ms = now_ms.saturating_sub(self.began_ms);
-                let pause = Comparison::Pause(now_ms + PAUSE_MS.max(PAUSE_TIMES * took_ms));
+                let pause =
+                    Comparison::Pause(now_ms + PAUSE_MS.max(PAUSE_PER_STEP_MS * self.steps));
                 next.map_or(pause, Comparison::Routed)
             }
         };

@@ -258,6 +258,16 @@ fn an_unwanted_route_is_withdrawn_unless_a_subscriber_returns() {
 }
 
 #[test]
+fn a_jump_of_the_time_during_a_comparison_does_not_delay_the_next() {
+    let mut rig = Rig::new();
+    rig.route(100);
+    rig.now_ms += 86_400_000;
+    rig.route(1_000);
+    rig.apply(vec![open("a", None), subscribe("a", 1, &["x"])]);
+    assert_eq!(rig.route(6_000), [("x".to_owned(), Wants::Reliable)]);
+}
+
+#[test]
 fn a_route_that_came_too_late_is_found_by_the_next_comparison() {
     let mut rig = Rig::new();
     rig.apply(vec![open("a", None), subscribe("a", 1, &["x"])]);
