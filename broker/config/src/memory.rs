@@ -51,9 +51,14 @@ fn lowest_limit(root: &Path) -> Result<Option<u64>, NoDescriptor> {
     let mut limits = vec![machine];
     let cgroups = read(&root.join("proc/self/cgroup"))?;
     let mounts = read(&root.join("proc/self/mountinfo"))?;
-    for (mount, own) in mounts.lines().filter_map(|line| own_cgroup(line, &cgroups)) {
+    for (mount, unnamed, own) in mounts.lines().filter_map(|line| own_cgroup(line, &cgroups)) {
+        let mount = root.join(mount.trim_start_matches('/'));
+        let own = match unnamed {
+            0 => own,
+            levels => find_below(&mount, Path::new(""), levels, &own)?.unwrap_or_default(),
+        };
         for cgroup in own.ancestors() {
-            let dir = root.join(mount.trim_start_matches('/')).join(cgroup);
+            let dir = mount.join(cgroup);
             // Version 2 stalls a process above `memory.high`. "max" is no number, and so no limit.
             for file in ["memory.max", "memory.high", "memory.limit_in_bytes"] {
                 limits.push(read(&dir.join(file))?.trim().parse().ok());
@@ -66,8 +71,33 @@ fn lowest_limit(root: &Path) -> Result<Option<u64>, NoDescriptor> {
     Ok(limits.into_iter().flatten().min())
 }
 
-/// If a line of `mountinfo` mounts memory cgroups, returns the mount point and the path of the process's cgroup below it.
-fn own_cgroup<'a>(line: &'a str, cgroups: &str) -> Option<(&'a str, PathBuf)> {
+/// Finds the cgroup of this process below `mount`. Its path is `from`, then `levels` unknown names, then `own`.
+fn find_below(
+    mount: &Path,
+    from: &Path,
+    levels: usize,
+    own: &Path,
+) -> Result<Option<PathBuf>, NoDescriptor> {
+    if levels == 0 {
+        let (path, pid) = (from.join(own), std::process::id().to_string());
+        let members = read(&mount.join(&path).join("cgroup.procs"))?;
+        return Ok(members.lines().any(|one| one == pid).then_some(path));
+    }
+    let entries = std::fs::read_dir(mount.join(from))
+        .into_iter()
+        .flatten()
+        .flatten();
+    for entry in entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+        if let Some(found) = find_below(mount, &from.join(entry.file_name()), levels - 1, own)? {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
+}
+
+/// If a line of `mountinfo` mounts memory cgroups, returns the mount point and the path of the process's cgroup below it. That
+/// path begins with a number of unknown names if the mount is above the cgroup namespace: its root is then `/..`.
+fn own_cgroup<'a>(line: &'a str, cgroups: &str) -> Option<(&'a str, usize, PathBuf)> {
     let (mount, filesystem) = line.split_once(" - ")?;
     let mut fields = mount.split(' ').skip(3);
     let (mounted, point) = (fields.next()?, fields.next()?);
@@ -82,10 +112,17 @@ fn own_cgroup<'a>(line: &'a str, cgroups: &str) -> Option<(&'a str, PathBuf)> {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         lists(controllers, controller).then_some(Path::new(path))
     })?;
+    let is_parent = |part: &Component<'_>| *part == Component::ParentDir;
+    let levels_up = |path: &Path| path.components().filter(is_parent).count();
+    if let Some(unnamed @ 1..) = levels_up(Path::new(mounted)).checked_sub(levels_up(own)) {
+        let names = own
+            .components()
+            .filter(|part| matches!(part, Component::Normal(_)));
+        return Some((point, unnamed, names.collect()));
+    }
     // A container may name its cgroup differently from the mount. The mount point is then its cgroup.
     let below = own.strip_prefix(mounted).unwrap_or(Path::new(""));
-    let is_outside = below.components().any(|part| part == Component::ParentDir);
-    (!is_outside).then(|| (point, below.to_owned()))
+    (levels_up(below) == 0).then(|| (point, 0, below.to_owned()))
 }
 
 /// The number after `key` at the start of a line.
@@ -156,6 +193,23 @@ mod tests {
         let (inside, outside) = ("0::/\n", "0::/../other\n");
         let of = |own| lowest(&[MEMINFO, V2, ("proc/self/cgroup", own), limit]);
         assert_eq!((of(inside), of(outside)), (Some(700), Some(1_024_000)));
+    }
+
+    #[test]
+    fn a_mount_above_the_cgroup_namespace_is_searched_for_this_process() {
+        let pid = format!("1\n{}\n", std::process::id());
+        let files = [
+            (
+                "proc/self/mountinfo",
+                "2 1 0:2 /../.. /cg rw - cgroup2 cgroup2 rw\n",
+            ),
+            ("proc/self/cgroup", "0::/c\n"),
+            ("cg/a/other/c/cgroup.procs", "1\n"),
+            ("cg/a/other/memory.max", "1\n"),
+            ("cg/a/own/c/cgroup.procs", &pid),
+            ("cg/a/own/memory.max", "400\n"),
+        ];
+        assert_eq!(lowest(&files), Some(400));
     }
 
     #[test]

@@ -58,6 +58,9 @@ impl FeatureLevel {
     /// Messages pass a member of a shared subscription that is stalled or busy. A full queue keeps its newest message.
     pub const FLOWING_QUEUES: FeatureLevel = FeatureLevel(9);
 
+    /// A retained message may grow a little, although the store is at its limit.
+    pub const GROWING_RETAINED: FeatureLevel = FeatureLevel(9);
+
     /// A durable shared subscription has a queue in each session group.
     pub const LANES: FeatureLevel = FeatureLevel(10);
 

@@ -59,7 +59,7 @@ pub enum LogKey {
     LinkRefused(NodeId),
     /// A recovered cluster and the cluster that it has replaced both run.
     Rival,
-    /// A retained message does not fit into the memory of the smallest member.
+    /// A retained message does not fit into the store.
     RetainedRoom,
     /// No replica of a group answers a read of its retained messages.
     SilentGroup(GroupId),

@@ -84,7 +84,8 @@ fn the_smallest_node_bounds_the_retained_messages_of_all() {
         reload(small, &file, &mark(4));
         wait_metric(large, ROOM, |room| room == MIB).await;
         assert!(retain(&mut client, 0, BYTES).await < 0x80);
-        assert_eq!(retain(&mut client, 0, BYTES + 1).await, QUOTA_EXCEEDED);
+        assert!(retain(&mut client, 0, BYTES + 1).await < 0x80);
+        assert_eq!(retain(&mut client, 0, 2 * BYTES).await, QUOTA_EXCEEDED);
         wait_metric(small, SHORT, |short| short == 1.0).await;
         let deleted = admin::delete(small.admin(), "/api/v1/retained?topic=r/1");
         assert_eq!(deleted.map(|(code, _)| code), Some(204));
@@ -95,6 +96,23 @@ fn the_smallest_node_bounds_the_retained_messages_of_all() {
         wait_metric(large, ROOM, |room| room > 8.0 * MIB).await;
         wait_metric(small, SHORT, |short| short == 0.0).await;
         assert!(retain(&mut client, stored, 600 << 10).await < 0x80);
+    });
+}
+
+#[test]
+fn a_store_at_its_limit_of_messages_says_so() {
+    let node = Launch::new("counted")
+        .env("FLOTTE_RETAINED__MAX_MESSAGES", 3)
+        .start();
+    block_on(async {
+        let mut client = Client::connect(node.mqtt(), Version::V5, connect("p")).await;
+        assert_eq!(fill(&mut client, 1, 9).await, 3);
+        let line = "`retained.max_messages` or `retained.max_bytes` is reached";
+        until(START_LIMIT, line, async || node.logged(line).then_some(())).await;
+        for command in ["status", "doctor"] {
+            let (said, _) = crate::common::ctl(node.admin(), &[command]);
+            assert!(said.contains("100% of `retained.max_messages`"), "{said}");
+        }
     });
 }
 

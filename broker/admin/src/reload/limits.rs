@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use flotte_config::Config;
+use flotte_config::{Capacity, Config, limit_warnings};
 use flotte_core::session::backlog_config;
 use flotte_core::state::Shared;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::Reloadable;
+use super::{Reloadable, Reloader};
 
 const LATE: &str = "some durable queues keep their limits for now. They get the new ones when this node is up, their group has a \
                     quorum, and all nodes run this version";
@@ -27,4 +27,11 @@ pub(super) fn part(shared: Arc<Shared>, current: Arc<Mutex<Config>>) -> Reloadab
             Ok(Vec::from_iter(is_late.then(|| LATE.to_owned())))
         }))
     })
+}
+
+impl Reloader {
+    /// The limits that cannot hold on a node with this capacity.
+    pub(crate) fn limit_warnings(&self, capacity: Capacity) -> Vec<String> {
+        limit_warnings(&self.limits.lock(), capacity)
+    }
 }

@@ -298,11 +298,6 @@ impl Reloader {
         self.log.set_level(level)
     }
 
-    /// The limits that cannot hold on a node with this capacity.
-    pub(crate) fn limit_warnings(&self, capacity: config::Capacity) -> Vec<String> {
-        config::limit_warnings(&self.limits.lock(), capacity)
-    }
-
     pub fn log_level(&self) -> Level {
         self.log.level()
     }

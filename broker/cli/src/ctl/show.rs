@@ -445,7 +445,10 @@ pub fn clients(clients: &[Client]) -> String {
 pub fn client(client: &Client) -> String {
     let mut table = Table::new(&["client", &client.client_id]);
     let mut fact = |name: &str, value: String| table.push(vec![name.to_owned(), value]);
-    fact("node", client.node.clone());
+    fact(
+        "node",
+        or_dash(Some(&*client.node).filter(|node| !node.is_empty())),
+    );
     fact("connected", yes_or_no(client.connected));
     fact("since", or_dash(client.connected_at.as_deref()));
     fact("address", or_dash(client.address.as_deref()));

@@ -35,8 +35,7 @@ section! {
         /// most a quarter of `backlog_memory` counts.
         queue_memory: Option<Size> = None, in 0..=1_099_511_627_776;
         /// The maximum memory of all durable queues on a node. Beyond it, the largest queues give way by their `overflow`. Unset:
-        /// half of `limits.memory_high_water` less 32 MiB, and at least 16 MiB. If `queue_memory` is the only limit of queues
-        /// that is set: at most twice that, plus 32 MiB.
+        /// half of `limits.memory_high_water` less 32 MiB, and at least 16 MiB.
         backlog_memory: Option<Size> = None, in 1_048_576..=1_099_511_627_776, reload Value;
         /// Like `backlog_memory`, for the size of all queued messages on a node. They take up to six times their size on disk.
         /// Unset: a sixth of the volume.
@@ -126,13 +125,7 @@ impl Config {
                 .saturating_sub(PROGRAM_BYTES)
                 .max(BACKLOG_MEMORY_MIN)
         });
-        // An operator who has sized the queues expects them to fill, and uses `queue_memory` only to move their payloads.
-        let is_sized = self.queue_max_messages.is_some()
-            || self.queue_max_bytes.is_some()
-            || !self.queue.is_empty();
-        let asked = self.queue_memory.filter(|_| !is_sized);
-        let asked = asked.map_or(u64::MAX, |size| 2 * size.value() + (32 << 20));
-        self.backlog_memory.map_or(of_node.min(asked), Size::value)
+        self.backlog_memory.map_or(of_node, Size::value)
     }
 
     /// The memory of durable queues above which payloads go into files.
@@ -159,8 +152,6 @@ mod tests {
         };
         assert_eq!(mib(&config), (168, 42));
         config.queue_memory = Some(Size::mib(16));
-        assert_eq!(mib(&config), (64, 16));
-        config.queue_max_messages = Some(1_000_000);
         assert_eq!(mib(&config), (168, 16));
         config.backlog_memory = Some(Size::mib(8));
         assert_eq!(mib(&config), (8, 2));

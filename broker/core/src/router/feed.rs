@@ -131,9 +131,9 @@ async fn watch_block(router: Arc<Router>, session: Weak<Session>, (open, next): 
             return router.feed(&session);
         }
         if !was_blocked_before || check >= REPEATED_CHECKS {
-            output
-                .signal()
-                .inspect(|signal| signal.raise(Wake::UNACKNOWLEDGED));
+            if let Some(signal) = output.signal() {
+                signal.raise(Wake::UNACKNOWLEDGED);
+            }
             return;
         }
     }

@@ -122,7 +122,7 @@ fn memory_of(retain: &Retain) -> u64 {
     })
 }
 
-/// Logs the refusal of a message of this `memory`, if the room is too small for it.
+/// Logs the refusal of a message of this `memory`.
 fn log_refusal(node: &Node, memory: u64) {
     let (used, room) = {
         let meta = node.meta.read();
@@ -131,9 +131,10 @@ fn log_refusal(node: &Node, memory: u64) {
             meta.retained_room(),
         )
     };
-    if let Some(room) = room.filter(|room| used + memory > room.bytes)
-        && let Some(times) = node.is_due(LogKey::RetainedRoom)
-    {
+    let Some(times) = node.is_due(LogKey::RetainedRoom) else {
+        return;
+    };
+    if let Some(room) = room.filter(|room| used + memory > room.bytes) {
         warn!(
             times,
             used,
@@ -141,6 +142,11 @@ fn log_refusal(node: &Node, memory: u64) {
             smallest = node.name_of(room.node),
             "retained messages are refused, because the smallest node has no memory for them: delete some, or give that node \
              more memory, or set its `limits.memory_high_water` or `retained.max_bytes`"
+        );
+    } else {
+        warn!(
+            times,
+            "retained messages are refused, because `retained.max_messages` or `retained.max_bytes` is reached: delete some, or raise the key"
         );
     }
 }

@@ -56,7 +56,7 @@ impl MetaState {
         let has_room = self.is_restoring() || self.lacking_room(&topic, memory).is_none();
         let is_within = self.only_replaces(&topic, begin.bytes)
             || self.retained.has_capacity(&topic, begin.bytes, limits);
-        Ok(has_room && is_within)
+        Ok(has_room && is_within || self.is_update(&topic, begin.bytes, limits))
     }
 
     pub(super) fn retain(&mut self, from: NodeRef, mut retain: Retain) -> Result<Bytes, String> {
@@ -118,11 +118,16 @@ impl MetaState {
         };
         let limits = limits.besides(self.assemblies.bytes());
         let retained = Retained::new(&message, self.index, self.time_ms);
-        let has_room = |retained: &Retained| self.lacking_room(topic, retained.memory()).is_none();
+        let is_update = retained
+            .as_ref()
+            .is_some_and(|one| self.is_update(topic, one.bytes(), limits));
+        let has_room = |retained: &Retained| {
+            is_update || self.lacking_room(topic, retained.memory()).is_none()
+        };
         let Some(retained) = retained.filter(has_room) else {
             return self.refuse_retained(topic, retain);
         };
-        if self.only_replaces(topic, retained.bytes()) {
+        if is_update || self.only_replaces(topic, retained.bytes()) {
             self.retained.insert(retained);
         } else if !self.retained.store(retained, limits) {
             return self.refuse_retained(topic, retain);

@@ -6,13 +6,15 @@ use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::topic::TopicName;
 
-use super::retained::Retained;
+use super::retained::{Retained, RetainedLimits};
 use super::state::MetaState;
 
 /// The header of a message, and its pointers in the trees and in a snapshot that is being written.
 const OVERHEAD_BYTES: u64 = 96;
 /// A shorter client id counts as this long. So a client with another id can replace a message by one of the same size.
 const PUBLISHER_BYTES_MIN: usize = 64;
+/// A message up to this size always replaces that of its topic. Such messages take at most three times the memory of empty ones.
+const SMALL_BYTES: u64 = 256;
 
 /// The memory of one message, given the size of its topic, properties and payload, and that of its publisher's id.
 /// Apply depends on this estimate, so a change needs a feature level.
@@ -54,6 +56,22 @@ impl MetaState {
         let is_enough = |former: &Retained| former.bytes() >= bytes;
         self.level >= FeatureLevel::EXACT_QUEUES
             && self.retained.tree().get(topic).is_some_and(is_enough)
+    }
+
+    /// Tells whether a message of this size is an ordinary update of its topic, which no limit stops. Otherwise a full store would
+    /// keep a stale state, or lose the topic. Only small messages may grow beyond twice a limit.
+    pub(super) fn is_update(&self, topic: &TopicName, bytes: u64, limits: RetainedLimits) -> bool {
+        let former = self.retained.tree().get(topic);
+        let Some(former) = former.filter(|_| self.level >= FeatureLevel::GROWING_RETAINED) else {
+            return false;
+        };
+        let growth = bytes.saturating_sub(former.bytes());
+        let fits_twice = |used: u64, max: u64| max == 0 || used.saturating_add(growth) / 2 <= max;
+        let room = self.retained_room().map_or(0, |room| room.bytes);
+        bytes <= SMALL_BYTES
+            || growth <= SMALL_BYTES.max(former.bytes() / 8)
+                && fits_twice(self.retained.memory() + self.assemblies.bytes(), room)
+                && fits_twice(self.retained.bytes(), limits.bytes_max)
     }
 
     pub(super) fn set_retained_room(&mut self, node: NodeId, bytes: u64) {

@@ -4,6 +4,7 @@
 use flotte_api::nodes::Sample;
 use flotte_cluster::backup;
 use flotte_cluster::handle::Status;
+use flotte_config::{Size, retained};
 use flotte_core::session::wall_ms;
 use flotte_mqtt::session::DropReason;
 
@@ -74,9 +75,30 @@ pub(crate) fn of_operation(context: &Context, status: &Status) -> Vec<String> {
             room >> 20
         ));
     }
+    problems.extend(retained_limits(&shared.config.retained, status.retained));
     let since_ms = wall_ms().saturating_sub(DROPS_FOR_S * 1_000);
     problems.extend(drops(&context.vitals.samples.after(since_ms)));
     problems
+}
+
+/// The limits of `[retained]` that are nearly reached by this number of messages and their bytes.
+fn retained_limits(
+    config: &retained::Config,
+    (messages, bytes): (usize, u64),
+) -> impl Iterator<Item = String> {
+    let limits = [
+        ("max_messages", messages as u64, Some(config.max_messages)),
+        ("max_bytes", bytes, config.max_bytes.map(Size::value)),
+    ];
+    limits.into_iter().filter_map(|(key, used, max)| {
+        let percent = used.saturating_mul(100).checked_div(max?)?;
+        (percent >= 90).then(|| {
+            format!(
+                "retained messages take {percent}% of `retained.{key}`, and new topics beyond it are not retained: delete some \
+                 with `flotte ctl retained delete`, or raise the key"
+            )
+        })
+    })
 }
 
 fn drops(samples: &[Sample]) -> impl Iterator<Item = String> {

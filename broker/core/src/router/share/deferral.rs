@@ -62,10 +62,11 @@ impl ShareConsumer {
         }
         self.retain_offers(&session, |job, came_ms| {
             had_any = true;
-            if came_ms < came_before_ms {
+            let is_due = came_ms < came_before_ms && job.lane.count == 0;
+            if is_due {
                 job.settle(Fate::Deferred);
             }
-            came_ms >= came_before_ms
+            !is_due
         });
         self.is_watched.store(had_any, Ordering::Release);
         metrics::count(&Tally::of_dropped(DropReason::ShareMoved, deferred.len()));

@@ -64,7 +64,7 @@ struct Fetched {
     consumer: Arc<ShareConsumer>,
     lane: LaneId,
     number: u64,
-    /// When it was read. `None` if a previous connection may have sent it.
+    /// When it was read. `None` if it must not be deferred: it may have been sent before, or it waits for another lane.
     came_ms: Option<u64>,
     fate: AtomicI32,
 }
@@ -162,7 +162,7 @@ impl ShareConsumer {
             consumer: Arc::clone(self),
             lane,
             number: copy.sequence,
-            came_ms: (!copy.is_repeated).then(now_ms),
+            came_ms: (!copy.is_repeated && lane.count == 0).then(now_ms),
             fate: AtomicI32::new(Fate::Handed.into()),
         });
         let delivery = Delivery {

@@ -322,30 +322,6 @@ impl GroupState {
         }
     }
 
-    fn end_due(&mut self, id: &Bytes, epoch: u64, effects: &mut Effects) {
-        let now = self.time_ms;
-        let due = |c: &Client| {
-            c.epoch == epoch && !c.is_connected() && end_due(c).is_some_and(|due| due <= now)
-        };
-        if !self.clients.get(id).is_some_and(due) {
-            return;
-        }
-        let Some(mut client) = self.remove(id) else {
-            return;
-        };
-        if let Some(home) = client.home.take() {
-            self.leave_behind(home, id, epoch, effects);
-        }
-        self.note_expiry(id, &client, effects);
-        self.end_session(&mut client, effects);
-        if client.will_after_s.is_none()
-            && let Some(will) = client.will.take()
-        {
-            self.fire(id.clone(), *will, None, effects);
-        }
-        self.keep(id.clone(), client);
-    }
-
     /// Removes a client, ends its session and fires its will. Returns `true` if a matching client existed.
     fn purge(&mut self, purge: &Purge, effects: &mut Effects) -> bool {
         let id = &purge.client;

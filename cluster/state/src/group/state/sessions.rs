@@ -10,8 +10,7 @@ use flotte_proto::{
     StorePublish, StorePublishReply, Subscribe, SubscribeReply,
 };
 
-use super::timers::end_due;
-use super::{Effects, GroupState};
+use super::{Effects, GroupState, end_due};
 use crate::group::clients::Client;
 use crate::group::outbox::{Held, OutboxEntry};
 use crate::group::sessions::{Backlog, BacklogSum, EndedBacklog, Expiry, SessionNo, To, parse};

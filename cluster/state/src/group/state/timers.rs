@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use flotte_proto::session_command::Command;
 
-use super::{GroupState, NEVER_S};
+use super::{Effects, GroupState, NEVER_S};
 use crate::group::clients::Client;
 use crate::group::wills::{could_return, will_due};
 
@@ -48,6 +48,31 @@ impl GroupState {
             }))
         });
         commands.take(limit).collect()
+    }
+
+    /// Ends a session if it has expired.
+    pub(super) fn end_due(&mut self, id: &Bytes, epoch: u64, effects: &mut Effects) {
+        let now = self.time_ms;
+        let due = |c: &Client| {
+            c.epoch == epoch && !c.is_connected() && end_due(c).is_some_and(|due| due <= now)
+        };
+        if !self.clients.get(id).is_some_and(due) {
+            return;
+        }
+        let Some(mut client) = self.remove(id) else {
+            return;
+        };
+        if let Some(home) = client.home.take() {
+            self.leave_behind(home, id, epoch, effects);
+        }
+        self.note_expiry(id, &client, effects);
+        self.end_session(&mut client, effects);
+        if client.will_after_s.is_none()
+            && let Some(will) = client.will.take()
+        {
+            self.fire(id.clone(), *will, None, effects);
+        }
+        self.keep(id.clone(), client);
     }
 }
 

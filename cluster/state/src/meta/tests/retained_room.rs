@@ -45,13 +45,34 @@ fn the_smallest_member_bounds_the_messages_even_while_it_is_down() {
 
 #[test]
 fn above_the_room_messages_can_be_replaced_and_deleted() {
-    let mut rig = with_room(FeatureLevel::KNOWN.number(), [2, 2, 2]);
+    let mut rig = with_room(FeatureLevel::EXACT_QUEUES.number(), [2, 2, 2]);
     say(&mut rig, "a", "123");
     say(&mut rig, "b", "123");
     rig.state.set_retained_room(NodeId(2), 1);
     let results = ["456", "4567", "4", ""].map(|payload| say(&mut rig, "a", payload));
     assert_eq!(results, [Stored, Quota, Stored, Deleted]);
     assert_eq!(rig.state.retained().memory(), retained_memory(4, 0));
+}
+
+#[test]
+fn a_stored_topic_follows_its_device_in_a_full_store() {
+    let mut rig = with_room(FeatureLevel::KNOWN.number(), [20, 20, 20]);
+    let grow = |rig: &mut Rig, bytes: usize| say(rig, "large", "x".repeat(bytes).leak());
+    say(&mut rig, "a", "9");
+    assert_eq!(grow(&mut rig, 2_600), Stored);
+    assert_eq!(say(&mut rig, "new", "1"), Quota);
+    assert_eq!(
+        [4_000, 2_900].map(|bytes| grow(&mut rig, bytes)),
+        [Quota, Stored]
+    );
+    let mut sizes = (3_000..9_000).step_by(100);
+    let refused = sizes.find(|bytes| grow(&mut rig, *bytes) == Quota);
+    assert!((5_000..6_000).contains(&refused.unwrap()), "{refused:?}");
+    rig.state.set_retained_room(NodeId(2), 1);
+    assert_eq!(
+        ["10", "offline"].map(|payload| say(&mut rig, "a", payload)),
+        [Stored; 2]
+    );
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod records;
 mod returned;
 mod share;
 mod stalls;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod tracks;
@@ -34,8 +35,8 @@ use flotte_proto::{
 pub use member::lane_window;
 use member::{Member, Terms, watcher_key};
 use moves::Moves;
-pub use share::ShareQueue;
 use share::{SentEnd, Share, ShareContext};
+pub use summary::ShareQueue;
 
 use super::counts::Counts;
 use super::queue::QueuedCopy;
