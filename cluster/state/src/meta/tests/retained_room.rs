@@ -59,7 +59,7 @@ fn a_stored_topic_follows_its_device_in_a_full_store() {
     let mut rig = with_room(FeatureLevel::KNOWN.number(), [20, 20, 20]);
     let grow = |rig: &mut Rig, bytes: usize| say(rig, "large", "x".repeat(bytes).leak());
     say(&mut rig, "a", "9");
-    assert_eq!(grow(&mut rig, 2_600), Stored);
+    assert_eq!(grow(&mut rig, 2_700), Stored);
     assert_eq!(say(&mut rig, "new", "1"), Quota);
     assert_eq!(
         [4_000, 2_900].map(|bytes| grow(&mut rig, bytes)),
