@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use flotte_admin as admin;
+use flotte_cluster::clients::budget::Memory;
 use flotte_cluster::handle::{
     AllEnqueued, Delivered, Kick, Load, Local, OutboxEntry, Shed, Unsettled, Wanted,
 };
@@ -128,6 +129,10 @@ impl Local for LocalClients {
     fn logins(&self, request: &LoginsRequest) -> LoginsResponse {
         let page = self.shared.get().map(|shared| shared.auth.logins(request));
         page.unwrap_or_default()
+    }
+
+    fn memory(&self) -> Option<Memory> {
+        self.shared.get()?.admission.memory()
     }
 
     fn load(&self, shed: Option<Shed>) -> Load {

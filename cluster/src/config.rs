@@ -10,6 +10,7 @@ use flotte_cluster_base::tls::Tls;
 pub use flotte_cluster_state::group::Usage;
 pub use flotte_cluster_state::meta::RetainedLimits;
 use flotte_cluster_steps::barrier::barrier_max;
+pub use flotte_cluster_steps::clients::budget::SetLimits;
 use flotte_proto::Endpoint;
 
 pub use crate::disk_space::DiskLimits;
@@ -79,10 +80,8 @@ pub struct Config {
 pub struct BacklogConfig {
     /// The first rule that matches a queue gives it its limits.
     pub rules: Vec<flotte_proto::QueueRule>,
-    /// The limit on the memory of all queues of this node together.
-    pub memory_bytes: u64,
-    /// The limit on their size. `None` means what fits on the volume.
-    pub disk_bytes: Option<u64>,
+    /// The limits on all queues of this node together. An unset one follows from what is free.
+    pub limits: SetLimits,
 }
 
 /// Limits on the data that session groups store for clients, connected or not.

@@ -8,6 +8,10 @@
 //! The reserve is for writes that free space: snapshots, purges, votes, and the few entries that a full node still accepts.
 
 use flotte_cluster_journal::JournalConfig;
+use flotte_cluster_state::group::BacklogSum;
+
+/// No replica is larger. The bound keeps a size from the network from overflowing the sums.
+const REPLICA_BYTES_MAX: u64 = 1 << 50;
 
 /// Limits on the disk usage of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,10 +64,17 @@ impl DiskLimits {
         let segment = self.journal.segment_bytes;
         if usage.free < 2 * segment {
             segment
-        } else if usage.free < self.reserve(usage) + self.journal_bytes.min(usage.total / 4) {
-            3 * segment + usage.live / 2
         } else {
-            self.journal_bytes + 2 * usage.live
+            let (short, long) = (
+                3 * segment + usage.live / 2,
+                self.journal_bytes + 2 * usage.live,
+            );
+            let spare = usage.free.saturating_sub(self.reserve(usage));
+            match spare < self.journal_bytes.min(usage.total / 4) {
+                true => short,
+                // A fast publisher writes on while the journal is shortened, so most of the space must stay free.
+                false => long.min(short.max((spare + usage.journal) / 4)),
+            }
         }
     }
 
@@ -78,6 +89,27 @@ impl DiskLimits {
     pub fn enough(&self, usage: &Usage) -> u64 {
         let reserve = self.reserve(usage);
         reserve + reserve / 4
+    }
+
+    /// The size of the backlogs that fit on the disk, if they are `held` now. On a nearly full disk they take five times their size:
+    /// in payload files, a snapshot, the reserve for the next snapshot, and the shortened journal.
+    pub fn backlog_bytes_max(&self, usage: &Usage, held: BacklogSum, payload_files: u64) -> u64 {
+        let own = usage.journal + usage.snapshots + usage.staged + payload_files;
+        let capacity = usage.free + own;
+        let fixed = (self.reserve_bytes / 2 * 3 + 4 * self.journal.segment_bytes).min(capacity / 2);
+        let other_data = usage.live.saturating_sub(held.disk_bytes);
+        (capacity - fixed).saturating_sub(2 * other_data) / 5
+    }
+
+    /// The bytes that the disk lacks for a new replica of this size; 0 if it fits and leaves the disk well clear of being full.
+    /// The replica takes its size twice, as a snapshot and as payload files. Its next snapshot may also raise the reserve.
+    pub fn lacking_for(&self, replica_bytes: u64, usage: &Usage) -> u64 {
+        let bytes = replica_bytes.min(REPLICA_BYTES_MAX);
+        let after = Usage {
+            largest: usage.largest.max(bytes),
+            ..*usage
+        };
+        (2 * bytes + self.enough(&after)).saturating_sub(usage.free + usage.staged)
     }
 }
 
@@ -147,6 +179,38 @@ mod tests {
     }
 
     #[test]
+    fn backlogs_get_a_fifth_of_the_space_that_other_files_leave() {
+        let limits = DiskLimits::default();
+        let empty =
+            |free| limits.backlog_bytes_max(&usage(free * MB), BacklogSum::default(), 0) / MB;
+        assert_eq!((empty(10_000), empty(300)), (1_968, 30));
+        let held = BacklogSum {
+            disk_bytes: 40 * MB,
+            ..BacklogSum::default()
+        };
+        let used = Usage {
+            journal: 60 * MB,
+            snapshots: 40 * MB,
+            live: 40 * MB,
+            ..usage(160 * MB)
+        };
+        assert_eq!(limits.backlog_bytes_max(&used, held, 40 * MB) / MB, 30);
+    }
+
+    #[test]
+    fn a_replica_that_fits_does_not_fill_the_disk() {
+        let limits = DiskLimits::default();
+        let lacking = |free| limits.lacking_for(100 * MB, &usage(free));
+        assert_eq!((lacking(110 * MB), lacking(405 * MB)), (295 * MB, 0));
+        let arrived = Usage {
+            largest: 100 * MB,
+            ..usage(205 * MB)
+        };
+        assert!(!DiskState::default().handle_usage(&arrived, &limits));
+        assert!(limits.lacking_for(u64::MAX, &arrived) > 0);
+    }
+
+    #[test]
     fn the_next_snapshot_has_room_beside_the_last_one() {
         let limits = DiskLimits::default();
         let live = Usage {
@@ -174,6 +238,6 @@ mod tests {
         };
         assert_eq!((at(5_000 * MB, 0), at(5_000 * MB, 500 * MB)), (128, 1_128));
         assert_eq!((at(100 * MB, 0), at(100 * MB, 500 * MB)), (48, 298));
-        assert_eq!(at(MB, 500 * MB), 16);
+        assert_eq!((at(400 * MB, 0), at(MB, 500 * MB)), (84, 16));
     }
 }

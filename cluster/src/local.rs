@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_state::group::OutboxEntry;
+use flotte_cluster_steps::clients::budget::Memory;
 use flotte_cluster_steps::link::{Delivered, Unsettled};
 use flotte_proto::{
     ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, OutboxKey,
@@ -35,6 +36,8 @@ pub trait Local: Send + Sync + 'static {
     fn logins(&self, request: &LoginsRequest) -> LoginsResponse;
     /// Returns the client counts. With `shed`, also starts to disconnect the surplus clients.
     fn load(&self, shed: Option<Shed>) -> Load;
+    /// Measures the memory of the process. `None` if it is not guarded.
+    fn memory(&self) -> Option<Memory>;
 }
 
 /// Tells whether an operation is still needed.

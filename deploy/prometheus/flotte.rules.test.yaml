@@ -313,7 +313,7 @@ tests:
           - exp_labels: {severity: warning, job: flotte}
             exp_annotations:
               summary: "A backlog of the Flotte cluster flotte will soon be full"
-              description: "At the present growth, a queue or the room for all backlogs is full in 29m 30s. `flotte ctl status` names the queue and the limit."
+              description: "At the present growth, a queue or all backlogs of a node reach their limit in 29m 30s. `flotte ctl status` names the queue and the limit."
               runbook_url: deploy/docs/monitoring.md#flottebacklogfillsup
       - {eval_time: 3m, alertname: FlotteBacklogFillsUp, exp_alerts: []}
 

@@ -233,7 +233,7 @@ groups:
           severity: warning
         annotations:
           summary: "A backlog of the Flotte cluster {{ $labels.job }} will soon be full"
-          description: "At the present growth, a queue or the room for all backlogs is full in {{ $value | humanizeDuration }}. `flotte ctl status` names the queue and the limit."
+          description: "At the present growth, a queue or all backlogs of a node reach their limit in {{ $value | humanizeDuration }}. `flotte ctl status` names the queue and the limit."
           runbook_url: deploy/docs/monitoring.md#flottebacklogfillsup
 
       - alert: FlotteBacklogExpires

@@ -2,30 +2,57 @@
 //! not count, because a node that swaps loses its lease.
 
 use std::path::{Component, Path, PathBuf};
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{LazyLock, PoisonError, RwLock};
 
 /// The address space that a 32-bit process can fill.
 const BYTES_MAX_32_BIT: u64 = 3 << 30;
 
-/// The last measurement, or 0 if the memory is unknown.
-static TOTAL: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(measure()));
+/// The last measurement.
+static FOUND: LazyLock<RwLock<Found>> =
+    LazyLock::new(|| RwLock::new(lowest_limit(Path::new("/")).unwrap_or_default()));
+
+/// The lowest limit, and the directory of its cgroup.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Found {
+    bytes: Option<u64>,
+    /// Only for version 2, which charges socket buffers to the same limit.
+    cgroup: Option<PathBuf>,
+}
+
+fn found() -> Found {
+    FOUND.read().unwrap_or_else(PoisonError::into_inner).clone()
+}
 
 /// The bytes that this process may use, as last measured.
 pub fn total() -> Option<u64> {
-    Some(TOTAL.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
+    Some(within_machine(found().bytes)).filter(|bytes| *bytes > 0)
+}
+
+/// The bytes that the machine can give to programs now, without swapping.
+pub fn available() -> Option<u64> {
+    let meminfo = read(Path::new("/proc/meminfo")).ok()?;
+    value_of(&meminfo, "MemAvailable:").map(|kib| kib.saturating_mul(1_024))
+}
+
+/// The bytes of socket buffers that count towards the limit.
+pub fn socket_bytes() -> u64 {
+    socket_bytes_of(&found())
+}
+
+fn socket_bytes_of(found: &Found) -> u64 {
+    let stat = found
+        .cgroup
+        .as_ref()
+        .and_then(|dir| read(&dir.join("memory.stat")).ok());
+    stat.and_then(|stat| value_of(&stat, "sock ")).unwrap_or(0)
 }
 
 /// Reads the limits again, because a running container can be resized.
 pub fn measure_again() {
     // Without a free file descriptor, the limit of the cgroup would seem to be gone.
-    if let Ok(bytes) = lowest_limit(Path::new("/")) {
-        TOTAL.store(within_machine(bytes), Ordering::Relaxed);
+    if let Ok(found) = lowest_limit(Path::new("/")) {
+        *FOUND.write().unwrap_or_else(PoisonError::into_inner) = found;
     }
-}
-
-fn measure() -> u64 {
-    within_machine(lowest_limit(Path::new("/")).unwrap_or(None))
 }
 
 /// Lowers a limit to the machine's memory. This needs no `/proc/meminfo`, which systemd's `ProcSubset=pid` hides.
@@ -44,11 +71,11 @@ fn within_machine(limit: Option<u64>) -> u64 {
 struct NoDescriptor;
 
 /// The lowest limit in the files below `root`.
-fn lowest_limit(root: &Path) -> Result<Option<u64>, NoDescriptor> {
+fn lowest_limit(root: &Path) -> Result<Found, NoDescriptor> {
     // LXC shows the limit of a container here.
     let meminfo = read(&root.join("proc/meminfo"))?;
     let machine = value_of(&meminfo, "MemTotal:").map(|kib| kib.saturating_mul(1_024));
-    let mut limits = vec![machine];
+    let mut limits = vec![(machine, None)];
     let cgroups = read(&root.join("proc/self/cgroup"))?;
     let mounts = read(&root.join("proc/self/mountinfo"))?;
     for (mount, unnamed, own) in mounts.lines().filter_map(|line| own_cgroup(line, &cgroups)) {
@@ -60,15 +87,19 @@ fn lowest_limit(root: &Path) -> Result<Option<u64>, NoDescriptor> {
         for cgroup in own.ancestors() {
             let dir = mount.join(cgroup);
             // Version 2 stalls a process above `memory.high`. "max" is no number, and so no limit.
-            for file in ["memory.max", "memory.high", "memory.limit_in_bytes"] {
-                limits.push(read(&dir.join(file))?.trim().parse().ok());
+            let limit = |file: &str| Ok(read(&dir.join(file))?.trim().parse().ok());
+            for file in ["memory.max", "memory.high"] {
+                limits.push((limit(file)?, Some(dir.clone())));
             }
+            limits.push((limit("memory.limit_in_bytes")?, None));
             // Version 1 also tells the limits of the ancestors that a container does not see.
             let stat = read(&dir.join("memory.stat"))?;
-            limits.push(value_of(&stat, "hierarchical_memory_limit"));
+            limits.push((value_of(&stat, "hierarchical_memory_limit"), None));
         }
     }
-    Ok(limits.into_iter().flatten().min())
+    let known = limits.into_iter().filter(|(bytes, _)| bytes.is_some());
+    let (bytes, cgroup) = known.min_by_key(|(bytes, _)| *bytes).unwrap_or_default();
+    Ok(Found { bytes, cgroup })
 }
 
 /// Finds the cgroup of this process below `mount`. Its path is `from`, then `levels` unknown names, then `own`.
@@ -155,13 +186,31 @@ mod tests {
     );
 
     fn lowest(files: &[(&str, &str)]) -> Option<u64> {
+        with_sockets(files).0
+    }
+
+    fn with_sockets(files: &[(&str, &str)]) -> (Option<u64>, u64) {
         let root = tempfile::tempdir().unwrap();
         for (path, text) in files {
             let path = root.path().join(path);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        lowest_limit(root.path()).unwrap()
+        let found = lowest_limit(root.path()).unwrap();
+        (found.bytes, socket_bytes_of(&found))
+    }
+
+    #[test]
+    fn socket_buffers_count_only_towards_the_limit_of_a_cgroup() {
+        let files = [
+            MEMINFO,
+            V2,
+            ("proc/self/cgroup", "0::/a\n"),
+            ("cg/a/memory.stat", "anon 1\nsock_throttled 2\nsock 300\n"),
+            ("cg/a/memory.max", "900\n"),
+        ];
+        assert_eq!(with_sockets(&files), (Some(900), 300));
+        assert_eq!(with_sockets(&files[..4]), (Some(1_024_000), 0));
     }
 
     #[test]

@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 pub use pipe::Pipe;
 pub use proxy::skip_proxy_header;
 use rustls::pki_types::UnixTime;
-pub use stream::{Accepted, Stream};
+pub use stream::{Accepted, Stream, limit_unsent};
 pub use tls::{
     CertificateSummary, ClientTls, Loaded, NodeTls, Session, Tls, TlsError, authorities,
 };
@@ -176,6 +176,16 @@ impl Socket {
     /// Waits until the socket is writable.
     pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.stream.poll_write_ready(cx)
+    }
+
+    /// Limits the bytes that a TCP socket takes and cannot send yet. `None` restores the system's limit.
+    pub fn limit_unsent(&self, bytes: Option<u32>) {
+        self.stream.limit_unsent(bytes);
+    }
+
+    /// Asks the kernel whether a TCP socket holds too much to count as writable.
+    pub fn is_congested(&self) -> bool {
+        self.stream.is_congested()
     }
 
     /// The identity in the peer's certificate. Available once the first data has been read.

@@ -6,6 +6,7 @@ use std::net::Shutdown;
 use std::task::{Context, Poll};
 
 use bytes::BufMut;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
@@ -28,6 +29,14 @@ pub enum Stream {
     Tcp(TcpStream),
     Unix(UnixStream),
     Pipe(Pipe),
+}
+
+/// Like [`Socket::limit_unsent`](crate::Socket::limit_unsent). The connections of a listening socket inherit its limit.
+pub fn limit_unsent(socket: &socket2::Socket, bytes: Option<u32>) {
+    // The connection works without the limit.
+    if let Err(error) = socket.set_tcp_notsent_lowat(bytes.unwrap_or(0)) {
+        tracing::debug!(%error, "no TCP_NOTSENT_LOWAT");
+    }
 }
 
 impl Stream {
@@ -116,6 +125,22 @@ impl Stream {
             Stream::Unix(stream) => stream.poll_write_ready(cx),
             Stream::Pipe(pipe) => pipe.poll_write_ready(cx).map(Ok),
         }
+    }
+
+    /// Limits the bytes that a TCP socket takes and cannot send yet. `None` restores the system's limit.
+    pub fn limit_unsent(&self, bytes: Option<u32>) {
+        if let Stream::Tcp(stream) = self {
+            limit_unsent(&SockRef::from(stream), bytes);
+        }
+    }
+
+    /// Asks the kernel whether a TCP socket holds too much to count as writable.
+    pub fn is_congested(&self) -> bool {
+        let Stream::Tcp(stream) = self else {
+            return false;
+        };
+        let mut asked = [PollFd::new(stream, PollFlags::OUT)];
+        poll(&mut asked, Some(&Timespec::default())) == Ok(0)
     }
 
     /// The peer's address, for display.

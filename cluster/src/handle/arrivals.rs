@@ -111,6 +111,24 @@ impl Cluster {
         }
     }
 
+    /// Tells whether messages may wait for a client that resumes its session. In doubt they do.
+    pub async fn has_backlog(&self, client: &Bytes) -> bool {
+        let Some(life) = self.node.life() else {
+            return true;
+        };
+        let (group, remote) = (life.group_of(client), &self.node.remote);
+        let machine = self.node.machine_of(group);
+        if let Some(machine) = machine.filter(|_| life.has_caught_up(group)) {
+            return machine.read().has_backlog(client);
+        }
+        if !remote.shares_calls() {
+            return true;
+        }
+        let answer = remote.ask_replica(group, 0, Ask::Client(client.clone()));
+        let answer = timeout(EPOCH_WITHIN, answer).await.ok().flatten();
+        answer.is_none_or(|answer| answer.has_backlog)
+    }
+
     /// The highest epoch of a group that this node has seen.
     pub(super) fn last_epoch(&self, group: GroupId) -> u64 {
         let heard = self.node.remote.of(group).known.lock().last_epoch;

@@ -8,7 +8,7 @@ use super::Cluster;
 /// How many queues are read under one lock. The replica cannot apply entries meanwhile.
 const BATCH: usize = 1_024;
 
-/// What all backlogs use on this node, and their limits. The largest queues give way when either use reaches its limit.
+/// What all backlogs use on this node, and their limits. The largest queues drop messages when either use reaches its limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BacklogRoom {
     pub memory_bytes: u64,
@@ -31,7 +31,7 @@ pub struct GroupCopies {
 impl Cluster {
     /// This node's room for backlogs. Cheap.
     pub fn backlog_room(&self) -> BacklogRoom {
-        let (held, room) = (self.node.backlog(), self.node.backlog_room());
+        let (held, room) = (self.node.backlog(), self.node.backlogs.room());
         BacklogRoom {
             memory_bytes: held.memory_bytes,
             memory_max: room.memory_bytes,

@@ -1,9 +1,13 @@
-//! This node's limits on durable queues, as they are in force. A reload changes them.
+//! This node's limits on durable queues, as they are in force. A reload and each measurement change them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{BacklogSum, QueueOwner, QueueRules};
-use flotte_cluster_steps::clients::backlogs::Limits;
+use flotte_cluster_steps::clients::backlogs::{Limits, copies_max};
+use flotte_cluster_steps::clients::budget::{Budget, Reading};
 use flotte_proto::{QueueLimits, QueueRule};
 use parking_lot::RwLock;
 use tokio::sync::watch;
@@ -11,8 +15,6 @@ use tokio::sync::watch;
 use super::node::Node;
 use crate::config::BacklogConfig;
 
-/// Queued messages take up to this many times their size on disk: in the journal, two snapshots and the payload files.
-const DISK_FACTOR: u64 = 6;
 /// The limit of a queue without one, while nodes below feature level 8 cannot limit their backlogs.
 const LEGACY_MESSAGES_MAX: u32 = 10_000;
 
@@ -26,11 +28,22 @@ pub struct Backlogs {
 
 struct Current {
     rules: QueueRules,
-    memory_bytes: u64,
-    disk_bytes: Option<u64>,
-    /// What a start or a restore has loaded stays, also above the limits. This follows the backlogs down from there, until
-    /// they are within the limits. `None` during the loading.
-    loaded: Option<BacklogSum>,
+    budget: Budget,
+    /// The local replicas at the last measurement.
+    replicas: BTreeMap<GroupId, Measured>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Measured {
+    held: BacklogSum,
+    /// The replica votes, has caught up, and restores no backup. So only new messages make it grow.
+    is_settled: bool,
+}
+
+impl Current {
+    fn is_settled(&self, group: GroupId) -> bool {
+        self.replicas.get(&group).is_some_and(|one| one.is_settled)
+    }
 }
 
 impl Backlogs {
@@ -38,9 +51,8 @@ impl Backlogs {
         Self {
             current: RwLock::new(Current {
                 rules: QueueRules::new(&config.rules),
-                memory_bytes: config.memory_bytes,
-                disk_bytes: config.disk_bytes,
-                loaded: None,
+                budget: Budget::new(config.limits),
+                replicas: BTreeMap::new(),
             }),
             rules: watch::Sender::new((1, config.rules.clone())),
             spread: watch::Sender::new(0),
@@ -50,19 +62,7 @@ impl Backlogs {
     /// Replaces the limits. Returns the version of the rules.
     pub fn set(&self, config: BacklogConfig) -> u64 {
         let mut current = self.current.write();
-        // Only a lower limit cuts what was loaded.
-        let has_less_memory = config.memory_bytes < current.memory_bytes;
-        let has_less_disk =
-            config.disk_bytes.unwrap_or(u64::MAX) < current.disk_bytes.unwrap_or(u64::MAX);
-        if let Some(loaded) = &mut current.loaded {
-            if has_less_memory {
-                loaded.memory_bytes = 0;
-            }
-            if has_less_disk {
-                loaded.disk_bytes = 0;
-            }
-        }
-        (current.memory_bytes, current.disk_bytes) = (config.memory_bytes, config.disk_bytes);
+        current.budget.handle_set(config.limits);
         current.rules = QueueRules::new(&config.rules);
         // Unchanged rules count again too, because another node may have applied others since.
         self.rules
@@ -74,19 +74,25 @@ impl Backlogs {
         self.rules.subscribe()
     }
 
-    /// Lifts the limits until the next `finish_loading`.
-    pub fn begin_loading(&self) {
-        self.current.write().loaded = None;
+    /// Call when the node comes Up. What its replicas have missed meanwhile counts as loaded.
+    pub fn unsettle(&self) {
+        let replicas = &mut self.current.write().replicas;
+        replicas.values_mut().for_each(|one| one.is_settled = false);
     }
 
-    /// Notes what the backlogs hold, now that nothing is being loaded.
-    pub fn finish_loading(&self, held: BacklogSum) {
-        let loaded = &mut self.current.write().loaded;
-        let loaded = loaded.get_or_insert(held);
-        // The margin is wider than a cut. Otherwise each cut would lower the limit, and cause the next.
-        let lower = |loaded: &mut u64, held: u64| *loaded = (held + held / 8).min(*loaded);
-        lower(&mut loaded.memory_bytes, held.memory_bytes);
-        lower(&mut loaded.disk_bytes, held.disk_bytes);
+    /// Tells whether only new messages made the local replica grow at the last measurement.
+    pub fn is_settled(&self, group: GroupId) -> bool {
+        self.current.read().is_settled(group)
+    }
+
+    /// The limits that are set or that follow from the machine.
+    pub fn room(&self) -> Limits {
+        self.current.read().budget.room()
+    }
+
+    /// The limits beyond which queues drop messages.
+    pub fn limits(&self) -> Limits {
+        self.current.read().budget.limits()
     }
 }
 
@@ -97,35 +103,71 @@ impl Node {
         groups.values().map(|one| one.machine.backlog()).sum()
     }
 
-    /// The limits that are set or that follow from the machine.
-    pub fn backlog_room(&self) -> Limits {
-        let current = self.backlogs.current.read();
-        let of_volume = match self.disk.usage().total {
-            0 => u64::MAX,
-            total => total / DISK_FACTOR,
-        };
-        Limits {
-            memory_bytes: current.memory_bytes,
-            disk_bytes: current.disk_bytes.unwrap_or(of_volume),
+    /// Measures the backlogs, the memory and the disk, and derives the limits. Returns what the replicas hold together.
+    pub fn measure_backlogs(&self, caught_up: &BTreeSet<GroupId>) -> BacklogSum {
+        let (mut replicas, mut replicated_bytes) = (BTreeMap::new(), 0);
+        let groups = self.groups.read().clone();
+        for (&id, replica) in &groups {
+            // Read the backlog last: it then includes all that a settled replica has loaded.
+            let voters = replica.group.status().voters;
+            let held = replica.machine.backlog();
+            let is_settled =
+                voters.contains(&self.id) && caught_up.contains(&id) && !held.is_restoring;
+            replicas.insert(id, Measured { held, is_settled });
+            if voters.len() > 1 {
+                replicated_bytes = held.memory_bytes.max(replicated_bytes);
+            }
         }
-    }
-
-    /// The limits beyond which queues give way.
-    pub fn backlog_limits(&self) -> Limits {
-        let loaded = self.backlogs.current.read().loaded;
-        loaded.map_or(Limits::NONE, |loaded| self.backlog_room().fitting(loaded))
+        let held: BacklogSum = replicas.values().map(|one| one.held).sum();
+        let (memory, usage) = (self.local.memory(), self.disk.usage());
+        let payload_files = groups
+            .values()
+            .map(|one| one.machine.payload_file_bytes())
+            .sum();
+        let fitting = self
+            .config
+            .disk
+            .backlog_bytes_max(&usage, held, payload_files);
+        let mut current = self.backlogs.current.write();
+        let grown = replicas.iter().filter_map(|(id, now)| {
+            let before = current.replicas.get(id).copied().unwrap_or_default();
+            let is_loading = !before.is_settled || !now.is_settled;
+            is_loading.then(|| now.held.beyond(before.held))
+        });
+        let reading = Reading {
+            held,
+            loaded: grown.reduce(|all, one| [all, one].into_iter().sum()),
+            replicated_bytes,
+            memory,
+            disk_bytes: (usage.total > 0).then_some(fitting),
+            is_disk_full: self.disk.is_full(),
+        };
+        current.budget.handle_reading(&reading, Instant::now());
+        current.replicas = replicas;
+        held
     }
 
     /// How many copies a group that this node leads may hold now; 0 for no limit.
     pub fn copies_max(&self, group: GroupId) -> u64 {
-        let (limits, held) = (self.backlog_limits(), self.backlog());
-        let groups = self.groups.read();
-        let replica = groups
+        let (groups, current) = (self.groups.read(), self.backlogs.current.read());
+        let burst_bytes = current.budget.burst_bytes();
+        let Some(replica) = groups
             .get(&group)
-            .filter(|_| limits.memory_bytes < u64::MAX);
-        replica.map_or(0, |one| {
-            limits.copies_max(one.machine.backlog(), held, groups.len())
-        })
+            .filter(|_| current.is_settled(group) && burst_bytes < u64::MAX)
+        else {
+            return 0;
+        };
+        // What a replica has loaded since the measurement is no burst.
+        let held = current.replicas.iter().map(|(id, before)| {
+            let now = groups.get(id).filter(|_| before.is_settled);
+            now.map_or(before.held, |now| now.machine.backlog())
+        });
+        copies_max(
+            burst_bytes,
+            replica.machine.backlog(),
+            held.sum(),
+            groups.len(),
+        )
     }
 
     /// Returns `limits` with the sizes and the policy that this node's rules give to a queue.
@@ -139,33 +181,5 @@ impl Node {
         // A full queue needs copies beyond the window that it can drop.
         limits.window = limits.window.min(limits.messages / 2).max(1);
         limits
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_reload_cuts_what_was_loaded_only_if_it_lowers_that_limit() {
-        let config = |memory_bytes, disk_bytes| BacklogConfig {
-            rules: Vec::new(),
-            memory_bytes,
-            disk_bytes,
-        };
-        let backlogs = Backlogs::new(&config(10, Some(10)));
-        backlogs.finish_loading(BacklogSum {
-            memory_bytes: 800,
-            disk_bytes: 900,
-            ..BacklogSum::default()
-        });
-        let kept_after = |config: BacklogConfig| {
-            backlogs.set(config);
-            let loaded = backlogs.current.read().loaded;
-            loaded.map(|loaded| (loaded.memory_bytes, loaded.disk_bytes))
-        };
-        assert_eq!(kept_after(config(20, Some(20))), Some((800, 900)));
-        assert_eq!(kept_after(config(15, None)), Some((0, 900)));
-        assert_eq!(kept_after(config(15, Some(20))), Some((0, 0)));
     }
 }

@@ -39,6 +39,7 @@ use super::members::leader_balance::spread_leaders;
 use super::members::meta_leader::maintain_members;
 use super::members::probes::Membership;
 use super::members::replicas::run_groups;
+use super::members::unfit_groups::judge_moves;
 use super::members::zone::name_zone;
 use super::node::Node;
 use super::proposals::ToLeader;
@@ -103,6 +104,7 @@ impl Runtime {
         spawn_until(end, spread_leaders(Arc::clone(node)));
         spawn_until(end, probe_quorums(Arc::clone(node)));
         spawn_until(end, run_upkeep(Arc::clone(node)));
+        spawn_until(end, judge_moves(Arc::clone(node)));
         spawn_until(end, sweep_routes(Arc::clone(&node.meta)));
         spawn_until(end, async move {
             join(

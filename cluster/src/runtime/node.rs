@@ -24,6 +24,7 @@ use super::backlog_limits::Backlogs;
 use super::captures::Captures;
 use super::devices::Devices;
 use super::incarnation::Incarnation;
+use super::members::unfit_groups::Verdicts;
 use super::remote_replicas::RemoteReads;
 use crate::config::Config;
 use crate::disk_space::Usage;
@@ -162,6 +163,7 @@ pub struct Node {
     pub retained_room: AtomicU64,
     pub disk: Disk,
     pub backlogs: Backlogs,
+    pub verdicts: Verdicts,
     pub recovery: Recovery,
     /// Cancelled before this node proposes its final command, so that no new incarnation comes Up afterwards.
     pub leaving: CancellationToken,

@@ -111,6 +111,7 @@ pub async fn start(
         retained_room: config.retained_room.into(),
         disk: Default::default(),
         backlogs: Backlogs::new(&config.backlogs),
+        verdicts: Default::default(),
         recovery: Recovery::new(recovery_failure, payloads.clone()),
         leaving: Default::default(),
         host,

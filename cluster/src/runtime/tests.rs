@@ -52,6 +52,9 @@ impl Local for Nobody {
     fn logins(&self, _: &flotte_proto::LoginsRequest) -> flotte_proto::LoginsResponse {
         flotte_proto::LoginsResponse::default()
     }
+    fn memory(&self) -> Option<crate::clients::budget::Memory> {
+        None
+    }
     fn load(&self, _: Option<Shed>) -> Load {
         Load {
             clients: 0,
@@ -108,8 +111,7 @@ fn config(dir: &std::path::Path) -> Config {
         queue_memory_bytes: u64::MAX,
         backlogs: crate::config::BacklogConfig {
             rules: Vec::new(),
-            memory_bytes: u64::MAX,
-            disk_bytes: Some(u64::MAX),
+            limits: crate::config::SetLimits::default(),
         },
         disk: limits(),
         feature_level: FeatureLevel::KNOWN,

@@ -555,6 +555,9 @@ pub struct Member {
     /// The member's `node.zone`; empty = none. From feature level 9 on.
     #[prost(string, tag = "43")]
     pub zone: ::prost::alloc::string::String,
+    /// The session groups for which the member lacks memory or disk space. It gets no new replica of them. From feature level 9 on.
+    #[prost(uint32, repeated, tag = "44")]
+    pub unfit_groups: ::prost::alloc::vec::Vec<u32>,
     /// The memory that the member has for retained messages, in bytes; 0 = no limit. From feature level 8 on.
     #[prost(uint64, tag = "60")]
     pub retained_room: u64,
@@ -576,7 +579,7 @@ pub struct Endpoint {
 pub struct MetaCommand {
     #[prost(
         oneof = "meta_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 30, 40, 41, 50, 60, 61, 62, 63"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20, 21, 30, 40, 41, 42, 50, 60, 61, 62, 63"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -616,6 +619,8 @@ pub mod meta_command {
         SetZone(super::SetZone),
         #[prost(message, tag = "41")]
         Reshape(super::Reshape),
+        #[prost(message, tag = "42")]
+        SetUnfitGroups(super::SetUnfitGroups),
         #[prost(message, tag = "50")]
         Restore(super::Restore),
         #[prost(message, tag = "60")]
@@ -716,6 +721,12 @@ pub struct SetRetainedRoom {
 pub struct SetZone {
     #[prost(string, tag = "1")]
     pub zone: ::prost::alloc::string::String,
+}
+/// Sets `Member.unfit_groups` of the proposing node. From feature level 9 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetUnfitGroups {
+    #[prost(uint32, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<u32>,
 }
 /// Sets whether the proposing node is draining. The next Up overwrites this.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1703,6 +1714,9 @@ pub struct GiveWay {
     pub stop_bytes: ::core::option::Option<u64>,
     #[prost(enumeration = "Measure", tag = "3")]
     pub measure: i32,
+    /// Neither applies to a queue with a connected reader, up to this size. From feature level 9 on.
+    #[prost(uint64, tag = "4")]
+    pub connected_bytes: u64,
 }
 /// The limits of the proposing node, minus the usage of the other groups as known to that node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2584,6 +2598,8 @@ pub struct StopRecord {
     pub until_ms: u64,
     #[prost(enumeration = "Measure", tag = "4")]
     pub measure: i32,
+    #[prost(uint64, tag = "5")]
+    pub connected_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClientRecord {
@@ -3798,7 +3814,7 @@ pub struct SessionsRequest {
     /// The callee answers once its replica has applied this index.
     #[prost(uint64, tag = "2")]
     pub index: u64,
-    #[prost(oneof = "sessions_request::Ask", tags = "3, 4, 5, 6, 60, 50, 51, 52")]
+    #[prost(oneof = "sessions_request::Ask", tags = "3, 4, 5, 6, 60, 50, 51, 52, 53")]
     pub ask: ::core::option::Option<sessions_request::Ask>,
 }
 /// Nested message and enum types in `SessionsRequest`.
@@ -3820,9 +3836,11 @@ pub mod sessions_request {
         Many(super::ManyAsked),
         #[prost(message, tag = "51")]
         Usage(super::UsageAsked),
-        /// Asks whether this client is connected.
+        /// Asks whether this client is connected, and whether messages wait for it.
         #[prost(bytes, tag = "52")]
         Client(::prost::bytes::Bytes),
+        #[prost(message, tag = "53")]
+        Size(super::SizeAsked),
     }
 }
 /// Several requests for the same group. None of them is a long poll, or holds further requests.
@@ -3846,6 +3864,29 @@ pub struct UsageAnswer {
     pub all: ::core::option::Option<Usage>,
     #[prost(message, optional, tag = "3")]
     pub user: ::core::option::Option<Usage>,
+}
+/// Asks how large the group is, before a move brings it to the caller.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SizeAsked {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupSize {
+    /// The memory of its queues at the callee, and what is left of that if all payloads are in files.
+    #[prost(uint64, tag = "1")]
+    pub memory_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub least_memory_bytes: u64,
+    /// The size of its queues, as `session.backlog_disk` counts it.
+    #[prost(uint64, tag = "3")]
+    pub backlog_bytes: u64,
+    /// The size of a snapshot.
+    #[prost(uint64, tag = "4")]
+    pub snapshot_bytes: u64,
+    /// What its clients store.
+    #[prost(message, optional, tag = "5")]
+    pub usage: ::core::option::Option<Usage>,
+    /// The callee's limit on the memory of all its queues.
+    #[prost(uint64, tag = "6")]
+    pub memory_limit_bytes: u64,
 }
 /// The state of a group, as far as a CONNECT at another node needs it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4047,6 +4088,11 @@ pub struct SessionsResponse {
     /// Within `many`: this request has failed.
     #[prost(bool, tag = "54")]
     pub failed: bool,
+    #[prost(message, optional, tag = "55")]
+    pub size: ::core::option::Option<GroupSize>,
+    /// With `client`: its session has queued messages or a shared subscription.
+    #[prost(bool, tag = "56")]
+    pub has_backlog: bool,
     #[prost(message, optional, tag = "60")]
     pub retained: ::core::option::Option<RetainedAnswer>,
 }

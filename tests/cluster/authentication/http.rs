@@ -90,7 +90,7 @@ fn the_service_gets_the_credentials_over_tls_and_names_the_user() {
     assert!(service.requests().is_empty() && problems(&node).contains("certificate"));
     std::fs::write(&ca, authority.pem()).unwrap();
     std::fs::write(&headers, "Authorization: Bearer second-key").unwrap();
-    wait_logged(&node, "reloaded");
+    node.wait_logged("reloaded");
     assert_eq!(tries(&node, "ann", "ann's password"), OK);
     let request = service.requests().remove(0);
     assert!(
@@ -217,10 +217,10 @@ fn cache_and_breaker_spare_the_service_and_when_away_decides_meanwhile() {
             status.contains("login service") && status.contains("503"),
             "{status}"
         );
-        wait_logged(&node, "a request failed");
+        node.wait_logged("a request failed");
         service.always(allow());
         wait_for("the end of the pause", || tries(&node, "bob", "b") == OK);
-        wait_logged(&node, "the service answers again");
+        node.wait_logged("the service answers again");
     }
 }
 
@@ -266,7 +266,7 @@ fn a_long_name_is_no_token() {
         let shown = admin::json(node.admin(), "/api/v1/clients/c").unwrap();
         assert_eq!(shown["username"], name);
     });
-    wait_logged(&node, &format!("user {name}"));
+    node.wait_logged(&format!("user {name}"));
 }
 
 #[test]

@@ -44,9 +44,9 @@ fn a_failing_address_is_reported_and_leaves_the_keys_in_memory() {
         "[auth.jwt]\njwks_url = {url:?}\njwks_refresh_s = 1\njwks_timeout_ms = 500"
     ));
     assert_eq!(tries(&node, &old, "old"), AWAY);
-    wait_logged(&node, "the keys in memory stay in use");
+    node.wait_logged("the keys in memory stay in use");
     service.always(ok(json!({"keys": [old.jwk("old")]})));
-    wait_logged(&node, "the service answers again");
+    node.wait_logged("the service answers again");
     let huge = json!({"keys": [new.jwk("new")], "more": "x".repeat(1 << 20)});
     for (reply, why) in [
         (Reply::With(503, String::new()), "status 503"),

@@ -77,10 +77,10 @@ fn forged_and_unfit_tokens_are_refused_and_stay_secret() {
                 BAD,
                 "{why}"
             );
-            wait_logged(&node, why);
+            node.wait_logged(why);
         }
-        wait_logged(&node, "`iss` is them");
-        wait_logged(&node, "`aud` is web, flotte2");
+        node.wait_logged("`iss` is them");
+        node.wait_logged("`aud` is web, flotte2");
         for name in [
             format!("Bearer {valid}"),
             valid[..valid.len() / 2].to_owned(),

@@ -69,10 +69,6 @@ fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     until_blocking(START_LIMIT, what, || condition().then_some(()));
 }
 
-fn wait_logged(node: &Broker, text: &str) {
-    wait_for(text, || node.logged(text));
-}
-
 /// Stops the node, and checks that neither its log nor its data directory has any of these secrets.
 fn assert_kept_secret(mut node: Broker, secrets: &[&str]) {
     assert_eq!(node.sigterm(), Some(0));

@@ -65,7 +65,7 @@ fn a_single_node_on_a_full_disk_keeps_clients_restarts_and_recovers() {
             code == 503 && reasons.contains("the disk of this node is full"),
             "{reasons}"
         );
-        assert!(node.logged("the disk is full"), "{}", node.log());
+        node.wait_logged("the disk is full");
         // A start must not use up space that the next start needs.
         for _ in 0..3 {
             node.kill9();

@@ -87,11 +87,7 @@ async fn minority_takes_nothing(leader_stays: bool) {
     assert_eq!(slow.recv_kind(2).await.reason(), 0x88);
     is_refused(&cluster, rest).await;
     let line = "clients sent away: this node has had no lease for too long";
-    assert!(
-        cluster.nodes[rest].logged(line),
-        "{}",
-        cluster.nodes[rest].log()
-    );
+    cluster.nodes[rest].wait_logged(line);
     assert_eq!(
         admin::get(cluster.nodes[rest].admin(), "/healthz").map(|answer| answer.0),
         Some(200)

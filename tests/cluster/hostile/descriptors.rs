@@ -111,11 +111,7 @@ async fn silence_at_every_port(files_max: u64) {
         .env("FLOTTE_LISTENER__WS__BIND", "127.0.0.1:0")
         .env("FLOTTE_LISTENER__UNIX__BIND", path.display())
         .start();
-    assert!(
-        node.logged("limits.max_connections is 100000, but"),
-        "{}",
-        node.log()
-    );
+    node.wait_logged("limits.max_connections is 100000, but");
     let mut client = Client::connect(node.mqtt(), Version::V5, connect(fresh("c"))).await;
     let tcp = [
         node.mqtt(),
@@ -170,7 +166,7 @@ fn clients_are_refused_at_the_file_limit_until_one_disconnects() {
         };
         assert_eq!(refused, 0x97, "{}", node.log());
         assert!(clients.len() >= 50, "only {} clients fit", clients.len());
-        assert!(node.logged(SHORT), "{}", node.log());
+        node.wait_logged(SHORT);
         // Silent sockets must not evict a connected client.
         let silence = silence(&[Port::Tcp(node.mqtt())], 100);
         fill_journal(&mut clients[0]).await;

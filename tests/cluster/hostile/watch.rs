@@ -100,7 +100,8 @@ impl<'a> Watch<'a> {
         let pid = node.pid();
         let prober = tokio::spawn(async move {
             let mut messages = Vec::new();
-            while !seen.load(Ordering::Acquire) {
+            // A short attack may be over before this task begins.
+            while messages.is_empty() || !seen.load(Ordering::Acquire) {
                 let (begin, before) = (Instant::now(), worked(pid));
                 bystanders.check().await;
                 messages.push(Message {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use flotte_tests::cluster::{steady, wait_node_ready};
 use flotte_tests::run::{figure, until_blocking};
-use flotte_tests::{Broker, Launch, Version, admin, fresh};
+use flotte_tests::{Broker, Launch, Version, Volume, admin, fresh, skip};
 
 use super::wire::{Raw, noise};
 use super::{MIB, is_long};
@@ -145,6 +145,36 @@ fn a_large_group_moves_with_one_snapshot() {
     let is_transfer = |line: &&str| line.contains("receiving a snapshot group=1");
     assert_eq!(log.lines().filter(is_transfer).count(), 1, "{log}");
     take_all(&second, &id, count);
+}
+
+#[test]
+fn a_group_that_would_fill_the_disk_of_its_target_moves_to_another_node() {
+    let Some(volume) = Volume::mount(250) else {
+        skip!("nothing may be mounted here");
+    };
+    let (count, id) = (LARGE_BYTES / PAYLOAD_BYTES, fresh("away"));
+    let mut first = launch("first", 1).start();
+    fill(&first, std::slice::from_ref(&id), count);
+    wait_snapshot(&first, LARGE_BYTES);
+    let small = launch("small", 1).data_dir(&volume.data());
+    let small = small.arg("--join").arg(first.cluster().to_string()).start();
+    wait_node_ready(&small);
+
+    let body = serde_json::json!({ "node": first.name() });
+    let answer = admin::post(first.admin(), "/api/v1/cluster/leave", &body);
+    assert!(matches!(answer, Some((202, _))), "{answer:?}");
+    until_blocking(Duration::from_secs(60), "the reason in the status", || {
+        let said = admin::json(first.admin(), "/api/v1/status")?["problems"].to_string();
+        let is_back = said.contains("(too little memory or disk)");
+        (is_back && said.contains("has too little memory or disk for a replica")).then_some(())
+    });
+    let second = join(first.cluster(), 1);
+    assert!(first.wait_end(Duration::from_secs(60)).success());
+    take_all(&second, &id, count);
+    let log = small.whole_log();
+    assert!(log.contains("a replica does not fit"), "{log}");
+    assert!(!log.contains("receiving a snapshot group=1"), "{log}");
+    assert!(!log.contains("the disk is full"), "{log}");
 }
 
 #[test]

@@ -88,8 +88,8 @@ fn assert_stops(node: &mut Broker) {
         "{}",
         node.log()
     );
-    assert!(node.log().contains("`flotte ctl recover` has replaced"));
-    assert!(node.log().contains("If the recovery was a mistake"));
+    node.wait_logged("`flotte ctl recover` has replaced");
+    node.wait_logged("If the recovery was a mistake");
 }
 
 fn wipe(node: &Broker) {

@@ -93,7 +93,7 @@ fn a_collector_that_hangs_holds_up_neither_publishers_nor_the_end_of_the_node() 
         client.leave().await;
         // The kit waits half as long as the request may take.
         assert_eq!(node.sigterm(), Some(0));
-        assert!(node.logged("before the collector has taken all spans"));
+        node.wait_logged("before the collector has taken all spans");
     });
 }
 

@@ -11,30 +11,30 @@ use flotte_tests::{
 
 use crate::common::{ctl, durable, numbers, publish_numbers, reconnect, take};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 /// The least memory that a queued message takes.
 const MESSAGE_BYTES: u64 = 224;
 
-async fn come(node: SocketAddr, id: &str) -> Client {
+pub(super) async fn come(node: SocketAddr, id: &str) -> Client {
     let mut client = reconnect(node, Version::V5, durable(Version::V5, id)).await;
     client.patience = PATIENCE;
     client
 }
 
-async fn publisher(node: SocketAddr) -> Client {
+pub(super) async fn publisher(node: SocketAddr) -> Client {
     let mut client = reconnect(node, Version::V5, connect("publisher")).await;
     client.patience = PATIENCE;
     client
 }
 
-async fn abandon(node: SocketAddr, id: &str, filter: &str) {
+pub(super) async fn abandon(node: SocketAddr, id: &str, filter: &str) {
     let mut client = come(node, id).await;
     client.subscribe(filter, 1).await;
     client.leave().await;
 }
 
 /// The numbers in a queue, up to `last`.
-async fn drain(node: SocketAddr, id: &str, last: u64) -> Vec<u64> {
+pub(super) async fn drain(node: SocketAddr, id: &str, last: u64) -> Vec<u64> {
     let (mut client, mut found) = (come(node, id).await, Vec::new());
     while found.last() != Some(&last) {
         found.extend(numbers(&take(&mut client, 1).await));

@@ -15,9 +15,9 @@ const SHORT: &str = "flotte_memory_above_high_water";
 const ROOM: &str = "flotte_retained_memory_limit_bytes";
 
 /// Three nodes, and the configuration file of the first.
-fn cluster_with(first: &str) -> (Cluster, PathBuf) {
+fn reloadable_cluster() -> (Cluster, PathBuf) {
     let file = fresh_dir("guard").join("flotte.toml");
-    std::fs::write(&file, first).expect("the file can be written");
+    std::fs::write(&file, "").expect("the file can be written");
     let mut all: Vec<Launch> = launches(3).into_iter().map(steady).collect();
     all[0] = all[0].clone().arg("--config").arg(file.to_string_lossy());
     let mut cluster = Cluster {
@@ -61,8 +61,9 @@ async fn fill(client: &mut Client, bytes: usize, count_max: usize) -> usize {
 #[test]
 fn the_smallest_node_bounds_the_retained_messages_of_all() {
     const BYTES: usize = 64 << 10;
-    let (cluster, file) = cluster_with(&mark(8));
+    let (cluster, file) = reloadable_cluster();
     let (small, large) = (&cluster.nodes[0], &cluster.nodes[1]);
+    reload(small, &file, &mark(8));
     block_on(async {
         let mut client = cluster.client(1, Version::V5).await;
         wait_metric(large, ROOM, |room| room == 2.0 * MIB).await;
@@ -118,7 +119,7 @@ fn a_store_at_its_limit_of_messages_says_so() {
 
 #[test]
 fn publishers_at_other_nodes_do_not_fill_the_live_queues_of_a_node_above_its_mark() {
-    let (cluster, file) = cluster_with("");
+    let (cluster, file) = reloadable_cluster();
     let node = &cluster.nodes[0];
     block_on(async {
         let mut stuck = cluster.client(0, Version::V5).await;

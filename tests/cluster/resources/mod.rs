@@ -7,4 +7,5 @@ mod limits;
 mod link_backpressure;
 mod memory;
 mod memory_guard;
+mod shortage;
 mod soak;

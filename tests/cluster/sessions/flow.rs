@@ -43,7 +43,7 @@ fn one_missing_acknowledgement_blocks_no_later_message() {
         live.acknowledge(&open[0]).await;
         live.fence().await;
         lasting.expect_refused(&[0x97]).await;
-        assert!(node.logged("one message was not acknowledged"));
+        node.wait_logged("one message was not acknowledged");
         let again = take(&mut come().await, (1 + ALL - IDS) as usize).await;
         assert!(again[0].dup() && again[0].packet_id() == open[1].packet_id());
         assert!(

@@ -90,7 +90,7 @@ fn a_log_that_stops_0_1_0_does_not_stop_this_version() {
             let mut reader = Client::connect(node.mqtt(), Version::V5, connect(fresh("r"))).await;
             reader.subscribe("kept", 1).await;
             reader.take("through it").await;
-            assert!(node.logged("no version can apply"), "{}", node.log());
+            node.wait_logged("no version can apply");
             node.kill9();
             node.restart();
         }

@@ -326,6 +326,11 @@ impl Broker {
         self.log.contains(needle)
     }
 
+    /// Waits until the log contains `needle`. A line arrives through a pipe, so it may come later than what it reports.
+    pub fn wait_logged(&self, needle: &str) {
+        until_blocking(START_LIMIT, needle, || self.logged(needle).then_some(()));
+    }
+
     /// Resident memory of the process.
     pub fn resident_kib(&self) -> u64 {
         let path = format!("/proc/{}/status", self.pid());

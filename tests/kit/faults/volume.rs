@@ -71,6 +71,12 @@ impl Volume {
         self.path.join("data")
     }
 
+    /// Lets another file take some space.
+    pub fn occupy(&self, mib: u64) {
+        let file = std::fs::File::create(self.filler()).expect("the volume is ours");
+        fallocate(&file, FallocateFlags::empty(), 0, mib << 20).expect("the space is free");
+    }
+
     /// Uses up all free space. A repeated call only appends, so it never frees space in between.
     pub fn fill(&self) {
         retries::fault_injected();

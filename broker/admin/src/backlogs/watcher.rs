@@ -48,9 +48,17 @@ impl Watcher {
                 .get(&one.group)
                 .is_some_and(|group| group.is_calm(one, cluster.state_time_ms(one.group)))
         };
+        // A derived limit moves with each measurement.
+        let percents = |room: BacklogRoom| {
+            [
+                (room.memory_bytes, room.memory_max),
+                (room.disk_bytes, room.disk_max),
+            ]
+            .map(|(bytes, max)| (bytes, bytes.saturating_mul(100) / max.max(1)))
+        };
         let is_same_room = self
             .room
-            .is_some_and(|(room, ..)| room == cluster.backlog_room());
+            .is_some_and(|(room, ..)| percents(room) == percents(cluster.backlog_room()));
         let are_calm = all.len() == self.groups.len() && all.iter().all(is_calm);
         if self.is_room_filling || !is_same_room || !are_calm {
             return false;

@@ -40,9 +40,10 @@ pub(super) fn fills(queue: &Backlog) -> String {
 pub(super) fn room_fills(node: &str, limit: BacklogLimit, left_s: u64, largest: &str) -> String {
     format!(
         "the backlogs on node {node} will reach `{}` in about {}, and the largest queues will then drop messages. The largest is \
-         that of {largest}: let it be read, or raise the key and run `flotte ctl reload`",
+         that of {largest}: let it be read, or {}",
         key(limit),
-        time(left_s)
+        time(left_s),
+        more_room(limit)
     )
 }
 
@@ -91,9 +92,9 @@ fn remedy(queue: &Backlog) -> String {
         BacklogLimit::Bytes => (queue.bytes_max, "bytes"),
         BacklogLimit::Memory | BacklogLimit::Disk => {
             return format!(
-                "the limit is a node's room for all backlogs, where the largest give way. {action}, or raise `{}` and run \
-                 `flotte ctl reload`",
-                key(limit)
+                "it is among the largest on a node whose backlogs have reached `{}`. {action}, or {}",
+                key(limit),
+                more_room(limit)
             );
         }
     };
@@ -106,6 +107,17 @@ fn remedy(queue: &Backlog) -> String {
         "its own limit is {max} {unit}. {action}, or raise `{}` (or `max_{unit}` in its `[[session.queue]]` rule) and run \
          `flotte ctl reload`",
         key(limit)
+    )
+}
+
+/// Unless its key is set, the limit of all backlogs follows from what is free.
+fn more_room(limit: BacklogLimit) -> String {
+    let resource = match limit {
+        BacklogLimit::Disk => "disk space",
+        _ => "memory",
+    };
+    format!(
+        "give the node more {resource}. If the key is set, raise it and run `flotte ctl reload`"
     )
 }
 

@@ -22,9 +22,9 @@ section! {
         flapping_window_s ["flapping.window_s"]: u32 = 60, in 1..=86_400, reload Value;
         /// How long the ban lasts.
         flapping_ban_s ["flapping.ban_s"]: u32 = 300, in 1..=604_800, reload Value;
-        /// Above this much resident memory, the node rejects new clients (0x89; 3.x: 3) and new subscriptions (0x97; 3.x: 0x80),
-        /// and reads one publish per second from each client. This ends when usage is 10% below the limit. Long queues of live
-        /// sessions do not grow meanwhile. Unset: 75% of the memory of the cgroup or machine, and at least 64 MiB.
+        /// Above this much resident memory, the node rejects new subscriptions (0x97; 3.x: 0x80) and new clients without a backlog
+        /// (0x89; 3.x: 3), and reads one publish per second from each client. This ends when usage is 10% below the limit. The
+        /// largest queues lose messages before that. Unset: 75% of the memory of the cgroup or machine, and at least 64 MiB.
         memory_high_water: Option<Size> = None, in 1_048_576..=1_099_511_627_776, reload Value;
         /// Whether the node guards its memory. `false`: it has no `memory_high_water`, whether that key is set or not.
         memory_guard: bool = true, reload Value;

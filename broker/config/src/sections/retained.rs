@@ -13,7 +13,7 @@ section! {
         /// The largest payload that is retained. Unset: only `mqtt.max_packet_size` applies.
         max_payload: Option<Size> = None, in 1..=268_435_455;
         /// The maximum total size of topics, properties and payloads. Checked when a client of this node adds data. Unset: retained
-        /// messages may take a quarter of the lowest `limits.memory_high_water` in the cluster. Set: all of this node's mark, at most.
+        /// messages may take a quarter of the lowest `limits.memory_high_water` in the cluster. Set: at most this node's value of that key.
         max_bytes: Option<Size> = None, in 1..=1_099_511_627_776;
         /// How many retained messages per second a new subscription receives. 0: as fast as the client reads.
         delivery_rate: u32 = 0, in 0..=1_000_000;

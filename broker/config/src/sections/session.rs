@@ -32,13 +32,13 @@ section! {
         /// and `?` one character. The first table whose patterns all match decides. What it leaves out comes from this section.
         queue: Vec<QueueRule> = Vec::new(), reload Value;
         /// While durable queues take more memory than this on a node, it stores further payloads in files. Unset: 128 MiB. At
-        /// most a quarter of `backlog_memory` counts.
+        /// most a quarter of `backlog_memory` counts, or about a tenth of `limits.memory_high_water` if that key is unset.
         queue_memory: Option<Size> = None, in 0..=1_099_511_627_776;
-        /// The maximum memory of all durable queues on a node. Beyond it, the largest queues give way by their `overflow`. Unset:
-        /// half of `limits.memory_high_water` less 32 MiB, and at least 16 MiB.
+        /// The maximum memory of all durable queues on a node. Beyond it, the largest queues count as full, and their `overflow`
+        /// applies. Unset: whatever keeps the node below 7/8 of `limits.memory_high_water`.
         backlog_memory: Option<Size> = None, in 1_048_576..=1_099_511_627_776, reload Value;
-        /// Like `backlog_memory`, for the size of all queued messages on a node. They take up to six times their size on disk.
-        /// Unset: a sixth of the volume.
+        /// Like `backlog_memory`, for the size of all queued messages on a node. They need five times their size on disk. Unset:
+        /// about a fifth of the space that other files leave on the volume.
         backlog_disk: Option<Size> = None, in 1_048_576..=1_125_899_906_842_624, reload Value;
         /// Whether QoS 0 messages are queued for an offline client.
         queue_qos0: bool = false;
@@ -84,10 +84,10 @@ pub struct QueueLimits {
     pub overflow: Overflow,
 }
 
-/// Resident memory includes the program. Full backlogs must leave a node below its mark, or it would refuse their readers.
+/// The resident memory of a node without clients.
 const PROGRAM_BYTES: u64 = 32 << 20;
-/// A very low memory mark still leaves this much for backlogs.
-const BACKLOG_MEMORY_MIN: u64 = 16 << 20;
+/// Payloads stay in memory up to this size, however low the high-water mark is.
+const PAYLOAD_MEMORY_MIN: u64 = 4 << 20;
 
 impl Config {
     /// `inflight_max`, or its default.
@@ -118,12 +118,10 @@ impl Config {
         }
     }
 
-    /// The limit on the memory of all durable queues, on a node with this memory mark.
+    /// The most memory that all durable queues can get on a node with this high-water mark.
     pub fn backlog_memory_bytes(&self, mark: Option<u64>) -> u64 {
         let of_node = mark.map_or(u64::MAX, |mark| {
-            (mark / 2)
-                .saturating_sub(PROGRAM_BYTES)
-                .max(BACKLOG_MEMORY_MIN)
+            (mark / 8 * 7).saturating_sub(PROGRAM_BYTES)
         });
         self.backlog_memory.map_or(of_node, Size::value)
     }
@@ -131,7 +129,11 @@ impl Config {
     /// The memory of durable queues above which payloads go into files.
     pub fn payload_memory_bytes(&self, mark: Option<u64>) -> u64 {
         let asked = self.queue_memory.unwrap_or(Size::mib(128));
-        asked.value().min(self.backlog_memory_bytes(mark) / 4)
+        let most = match self.backlog_memory {
+            Some(set) => set.value() / 4,
+            None => (self.backlog_memory_bytes(mark) / 8).max(PAYLOAD_MEMORY_MIN),
+        };
+        asked.value().min(most)
     }
 }
 
@@ -142,7 +144,7 @@ mod tests {
     const MARK: Option<u64> = Some(400 << 20);
 
     #[test]
-    fn backlogs_get_half_of_the_mark_unless_a_key_says_otherwise() {
+    fn backlogs_get_most_of_the_mark_unless_a_key_says_otherwise() {
         let mut config = Config::default();
         let mib = |config: &Config| {
             (
@@ -150,9 +152,9 @@ mod tests {
                 config.payload_memory_bytes(MARK) >> 20,
             )
         };
-        assert_eq!(mib(&config), (168, 42));
+        assert_eq!(mib(&config), (318, 39));
         config.queue_memory = Some(Size::mib(16));
-        assert_eq!(mib(&config), (168, 16));
+        assert_eq!(mib(&config), (318, 16));
         config.backlog_memory = Some(Size::mib(8));
         assert_eq!(mib(&config), (8, 2));
     }

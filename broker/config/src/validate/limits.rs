@@ -162,7 +162,7 @@ mod tests {
         assert!(warnings(&format!("{limits}[session]\nqueue_max_messages = 9_000")).is_empty());
         for (text, key) in [
             (
-                "[session]\nqueue_max_messages = 500_000",
+                "[session]\nqueue_max_messages = 900_000",
                 "`session.queue_max_messages`",
             ),
             (

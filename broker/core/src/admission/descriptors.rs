@@ -52,6 +52,11 @@ impl Descriptors {
         usize::try_from(limit().saturating_sub(first)).unwrap_or(usize::MAX)
     }
 
+    /// Whether this many clients exhaust the range.
+    pub fn are_spent(&self, clients: usize) -> bool {
+        clients.saturating_sub(self.exempt.load(Ordering::Relaxed)) >= self.clients_max()
+    }
+
     /// Whether this many clients nearly exhaust the range.
     pub fn are_short(&self, clients: usize) -> bool {
         let max = self.clients_max();

@@ -1,13 +1,16 @@
-//! Watches the resident memory of the node, and tells admission, the live queues and the cluster what follows from it.
+//! Watches the memory of the node, and tells admission, the live queues, the sockets and the cluster what follows from it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use flotte_cluster::clients::budget::Memory;
 use flotte_config::{limits, memory, retained};
 use metrics::gauge;
 use tracing::{info, warn};
 
+use super::Admission;
+use super::live_queues::Caps;
 use crate::metrics::resident_bytes;
 use crate::state::Shared;
 
@@ -29,10 +32,56 @@ pub fn retained_room(limits: &limits::Config, retained: &retained::Config) -> u6
     }
 }
 
+/// What is known about the memory besides the resident size. It is measured once a second.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Surroundings {
+    high_water: u64,
+    /// What the cgroup is charged for socket buffers.
+    socket_bytes: u64,
+    obtainable: u64,
+}
+
+impl Surroundings {
+    /// Returns `None` if the memory is not guarded.
+    pub(super) fn measure(config: &limits::Config) -> Option<Self> {
+        let high_water = config.memory_mark()?;
+        let free = memory::available().zip(resident_bytes());
+        let bounds = [
+            memory::total(),
+            free.map(|(free, resident)| free + resident),
+        ];
+        Some(Self {
+            high_water,
+            // A set mark suggests that other programs share the cgroup.
+            socket_bytes: match config.memory_high_water {
+                Some(_) => 0,
+                None => memory::socket_bytes(),
+            },
+            obtainable: bounds.into_iter().flatten().min().unwrap_or(u64::MAX),
+        })
+    }
+}
+
+impl Admission {
+    /// The memory of the node now. `None` if it is not guarded.
+    pub fn memory(&self) -> Option<Memory> {
+        let known = (*self.surroundings.lock())?;
+        // Without a free file descriptor the size is unknown. The last one counts then.
+        if let Some(bytes) = resident_bytes() {
+            self.resident_bytes.store(bytes, Ordering::Relaxed);
+        }
+        Some(Memory {
+            used: self.resident_bytes.load(Ordering::Relaxed) + known.socket_bytes,
+            high_water: known.high_water,
+            obtainable: known.obtainable,
+        })
+    }
+}
+
 /// Checks the memory periodically. Never returns.
 pub async fn watch_memory(shared: Arc<Shared>) {
-    let (admission, mut easing) = (&shared.admission, Easing::default());
-    let (mut measured, mut logged) = (Instant::now(), None);
+    let (admission, mut easing, mut caps) = (&shared.admission, Easing::default(), Caps::default());
+    let (mut measured, mut reviewed, mut logged) = (Instant::now(), None::<Instant>, None);
     loop {
         if measured.elapsed() >= MEASURE_EVERY {
             measured = Instant::now();
@@ -40,26 +89,35 @@ pub async fn watch_memory(shared: Arc<Shared>) {
         }
         let config = admission.config();
         let (total, mark) = (memory::total(), config.memory_mark());
-        if logged.replace((total, mark)) != Some((total, mark)) {
+        let is_news = logged.replace((total, mark)) != Some((total, mark));
+        if is_news {
             log_limits(total, mark);
         }
-        let room = retained_room(&config, &shared.config.retained);
-        shared.cluster().set_retained_room(room);
-        let used = mark.and_then(|_| resident_bytes());
-        // Without a free file descriptor the usage is unknown. The state then stays.
-        if used.is_some() || mark.is_none() {
-            let ceiling = total.filter(|_| config.memory_high_water.is_none());
-            let ceiling = ceiling.map(|total| total / 10 * 9);
-            let now = Instant::now();
-            let in_force = mark.map(|mark| easing.mark(used.unwrap_or(0), mark, ceiling, now));
-            gauge!("flotte_memory_limit_bytes").set(total.unwrap_or(0) as f64);
-            gauge!("flotte_memory_high_water_bytes").set(in_force.unwrap_or(0) as f64);
-            let is_eased = in_force != mark;
-            admission.is_eased.store(is_eased, Ordering::Relaxed);
-            admission.note_memory(used, in_force);
+        if is_news || reviewed.is_none_or(|at| at.elapsed() >= CHECK_EVERY) {
+            reviewed = Some(Instant::now());
+            review(&shared, &config);
         }
-        let queues = Arc::clone(&shared.limits.read().outbound.short_of_memory);
-        queues.store(admission.is_short_of_memory(), Ordering::Relaxed);
+        let mut memory = admission.memory();
+        if memory.is_some_and(|one| one.used >= one.high_water / 10 * 9)
+            && !admission.is_short_of_memory()
+        {
+            // Refuse nobody for memory that only the allocator keeps.
+            crate::allocator::release();
+            memory = admission.memory();
+        }
+        caps.enforce(&shared, memory).await;
+        let used = memory.map(|memory| memory.used);
+        let ceiling = total.filter(|_| config.memory_high_water.is_none());
+        let (ceiling, now) = (ceiling.map(|total| total / 10 * 9), Instant::now());
+        let in_force = mark.map(|mark| easing.mark(used.unwrap_or(0), mark, ceiling, now));
+        gauge!("flotte_memory_limit_bytes").set(total.unwrap_or(0) as f64);
+        gauge!("flotte_memory_high_water_bytes").set(in_force.unwrap_or(0) as f64);
+        admission
+            .is_eased
+            .store(in_force != mark, Ordering::Relaxed);
+        admission.note_memory(used, in_force);
+        let shortage = Arc::clone(&shared.limits.read().outbound.shortage);
+        shortage.set_severe(admission.is_short_of_memory());
         let is_near = used.zip(mark).is_some_and(|(used, mark)| used > mark / 2);
         let pause = if is_near {
             CHECK_NEAR_EVERY
@@ -68,6 +126,21 @@ pub async fn watch_memory(shared: Arc<Shared>) {
         };
         tokio::time::sleep(pause).await;
     }
+}
+
+/// The work of each second.
+fn review(shared: &Shared, config: &limits::Config) {
+    let (admission, mark) = (&shared.admission, config.memory_mark());
+    let is_tight = |memory: Memory| memory.used > memory.high_water / 4 * 3;
+    if admission.memory().is_some_and(is_tight) {
+        // Memory that the allocator keeps would look like a shortage.
+        crate::allocator::release();
+    }
+    *admission.surroundings.lock() = Surroundings::measure(config);
+    admission.send_buffers.review(mark);
+    shared.router.limit_fetched(mark.map(|mark| mark / 8));
+    let room = retained_room(config, &shared.config.retained);
+    shared.cluster().set_retained_room(room);
 }
 
 fn log_limits(total: Option<u64>, mark: Option<u64>) {

@@ -4,17 +4,20 @@
 mod arrivals;
 mod descriptors;
 mod flapping;
+mod live_queues;
 mod memory;
 mod rate_limiter;
+mod send_buffers;
 mod shortage;
 
 pub use arrivals::Arrivals;
 pub use descriptors::Descriptors;
 pub use memory::{retained_room, watch_memory};
 pub use rate_limiter::RateLimiter;
+pub use send_buffers::{SendBuffers, UNSENT_BYTES};
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use flotte_auth::acl::Subject;
@@ -134,6 +137,11 @@ pub struct Admission {
     pub descriptors: Descriptors,
     /// Tracks whether file descriptors ran short recently.
     pub shortage: Shortage,
+    pub send_buffers: SendBuffers,
+    /// `None` while the memory is not guarded.
+    surroundings: Mutex<Option<memory::Surroundings>>,
+    /// As last measured.
+    resident_bytes: AtomicU64,
     /// Set while publishes are throttled, because a rate limit is configured or memory is short.
     throttles: AtomicBool,
     /// Set when memory use reaches the high-water mark, cleared below 90 % of the mark.
@@ -155,6 +163,9 @@ impl Admission {
             arrivals: Arrivals::default(),
             descriptors: Descriptors::default(),
             shortage: Shortage::default(),
+            send_buffers: SendBuffers::default(),
+            surroundings: Mutex::new(memory::Surroundings::measure(config)),
+            resident_bytes: AtomicU64::new(0),
             throttles: AtomicBool::new(false),
             short_of_memory: AtomicBool::new(false),
             is_eased: AtomicBool::new(false),
@@ -180,9 +191,6 @@ impl Admission {
         if full.is_some_and(|arrivals| !arrivals.can_make_room()) {
             return Some(Refusal::TooMany);
         }
-        if self.is_short_of_memory() {
-            return Some(Refusal::Memory);
-        }
         if let Some(rate) = config.connect_rate
             && !self.connects.lock().take(self.now_us(), 1, rate.into())
         {
@@ -196,6 +204,22 @@ impl Admission {
             self.arrivals.make_room();
         }
         None
+    }
+
+    /// The reason for which a node with this many `connections` refuses every new client, if there is one.
+    pub fn refusal_of_all(&self, connections: usize) -> Option<Refusal> {
+        let max = self.config.read().max_connections;
+        if self.is_short_of_memory() {
+            Some(Refusal::Memory)
+        } else if self.arrivals.can_make_room() {
+            None
+        } else if max.is_some_and(|max| connections >= max as usize) {
+            Some(Refusal::TooMany)
+        } else {
+            self.descriptors
+                .are_spent(connections)
+                .then_some(Refusal::Files)
+        }
     }
 
     /// Takes a slot for sending a refusal. If none is free, returns `None` and frees a slot for the next client.
@@ -270,7 +294,7 @@ impl Admission {
             warn!(
                 used,
                 mark,
-                "memory is short: refusing new clients and subscriptions, throttling publishers, and capping long live queues: see `limits.memory_high_water`"
+                "memory is short: refusing new clients and subscriptions, and throttling publishers. Clients with a backlog still get in: see `limits.memory_high_water`"
             );
         } else {
             info!(used, "memory is no longer short");
@@ -333,10 +357,10 @@ mod tests {
         for used in [100, 90] {
             admission.note_memory(Some(used), Some(100));
             assert!(admission.throttles());
-            assert_eq!(admission.check(0, None), Some(Refusal::Memory));
+            assert_eq!(admission.refusal_of_all(0), Some(Refusal::Memory));
         }
         admission.note_memory(Some(89), Some(100));
-        assert!(!admission.throttles() && admission.check(0, None).is_none());
+        assert!(!admission.throttles() && admission.refusal_of_all(0).is_none());
         admission.note_memory(Some(11), None);
         assert!(!admission.is_short_of_memory());
     }

@@ -413,7 +413,11 @@ impl Connection {
         if wake.has(Wake::PACED) {
             self.begin_pacing();
         }
-        self.blocked |= wake.has(Wake::BLOCKED);
+        if wake.has(Wake::BLOCKED) {
+            self.blocked = true;
+            let buffers = &self.worker.shared.admission.send_buffers;
+            buffers.handle_blocked(&self.socket);
+        }
         if wake.has(Wake::PROGRESS) && self.unacked_since.is_set() {
             self.excuse_delay();
         }

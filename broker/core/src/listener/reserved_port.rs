@@ -74,6 +74,7 @@ fn bind(address: SocketAddr, family: Family) -> io::Result<Socket> {
     }
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
+    flotte_transport::limit_unsent(&socket, Some(crate::admission::UNSENT_BYTES));
     socket.bind(&address.into())?;
     Ok(socket)
 }

@@ -52,6 +52,8 @@ pub enum Cause {
     Closed(&'static str),
     /// This node disconnected the client because it could not serve it.
     SentAway(&'static str),
+    /// The client's queue is among the longest while memory is short.
+    LongQueue,
 }
 
 impl Cause {
@@ -233,6 +235,11 @@ impl Notice {
             Cause::Rules(action) => info!(times, action, clients, "refused by rules"),
             Cause::Closed(why) => info!(times, clients, "clients closed: {why}"),
             Cause::SentAway(why) => warn!(times, clients, "clients sent away: {why}"),
+            Cause::LongQueue => warn!(
+                times,
+                clients,
+                "memory is short: the clients with the longest queues lose messages, because they read too slowly"
+            ),
         }
     }
 }

@@ -90,6 +90,7 @@ pub struct Router {
     shares: Mutex<HashMap<SubscriptionFilter, Arc<Share>, RandomState>>,
     /// Local members of shared subscriptions that have a durable queue.
     consumers: Mutex<Consumers>,
+    fetched: share::FetchedBytes,
     queue: QueueLimits,
     /// The deduplication keys of messages that were delivered here and may be published again.
     keys: Mutex<OutboxKeys>,
@@ -136,6 +137,7 @@ impl Router {
             durability: config.durability.clone(),
             shares: Mutex::default(),
             consumers: Mutex::default(),
+            fetched: share::FetchedBytes::default(),
             queue,
             keys: Mutex::default(),
             fences: Mutex::default(),

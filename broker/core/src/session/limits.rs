@@ -3,7 +3,7 @@
 use std::iter;
 use std::sync::Arc;
 
-use flotte_cluster::config::BacklogConfig;
+use flotte_cluster::config::{BacklogConfig, SetLimits};
 use flotte_cluster::wire::{self, QueueLimits, QueueRule};
 use flotte_config::{Config, Size, session};
 use flotte_mqtt::session::{InboundConfig, OutboundConfig, Overflow};
@@ -83,8 +83,10 @@ pub fn backlog_config(config: &Config) -> BacklogConfig {
     };
     BacklogConfig {
         rules: iter::once(bridges).chain(rules).chain([others]).collect(),
-        memory_bytes: session.backlog_memory_bytes(config.limits.memory_mark()),
-        disk_bytes: session.backlog_disk.map(Size::value),
+        limits: SetLimits {
+            memory_bytes: session.backlog_memory.map(Size::value),
+            disk_bytes: session.backlog_disk.map(Size::value),
+        },
     }
 }
 

@@ -1,7 +1,10 @@
 //! The configured limits of sessions.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+/// A queue of this size loses nothing in a shortage of memory.
+pub const SHORT_QUEUE_BYTES: usize = 256 << 10;
 
 /// The limits of an outbound half; shared by all sessions.
 #[derive(Debug, Clone)]
@@ -19,8 +22,51 @@ pub struct OutboundConfig {
     pub topic_alias_max: u16,
     /// Once the caller's buffer holds this many bytes, publishes are queued instead of written.
     pub dst_bytes_max: usize,
-    /// The owner sets this while its memory is short. Long queues of live sessions then do not grow.
-    pub short_of_memory: Arc<AtomicBool>,
+    pub shortage: Arc<Shortage>,
+}
+
+/// What the owner of the sessions demands of their queues while its memory is short.
+#[derive(Debug, Default)]
+pub struct Shortage {
+    /// 0 means no limit.
+    qos0_bytes_max: AtomicUsize,
+    live_bytes_max: AtomicUsize,
+    is_severe: AtomicBool,
+}
+
+impl Shortage {
+    /// Limits the waiting QoS 0 copies of each session, and all copies of a live session. Beyond that, its queue counts as full.
+    pub fn set_limits(&self, qos0_bytes: Option<usize>, live_bytes: Option<usize>) {
+        self.qos0_bytes_max
+            .store(qos0_bytes.unwrap_or(0), Ordering::Relaxed);
+        self.live_bytes_max
+            .store(live_bytes.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// While this is set, only the short queues of live sessions grow.
+    pub fn set_severe(&self, is_severe: bool) {
+        self.is_severe.store(is_severe, Ordering::Relaxed);
+    }
+
+    pub(super) fn qos0_bytes_max(&self) -> usize {
+        limit(&self.qos0_bytes_max)
+    }
+
+    /// The limit for a live session that holds `held` bytes.
+    pub(super) fn live_bytes_max(&self, held: usize) -> usize {
+        let cap = limit(&self.live_bytes_max);
+        match self.is_severe.load(Ordering::Relaxed) {
+            true => cap.min(held.max(SHORT_QUEUE_BYTES)),
+            false => cap,
+        }
+    }
+}
+
+fn limit(bytes: &AtomicUsize) -> usize {
+    match bytes.load(Ordering::Relaxed) {
+        0 => usize::MAX,
+        bytes => bytes,
+    }
 }
 
 impl Default for OutboundConfig {
@@ -33,7 +79,7 @@ impl Default for OutboundConfig {
             inflight_max: 1_024,
             topic_alias_max: 64,
             dst_bytes_max: 256 << 10,
-            short_of_memory: Arc::default(),
+            shortage: Arc::default(),
         }
     }
 }

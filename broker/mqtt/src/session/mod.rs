@@ -44,7 +44,7 @@ mod tally;
 #[allow(clippy::unwrap_used)]
 mod tests;
 
-pub use config::{InboundConfig, OutboundConfig, Overflow};
+pub use config::{InboundConfig, OutboundConfig, Overflow, SHORT_QUEUE_BYTES, Shortage};
 pub use inbound::{AckKind, AckOut, Begin, Inbound, Ticket};
 pub use message::{Borrowed, Delivery, InflightGuard, Message, Readiness, SharedCopy};
 pub use outbound::id_blocks::IdBlock;

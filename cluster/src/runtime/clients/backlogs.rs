@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::tick;
-use flotte_cluster_state::group::{BacklogSum, Largest};
+use flotte_cluster_state::group::{BacklogSum, Largest, QueueSizes};
 use flotte_proto::session_command::Command;
 use flotte_proto::{ApplyQueueRules, GiveWay, Measure};
 use futures::FutureExt;
@@ -21,8 +21,6 @@ use crate::runtime::node::Node;
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// How often an unchanged stop is repeated. It lasts some seconds.
 const REPEAT_EVERY: Duration = Duration::from_secs(1);
-/// How long a start may take to load what the disk holds. A group without a quorum never finishes that.
-const LOADING_MAX: Duration = Duration::from_secs(60);
 
 /// The latest command to one group.
 struct Asked {
@@ -62,32 +60,45 @@ pub async fn spread_rules(node: Arc<Node>, life: Arc<Incarnation>) {
     }
 }
 
-/// Makes the largest queues give way while the node's backlogs exceed their limit.
+/// Makes the largest queues drop messages while the node's backlogs exceed their limit.
 pub async fn keep_room(node: Arc<Node>, life: Arc<Incarnation>) {
-    let (mut look, began) = (tick::interval(LOOK_EVERY), Instant::now());
+    let mut look = tick::interval(LOOK_EVERY);
     let mut asked: BTreeMap<GroupId, Asked> = BTreeMap::new();
+    let mut accepted = (0, Instant::now());
+    node.backlogs.unsettle();
     loop {
         look.tick().await;
-        let held = node.backlog();
-        if held.is_restoring {
-            node.backlogs.begin_loading();
-        } else if began.elapsed() > LOADING_MAX || is_loaded(&node) {
-            node.backlogs.finish_loading(held);
-        }
-        let limits = node.backlog_limits();
+        let caught_up = life.caught_up.borrow().clone();
+        let held = node.measure_backlogs(&caught_up);
+        let (limits, level) = (node.backlogs.limits(), node.meta.read().feature_level());
         let is_exceeded = limits.is_exceeded(held);
-        let is_known = node.meta.read().feature_level() >= FeatureLevel::EXACT_QUEUES;
-        if !is_known || !is_exceeded && asked.is_empty() {
+        if level < FeatureLevel::EXACT_QUEUES || !is_exceeded && asked.is_empty() {
             continue;
         }
         let mut largest: BTreeMap<GroupId, Largest> =
             asked.keys().map(|id| (*id, Largest::default())).collect();
         let mut wanted = GiveWay::default();
-        if is_exceeded {
+        if is_exceeded || has_traffic(&node, &mut accepted) {
             let measure = limits.measure(held);
-            let (held, measured) = survey(&node, &life, measure);
-            largest.extend(measured);
-            wanted = limits.give_way(held, largest_of_all(&largest), measure);
+            let (held, sizes) = survey(&node, measure);
+            let connected = sizes.values().map(|one| one.connected.queues).sum();
+            let connected_bytes = match level >= FeatureLevel::FLOWING_QUEUES {
+                true => limits.connected_bytes(measure, connected),
+                false => 0,
+            };
+            largest.extend(
+                sizes
+                    .iter()
+                    .map(|(id, one)| (*id, one.largest(connected_bytes))),
+            );
+            let of_all = largest
+                .values()
+                .copied()
+                .fold(Largest::default(), Largest::and);
+            wanted = GiveWay {
+                connected_bytes,
+                ..limits.give_way(held, of_all, measure)
+            };
         }
         for (group, largest) in largest {
             let what = GiveWay {
@@ -103,44 +114,30 @@ pub async fn keep_room(node: Arc<Node>, life: Arc<Incarnation>) {
     }
 }
 
+/// Tells whether a local replica has got a message lately. `last` is the count of accepted copies, and when it last changed.
+fn has_traffic(node: &Node, last: &mut (u64, Instant)) -> bool {
+    let machines = node.machines().into_iter();
+    let accepted = machines
+        .map(|one| one.read().sessions().counts().accepted)
+        .sum();
+    if last.0 != accepted {
+        *last = (accepted, Instant::now());
+    }
+    last.1.elapsed() < REPEAT_EVERY
+}
+
 /// The figures from which a cut follows. Both figures of a group come from one state: otherwise the excess from before a cut
-/// would shrink the queues again. A replica that is still catching up shows the past, so it does not count.
-fn survey(
-    node: &Node,
-    life: &Incarnation,
-    measure: Measure,
-) -> (BacklogSum, BTreeMap<GroupId, Largest>) {
-    let caught_up = life.caught_up.borrow().clone();
-    let (mut held, mut largest) = (Vec::new(), BTreeMap::new());
+/// would shrink the queues again. A replica that is still loading shows the past, so it does not count.
+fn survey(node: &Node, measure: Measure) -> (BacklogSum, BTreeMap<GroupId, QueueSizes>) {
+    let (mut held, mut sizes) = (Vec::new(), BTreeMap::new());
     for machine in node.machines() {
-        if caught_up.contains(&machine.group()) {
+        if node.backlogs.is_settled(machine.group()) {
             let state = machine.read();
             held.push(state.backlog());
-            largest.insert(machine.group(), state.sessions().largest(measure));
+            sizes.insert(machine.group(), state.sessions().sizes(measure));
         }
     }
-    (held.into_iter().sum(), largest)
-}
-
-/// Tells whether each local replica has applied what its disk held at the start.
-fn is_loaded(node: &Node) -> bool {
-    let (groups, meta) = (node.session_groups(), node.meta.read());
-    let placed = meta.placement().values();
-    let placed = placed.filter(|set| set.members.contains(&node.id));
-    placed.count() <= groups.len()
-        && groups
-            .iter()
-            .all(|one| one.applied() >= one.last_log_at_start())
-}
-
-fn largest_of_all(groups: &BTreeMap<GroupId, Largest>) -> Largest {
-    groups
-        .values()
-        .fold(Largest::default(), |all, one| Largest {
-            yielding: all.yielding.max(one.yielding),
-            keeping: all.keeping.max(one.keeping),
-            queues: all.queues + one.queues,
-        })
+    (held.into_iter().sum(), sizes)
 }
 
 /// Proposes `what` unless the group knows it, or has not answered the previous command.

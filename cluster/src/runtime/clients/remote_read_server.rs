@@ -15,6 +15,7 @@ use flotte_proto::{
 use prost::Message;
 
 use crate::runtime::devices::reading;
+use crate::runtime::members::unfit_groups::size_of_group;
 use crate::runtime::node::{Node, Replica};
 
 /// The limits of one response: copies and bytes. Responses share the stream with consensus.
@@ -60,6 +61,10 @@ pub async fn read_sessions(node: Arc<Node>, from: NodeId, request: SessionsReque
             ..SessionsResponse::default()
         },
         Some(Ask::Many(asked)) => many(&replica, asked),
+        Some(Ask::Size(_)) => SessionsResponse {
+            size: Some(size_of_group(&node, &replica)),
+            ..SessionsResponse::default()
+        },
         ask => match read(&replica, ask) {
             Ok(response) => response,
             Err(error) => return Body::Error(error.to_string()),
@@ -119,10 +124,11 @@ fn read(replica: &Replica, ask: Option<Ask>) -> io::Result<SessionsResponse> {
                     .client(&client)
                     .is_some_and(|held| held.owner().is_some()),
                 last_epoch: state.last_epoch(),
+                has_backlog: state.has_backlog(&client),
                 ..SessionsResponse::default()
             }
         }
-        Some(Ask::News(_) | Ask::Many(_) | Ask::Retained(_)) | None => {
+        Some(Ask::News(_) | Ask::Size(_) | Ask::Many(_) | Ask::Retained(_)) | None => {
             return Err(io::Error::other("unknown kind of query"));
         }
     })

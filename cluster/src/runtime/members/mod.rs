@@ -14,5 +14,6 @@ pub mod replicas;
 pub mod shape;
 pub mod superseded;
 pub mod switch_cluster;
+pub mod unfit_groups;
 pub mod voter_change;
 pub mod zone;

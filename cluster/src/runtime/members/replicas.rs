@@ -17,6 +17,7 @@ use flotte_proto::{Member, Settled, meta_command};
 use tracing::{info, warn};
 
 use super::draining::{Successors, hand_over};
+use super::unfit_groups::may_start;
 use super::voter_change::change_members;
 use crate::leader::Leader;
 use crate::runtime::node::{LogKey, Node, Replica};
@@ -158,7 +159,7 @@ async fn hold(
 ) -> Result<(), String> {
     let has_log = || node.host.replicas().log_end(id).is_some();
     match node.replica(id) {
-        None if starts_replica(node.id, assigned, has_log) => {
+        None if starts_replica(node.id, assigned, has_log) && may_start(node, id, assigned) => {
             start_replica(node, id, assigned, payloads).await
         }
         Some(replica) if stops_replica(node.id, assigned) => {

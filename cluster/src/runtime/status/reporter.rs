@@ -9,7 +9,7 @@ use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
 
 use super::model::{GroupStatus, NodeStatus, State, Status};
-use super::problems::View;
+use super::problems::{View, groups_named};
 use crate::runtime::devices;
 use crate::runtime::members::catching_up::{behind, growing};
 use crate::runtime::members::probes::Membership;
@@ -165,7 +165,24 @@ impl Reporter {
         let failure =
             failure.map(|why| format!("{why}; mend that, then repeat `flotte ctl recover`"));
         let urgent = [fatal, failure, self.membership.rival()].into_iter();
-        urgent.flatten().chain(view.problems()).collect()
+        let problems = urgent.flatten().chain(view.problems());
+        problems.chain(self.unfit_groups()).collect()
+    }
+
+    /// One sentence for each member that has refused a replica.
+    fn unfit_groups(&self) -> Vec<String> {
+        let meta = self.node.meta.read();
+        let members = meta.members().values();
+        let short = members.filter(|one| one.up && !one.unfit_groups.is_empty());
+        let sentence = |one: &flotte_proto::Member| {
+            let groups: Vec<GroupId> = one.unfit_groups.iter().copied().map(GroupId).collect();
+            format!(
+                "node {} has too little memory or disk for a replica of {}: give it more, or shorten the queues; its log says what it lacks",
+                one.name,
+                groups_named(&groups)
+            )
+        };
+        short.map(sentence).collect()
     }
 
     /// Describes why this node has no lease.

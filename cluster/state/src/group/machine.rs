@@ -144,6 +144,11 @@ impl GroupMachine {
         *self.backlog.lock()
     }
 
+    /// The disk space of the files with the payloads of long queues. Never waits.
+    pub fn payload_file_bytes(&self) -> u64 {
+        self.payloads.as_ref().map_or(0, PayloadDir::file_bytes)
+    }
+
     /// Storage usage per user. Never waits.
     pub fn users(&self) -> Arc<Users> {
         Arc::clone(&self.users.read())

@@ -49,7 +49,9 @@ fn required_level(command: &Command) -> FeatureLevel {
         Command::Restore(_) => FeatureLevel::BACKUPS,
         Command::ChangeDeviceTopics(_) => FeatureLevel::DEVICE_TOPICS,
         Command::AddBan(_) | Command::RemoveBan(_) => FeatureLevel::BANS,
-        Command::SetZone(_) | Command::Reshape(_) => FeatureLevel::ZONES,
+        Command::SetZone(_) | Command::SetUnfitGroups(_) | Command::Reshape(_) => {
+            FeatureLevel::ZONES
+        }
         Command::SetRetainedRoom(_) => FeatureLevel::EXACT_QUEUES,
     }
 }

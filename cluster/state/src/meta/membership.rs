@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use flotte_cluster_base::id::{NodeId, NodeRef};
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_proto::{Forget, Join, Leaving, Member, RefusedReply};
+use flotte_proto::{Forget, Join, Leaving, Member, RefusedReply, SetUnfitGroups};
 use prost::Message;
 
 use super::state::{Effects, MetaState};
@@ -55,6 +55,19 @@ impl MetaState {
         {
             member.zone = zone;
         }
+    }
+
+    pub(super) fn set_unfit_groups(
+        &mut self,
+        id: NodeId,
+        unfit: SetUnfitGroups,
+        effects: &mut Effects,
+    ) -> Bytes {
+        if let Some(member) = self.members.get_mut(&id) {
+            member.unfit_groups = unfit.groups;
+            effects.membership = true;
+        }
+        Bytes::new()
     }
 
     /// The feature level that all members support. Commands of higher levels are not used yet.

@@ -34,7 +34,7 @@ pub use commands::{check, read_command};
 pub use device_topics::{DeviceGroups, DevicePatterns, TopicOwner};
 pub use machine::{BranchEpochs, MetaMachine};
 pub use node_wants::NodeWants;
-pub use placement::{Layout, ReplicaSet, Zone, can_take};
+pub use placement::{Layout, ReplicaSet, Zone, can_take, can_take_group};
 pub(crate) use records::retained_records;
 pub use retained::{Retained, RetainedLimits, RetainedSet};
 pub use retained_room::{RetainedRoom, retained_memory};

@@ -193,6 +193,7 @@ impl MetaState {
             | Command::SetShare(_)
             | Command::Draining(_)
             | Command::SetZone(_)
+            | Command::SetUnfitGroups(_)
             | Command::RetainPart(_)
                 if !self.is_up(from) =>
             {
@@ -229,6 +230,7 @@ impl MetaState {
                 effects.membership = true;
                 Ok(done)
             }
+            Command::SetUnfitGroups(unfit) => Ok(self.set_unfit_groups(from.node, unfit, effects)),
             Command::Leaving(leaving) => {
                 effects.membership = true;
                 Ok(self.leaving(&leaving))

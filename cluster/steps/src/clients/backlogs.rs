@@ -1,25 +1,27 @@
-//! Decides which queues give way when all backlogs of a node together reach their limit.
+//! Decides which queues drop messages when all backlogs of a node together reach their limit.
 //!
 //! ```text
-//!  load:  ... 1 ............. 1.125 ................ 1.25 ............ 1.5
-//!             | the largest   | the others give way  | only small      | each leader stops the longer
-//!             | give way      | to a largest queue   | queues still    | queues of its group at once
-//!             |               | that keeps its own   | grow            |
+//!  load:  ... 1 .................. 1.125 ..................... 1.25 ...
+//!             | the largest are cut | if the largest keeps its  | only small queues
+//!             | or stop growing     | messages, others are cut  | still grow
 //! ```
 //! The load is the use of memory or disk divided by its limit. A message may be in many queues, so the size of a queue does not
-//! tell what a cut frees. Each look therefore cuts the largest queue only by the excess in proportion, and the next look goes on.
+//! tell what a cut frees. Each check therefore cuts the largest queue only by the excess in proportion, and the next one goes on.
 
 use flotte_cluster_state::group::{BacklogSum, Largest};
 use flotte_proto::{GiveWay, Measure};
 
-/// A cut aims this far below the limit, so that not every look needs one.
+/// A cut aims this far below the limit, so that not every check needs one.
 const AIM: f64 = 0.98;
+/// Above this load a stop stays in force after a cut. Otherwise a fast publisher would pass the limit between each two checks.
+const NEAR: f64 = 0.9;
 /// The loads of the diagram.
 const SPARE: f64 = 1.125;
 const TIGHT: f64 = 1.25;
-const BRAKE: f64 = 1.5;
 /// Each queue may grow to its equal share of this part of the limit. So a consumer that keeps up loses nothing.
 const RESERVED: f64 = 1.0 / 8.0;
+/// The queues of connected clients may take this part of the limit together. Until then only the others lose messages.
+const CONNECTED: f64 = 1.0 / 4.0;
 
 /// Limits on all backlogs of a node together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,16 +36,19 @@ impl Limits {
         disk_bytes: u64::MAX,
     };
 
-    /// These limits, raised to what the backlogs hold.
-    pub fn fitting(self, held: BacklogSum) -> Self {
-        Self {
-            memory_bytes: self.memory_bytes.max(held.memory_bytes),
-            disk_bytes: self.disk_bytes.max(held.disk_bytes),
-        }
-    }
+    pub const ZERO: Self = Self {
+        memory_bytes: 0,
+        disk_bytes: 0,
+    };
 
     pub fn is_exceeded(self, held: BacklogSum) -> bool {
-        self.fitting(held) != self
+        held.memory_bytes > self.memory_bytes || held.disk_bytes > self.disk_bytes
+    }
+
+    /// The size up to which each of this many `queues` of connected clients loses nothing.
+    pub fn connected_bytes(self, measure: Measure, queues: u64) -> u64 {
+        let limit = self.resource(BacklogSum::default(), measure).1;
+        (limit as f64 * CONNECTED) as u64 / queues.max(1)
     }
 
     /// How to compare queues: a shortage of memory must not cut a queue whose payloads are in files.
@@ -72,8 +77,11 @@ impl Limits {
     pub fn give_way(self, held: BacklogSum, largest: Largest, measure: Measure) -> GiveWay {
         let load = self.load(held, measure);
         let part = |bytes: u64, part: f64| (bytes as f64 * part) as u64;
-        let (trim_bytes, stop_bytes) = if load <= 1.0 {
+        let (trim_bytes, stop_bytes) = if load <= NEAR {
             return GiveWay::default();
+        } else if load <= 1.0 {
+            let bytes = largest.yielding.max(largest.keeping);
+            (None, part(bytes, (AIM / load).max(1.0)))
         } else if largest.yielding >= largest.keeping {
             let bytes = part(largest.yielding, AIM / load);
             (Some(bytes), bytes)
@@ -90,17 +98,19 @@ impl Limits {
             trim_bytes,
             stop_bytes: Some(stop_bytes),
             measure: measure.into(),
+            connected_bytes: 0,
         }
     }
+}
 
-    /// How many copies one of the node's `groups` may hold before its leader stops the longer queues. One small message may
-    /// make very many copies, so a burst could fill the memory between two looks.
-    pub fn copies_max(self, group: BacklogSum, held: BacklogSum, groups: usize) -> u64 {
-        let limit = (self.memory_bytes as f64 * BRAKE) as u64;
-        let copies_of = |bytes: u64| bytes / groups.max(1) as u64 / BacklogSum::COPY_MEMORY_BYTES;
-        let with_free = group.copies + copies_of(limit.saturating_sub(held.memory_bytes));
-        with_free.max(copies_of(limit)).max(1)
-    }
+/// How many copies one of a node's `groups` may hold before its leader stops the longer queues. One small message may make very
+/// many copies, so a burst could fill the memory between two checks. All backlogs together may reach `burst_bytes`.
+pub fn copies_max(burst_bytes: u64, group: BacklogSum, held: BacklogSum, groups: usize) -> u64 {
+    let copies_of = |bytes: u64| bytes / groups.max(1) as u64 / BacklogSum::COPY_MEMORY_BYTES;
+    let free = copies_of(burst_bytes.saturating_sub(held.memory_bytes));
+    let excess = copies_of(held.memory_bytes.saturating_sub(burst_bytes));
+    let with_free = (group.copies + free).saturating_sub(excess);
+    with_free.max(copies_of(burst_bytes)).max(1)
 }
 
 #[cfg(test)]
@@ -129,12 +139,16 @@ mod tests {
     #[test]
     fn the_largest_queue_is_cut_by_the_excess_of_the_fuller_resource() {
         assert_eq!(asked(2.0, 1_000, 10), (Some(490), Some(490)));
+        assert_eq!(
+            (asked(0.99, 1_000, 10), asked(0.75, 1_000, 10)),
+            ((None, Some(1_000)), (None, None))
+        );
         let held = BacklogSum {
             memory_bytes: 1,
             disk_bytes: 4_000_000,
             ..BacklogSum::default()
         };
-        assert!(LIMITS.is_exceeded(held) && !LIMITS.fitting(held).is_exceeded(held));
+        assert!(LIMITS.is_exceeded(held));
         let largest = Largest {
             yielding: 1_000,
             ..Largest::default()
@@ -164,8 +178,9 @@ mod tests {
             memory_bytes: copies * BacklogSum::COPY_MEMORY_BYTES,
             ..BacklogSum::default()
         };
-        assert_eq!(LIMITS.copies_max(of(0), of(0), 5), 300);
-        assert_eq!(LIMITS.copies_max(of(1_000), of(1_000), 5), 1_100);
-        assert_eq!(LIMITS.copies_max(of(0), of(2_000), 5), 300);
+        assert_eq!(copies_max(72_000, of(0), of(0), 5), 300);
+        assert_eq!(copies_max(72_000, of(1_000), of(1_000), 5), 1_100);
+        assert_eq!(copies_max(72_000, of(0), of(2_000), 5), 300);
+        assert_eq!(copies_max(72_000, of(2_000), of(2_000), 5), 1_900);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::replica::GroupStatus;
-use flotte_cluster_state::meta::{MetaState, ReplicaSet, can_take};
+use flotte_cluster_state::meta::{MetaState, ReplicaSet, can_take_group};
 use flotte_proto::Member;
 
 use super::choice::{has_majority, is_up};
@@ -75,7 +75,8 @@ pub fn taken_back(group: GroupId, meta: &MetaState, status: &GroupStatus) -> Opt
         return None;
     }
     let (kept, new): (Vec<NodeId>, Vec<NodeId>) = goal.iter().partition(|id| voters.contains(id));
-    let has_targets = new.iter().all(|id| members.get(id).is_some_and(can_take));
+    let is_able = |member: &Member| can_take_group(member, group);
+    let has_targets = new.iter().all(|id| members.get(id).is_some_and(is_able));
     let has_heir = goal.len() == 1 || kept.iter().any(|id| is_up(id, members));
     let can_end = has_targets && has_heir && has_majority(goal, members);
     (!can_end).then(|| Move::numbered(group, assigned, voters.to_vec()))

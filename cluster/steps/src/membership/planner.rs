@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_state::meta::{Layout, ReplicaSet, can_take};
+use flotte_cluster_state::meta::{Layout, ReplicaSet, can_take, can_take_group};
 use flotte_proto::Member;
 
 use super::choice::{Choice, Claim, has_majority, has_room, is_up};
@@ -97,7 +97,7 @@ impl<'a> Planner<'a> {
     /// are leaving, removed or overdue, as far as the nodes that are Up allow.
     pub fn mend(&self, group: GroupId, now: &[NodeId]) -> Option<Vec<NodeId>> {
         let claim = |id: &NodeId, member: &Member| match now.contains(id) {
-            false => can_take(member).then_some(Claim::Newcomer),
+            false => can_take_group(member, group).then_some(Claim::Newcomer),
             true if member.leaving => Some(Claim::Leaving),
             true if member.up => Some(Claim::Voter),
             true if self.overdue.contains(id) => Some(Claim::Overdue),
@@ -128,9 +128,11 @@ impl<'a> Planner<'a> {
         let mut options = Vec::new();
         for (group, now, from) in replicas {
             let load = self.load(from);
-            let lighter = free.iter();
-            let lighter = lighter.filter(|(to, less)| less + 2 <= load && !now.contains(to));
-            for (to, less) in lighter.copied() {
+            let lighter = free
+                .iter()
+                .filter(|(to, less)| less + 2 <= load && !now.contains(to));
+            let able = lighter.filter(|(to, _)| can_take_group(&self.members[to], group));
+            for (to, less) in able.copied() {
                 let mut next: Vec<NodeId> = now.iter().copied().filter(|id| *id != from).collect();
                 let is_near = self.layout.zone(from) == self.layout.zone(to);
                 if is_near || has_room(&self.layout, &next, to, now.len()) {

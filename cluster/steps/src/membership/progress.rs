@@ -96,10 +96,14 @@ fn awaited(meta: &MetaState) -> String {
     let away = meta.members().values().filter_map(|one| {
         let why = if !one.up {
             "down"
-        } else if one.draining && !one.leaving {
-            "draining"
-        } else {
+        } else if one.leaving {
             return None;
+        } else if one.draining {
+            "draining"
+        } else if one.unfit_groups.is_empty() {
+            return None;
+        } else {
+            "too little memory or disk"
         };
         Some(format!("{} ({why})", one.name))
     });

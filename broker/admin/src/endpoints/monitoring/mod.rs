@@ -2,10 +2,13 @@
 
 mod gauges;
 
+use std::sync::atomic::Ordering;
+
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use flotte_cluster::handle::State as NodeState;
+use flotte_core::admission::Refusal;
 use serde_json::json;
 
 use crate::context::Context;
@@ -29,6 +32,15 @@ pub(crate) async fn readyz(State(context): State<Context>) -> Response {
     }
     if status.disk_full {
         reasons.push("the disk of this node is full: it refuses new clients".to_owned());
+    }
+    let connections = context.shared.connections.load(Ordering::Relaxed);
+    if let Some(refusal) = context.shared.admission.refusal_of_all(connections) {
+        let why = match refusal {
+            Refusal::Memory => "its memory is above `limits.memory_high_water`",
+            Refusal::Files => "it has no open files left",
+            _ => "`limits.max_connections` is reached",
+        };
+        reasons.push(format!("this node refuses new clients: {why}"));
     }
     if !status.behind.is_empty() {
         let groups: Vec<String> = status.behind.iter().map(ToString::to_string).collect();

@@ -70,8 +70,12 @@ impl Arrival {
             return Err(ReasonCode::BadAuthenticationMethod.into());
         }
         let will = self.will(&connect)?;
-        if !shared.cluster().lease().held() || shared.cluster().is_full() {
+        if !shared.cluster().lease().held() {
             return Err(ReasonCode::ServerUnavailable.into());
+        }
+        // A token may name the client only at the login.
+        if !assigned || connect.clean_start {
+            self.check_shortage(&connect, &client).await?;
         }
         let ip = self.address().map(|address| address.ip());
         // Check before the login, so that a banned client costs no password hash.
@@ -82,6 +86,9 @@ impl Arrival {
         if let Some(of_token) = identity.client.filter(|_| assigned) {
             arrived = shared.cluster().arrived(of_token.as_bytes());
             client = self.of_token.get_or_init(|| of_token).clone();
+        }
+        if assigned && !connect.clean_start {
+            self.check_shortage(&connect, &client).await?;
         }
         if shared.bridges.own(&client) {
             return Err(ReasonCode::ClientIdentifierNotValid.into());
@@ -116,6 +123,22 @@ impl Arrival {
             return Err(ReasonCode::PacketTooLarge.into());
         }
         Ok(admitted)
+    }
+
+    /// While memory or disk space is short, admits only a client that comes to read its backlog: that frees both.
+    async fn check_shortage(&self, connect: &Connect, client: &ClientId) -> Result<(), Denied> {
+        let shared = &self.worker.shared;
+        let denied = if shared.admission.is_short_of_memory() {
+            Refusal::Memory.into()
+        } else if shared.cluster().is_full() {
+            ReasonCode::ServerUnavailable.into()
+        } else {
+            return Ok(());
+        };
+        // The future of this rare case would make every handshake larger.
+        let is_reader =
+            !connect.clean_start && Box::pin(shared.cluster().has_backlog(client.as_bytes())).await;
+        if is_reader { Ok(()) } else { Err(denied) }
     }
 
     /// Tells whether the id, user or address of an authenticated client is banned.

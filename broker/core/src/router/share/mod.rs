@@ -18,11 +18,14 @@
 pub(super) mod dedup;
 mod deferral;
 mod delivery;
+mod fetched_bytes;
 pub(super) mod members;
 pub(super) mod node_choice;
 mod pick;
 pub(super) mod queue;
 mod stall;
+
+pub(super) use fetched_bytes::FetchedBytes;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

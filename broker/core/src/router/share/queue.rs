@@ -20,6 +20,7 @@ use foldhash::quality::RandomState;
 use futures::future::BoxFuture;
 use hashbrown::HashMap;
 
+use super::fetched_bytes::Holding;
 use crate::router::Router;
 use crate::router::access::allowed_qos;
 use crate::session::{Job, Output, Session, now_ms};
@@ -47,6 +48,7 @@ pub(in crate::router) struct ShareConsumer {
     awaits_room: AtomicBool,
     /// A task defers the messages that wait for room.
     pub(super) is_watched: AtomicBool,
+    pub(super) holding: Holding,
 }
 
 /// Why a member joins the queue.
@@ -67,6 +69,7 @@ struct Fetched {
     /// When it was read. `None` if it must not be deferred: it may have been sent before, or it waits for another lane.
     came_ms: Option<u64>,
     fate: AtomicI32,
+    payload_bytes: usize,
 }
 
 impl std::fmt::Debug for ShareConsumer {
@@ -77,7 +80,7 @@ impl std::fmt::Debug for ShareConsumer {
 
 impl ShareConsumer {
     /// Reads the messages assigned to the member, and writes as many as the client accepts.
-    fn fetch(&self) {
+    pub(super) fn fetch(&self) {
         let (Some(session), Some(me)) = (self.session.upgrade(), self.me.upgrade()) else {
             return;
         };
@@ -90,7 +93,9 @@ impl ShareConsumer {
             return;
         }
         let mut has_offers = false;
-        while let Some((lane, page)) = self.member.next() {
+        while self.router.fetched.may_read(&self.holding)
+            && let Some((lane, page)) = self.member.next()
+        {
             for copy in &page {
                 has_offers |=
                     copy.qos == QoS::ExactlyOnce as u8 && self.awaits_room.load(Ordering::Acquire);
@@ -158,7 +163,10 @@ impl ShareConsumer {
                 false => settle(Fate::Accepted),
             };
         }
+        let payload_bytes = message.payload.len();
+        self.router.fetched.add(&self.holding, payload_bytes);
         let fetched = Arc::new(Fetched {
+            payload_bytes,
             consumer: Arc::clone(self),
             lane,
             number: copy.sequence,
@@ -243,6 +251,12 @@ impl Drop for Fetched {
         let fate = Fate::try_from(self.fate.load(Ordering::Relaxed));
         let member = &self.consumer.member;
         member.settle(self.lane, self.number, fate.unwrap_or(Fate::Handed));
+        let (router, holding) = (&self.consumer.router, &self.consumer.holding);
+        if router.fetched.release(holding, self.payload_bytes) {
+            // The caller may hold the lock of the output.
+            let consumer = Arc::clone(&self.consumer);
+            router.spawn(|_| async move { consumer.fetch() });
+        }
     }
 }
 
@@ -414,6 +428,7 @@ impl Router {
             is_stopped: AtomicBool::new(false),
             awaits_room: AtomicBool::new(false),
             is_watched: AtomicBool::new(false),
+            holding: Holding::default(),
         });
         let watcher: Arc<dyn QueueWatcher> = Arc::clone(&consumer) as _;
         consumer.member.watch(Arc::downgrade(&watcher));

@@ -218,6 +218,9 @@ impl Output {
         if let Some(notes) = self.traced().filter(|_| stage != Stage::Received) {
             notes.fetched(&delivery);
         }
+        if self.traced().is_some() || delivery.message.properties.attachment().is_some() {
+            self.outbound.trace_stored();
+        }
         self.outbound
             .enqueue_stored(sequence, stage, void, delivery);
     }

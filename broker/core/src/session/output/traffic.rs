@@ -16,6 +16,17 @@ impl Output {
         (self.dropped.into(), self.last_drop)
     }
 
+    /// The bytes of the waiting QoS 0 copies, and those of all copies if the session is live.
+    pub fn shortage_bytes(&self) -> [usize; 2] {
+        self.outbound.shortage_bytes()
+    }
+
+    /// Drops the oldest copies beyond the limit of the queue.
+    pub fn shrink(&mut self, now_ms: u64) {
+        let tally = self.outbound.shrink(now_ms);
+        self.count(&tally);
+    }
+
     /// Tells whether the socket takes no more bytes.
     pub fn is_socket_full(&self) -> bool {
         self.blocked && !self.withheld

@@ -34,6 +34,11 @@ impl Flight {
         self.ordinary.receive(sequence)
     }
 
+    /// Whether an ordinary copy in flight waits for its PUBACK or PUBREC.
+    pub(super) fn is_unanswered(&self, sequence: u64) -> bool {
+        self.ordinary.slot(sequence).unanswered().is_some()
+    }
+
     /// The total size of the unanswered copies.
     pub(super) fn bytes(&self) -> usize {
         self.ordinary.bytes() + self.shared.as_ref().map_or(0, |window| window.bytes())

@@ -1,7 +1,5 @@
 //! The queue limits of a session and its overflow policy.
 
-use std::sync::atomic::Ordering;
-
 use super::Outbound;
 use crate::packet::QoS;
 use crate::session::config::Overflow;
@@ -10,8 +8,6 @@ use crate::session::tally::{DropReason, Tally};
 
 /// The replay of retained messages pauses while this many copies are held.
 const REPLAYED_MAX: usize = 1_000;
-/// While memory is short, the queue of a live session grows only up to this size.
-const LONG_BYTES: usize = 256 << 10;
 
 impl Outbound {
     /// Applies the overflow policy and returns whether the new copy fits. Sent copies are never evicted. An empty session accepts
@@ -27,7 +23,7 @@ impl Outbound {
             return true;
         }
         let bytes = delivery.message.held_bytes();
-        let bytes_max = self.bytes_max(self.bytes());
+        let bytes_max = self.bytes_max_for(delivery.qos);
         if self.exceeds(bytes, bytes_max) {
             // [MQTT-3.3.2-5]
             tally.expired += self.queue.drop_expired(now_ms) as u32;
@@ -36,13 +32,8 @@ impl Outbound {
             if self.config.overflow == Overflow::DropNew || bytes > bytes_max {
                 return self.is_empty();
             }
-            let Some(oldest) = self.queue.pop_oldest(delivery.qos) else {
+            if !self.drop_oldest(delivery.qos, now_ms, tally) {
                 return self.is_empty() || self.keeps_newest(delivery, bytes_max);
-            };
-            if oldest.message.is_expired(now_ms) {
-                tally.expired += 1;
-            } else {
-                tally.drop_one(DropReason::QueueFull);
             }
         }
         true
@@ -72,13 +63,61 @@ impl Outbound {
         self.exceeds(bytes, self.bytes_max(self.bytes()))
     }
 
+    /// The bytes that count for the two limits of a shortage: see [`Shortage::set_limits`](crate::session::Shortage::set_limits).
+    pub fn shortage_bytes(&self) -> [usize; 2] {
+        let live = if self.stored.is_none() {
+            self.bytes()
+        } else {
+            0
+        };
+        [self.queue.qos0_bytes(), live]
+    }
+
+    /// Drops the oldest unsent copies until the queue is within its limits, if the overflow policy allows that.
+    pub fn shrink(&mut self, now_ms: u64) -> Tally {
+        let mut tally = Tally::default();
+        for qos in [QoS::AtMostOnce, QoS::AtLeastOnce] {
+            let bytes_max = self.bytes_max_for(qos);
+            while self.config.overflow == Overflow::DropOld
+                && self.bytes() > bytes_max
+                && self.drop_oldest(qos, now_ms, &mut tally)
+            {}
+        }
+        tally
+    }
+
+    /// Drops the oldest copy that a new copy of this QoS may evict. Returns whether there was one.
+    fn drop_oldest(&mut self, qos: QoS, now_ms: u64, tally: &mut Tally) -> bool {
+        let Some(oldest) = self.queue.pop_oldest(qos) else {
+            return false;
+        };
+        if oldest.message.is_expired(now_ms) {
+            tally.expired += 1;
+        } else {
+            tally.drop_one(DropReason::QueueFull);
+        }
+        true
+    }
+
+    /// The byte limit for a copy of this QoS.
+    fn bytes_max_for(&self, qos: QoS) -> usize {
+        let bytes_max = self.bytes_max(self.bytes());
+        if qos > QoS::AtMostOnce {
+            return bytes_max;
+        }
+        let others = self.bytes() - self.queue.qos0_bytes();
+        bytes_max.min(self.config.shortage.qos0_bytes_max().saturating_add(others))
+    }
+
     /// The byte limit for a queue that holds `held` bytes.
     fn bytes_max(&self, held: usize) -> usize {
         let config = &self.config;
-        if self.stored.is_none() && config.short_of_memory.load(Ordering::Relaxed) {
-            return config.queue_max_bytes.min(held.max(LONG_BYTES));
+        match self.stored {
+            Some(_) => config.queue_max_bytes,
+            None => config
+                .queue_max_bytes
+                .min(config.shortage.live_bytes_max(held)),
         }
-        config.queue_max_bytes
     }
 
     fn exceeds(&self, bytes: usize, bytes_max: usize) -> bool {

@@ -375,8 +375,8 @@ impl Outbound {
             return Outcome::Dropped(reason);
         }
         tally.publish_one(delivery.borrowed());
-        self.flight
-            .push(waiting.range, sequence, Slot::Published(delivery));
+        let slot = self.slot_of(waiting.range, delivery);
+        self.flight.push(waiting.range, sequence, slot);
         Outcome::Sent
     }
 
@@ -889,25 +889,35 @@ mod tests {
     }
 
     #[test]
-    fn a_long_queue_keeps_its_size_while_memory_is_short() {
+    fn a_long_queue_stops_growing_and_can_be_cut_while_memory_is_short() {
         for overflow in [Overflow::DropNew, Overflow::DropOld] {
             let config = OutboundConfig {
                 overflow,
                 ..Default::default()
             };
-            let short = Arc::clone(&config.short_of_memory);
+            let short = Arc::clone(&config.shortage);
             let mut bench = Bench::new(config);
             let mut drops = |count| -> u32 {
                 let tallies = (0..count).map(|_| bench.enqueue(copy("a", 1)).tally);
                 tallies.map(|one| one.dropped(DropReason::QueueFull)).sum()
             };
-            short.store(true, std::sync::atomic::Ordering::Relaxed);
+            short.set_severe(true);
             assert_eq!(drops(100), 0, "a short queue grows");
-            short.store(false, std::sync::atomic::Ordering::Relaxed);
+            short.set_severe(false);
             assert_eq!(drops(4_000), 0);
-            short.store(true, std::sync::atomic::Ordering::Relaxed);
+            short.set_severe(true);
             assert_eq!(drops(10), 10);
             assert_eq!(bench.outbound.queued(), 4_100);
+            short.set_limits(Some(1), Some(bench.outbound.bytes() / 2));
+            let cut = bench.outbound.shrink(0).dropped(DropReason::QueueFull);
+            assert_eq!(
+                cut,
+                if overflow == Overflow::DropOld {
+                    2_050
+                } else {
+                    0
+                }
+            );
         }
     }
 

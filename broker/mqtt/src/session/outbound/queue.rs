@@ -27,6 +27,8 @@ struct Fifos {
     reliable: VecDeque<Waiting>,
     qos0: VecDeque<Delivery>,
     bytes: usize,
+    /// The part of `bytes` that is in `qos0`.
+    qos0_bytes: usize,
     /// The earliest time for the next expiry scan, on the clock of `now_ms`; 0 before the first scan.
     expires_from_ms: u64,
     /// The cluster stores the ordinary copies, so overflow and expiry scans never remove them here.
@@ -79,6 +81,10 @@ impl Queue {
 
     pub(super) fn bytes(&self) -> usize {
         self.fifos.get().map_or(0, |fifos| fifos.bytes)
+    }
+
+    pub(super) fn qos0_bytes(&self) -> usize {
+        self.fifos.get().map_or(0, |fifos| fifos.qos0_bytes)
     }
 
     /// The next QoS 1 or 2 copy to send.
@@ -173,6 +179,7 @@ impl Queue {
     pub(super) fn push_qos0(&mut self, delivery: Delivery) {
         let fifos = self.fifos.made();
         fifos.add(&delivery);
+        fifos.qos0_bytes += delivery.message.held_bytes();
         fifos.qos0.push_back(delivery);
     }
 
@@ -188,6 +195,7 @@ impl Queue {
         let fifos = self.fifos.get_mut()?;
         let delivery = fifos.qos0.pop_front()?;
         fifos.bytes -= delivery.message.held_bytes();
+        fifos.qos0_bytes -= delivery.message.held_bytes();
         shrink(&mut fifos.qos0);
         Some(delivery)
     }
@@ -218,7 +226,7 @@ impl Queue {
             return 0;
         };
         let removed = std::mem::take(&mut fifos.qos0);
-        fifos.bytes -= held_bytes(&removed);
+        fifos.bytes -= std::mem::take(&mut fifos.qos0_bytes);
         removed.len()
     }
 
@@ -240,6 +248,7 @@ impl Queue {
             is_stored && waiting.range == IdRange::Ordinary || keep(&waiting.delivery)
         });
         fifos.qos0.retain(keep);
+        fifos.qos0_bytes = held_bytes(&fifos.qos0);
         fifos.bytes -= held_bytes(&removed);
         removed
     }
@@ -277,7 +286,8 @@ impl Queue {
             return;
         };
         let reliable = fifos.reliable.iter().map(|waiting| &waiting.delivery);
-        assert_eq!(fifos.bytes, held_bytes(reliable) + held_bytes(&fifos.qos0));
+        assert_eq!(fifos.bytes, held_bytes(reliable) + fifos.qos0_bytes);
+        assert_eq!(fifos.qos0_bytes, held_bytes(&fifos.qos0));
         let ordinary = fifos
             .reliable
             .iter()

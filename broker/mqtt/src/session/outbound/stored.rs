@@ -16,6 +16,13 @@ use crate::session::tally::Tally;
 
 /// No more stored copies are requested while this many wait for the window.
 const AHEAD: usize = 64;
+/// The same in bytes.
+const AHEAD_BYTES: usize = 256 << 10;
+/// Beyond this many bytes in flight, a stored copy leaves its message to the cluster once it is written. Only a new connection
+/// sends it again, and that reads it from the cluster.
+const HELD_BYTES: usize = 64 << 10;
+/// The same for a session whose acknowledgements are traced: a trace describes the message.
+const TRACED_HELD_BYTES: usize = 4 << 20;
 
 /// The session's local state for its stored copies.
 #[derive(Debug, Default)]
@@ -30,6 +37,7 @@ pub(super) struct StoredHalf {
     inherited_end: u64,
     /// Sending has stopped, and `end_stored` has reported how far it got.
     is_ended: bool,
+    is_traced: bool,
 }
 
 impl Outbound {
@@ -47,8 +55,41 @@ impl Outbound {
 
     /// Whether to enqueue more stored copies: the client is connected and few copies are waiting.
     pub fn wants_stored(&self) -> bool {
-        let is_short = |stored: &StoredHalf| stored.waiting < AHEAD && !stored.is_ended;
+        let is_light = self.queue.bytes() - self.queue.qos0_bytes() < AHEAD_BYTES;
+        let is_short = |stored: &StoredHalf| {
+            (stored.waiting == 0 || stored.waiting < AHEAD && is_light) && !stored.is_ended
+        };
         self.link.is_some() && self.stored.as_deref().is_some_and(is_short)
+    }
+
+    /// Makes acknowledgements return their stored copies, also if many are in flight.
+    pub fn trace_stored(&mut self) {
+        if let Some(stored) = &mut self.stored {
+            stored.is_traced = true;
+        }
+    }
+
+    /// The slot for a copy that was just written.
+    pub(super) fn slot_of(&self, range: IdRange, delivery: Delivery) -> Slot {
+        let stored = self
+            .stored
+            .as_deref()
+            .filter(|_| range == IdRange::Ordinary);
+        let is_left = stored.is_some_and(|stored| {
+            let bytes_max = if stored.is_traced {
+                TRACED_HELD_BYTES
+            } else {
+                HELD_BYTES
+            };
+            self.flight.bytes() > bytes_max
+        });
+        match is_left {
+            true => Slot::Borrowed {
+                qos: delivery.qos,
+                bytes: 0,
+            },
+            false => Slot::Published(delivery),
+        }
     }
 
     /// The sequence of the next stored copy to enqueue.
@@ -194,8 +235,9 @@ impl Outbound {
 
     /// Handles PUBREC for a stored copy. PUBREL waits until the cluster has recorded the PUBREC.
     pub(super) fn receive(&mut self, sequence: u64) -> Acked {
+        let is_first = self.flight.is_unanswered(sequence);
         let delivery = self.flight.receive(sequence);
-        if delivery.is_some() {
+        if is_first {
             self.settle(sequence, Settled::Received);
         }
         Acked {

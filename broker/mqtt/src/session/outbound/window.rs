@@ -29,7 +29,7 @@ pub(super) enum IdRange {
 pub(super) enum Slot {
     /// PUBLISH was sent.
     Published(Delivery),
-    /// PUBLISH was sent and will never be resent, so the message is not held. Its size still counts against the queue's limit.
+    /// PUBLISH was sent and will never be resent from here, so the message is not held. `bytes` still count against the queue's limit.
     Borrowed { qos: QoS, bytes: usize },
     /// QoS 2: PUBREC was received. PUBREL waits until the cluster has recorded this.
     Received,

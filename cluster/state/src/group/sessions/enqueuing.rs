@@ -55,7 +55,9 @@ impl Sessions {
     ) -> Option<(u64, Enqueued)> {
         let session = self.get(number)?;
         let bytes = Stored::bytes_of(message);
-        let limits = self.room(now_ms).narrow(session.limits, &session.queue);
+        let limits = self
+            .room(now_ms)
+            .narrow(session.limits, &session.queue, || session.is_connected);
         let has_capacity = session.queue.has_capacity(bytes, &limits);
         if !has_capacity || !session.replays.stands_at(step) {
             return None;
@@ -161,7 +163,7 @@ impl Sessions {
         let (queue, bytes) = (&session.queue, Stored::bytes_of(message));
         let mut half = session.limits;
         (half.messages, half.bytes) = (half.messages / 2, half.bytes / 2);
-        let limits = self.room(now_ms).narrow(half, queue);
+        let limits = self.room(now_ms).narrow(half, queue, || true);
         let has_room = queue.len() == 0 || !queue.is_full_for(bytes, &limits);
         if !has_room {
             self.counts.accepted += 1;
@@ -183,7 +185,7 @@ impl Sessions {
         self.sums.subtract(Sums::of(session));
         let is_in = session.queue.push(
             copy,
-            &room.narrow(session.limits, &session.queue),
+            &room.narrow(session.limits, &session.queue, || session.is_connected),
             session.is_connected,
             self.level,
             now_ms,

@@ -66,6 +66,8 @@ enum Apart {
 pub struct StoredBytes {
     /// It depends on which payloads are in files, so it may differ between replicas. `apply` decides nothing by it.
     pub memory: u64,
+    /// The memory if all payloads were in files.
+    pub least_memory: u64,
     pub disk: u64,
 }
 
@@ -80,6 +82,7 @@ impl StoredBytes {
 
     pub(super) fn add(&mut self, message: &Stored) {
         self.memory += message.memory_bytes();
+        self.least_memory += message.least_memory_bytes();
         self.disk += message.disk_bytes();
     }
 
@@ -87,6 +90,9 @@ impl StoredBytes {
     pub(super) fn release(&mut self, message: &Stored) {
         if message.holders.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.memory = self.memory.saturating_sub(message.memory_bytes());
+            self.least_memory = self
+                .least_memory
+                .saturating_sub(message.least_memory_bytes());
             self.disk = self.disk.saturating_sub(message.disk_bytes());
         }
     }
@@ -292,6 +298,14 @@ impl Stored {
             Apart::Filed(..) => size_of::<Apart>(),
         });
         (MEMORY_BYTES + self.data.len() + apart) as u64
+    }
+
+    fn least_memory_bytes(&self) -> u64 {
+        let payload = self.held_bytes() as usize - COPY_BYTES - self.trace_at();
+        match payload < PAYLOAD_BYTES_MIN {
+            true => self.memory_bytes(),
+            false => (MEMORY_BYTES + self.payload_at() + size_of::<Apart>()) as u64,
+        }
     }
 
     fn disk_bytes(&self) -> u64 {

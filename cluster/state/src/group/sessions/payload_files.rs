@@ -15,8 +15,10 @@ use flotte_cluster_base::dirs;
 use flotte_cluster_base::fatal::{FatalError, FatalSignal};
 use tracing::warn;
 
-/// A new file starts at this size. Smaller files free disk space sooner; larger files need fewer descriptors.
-const FILE_BYTES: u64 = 64 << 20;
+/// A file takes half of what the queues hold when it is made, within these bounds. Smaller files free disk space sooner; larger
+/// files need fewer descriptors.
+const FILE_BYTES_MIN: u64 = 8 << 20;
+const FILE_BYTES_MAX: u64 = 64 << 20;
 /// A smaller payload stays in memory, because a reference into a file would take as much memory.
 pub(super) const PAYLOAD_BYTES_MIN: usize = 128;
 /// After a write error, new payloads stay in memory for this long.
@@ -30,6 +32,8 @@ pub struct PayloadDir {
     memory_bytes: u64,
     /// Raised if a payload cannot be read back.
     fatal: FatalSignal,
+    /// The size of the open files.
+    file_bytes: Arc<AtomicU64>,
 }
 
 impl PayloadDir {
@@ -43,6 +47,7 @@ impl PayloadDir {
             dir,
             memory_bytes,
             fatal,
+            file_bytes: Arc::default(),
         })
     }
 
@@ -50,8 +55,14 @@ impl PayloadDir {
     pub fn of_one(&self, groups: usize) -> Self {
         Self {
             memory_bytes: self.memory_bytes / groups.max(1) as u64,
+            file_bytes: Arc::default(),
             ..self.clone()
         }
+    }
+
+    /// The disk space that the files take.
+    pub fn file_bytes(&self) -> u64 {
+        self.file_bytes.load(Ordering::Relaxed)
     }
 
     fn make_file(&self) -> io::Result<File> {
@@ -109,8 +120,27 @@ impl Drop for Counted {
 #[derive(Debug)]
 struct PayloadFile {
     file: File,
+    /// The size at which the next file begins.
+    full_bytes: u64,
     used: Tally,
+    /// The size of this file, and that of all files of its group.
+    bytes: (AtomicU64, Arc<AtomicU64>),
     fatal: FatalSignal,
+}
+
+impl PayloadFile {
+    fn count_written(&self, bytes: u64) {
+        self.bytes.0.fetch_add(bytes, Ordering::Relaxed);
+        self.bytes.1.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+impl Drop for PayloadFile {
+    fn drop(&mut self) {
+        self.bytes
+            .1
+            .fetch_sub(*self.bytes.0.get_mut(), Ordering::Relaxed);
+    }
 }
 
 /// A payload in a file. It keeps the file open.
@@ -156,7 +186,8 @@ impl PayloadFiles {
         if payload.len() < PAYLOAD_BYTES_MIN || is_pause {
             return None;
         }
-        match Self::append(dir, &mut self.current, payload) {
+        let full_bytes = (self.held.bytes() / 2).clamp(FILE_BYTES_MIN, FILE_BYTES_MAX);
+        match Self::append(dir, &mut self.current, full_bytes, payload) {
             Ok(filed) => Some(filed),
             Err(error) => {
                 warn!(dir = %dir.dir.display(), %error, "cannot write queued messages to a file, so they stay in memory");
@@ -170,17 +201,20 @@ impl PayloadFiles {
     fn append(
         dir: &PayloadDir,
         current: &mut Option<(Arc<PayloadFile>, u64)>,
+        full_bytes: u64,
         payload: &[u8],
     ) -> io::Result<FiledPayload> {
         let bytes = payload.len() as u64;
-        let (file, end) = match current.take().filter(|(_, end)| *end < FILE_BYTES) {
+        let (file, end) = match current.take().filter(|(file, end)| *end < file.full_bytes) {
             Some(current) => current,
             None => {
                 let (file, fatal) = (dir.make_file()?, dir.fatal.clone());
                 (
                     Arc::new(PayloadFile {
                         file,
+                        full_bytes,
                         used: Tally::default(),
+                        bytes: (AtomicU64::new(0), Arc::clone(&dir.file_bytes)),
                         fatal,
                     }),
                     0,
@@ -188,6 +222,7 @@ impl PayloadFiles {
             }
         };
         file.file.write_all_at(payload, end)?;
+        file.count_written(bytes);
         *current = Some((Arc::clone(&file), end + bytes));
         Ok(FiledPayload {
             size: file.used.count(bytes),
@@ -204,7 +239,7 @@ impl FiledPayload {
 
     /// Tells whether the file's remaining payloads take less than a quarter of the size of a full file.
     pub fn is_in_sparse_file(&self) -> bool {
-        self.file.used.bytes() < FILE_BYTES / 4
+        self.file.used.bytes() < self.file.full_bytes / 4
     }
 
     /// Reads the payload. A disk error is fatal and stops the node.

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::iter::Sum;
 
 use flotte_cluster_base::id::NodeId;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{GiveWay, Measure, Overflow, QueueLimits, StopRecord};
 
 use super::queue::Queue;
@@ -23,6 +24,8 @@ const COPY_DISK_BYTES: u64 = 8;
 pub struct BacklogSum {
     pub copies: u64,
     pub memory_bytes: u64,
+    /// The memory if all payloads were in files.
+    pub least_memory_bytes: u64,
     /// The size in a snapshot.
     pub disk_bytes: u64,
     /// A backup is being restored.
@@ -32,6 +35,19 @@ pub struct BacklogSum {
 impl BacklogSum {
     /// The memory of a copy: its slot, and its share of the free slots of a queue.
     pub const COPY_MEMORY_BYTES: u64 = 48;
+
+    /// How much larger this is than `before`.
+    pub fn beyond(self, before: Self) -> Self {
+        Self {
+            copies: self.copies.saturating_sub(before.copies),
+            memory_bytes: self.memory_bytes.saturating_sub(before.memory_bytes),
+            least_memory_bytes: self
+                .least_memory_bytes
+                .saturating_sub(before.least_memory_bytes),
+            disk_bytes: self.disk_bytes.saturating_sub(before.disk_bytes),
+            ..self
+        }
+    }
 }
 
 impl Sum for BacklogSum {
@@ -39,6 +55,7 @@ impl Sum for BacklogSum {
         all.fold(Self::default(), |sum, one| Self {
             copies: sum.copies + one.copies,
             memory_bytes: sum.memory_bytes + one.memory_bytes,
+            least_memory_bytes: sum.least_memory_bytes + one.least_memory_bytes,
             disk_bytes: sum.disk_bytes + one.disk_bytes,
             is_restoring: sum.is_restoring || one.is_restoring,
         })
@@ -56,9 +73,54 @@ pub struct Largest {
     pub queues: u64,
 }
 
+impl Largest {
+    /// The largest among the queues of both.
+    pub fn and(self, other: Self) -> Self {
+        Self {
+            yielding: self.yielding.max(other.yielding),
+            keeping: self.keeping.max(other.keeping),
+            queues: self.queues + other.queues,
+        }
+    }
+}
+
+/// The largest queues of a group, without and with a connected reader.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct QueueSizes {
+    pub offline: Largest,
+    pub connected: Largest,
+}
+
+impl QueueSizes {
+    /// The largest queues, if those with a connected reader count only above `connected_bytes`.
+    pub fn largest(self, connected_bytes: u64) -> Largest {
+        let counted = |bytes: u64| if bytes > connected_bytes { bytes } else { 0 };
+        self.offline.and(Largest {
+            yielding: counted(self.connected.yielding),
+            keeping: counted(self.connected.keeping),
+            ..self.connected
+        })
+    }
+}
+
+/// A queue, as a shortage sees it.
+pub(super) struct Candidate<'a> {
+    pub queue: &'a Queue,
+    /// The queue may drop old copies.
+    pub yields: bool,
+    pub is_connected: bool,
+}
+
 /// From which size on a queue must not grow. The default has no such size.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Room {
+    offline: Bounds,
+    /// Never below `offline`.
+    connected: Bounds,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Bounds {
     whole_bytes: Option<u64>,
     resident_bytes: Option<u64>,
     copies: Option<u64>,
@@ -66,20 +128,31 @@ pub struct Room {
 
 impl Room {
     /// The limits for the next message. A queue that must not grow counts as full, so its overflow policy applies.
-    pub(super) fn narrow(self, mut limits: QueueLimits, queue: &Queue) -> QueueLimits {
-        let reaches = |max: Option<u64>, size: u64| max.is_some_and(|max| size >= max);
-        if reaches(self.whole_bytes, queue.size(Measure::Whole))
-            || reaches(self.resident_bytes, queue.size(Measure::Resident))
-            || reaches(self.copies, queue.len().into())
-        {
+    pub(super) fn narrow(
+        self,
+        mut limits: QueueLimits,
+        queue: &Queue,
+        is_connected: impl FnOnce() -> bool,
+    ) -> QueueLimits {
+        if self.offline.stop(queue) && (self.connected.stop(queue) || !is_connected()) {
             limits.messages = limits.messages.min(queue.len().max(1));
         }
         limits
     }
 }
 
+impl Bounds {
+    fn stop(self, queue: &Queue) -> bool {
+        let reaches = |max: Option<u64>, size: u64| max.is_some_and(|max| size >= max);
+        reaches(self.whole_bytes, queue.size(Measure::Whole))
+            || reaches(self.resident_bytes, queue.size(Measure::Resident))
+            || reaches(self.copies, queue.len().into())
+    }
+}
+
 /// The work of one command that shrinks queues.
 pub(super) struct Cut {
+    /// The size to which the current queue shrinks.
     bytes: u64,
     measure: Measure,
     copies_left: usize,
@@ -89,13 +162,9 @@ pub(super) struct Cut {
 impl Cut {
     /// Tells whether a queue must lose another copy, and counts that copy.
     pub fn takes_one(&mut self, queue: &Queue) -> bool {
-        let takes = self.is_above(queue) && self.copies_left > 0;
+        let takes = queue.size(self.measure) > self.bytes && self.copies_left > 0;
         self.copies_left -= usize::from(takes);
         takes
-    }
-
-    fn is_above(&self, queue: &Queue) -> bool {
-        queue.size(self.measure) > self.bytes
     }
 }
 
@@ -112,42 +181,58 @@ impl Sessions {
         BacklogSum {
             copies,
             memory_bytes: stored.memory + copies * BacklogSum::COPY_MEMORY_BYTES,
+            least_memory_bytes: stored.least_memory + copies * BacklogSum::COPY_MEMORY_BYTES,
             disk_bytes: stored.disk + copies * COPY_DISK_BYTES,
             is_restoring,
         }
     }
 
     /// Takes time in proportion to the number of queues that hold messages.
-    pub fn largest(&self, measure: Measure) -> Largest {
-        let sessions = self.all.busy().map(|(_, one)| (&one.queue, one.yields()));
-        let shares = self
-            .shares
-            .yielding()
-            .map(|(_, queue, yields)| (queue, yields));
-        let mut largest = Largest::default();
-        for (queue, yields) in sessions.chain(shares) {
-            let size = if yields {
-                &mut largest.yielding
-            } else {
-                &mut largest.keeping
+    pub fn sizes(&self, measure: Measure) -> QueueSizes {
+        let sessions = self.all.busy().map(|(_, one)| one.candidate());
+        let shares = self.shares.candidates().map(|(_, one)| one);
+        let mut sizes = QueueSizes::default();
+        for one in sessions.chain(shares) {
+            let largest = match one.is_connected {
+                true => &mut sizes.connected,
+                false => &mut sizes.offline,
             };
-            *size = queue.size(measure).max(*size);
-            largest.queues += u64::from(queue.len() > 0);
+            let size = match one.yields {
+                true => &mut largest.yielding,
+                false => &mut largest.keeping,
+            };
+            *size = one.queue.size(measure).max(*size);
+            largest.queues += u64::from(one.queue.len() > 0);
         }
-        largest
+        sizes
     }
 
     pub(super) fn room(&self, now_ms: u64) -> Room {
-        let lowest = |measure| {
-            let stops = self.stops.iter();
-            let stops = stops.filter(|stop| now_ms < stop.until_ms && stop.measure() == measure);
-            stops.map(|stop| stop.bytes).min()
+        let bounds = |bytes: fn(&StopRecord) -> u64, copies_max: u64| {
+            let lowest = |measure| {
+                let stops = self.stops.iter();
+                let stops =
+                    stops.filter(|stop| now_ms < stop.until_ms && stop.measure() == measure);
+                stops.map(bytes).min()
+            };
+            let is_over = copies_max > 0 && self.counts.queued() >= copies_max;
+            Bounds {
+                whole_bytes: lowest(Measure::Whole),
+                resident_bytes: lowest(Measure::Resident),
+                copies: is_over.then(|| copies_max / self.queue_count().max(1) as u64),
+            }
         };
-        let is_over = self.copies_max > 0 && self.counts.queued() >= self.copies_max;
+        // In a burst, the queues of connected clients share an eighth more.
+        let spare = match self.level >= FeatureLevel::FLOWING_QUEUES {
+            true => self.copies_max / 8,
+            false => 0,
+        };
         Room {
-            whole_bytes: lowest(Measure::Whole),
-            resident_bytes: lowest(Measure::Resident),
-            copies: is_over.then(|| self.copies_max / self.queue_count().max(1) as u64),
+            offline: bounds(|stop| stop.bytes, self.copies_max),
+            connected: bounds(
+                |stop| stop.bytes.max(stop.connected_bytes),
+                self.copies_max + spare,
+            ),
         }
     }
 
@@ -160,20 +245,23 @@ impl Sessions {
             bytes,
             until_ms: now_ms + STOP_MS,
             measure: asked.measure,
+            connected_bytes: asked.connected_bytes,
         }));
         if let Some(bytes) = asked.trim_bytes {
-            self.trim(Cut {
-                bytes,
-                measure: asked.measure(),
-                copies_left: TRIMMED_MAX,
-                now_ms,
-            });
+            self.trim(bytes, asked, now_ms);
         }
     }
 
     /// Shrinks the queues that may drop old copies, the largest first. Expired copies go before others.
-    fn trim(&mut self, mut cut: Cut) {
-        for (_, yielding) in self.yielding_above(&cut) {
+    fn trim(&mut self, bytes: u64, asked: GiveWay, now_ms: u64) {
+        let mut cut = Cut {
+            bytes,
+            measure: asked.measure(),
+            copies_left: TRIMMED_MAX,
+            now_ms,
+        };
+        for (_, yielding, bytes) in self.yielding_above(bytes, asked) {
+            cut.bytes = bytes;
             match yielding {
                 _ if cut.copies_left == 0 => return,
                 Yielding::Share(text) => self.shares.trim(&text, &mut cut, &mut self.counts),
@@ -189,21 +277,26 @@ impl Sessions {
         }
     }
 
-    /// Slots differ between replicas, so names decide the order of equal queues.
-    fn yielding_above(&self, cut: &Cut) -> Vec<(Reverse<u64>, Yielding)> {
+    /// The queues to cut, each with its size before and after. Slots differ between replicas, so names order equal queues.
+    fn yielding_above(&self, bytes: u64, asked: GiveWay) -> Vec<(Reverse<u64>, Yielding, u64)> {
+        let sizes = |one: Candidate<'_>| {
+            let spared = if one.is_connected {
+                asked.connected_bytes
+            } else {
+                0
+            };
+            let (before, after) = (one.queue.size(asked.measure()), bytes.max(spared));
+            (one.yields && before > after).then_some((Reverse(before), after))
+        };
         let mut found = Vec::new();
         for (slot, one) in self.all.busy() {
-            if cut.is_above(&one.queue) && one.yields() {
-                let session = Yielding::Session((*one.client).into(), slot);
-                found.push((Reverse(one.queue.size(cut.measure)), session));
+            if let Some((before, after)) = sizes(one.candidate()) {
+                found.push((before, Yielding::Session((*one.client).into(), slot), after));
             }
         }
-        for (text, queue, yields) in self.shares.yielding() {
-            if cut.is_above(queue) && yields {
-                found.push((
-                    Reverse(queue.size(cut.measure)),
-                    Yielding::Share(text.to_owned()),
-                ));
+        for (text, one) in self.shares.candidates() {
+            if let Some((before, after)) = sizes(one) {
+                found.push((before, Yielding::Share(text.to_owned()), after));
             }
         }
         found.sort_unstable();
@@ -242,7 +335,7 @@ impl Sessions {
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn check_backlog(&self) {
         let sessions = self.all.iter().map(|session| &session.queue);
-        let queues = sessions.chain(self.shares.yielding().map(|(_, queue, _)| queue));
+        let queues = sessions.chain(self.shares.candidates().map(|(_, one)| one.queue));
         let copies = queues.flat_map(|queue| queue.copies().iter());
         let mut seen = std::collections::BTreeSet::new();
         let mut stored = super::message::StoredBytes::default();
@@ -260,9 +353,12 @@ impl Session {
         self.queue.protected_end(&self.limits, self.is_connected)
     }
 
-    /// Tells whether the queue may drop old copies.
-    fn yields(&self) -> bool {
+    fn candidate(&self) -> Candidate<'_> {
         let has_unsent = self.protected_end().max(self.queue.first()) < self.queue.end();
-        has_unsent && self.limits.overflow() == Overflow::DropOld
+        Candidate {
+            queue: &self.queue,
+            yields: has_unsent && self.limits.overflow() == Overflow::DropOld,
+            is_connected: self.is_connected,
+        }
     }
 }

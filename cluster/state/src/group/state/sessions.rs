@@ -22,6 +22,16 @@ impl GroupState {
         self.sessions.backlog(!self.gate.is_idle())
     }
 
+    /// Tells whether a client that resumes its session may have messages to read: in its own queue, or in a shared one.
+    pub fn has_backlog(&self, id: &[u8]) -> bool {
+        let session = self.client(id).and_then(|client| client.session);
+        session.is_some_and(|number| {
+            let mut filters = self.sessions.filters_of(number);
+            self.sessions.count_from(number, 0) > 0
+                || filters.any(|(filter, _)| filter.starts_with("$share/"))
+        })
+    }
+
     /// The queues of the sessions in these slots.
     pub fn backlogs(&self, slots: Range<usize>) -> impl Iterator<Item = Backlog<'_>> {
         self.sessions.backlogs(slots).map(|one| {

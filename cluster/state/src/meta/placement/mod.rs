@@ -85,6 +85,11 @@ pub fn can_take(member: &Member) -> bool {
     member.up && !member.draining && !member.leaving
 }
 
+/// As [`can_take`], for one group. The member must not have reported that this group does not fit.
+pub fn can_take_group(member: &Member, group: GroupId) -> bool {
+    can_take(member) && !member.unfit_groups.contains(&group.0)
+}
+
 fn ids(numbers: Vec<u64>) -> Vec<NodeId> {
     numbers.into_iter().map(NodeId).collect()
 }

@@ -1,6 +1,6 @@
 //! Repairs, dead targets, refusals and late commands, one at a time.
 
-use flotte_proto::{Draining, Place};
+use flotte_proto::{Draining, Place, SetUnfitGroups};
 
 use super::*;
 
@@ -178,6 +178,41 @@ fn no_move_begins_to_a_node_that_has_begun_to_drain() {
     cluster.propose(Command::Place(Place::from(moves[0].clone())));
     cluster.settle();
     assert_eq!(*cluster.meta.placement(), before);
+}
+
+fn report_unfit(cluster: &mut Cluster, id: u64, groups: &[u32]) {
+    let groups = groups.to_vec();
+    let unfit = Command::SetUnfitGroups(SetUnfitGroups { groups });
+    cluster.commit(NodeId(id), 1, unfit);
+}
+
+#[test]
+fn a_move_that_does_not_fit_is_taken_back_and_goes_to_another_node() {
+    let (mut cluster, source, target) = moving();
+    report_unfit(&mut cluster, target, &[1]);
+    cluster.settle();
+    assert!(!cluster.placed(1).names(NodeId(target)));
+    let status = cluster.status(GroupId::META);
+    let why = leave_waits(NodeId(source), &cluster.meta, &status).unwrap();
+    let awaited = format!("n{target} (too little memory or disk)");
+    assert!(why.contains(&awaited), "{why}");
+    let new = cluster.join('-');
+    cluster.settle();
+    assert!(cluster.placed(1).names(NodeId(new)));
+    assert!(!cluster.meta.members().contains_key(&NodeId(source)));
+}
+
+#[test]
+fn a_new_node_gets_only_the_groups_that_fit_until_it_has_room() {
+    let mut cluster = Cluster::new("---", 4, 3);
+    let new = cluster.join('-');
+    report_unfit(&mut cluster, new, &[1, 2, 3]);
+    cluster.settle();
+    assert!(cluster.placed(4).names(NodeId(new)));
+    assert_eq!(cluster.replicas(NodeId(new)), 1);
+    report_unfit(&mut cluster, new, &[]);
+    cluster.settle();
+    assert_eq!(cluster.replicas(NodeId(new)), 3);
 }
 
 #[test]

@@ -1,12 +1,23 @@
 //! Lets the rules and the room of the group reach the queues of shared subscriptions.
 
-use flotte_proto::Overflow;
+use flotte_proto::{Overflow, QueueLimits};
 
 use super::Shares;
+use super::share::Share;
 use crate::group::sessions::Counts;
-use crate::group::sessions::queue::Queue;
-use crate::group::sessions::room::Cut;
+use crate::group::sessions::room::{Candidate, Cut, Room};
 use crate::group::{QueueOwner, QueueRules};
+
+impl Share {
+    /// The limits for the next message.
+    pub(super) fn limits_within(&self, room: Room) -> QueueLimits {
+        room.narrow(self.limits, &self.queue, || self.is_read())
+    }
+
+    fn is_read(&self) -> bool {
+        self.members.iter().any(|member| member.node.is_some())
+    }
+}
 
 impl Shares {
     /// Gives each queue the limits of its rule.
@@ -16,15 +27,19 @@ impl Shares {
         }
     }
 
-    /// Each queue with its name, and whether it may drop old messages.
-    pub(in crate::group::sessions) fn yielding(
+    /// Each queue with its name.
+    pub(in crate::group::sessions) fn candidates(
         &self,
-    ) -> impl Iterator<Item = (&str, &Queue, bool)> {
+    ) -> impl Iterator<Item = (&str, Candidate<'_>)> {
         self.all.values().map(|share| {
             let has_waiting =
                 share.queue.sent_end() < share.queue.end() || share.first_passed().is_some();
-            let yields = has_waiting && share.limits.overflow() == Overflow::DropOld;
-            (&*share.text, &share.queue, yields)
+            let candidate = Candidate {
+                queue: &share.queue,
+                yields: has_waiting && share.limits.overflow() == Overflow::DropOld,
+                is_connected: share.is_read(),
+            };
+            (&*share.text, candidate)
         })
     }
 

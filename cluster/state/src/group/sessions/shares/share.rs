@@ -136,7 +136,7 @@ impl Share {
             stage: Stage::Waiting,
         };
         let bytes = copy.message.as_ref().map_or(0, |one| one.held_bytes());
-        let limits = context.room.narrow(self.limits, &self.queue);
+        let limits = self.limits_within(context.room);
         self.make_room_among_passed(bytes, limits, context);
         self.drop_refused(bytes, context);
         // Assigned messages stay. The others may be dropped to free space.

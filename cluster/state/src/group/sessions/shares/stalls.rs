@@ -48,7 +48,7 @@ impl Share {
                 member.full_since_ms = context.now_ms;
             }
         }
-        let limits = context.room.narrow(self.limits, &self.queue);
+        let limits = self.limits_within(context.room);
         let Some(at) = self.stalled(context.now_ms, self.queue.is_half_full(&limits)) else {
             return false;
         };

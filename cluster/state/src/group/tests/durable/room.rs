@@ -82,9 +82,31 @@ impl Rig {
             trim_bytes: trim.map(|messages| messages * BYTES),
             stop_bytes: stop.map(|messages| messages * BYTES),
             measure: Measure::Resident.into(),
+            connected_bytes: 0,
         };
         self.run(from, Command::GiveWay(asked));
     }
+}
+
+#[test]
+fn a_connected_client_is_neither_cut_nor_stopped_within_its_allowance() {
+    let mut rig = Rig::default();
+    rig.absent("absent", Overflow::DropOld);
+    rig.subscriber("connected", Overflow::DropOld);
+    rig.fill(20);
+    let asked = GiveWay {
+        trim_bytes: Some(3 * BYTES),
+        stop_bytes: Some(3 * BYTES),
+        measure: Measure::Whole.into(),
+        connected_bytes: 25 * BYTES,
+    };
+    rig.run(A, Command::GiveWay(asked));
+    let depths = |rig: &Rig| ["absent", "connected"].map(|client| rig.depth(client).unwrap());
+    assert_eq!(depths(&rig), [3, 20]);
+    rig.fill(10);
+    assert_eq!(depths(&rig), [3, 25]);
+    let sizes = rig.state.sessions().sizes(Measure::Whole);
+    assert_eq!(sizes.largest(25 * BYTES).yielding, 3 * BYTES);
 }
 
 #[test]
@@ -97,7 +119,7 @@ fn a_cut_takes_only_unsent_copies_from_large_queues_that_drop_old_ones() {
     rig.fill(18);
     rig.absent("small", Overflow::DropOld);
     rig.fill(2);
-    let largest = rig.state.sessions().largest(Measure::Whole);
+    let largest = rig.state.sessions().sizes(Measure::Whole).largest(0);
     assert_eq!(
         (largest.yielding, largest.keeping),
         (20 * BYTES, 20 * BYTES)

@@ -1,0 +1,256 @@
+//! Keeps groups away that do not fit on this node. Before a move starts a replica here, the node asks how large the group is. It
+//! reports a group that is too large: the group's leader then takes the move back, and the planner chooses another node. A replica
+//! that has started is never refused, because a change of voters that has begun may need it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flotte_cluster_base::id::GroupId;
+use flotte_cluster_state::meta::ReplicaSet;
+use flotte_cluster_steps::clients::fitting::{Capacity, Lack, Need};
+use flotte_proto::envelope::Body;
+use flotte_proto::meta_command::Command;
+use flotte_proto::sessions_request::Ask;
+use flotte_proto::{GroupSize, SessionsRequest, SetUnfitGroups, SizeAsked};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tracing::warn;
+
+use crate::runtime::node::{Node, Replica};
+
+/// How often the verdicts are checked while there are any.
+const CHECK_EVERY: Duration = Duration::from_millis(250);
+/// A group may try again after the first time if the node has room now, and after the second in any case: it may have shrunk.
+const RETRY_AFTER: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(600)];
+/// The timeout for the size of a group, and for the commit of a report.
+const ANSWER_MAX: Duration = Duration::from_secs(2);
+
+/// The groups that are moving to this node, and those that did not fit.
+#[derive(Default)]
+pub struct Verdicts(Mutex<BTreeMap<GroupId, Verdict>>);
+
+#[derive(Clone, Copy)]
+struct Verdict {
+    size: GroupSize,
+    /// The move only evens out the nodes.
+    is_optional: bool,
+    /// `None` if the group fits.
+    unfit_since: Option<Instant>,
+}
+
+/// Tells whether the replica of a group may start. A new one waits for its verdict.
+pub fn may_start(node: &Node, id: GroupId, assigned: &ReplicaSet) -> bool {
+    let verdict = node.verdicts.0.lock().get(&id).copied();
+    !is_new(node, id, assigned) || verdict.is_some_and(|one| one.unfit_since.is_none())
+}
+
+/// Answers another node's question about a local replica.
+pub fn size_of_group(node: &Node, replica: &Replica) -> GroupSize {
+    let (held, group) = (replica.machine.backlog(), &replica.group);
+    GroupSize {
+        memory_bytes: held.memory_bytes,
+        least_memory_bytes: held.least_memory_bytes,
+        backlog_bytes: held.disk_bytes,
+        snapshot_bytes: group.live_bytes().max(group.snapshot_bytes()),
+        usage: Some(replica.machine.users().all().into()),
+        memory_limit_bytes: node.backlogs.room().memory_bytes,
+    }
+}
+
+/// Judges each move to this node, and commits the groups that do not fit. Runs until the process ends.
+pub async fn judge_moves(node: Arc<Node>) {
+    let mut membership = node.meta.membership();
+    loop {
+        membership.borrow_and_update();
+        let placement = node.meta.read().placement().clone();
+        let mut waits = false;
+        for (id, assigned) in &placement {
+            let known = node.verdicts.0.lock().get(id).copied();
+            let verdict = match known {
+                Some(verdict) => review(&node, *id, assigned, verdict),
+                None if !is_new(&node, *id, assigned) => continue,
+                None => judge(&node, *id, assigned).await,
+            };
+            let mut verdicts = node.verdicts.0.lock();
+            match verdict {
+                Some(verdict) => verdicts.insert(*id, verdict),
+                None => verdicts.remove(id),
+            };
+            drop(verdicts);
+            if known.is_none() && verdict.is_some() {
+                // This wakes the task that starts replicas.
+                node.meta.touch_membership();
+            }
+            waits = true;
+        }
+        waits |= !report(&node).await;
+        tokio::select! {
+            _ = membership.changed() => {}
+            () = tokio::time::sleep(CHECK_EVERY), if waits => {}
+        }
+    }
+}
+
+/// Tells whether a move brings the group to this node, which has nothing of it yet.
+fn is_new(node: &Node, id: GroupId, assigned: &ReplicaSet) -> bool {
+    is_incoming(node, assigned)
+        && node.replica(id).is_none()
+        && node.host.replicas().log_end(id).is_none()
+}
+
+fn is_incoming(node: &Node, assigned: &ReplicaSet) -> bool {
+    assigned.incoming().any(|id| id == node.id)
+}
+
+/// Returns `None` while this node is not Up, or no node that has the group answers.
+async fn judge(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<Verdict> {
+    node.life()?;
+    let is_optional = {
+        let meta = node.meta.read();
+        let stays = |id| {
+            meta.members()
+                .get(id)
+                .is_some_and(|one| one.up && !one.leaving)
+        };
+        assigned.former.len() >= assigned.members.len() && assigned.former.iter().all(stays)
+    };
+    let verdict = Verdict {
+        size: ask_size(node, id, assigned).await?,
+        is_optional,
+        unfit_since: None,
+    };
+    Some(verdict.with(id, lack(node, id, &verdict)))
+}
+
+/// Asks the nodes that have the group and are Up. One of them may lag, so the largest answer counts.
+async fn ask_size(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<GroupSize> {
+    let is_up = |id| node.meta.read().members().get(id).is_some_and(|one| one.up);
+    let answers = assigned
+        .former
+        .iter()
+        .filter(|id| is_up(*id))
+        .map(|holder| {
+            let request = SessionsRequest {
+                group: id.0,
+                index: 0,
+                ask: Some(Ask::Size(SizeAsked {})),
+            };
+            node.network
+                .call(*holder, Body::SessionsRequest(request), ANSWER_MAX)
+        });
+    let answers = join_all(answers).await;
+    let sizes = answers.into_iter().filter_map(|answer| match answer {
+        Ok(Body::SessionsResponse(response)) => response.size,
+        _ => None,
+    });
+    sizes.max_by_key(|size| size.snapshot_bytes)
+}
+
+/// Returns `None` once the verdict is no longer needed.
+fn review(node: &Node, id: GroupId, assigned: &ReplicaSet, verdict: Verdict) -> Option<Verdict> {
+    let replica = node.replica(id);
+    if replica
+        .as_ref()
+        .is_some_and(|one| one.group.status().voters.contains(&node.id))
+    {
+        return None;
+    }
+    let Some(since) = verdict.unfit_since else {
+        // The group may grow on its way.
+        let usage = node.disk.usage();
+        let lack = Lack {
+            memory_bytes: 0,
+            disk_bytes: node
+                .config
+                .disk
+                .enough(&usage)
+                .saturating_sub(usage.reservable()),
+        };
+        let has_grown =
+            replica.is_some_and(|one| one.group.live_bytes() > verdict.size.snapshot_bytes);
+        let lack = if has_grown { lack } else { Lack::default() };
+        return is_incoming(node, assigned).then(|| verdict.with(id, lack));
+    };
+    let fits = || lack(node, id, &verdict) == Lack::default();
+    let [soonest, latest] = RETRY_AFTER.map(|time| since.elapsed() >= time);
+    // A replica that has started waits until its move is taken back.
+    (replica.is_some() || !(latest || soonest && fits())).then_some(verdict)
+}
+
+/// What this node lacks for a group, beside the other groups that are on their way.
+fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
+    let groups = node.meta.read().placement().len().max(1) as u64;
+    let need = |size| Need::of(size, node.config.queue_memory_bytes / groups);
+    let verdicts = node.verdicts.0.lock().clone();
+    let coming = verdicts
+        .iter()
+        .filter(|(other, one)| **other != id && one.unfit_since.is_none());
+    let (mut promised, mut snapshot_bytes) = (Need::default(), verdict.size.snapshot_bytes);
+    for (other, one) in coming {
+        let (mut rest, here) = (need(&one.size), node.replica(*other));
+        rest.backlog = rest.backlog.beyond(
+            here.as_ref()
+                .map(|one| one.machine.backlog())
+                .unwrap_or_default(),
+        );
+        promised = promised.and(rest);
+        snapshot_bytes += one
+            .size
+            .snapshot_bytes
+            .saturating_sub(here.map_or(0, |one| one.group.live_bytes()));
+    }
+    let capacity = Capacity {
+        limits: node.backlogs.room(),
+        held: node.backlog(),
+        promised,
+        memory: node.local.memory(),
+    };
+    let capacity = match verdict.is_optional {
+        true => capacity.for_evening(&verdict.size),
+        false => capacity.for_replacing(&verdict.size),
+    };
+    let mut lack = capacity.lack(need(&verdict.size));
+    let usage = node.disk.usage();
+    if usage.total > 0 {
+        lack.disk_bytes = lack
+            .disk_bytes
+            .max(node.config.disk.lacking_for(snapshot_bytes, &usage));
+    }
+    lack
+}
+
+impl Verdict {
+    /// Marks the group as unfit if the node lacks anything for it.
+    fn with(mut self, group: GroupId, lack: Lack) -> Self {
+        if lack != Lack::default() {
+            self.unfit_since = Some(Instant::now());
+            warn!(
+                %group,
+                lacking_memory_bytes = lack.memory_bytes,
+                lacking_disk_bytes = lack.disk_bytes,
+                "a replica does not fit on this node: its move is taken back"
+            );
+        }
+        self
+    }
+}
+
+/// Commits the groups that do not fit. Returns whether the cluster knew them already.
+async fn report(node: &Node) -> bool {
+    let verdicts = node.verdicts.0.lock().clone();
+    let unfit = verdicts.iter().filter(|(_, one)| one.unfit_since.is_some());
+    // Below feature level 9 no replica counts as incoming, so there is never anything to report.
+    let groups: Vec<u32> = unfit.map(|(id, _)| id.0).collect();
+    let is_news = {
+        let meta = node.meta.read();
+        let member = meta.members().get(&node.id);
+        member.is_some_and(|member| member.unfit_groups != groups)
+    };
+    if let Some(life) = node.life().filter(|_| is_news && node.lease.held()) {
+        let command = Command::SetUnfitGroups(SetUnfitGroups { groups });
+        // The proposer keeps retrying after the timeout.
+        let _ = tokio::time::timeout(ANSWER_MAX, life.proposers.meta(command)).await;
+    }
+    !is_news
+}
