@@ -180,9 +180,13 @@ impl Broker {
         self.signal(Signal::HUP);
     }
 
-    /// Sends SIGSTOP. The node's sockets stay open.
+    /// Sends SIGSTOP, and waits until it has stopped all threads. They run on until one of them takes the signal. The node's sockets
+    /// stay open.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        let stopped = rustix::io::retry_on_intr(|| waitid(WaitId::Pid(self.process()), options));
+        stopped.expect("the node is our child");
     }
 
     pub fn resume(&self) {

@@ -120,7 +120,7 @@ impl Budget {
         if is_lower(set.disk_bytes, self.set.disk_bytes) {
             self.loaded.disk_bytes = 0;
         }
-        self.set = set;
+        (self.set, self.cut) = (set, None);
     }
 
     pub fn handle_reading(&mut self, reading: &Reading, now: Instant) {
@@ -290,7 +290,7 @@ mod tests {
     fn memory_that_the_allocator_keeps_causes_no_further_cut() {
         let mut rig = Rig::new(None);
         rig.at(0, 20, 0);
-        assert_eq!(rig.at(1, 112, 92), 92);
+        assert_eq!(rig.at(1, 114, 94), 92, "a burst has passed the limit");
         for (s, used) in (2..60).zip([114, 112, 113].into_iter().cycle()) {
             assert_eq!(rig.at(s, used, 90), 92);
         }

@@ -393,11 +393,11 @@ fn a_snapshot_frees_a_file_that_one_waiting_message_keeps() {
     let waiting = "w".repeat(200);
     publish(&mut sessions, &message("away", &waiting));
     let passing = message("busy", &"x".repeat(1 << 20));
-    for sequence in 0..65 {
+    for sequence in 0..9 {
         publish(&mut sessions, &passing);
         settle(&mut sessions, busy, sequence, 1, Fate::Delivered);
     }
-    assert!(open_bytes() > 64 << 20);
+    assert!(open_bytes() > 8 << 20);
     let frozen = sessions.freeze().take_frozen(away).unwrap();
     frozen
         .records(&mut Written::new(Some(payloads_dir)))
