@@ -22,6 +22,8 @@ use crate::local::Shed;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 const LOOK_SELDOM: Duration = Duration::from_secs(1);
 const PLENTY: u64 = 2 << 30;
+/// The interval while the journal grows fast on a disk without plenty of space.
+const LOOK_SOON: Duration = Duration::from_millis(40);
 /// How long a node with a full disk keeps its clients. Space may be freed, or the other disks may fill up too.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How often a node with a full disk then asks whether other nodes have space.
@@ -38,8 +40,14 @@ pub async fn run_upkeep(node: Arc<Node>) {
     let mut disk = DiskState::default();
     // The next time to ask whether other nodes have space.
     let mut ask = None;
+    // Until when the journal counts as growing fast. It grows by whole segments.
+    let mut busy_until = Instant::now();
     loop {
+        let before = node.disk.usage().journal;
         check_disk(&node, &mut disk).await;
+        if node.disk.usage().journal > before {
+            busy_until = Instant::now() + LOOK_SELDOM;
+        }
         if !disk.is_full() {
             ask = None;
             keep_clients(&node).await;
@@ -49,14 +57,17 @@ pub async fn run_upkeep(node: Arc<Node>) {
         }
         correct_draining(&node).await;
         report_room(&node).await;
-        wait_for_check(&node).await;
+        wait_for_check(&node, busy_until).await;
     }
 }
 
 /// Waits for the next disk check. The wait is shorter if the disk may soon be full or the journal is too long.
-async fn wait_for_check(node: &Node) {
+async fn wait_for_check(node: &Node, busy_until: Instant) {
     let (usage, limits) = (node.disk.usage(), &node.config.disk);
     let has_plenty = usage.free > limits.enough(&usage) + PLENTY;
+    if !has_plenty && Instant::now() < busy_until {
+        return tokio::time::sleep(LOOK_SOON).await;
+    }
     let seldom = Instant::now() + LOOK_SELDOM;
     loop {
         let next = Instant::now() + LOOK_EVERY;

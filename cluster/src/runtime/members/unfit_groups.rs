@@ -159,17 +159,12 @@ fn review(node: &Node, id: GroupId, assigned: &ReplicaSet, verdict: Verdict) -> 
     let Some(since) = verdict.unfit_since else {
         // The group may grow on its way.
         let usage = node.disk.usage();
-        let lack = Lack {
-            memory_bytes: 0,
-            disk_bytes: node
-                .config
-                .disk
-                .enough(&usage)
-                .saturating_sub(usage.reservable()),
-        };
-        let has_grown =
-            replica.is_some_and(|one| one.group.live_bytes() > verdict.size.snapshot_bytes);
-        let lack = if has_grown { lack } else { Lack::default() };
+        let grown = |one: Replica| one.group.live_bytes() > verdict.size.snapshot_bytes;
+        let mut lack = Lack::default();
+        if replica.is_some_and(grown) {
+            let enough = node.config.disk.enough(&usage);
+            lack.disk_bytes = enough.saturating_sub(usage.reservable());
+        }
         return is_incoming(node, assigned).then(|| verdict.with(id, lack));
     };
     let fits = || lack(node, id, &verdict) == Lack::default();
@@ -188,17 +183,13 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
         .filter(|(other, one)| **other != id && one.unfit_since.is_none());
     let (mut promised, mut snapshot_bytes) = (Need::default(), verdict.size.snapshot_bytes);
     for (other, one) in coming {
-        let (mut rest, here) = (need(&one.size), node.replica(*other));
-        rest.backlog = rest.backlog.beyond(
-            here.as_ref()
-                .map(|one| one.machine.backlog())
-                .unwrap_or_default(),
-        );
+        // What has arrived already is no longer free.
+        let arrived = |here: Replica| (here.machine.backlog(), here.group.live_bytes());
+        let (held, stored) = node.replica(*other).map(arrived).unwrap_or_default();
+        let mut rest = need(&one.size);
+        rest.backlog = rest.backlog.beyond(held);
         promised = promised.and(rest);
-        snapshot_bytes += one
-            .size
-            .snapshot_bytes
-            .saturating_sub(here.map_or(0, |one| one.group.live_bytes()));
+        snapshot_bytes += one.size.snapshot_bytes.saturating_sub(stored);
     }
     let capacity = Capacity {
         limits: node.backlogs.room(),
