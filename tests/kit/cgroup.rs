@@ -1,9 +1,8 @@
 //! A memory cgroup below that of the test, in which a node runs as in a container. No other cgroup is changed.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-use crate::broker::{Launch, binary, fresh_dir};
+use crate::broker::Launch;
 use crate::run::fresh;
 
 /// A cgroup with a memory limit. Drop its nodes first: only an empty cgroup can be removed.
@@ -33,15 +32,8 @@ impl Cgroup {
 
     /// Runs the node in this cgroup, also after a restart.
     pub fn hold(&self, launch: Launch) -> Launch {
-        let script = fresh_dir("cgroup").join("flotte");
-        let text = format!(
-            "#!/bin/sh\nset -e\necho $$ >'{}/cgroup.procs'\nexec '{}' \"$@\"\n",
-            self.0.display(),
-            binary().display()
-        );
-        std::fs::write(&script, text).expect("it is ours");
-        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).expect("ours");
-        launch.program(&script)
+        let procs = self.0.join("cgroup.procs");
+        launch.after_shell(&format!("echo $$ >'{}' || exit", procs.display()))
     }
 }
 

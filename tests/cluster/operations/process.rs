@@ -262,19 +262,13 @@ fn the_data_directory_is_private_whatever_the_umask() {
     };
     for umask in ["000", "022"] {
         let dir = fresh_dir("modes");
-        let script = dir.join("flotte");
-        let line = format!(
-            "#!/bin/sh\numask {umask}\nexec {} \"$@\"\n",
-            binary().display()
-        );
-        std::fs::write(&script, line).expect("the file can be written");
-        std::fs::set_permissions(&script, Permissions::from_mode(0o755)).expect("it is ours");
         let fresh = dir.join("data");
         let opened = dir.join("opened");
         std::fs::create_dir(&opened).expect("it is new");
         std::fs::set_permissions(&opened, Permissions::from_mode(0o750)).expect("it is ours");
         for (dir, expected) in [(&fresh, 0o700), (&opened, 0o750)] {
-            let node = Launch::new("modes").program(&script).data_dir(dir).start();
+            let launch = Launch::new("modes").after_shell(&format!("umask {umask}"));
+            let node = launch.data_dir(dir).start();
             assert_eq!(mode(dir), expected, "umask {umask}");
             for inside in ["state", "journal", "snapshots"] {
                 assert_eq!(mode(&dir.join(inside)), 0o700, "umask {umask}: {inside}");

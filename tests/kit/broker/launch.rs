@@ -1,6 +1,7 @@
 //! The options of a node, and the start of its process.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -23,6 +24,8 @@ pub struct Launch {
     pub(super) name: String,
     /// Replaces the binary under test with another version or a stub.
     pub(super) program: Option<PathBuf>,
+    /// Shell commands that run before the program.
+    shell: String,
     args: Vec<String>,
     pub(super) env: BTreeMap<String, String>,
     data_dir: Option<PathBuf>,
@@ -48,6 +51,7 @@ impl Launch {
                 .map(|listener| (listener.to_owned(), any))
                 .into(),
             seats: None,
+            shell: String::new(),
         }
     }
 
@@ -58,17 +62,15 @@ impl Launch {
 
     /// Sets the hard and soft limit of open files, like systemd's `LimitNOFILE`.
     pub fn open_files_max(self, count: u64) -> Self {
-        use std::os::unix::fs::PermissionsExt as _;
         retries::fault_injected();
-        let program = self.program.clone().unwrap_or_else(binary);
-        let script = fresh_dir("few-files").join("flotte");
-        let text = format!(
-            "#!/bin/sh\nulimit -n {count}\nexec {} \"$@\"\n",
-            program.display()
-        );
-        std::fs::write(&script, text).expect("it is ours");
-        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).expect("ours");
-        self.program(&script)
+        self.after_shell(&format!("ulimit -n {count}"))
+    }
+
+    /// Runs shell commands in the node's process before each start. They are not in a script file: that could not be executed
+    /// ("Text file busy") if another test forks while it is written.
+    pub fn after_shell(mut self, commands: &str) -> Self {
+        self.shell.push_str(&format!("{commands}\n"));
+        self
     }
 
     pub fn arg(mut self, text: impl Into<String>) -> Self {
@@ -170,12 +172,17 @@ impl Launch {
     }
 
     fn command(&self) -> Command {
-        let program = self.program.clone().unwrap_or_else(binary);
-        let Some(namespace) = &self.namespace else {
-            return Command::new(program);
-        };
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", namespace]).arg(program);
+        let mut words: Vec<OsString> = Vec::new();
+        if let Some(namespace) = &self.namespace {
+            words.extend(["ip", "netns", "exec", namespace].map(OsString::from));
+        }
+        if !self.shell.is_empty() {
+            let script = format!("{}exec \"$0\" \"$@\"", self.shell);
+            words.extend(["sh", "-c", &script].map(OsString::from));
+        }
+        words.push(self.program.clone().unwrap_or_else(binary).into());
+        let mut command = Command::new(&words[0]);
+        command.args(&words[1..]);
         command
     }
 

@@ -18,18 +18,15 @@ fn ready_line_names_every_listener() {
 /// A stub node: prints a ready line with its MQTT address, and exits with code 0 on SIGTERM.
 /// A shell runs its trap only between commands, so no command of the stub may block.
 pub(crate) fn stand_in(at_hangup: &str) -> Launch {
-    use std::os::unix::fs::PermissionsExt as _;
-    let script = fresh_dir("stand-in").join("flotte");
     let text = format!(
-        "#!/bin/sh\necho starting >&2\ntrap '{at_hangup}' HUP\n\
+        "echo starting >&2\ntrap '{at_hangup}' HUP\n\
                 for a; do case $p in --mqtt-bind) m=$a;; esac; p=$a; done\n\
                 trap 'exit 0' TERM\necho \"ready mqtt=$m admin=127.0.0.1:9\" >&2\n\
                 while :; do sleep 0.05; done\n"
     );
-    std::fs::write(&script, text).expect("the script can be written");
-    std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).expect("it is ours");
     Launch::new("standin")
-        .program(&script)
+        .program(Path::new("stand-in"))
+        .after_shell(&text)
         .bind("mqtt", ([127, 0, 0, 1], 4321).into())
 }
 
