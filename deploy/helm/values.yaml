@@ -11,7 +11,8 @@ zones:
   #   endpoints  an init container reads it from the endpoints of the headless Service
   #   auto       whichever fits the version of Kubernetes
   #   none       the chart names no zone
-  source: none
+  # Empty: auto, but `helm upgrade` leaves a release without zones as it is.
+  source: ""
 
 image:
   repository: flotte

@@ -2,6 +2,8 @@
 # You must add `--set replicas=N`; base/ has 3. A default could shrink a running set, whose nodes would stay members.
 replicas: null
 growsTo: 8
+zones:
+  source: none
 fullnameOverride: flotte
 instanceLabel: false
 image:

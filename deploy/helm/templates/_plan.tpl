@@ -6,6 +6,7 @@ What follows from the values, as JSON. Every template reads it, so each one also
   gateways   the enabled listeners with mqtt-sn. `own` has the keys that follow from their values, as TOML text
   snService  that value with its defaults, which `helm upgrade --reuse-values` leaves out for a release that never had them
   zoneSource podLabel, endpoints or none
+  hasZones   the chart or the user names zones
   secrets    the Secrets that the nodes mount, by the name of their volume
   hooks      the Secrets that hooks create
 */}}
@@ -105,7 +106,18 @@ What follows from the values, as JSON. Every template reads it, so each one also
 {{- $snService := dict "type" "ClusterIP" "externalTrafficPolicy" "Local" "affinitySeconds" 86400 }}
 {{- $snService = mergeOverwrite $snService ($values.snService | default dict) }}
 
-{{- $zoneSource := ($values.zones | default dict).source | default "none" }}
+{{- $zoneSource := ($values.zones | default dict).source }}
+{{- if not $zoneSource }}
+  {{- $zoneSource = "auto" }}
+  {{- /* An upgrade does not switch zones on: they change the service account, and a scale-in that costs a zone is refused. */}}
+  {{- if .Release.IsUpgrade }}
+    {{- /* To grow the volumes, one deletes the set and keeps its pods. */}}
+    {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+    {{- with or ($set.spec).template (lookup "v1" "Pod" .Release.Namespace (print $name "-0")) }}
+      {{- $zoneSource = ternary "auto" "none" (regexMatch "FLOTTE_NODE__ZONE|--zone-file" (toJson .spec.containers)) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- if eq $zoneSource "auto" }}
   {{- $zoneSource = ternary "podLabel" "endpoints" (semverCompare ">=1.35.0-0" .Capabilities.KubeVersion.Version) }}
   {{- /* The images before 0.4.0 know no zones, and would not start. */}}
@@ -113,18 +125,15 @@ What follows from the values, as JSON. Every template reads it, so each one also
     {{- $zoneSource = "none" }}
   {{- end }}
 {{- end }}
-{{- /* A zone that the user names must not be overridden. */}}
-{{- if has "node.zone" $extra.paths }}
-  {{- $zoneSource = "none" }}
-{{- end }}
+{{- $namesZone := has "node.zone" $extra.paths }}
 {{- range $values.extraEnv }}
-  {{- if eq .name "FLOTTE_NODE__ZONE" }}
-    {{- $zoneSource = "none" }}
-  {{- end }}
+  {{- $namesZone = or $namesZone (eq .name "FLOTTE_NODE__ZONE") }}
 {{- end }}
 
 {{- $plan := dict "extra" $extra "listeners" $listeners "gateways" $gateways "snService" $snService "secrets" $secrets "hooks" $hooks }}
-{{- $_ := set $plan "zoneSource" $zoneSource }}
+{{- /* A zone that the user names must not be overridden. */}}
+{{- $_ := set $plan "zoneSource" (ternary "none" $zoneSource $namesZone) }}
+{{- $_ = set $plan "hasZones" (or $namesZone (ne $zoneSource "none")) }}
 {{- $_ = include "flotte.check" (list . $plan) }}
 {{- toJson $plan }}
 {{- end }}

@@ -68,4 +68,3 @@ jobs: {podLabels: {a: b}, podAnnotations: {a: b}}
 podLabels: {a: b}
 podAnnotations: {a: b}
 serviceAccountName: broker
-zones: {source: auto}

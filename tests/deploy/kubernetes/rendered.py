@@ -15,6 +15,7 @@ import tomli
 import yaml
 from helm import CHART, FLOTTE, HELMS, ROOT, Failed, config, config_text, events, main, of_kind, parse, read_values, render
 from helm import run, template
+from lookup import running
 
 # The commit of each release, from the changelog's table of formats.
 RELEASES = dict(re.findall(r"^\| (\d+\.\d+\.\d+) \| ([0-9a-f]{7,}) \|", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE))
@@ -259,7 +260,7 @@ class Chart(unittest.TestCase):
 
     def test_the_zone_comes_from_the_pod_or_the_endpoints_unless_the_user_or_the_image_forbids_it(self):
         def source(values, kubernetes):
-            objects = render({"zones": {"source": "auto"}} | values, kubernetes=kubernetes)
+            objects = render(values, kubernetes=kubernetes)
             pod = workload(objects)["template"]["spec"]
             searches = "initContainers" in pod
             self.assertEqual([("Role", "flotte-zone") in objects, "serviceAccountName" in pod], [searches] * 2)
@@ -268,8 +269,8 @@ class Chart(unittest.TestCase):
             return "endpoints" * searches + "podLabel" * has_label
 
         for values, kubernetes, expected in (
-            ({"zones": None}, "1.36.0", ""),
-            ({"zones": {}}, "1.36.0", ""),
+            ({"zones": None}, "1.36.0", "podLabel"),
+            ({"zones": {"source": "none"}}, "1.36.0", ""),
             ({}, "v1.34.9-eks-1", "endpoints"),
             ({}, "v1.35.0-gke.1", "podLabel"),
             ({"zones": {"source": "endpoints"}}, "1.36.0", "endpoints"),
@@ -278,9 +279,24 @@ class Chart(unittest.TestCase):
             ({"extraEnv": [{"name": "FLOTTE_NODE__ZONE", "value": "mine"}]}, "1.36.0", ""),
         ):
             self.assertEqual(source(values, kubernetes), expected, values)
-        objects = render({"serviceAccountName": "mine", "zones": {"source": "endpoints"}})
+        objects = render({"serviceAccountName": "mine"})
         self.assertEqual([one["name"] for one in objects["RoleBinding", "flotte-zone"]["subjects"]], ["mine"])
         self.assertNotIn(("ServiceAccount", "flotte-zone"), objects)
+
+    def test_an_upgrade_switches_zones_on_only_on_request(self):
+        without = {"zones": {"source": "none"}}
+        for helm in HELMS:
+            for before, has_set, values, has_zones in (
+                ({}, True, {}, True),
+                (without, True, {}, False),
+                (without, False, {}, False),
+                (without, True, {"zones": {"source": "auto"}}, True),
+            ):
+                with running(render(before), has_set=has_set) as flags:
+                    objects = parse(template(values, "--is-upgrade", *flags, helm=helm))
+                self.assertEqual(("Role", "flotte-zone") in objects, has_zones, (helm, before, has_set, values))
+        warns = ["know no zones" in notes({"replicas": 4} | values) for values in ({}, without, {"extraConfig": "node.zone = 'a'"})]
+        self.assertEqual(warns, [False, True, False])
 
     def test_a_new_cluster_gets_a_group_for_each_node_that_it_may_have(self):
         for values, groups in (

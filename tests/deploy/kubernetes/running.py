@@ -18,7 +18,7 @@ from helm import FLOTTE, Failed, main, render, run
 from kubelet import HOST, WORKDIR, files_of, until
 from release import SET, Release
 
-RESTART = {"extraConfig": "[cluster]\ndrain_timeout_s = 3", "zones": {"source": "auto"}}
+RESTART = {"extraConfig": "[cluster]\ndrain_timeout_s = 3"}
 NODE_TLS = ("Secret", "flotte-node-tls")
 
 
@@ -85,7 +85,7 @@ class Short(Case):
         release = self.release
         release.kubelet.zones = dict(zip(names(3), "abc"))
         # As an earlier chart: no zones, and eight groups.
-        release.upgrade({"growsTo": 8})
+        release.upgrade({"zones": {"source": "none"}, "growsTo": 8})
         self.assertEqual(self.transports(), {"tls"})
         members, certs, before = release.members(), release.objects[NODE_TLS], release.nodes()
         with self.nothing_is_lost():

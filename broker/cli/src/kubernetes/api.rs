@@ -35,6 +35,9 @@ pub enum HookError {
     Unreachable { address: String, why: String },
     #[error("{0}")]
     Failed(String),
+    /// Another try would not help.
+    #[error("{0}")]
+    Refused(String),
 }
 
 impl Failure for HookError {
@@ -42,7 +45,7 @@ impl Failure for HookError {
         match self {
             Self::NoPod(_) => Exit::Usage,
             Self::Unreachable { .. } => Exit::Unreachable,
-            Self::Failed(_) => Exit::Refused,
+            Self::Failed(_) | Self::Refused(_) => Exit::Refused,
         }
     }
 }

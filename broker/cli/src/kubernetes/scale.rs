@@ -1,6 +1,7 @@
 //! Makes the members of the cluster match the next size of their StatefulSet, by running `flotte ctl` in the pods that stay.
 //! It keeps no state. So the same size finishes an interrupted run, and the former size undoes it.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use flotte_api::output::note;
@@ -37,6 +38,7 @@ pub(super) fn prepare(
                 ));
                 return Ok(());
             }
+            Err(error @ HookError::Refused(_)) => return Err(error),
             Err(error) if Instant::now() + RETRY_AFTER >= deadline => {
                 return Err(HookError::Failed(format!(
                     "{name} cannot shrink to {replicas}: {error}. It still has {current} pods. Repeat the upgrade to go on, or \
@@ -61,7 +63,7 @@ impl Set<'_> {
     /// Takes one step. Returns true if none was left.
     fn advance(&self, api: &ApiServer, current: u64, deadline: Instant) -> Result<bool, HookError> {
         let status = self.survey(api, current)?;
-        let Some(words) = self.next(&status.nodes).map_err(HookError::Failed)? else {
+        let Some(words) = self.next(&status.nodes)? else {
             note(format_args!("no node of {} has to leave", self.name));
             return Ok(true);
         };
@@ -101,7 +103,7 @@ impl Set<'_> {
     }
 
     /// The next command for `flotte ctl`, or the reason to wait. Members that are no pods of the set are left alone.
-    fn next<'n>(&self, members: &'n [Node]) -> Result<Option<Vec<&'n str>>, String> {
+    fn next<'n>(&self, members: &'n [Node]) -> Result<Option<Vec<&'n str>>, HookError> {
         let pods = members.iter().filter_map(|node| {
             let ordinal = node.name.strip_prefix(self.name)?.strip_prefix('-')?;
             Some((ordinal.parse::<u64>().ok()?, node))
@@ -110,16 +112,28 @@ impl Set<'_> {
         if let Some((_, node)) = stay.iter().find(|(_, node)| node.leaving) {
             return Ok(Some(vec!["leave", "--stay", &node.name]));
         }
-        // Members that are down go first, while the others still form a majority.
+        // Members that are down go first, while the others still form a majority. The last node of a zone goes last.
         let is_down = |node: &Node| node.state != "up";
-        let Some((_, node)) = go.iter().max_by_key(|(at, node)| (is_down(node), *at)) else {
+        let has_mate = |node: &Node| {
+            let mates = members.iter().filter(|one| one.zone == node.zone);
+            node.zone.is_some() && mates.count() > 1
+        };
+        let rank = |(at, node): &&(u64, &Node)| (is_down(node), node.leaving, has_mate(node), *at);
+        let Some((_, node)) = go.iter().max_by_key(rank) else {
             return Ok(None);
         };
+        let goes = |node: &&Node| go.iter().any(|(_, one)| one.name == node.name);
+        let rest: Vec<&Node> = members.iter().filter(|node| !goes(node)).collect();
+        if count_zones(members) >= 3 && count_zones(rest.iter().copied()) < rest.len().min(3) {
+            return Err(HookError::Refused(format!(
+                "{} cannot shrink to {}: the nodes that stay are in too few zones, so the loss of one could stop the cluster. Keep \
+                 more nodes. To do without zones, first upgrade with zones.source=none and the present size",
+                self.name, self.replicas
+            )));
+        }
         if let Some((_, down)) = stay.iter().find(|(_, node)| is_down(node)) {
-            return Err(format!(
-                "{} is down and cannot take over replicas",
-                down.name
-            ));
+            let why = format!("{} is down and cannot take over replicas", down.name);
+            return Err(HookError::Failed(why));
         }
         Ok(Some(match is_down(node) {
             true => vec!["leave", "--force", &node.name],
@@ -128,16 +142,23 @@ impl Set<'_> {
     }
 }
 
+/// A node that names no zone is a zone of its own.
+fn count_zones<'n>(nodes: impl IntoIterator<Item = &'n Node>) -> usize {
+    let zone = |node: &'n Node| node.zone.as_deref().ok_or(&node.name);
+    BTreeSet::from_iter(nodes.into_iter().map(zone)).len()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// `members` are names, each optionally with `:down` or `:leaving`.
+    /// `members` are names, each optionally with `@zone`, and then with `:down` or `:leaving`.
     fn next(replicas: u64, members: &str) -> String {
         let member = |word: &str| {
             let (name, fate) = word.split_once(':').unwrap_or((word, ""));
+            let (name, zone) = (name.split('@').next(), name.split('@').nth(1));
             serde_json::from_value(serde_json::json!({
-                "name": name, "id": "1", "incarnation": 1, "address": "", "leader": false, "voter": true,
+                "name": name, "zone": zone, "id": "1", "incarnation": 1, "address": "", "leader": false, "voter": true,
                 "state": if fate == "down" { "down" } else { "up" }, "leaving": fate == "leaving",
             }))
         };
@@ -150,7 +171,10 @@ mod tests {
             replicas,
         }
         .next(&members);
-        next.map_or_else(|why| why, |words| words.unwrap_or_default().join(" "))
+        next.map_or_else(
+            |why| why.to_string(),
+            |words| words.unwrap_or_default().join(" "),
+        )
     }
 
     #[test]
@@ -170,6 +194,22 @@ mod tests {
             ),
         ] {
             assert_eq!(next(replicas, members), expected, "{members}");
+        }
+    }
+
+    #[test]
+    fn no_node_leaves_if_the_new_size_would_cost_a_zone() {
+        for (replicas, members, expected) in [
+            (3, "f-0@a f-1@b f-2@c f-3@a", "leave f-3"),
+            (3, "f-0@a f-1@a f-2@b f-3@b", "leave f-3"),
+            (1, "f-0@a f-1@a f-2@b f-3@c", "leave f-1"),
+            (2, "f-0@a f-1@b f-2@c", "leave f-2"),
+            (3, "f-0@a f-1@a f-2@b f-3@c f-4@b", "too few zones"),
+            (3, "f-0@a f-1@a f-2@b f-3@c:down", "too few zones"),
+            (2, "f-0@a f-1@a f-2@b f-3@c", "too few zones"),
+        ] {
+            let next = next(replicas, members);
+            assert!(next.contains(expected), "{members}: {next}");
         }
     }
 }
