@@ -92,6 +92,7 @@ async fn answer_query(context: Context, query: AdminQuery) -> Option<Bytes> {
         crate::endpoints::cluster::nodes::Listeners,
         crate::endpoints::cluster::orders::Relayed,
         crate::endpoints::cluster::overview::Recent,
+        crate::endpoints::cluster::shape::FindCopying,
     }
 }
 

@@ -8,7 +8,7 @@ use crate::endpoints::activity::{events, live, traces};
 use crate::endpoints::backup::{self, restore};
 use crate::endpoints::clients::{self, acl, bans, sessions, shares, subscriptions, top};
 use crate::endpoints::cluster::{
-    bridges, doctor, groups, membership, nodes, orders, overview, recover, reload, status,
+    bridges, doctor, groups, membership, nodes, orders, overview, recover, reload, shape, status,
 };
 use crate::endpoints::messages::{device_topics, publish, retained_levels, topics};
 use crate::endpoints::{me, monitoring, openapi, sparkplug, why};
@@ -54,7 +54,7 @@ fn cluster(routes: Routes) -> Routes {
         .get("/bridges", bridges::bridges)
         .post("/cluster/join", membership::join)
         .post("/cluster/leave", membership::leave)
-        .get("/cluster/shape", membership::shape)
+        .get("/cluster/shape", shape::shape)
         .post("/cluster/shape", membership::reshape)
         .get("/rebalance", membership::rebalanced)
         .post("/rebalance", membership::begin_rebalance)

@@ -41,9 +41,9 @@ pub struct Shape {
     pub meta_voters: Vec<String>,
     /// The session groups.
     pub groups: Vec<PlacedGroup>,
-    /// How many of them have the right number of replicas and do not move.
+    /// How many of them have the right number of replicas in the right zones, and do not move.
     pub groups_done: u64,
-    /// All groups have the right number of voters, and no move is pending.
+    /// All groups have the right number of voters in the right zones, and no move is pending.
     pub done: bool,
     /// Why nothing moves, although the cluster is not done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -60,6 +60,18 @@ pub struct PlacedGroup {
     /// Set while the group moves: its nodes before the move. Empty if an older version began the move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moves_from: Option<Vec<String>>,
+    /// Set while the group is copied to a new node, if its leader has answered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copying: Option<Copying>,
+}
+
+/// How far a group has been copied to its new nodes. Both figures are estimates, and grow with the group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Copying {
+    /// The size of all new replicas.
+    pub bytes: u64,
+    /// What they still lack.
+    pub left_bytes: u64,
 }
 
 /// `POST /api/v1/cluster/join`: asks a single node to join another cluster.

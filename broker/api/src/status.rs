@@ -43,6 +43,9 @@ pub struct Status {
     /// `None` if no backlog of the cluster grows or is about to expire.
     #[serde(default)]
     pub first_limit: Option<FirstLimit>,
+    /// The session groups that are moving. `/api/v1/cluster/shape` says how far they are.
+    #[serde(default)]
+    pub moving_groups: Vec<u32>,
 }
 
 /// The failures after which every group would still have a majority. Nodes that are down, or that the answering node does not

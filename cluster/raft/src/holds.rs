@@ -21,6 +21,8 @@ pub struct Holds(Arc<Mutex<BTreeMap<NodeId, Held>>>);
 struct Held {
     index: u64,
     snapshot_bytes: u64,
+    /// How much of the snapshot the member has.
+    sent_bytes: u64,
     finished: Option<Instant>,
 }
 
@@ -37,10 +39,18 @@ impl Holds {
         let held = Held {
             index,
             snapshot_bytes,
+            sent_bytes: 0,
             finished: None,
         };
         self.0.lock().insert(to, held);
         Hold { holds: self, to }
+    }
+
+    /// The index of the snapshot that the member `to` is getting, and the bytes that it still lacks of it.
+    pub fn rest(&self, to: NodeId) -> Option<(u64, u64)> {
+        let holds = self.0.lock();
+        let held = holds.get(&to)?;
+        Some((held.index, held.snapshot_bytes - held.sent_bytes))
     }
 
     /// The last entry that may be purged, if a hold limits that. `fits(index, bytes)` tells whether the entries after `index` take
@@ -55,6 +65,13 @@ impl Holds {
 }
 
 impl Hold<'_> {
+    /// Notes that the receiver has the first `bytes` of the snapshot.
+    pub fn advance(&self, bytes: u64) {
+        if let Some(held) = self.holds.0.lock().get_mut(&self.to) {
+            held.sent_bytes = bytes.min(held.snapshot_bytes);
+        }
+    }
+
     /// Notes that the receiver has the snapshot.
     pub fn finish(self) {
         if let Some(held) = self.holds.0.lock().get_mut(&self.to) {

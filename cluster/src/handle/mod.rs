@@ -67,9 +67,9 @@ pub use crate::local::{AllEnqueued, Kick, Load, Local, Progress, Shed, Unanswere
 pub use crate::routings::Routing;
 use crate::runtime::devices::retaining::Retaining;
 pub use crate::runtime::{
-    GroupPlan, GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, Membership, NodeStatus,
-    Obstacle, Others, PlacedGroup, RecoveryError, RecoveryPlan, ReshapeError, Restorer, Shape,
-    StartError, State, Status, groups_named,
+    Copying, GroupPlan, GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, Membership,
+    NodeStatus, Obstacle, Others, PlacedGroup, RecoveryError, RecoveryPlan, ReshapeError, Restorer,
+    Shape, StartError, State, Status, groups_named,
 };
 use crate::runtime::{Incarnation, Node, Runtime, caught_up, retained};
 

@@ -47,7 +47,7 @@ pub use members::draining::{
 };
 pub use members::leaving::LeaveError;
 pub use members::probes::Membership;
-pub use members::shape::{PlacedGroup, ReshapeError, Shape};
+pub use members::shape::{Copying, PlacedGroup, ReshapeError, Shape};
 pub use members::switch_cluster::{JoinError, JoinPlan};
 pub use node::Node;
 pub use recovery::plan::{GroupPlan, Obstacle, Others, RecoveryError, RecoveryPlan};

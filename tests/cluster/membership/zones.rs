@@ -271,6 +271,10 @@ fn a_move_whose_target_dies_does_not_block_a_leave() {
     Shape::wait(&cluster.nodes[staying], "a move", |shape| {
         shape.targets.contains(&target)
     });
+    until_blocking(LIMIT, "the status says how far the move is", || {
+        let (said, _) = ctl(cluster.nodes[staying].admin(), &["status"]);
+        (said.contains("(moving from ") && said.contains("; 0 % of ")).then_some(())
+    });
     kill(&mut cluster, &[target]);
     let reason = format!(
         "waits for a new node or for {} (down)",

@@ -268,7 +268,7 @@ impl Arguments {
     fn ask(self, target: &Target) -> Result<Exit, CtlError> {
         let api = Api::new(target, &self.credentials)?;
         let text = match self.command {
-            Command::Status => self.shown(api.get("/status", &[])?, show::status)?,
+            Command::Status => cluster::status::run(&api, &self)?,
             Command::Ready | Command::Health { ready: true } => return ready(&api, self.json),
             Command::Health { ready: false } => return alive(&api, self.json),
             Command::Node(ref command) => return command.run(&api, &self),

@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::apply::{Progress, Raft};
 use super::config::GroupConfig;
+use super::holds::Holds;
 use super::host::Host;
 use super::inbound::Inbound;
 use super::purges::Purges;
@@ -55,6 +56,7 @@ struct Inner {
     host: Host,
     raft: Raft,
     purges: Purges,
+    holds: Holds,
     inbound: Arc<Inbound>,
     machine: Arc<dyn Machine>,
     snapshots: Arc<GroupSnapshots>,
@@ -269,6 +271,24 @@ impl Group {
             (*id, last.saturating_sub(index))
         });
         lags.filter(|(_, lag)| *lag > lag_max).collect()
+    }
+
+    /// About how many bytes of snapshot and log a member still needs. Only the leader knows that.
+    pub fn bytes_lacking(&self, id: NodeId) -> u64 {
+        let (matched, last) = {
+            let metrics = self.inner.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
+            (matched.map(|id| id.index), metrics.last_log_index)
+        };
+        let journal = &self.inner.host.journal;
+        let log_after = |index: u64| journal.bytes_between(self.id(), index, last.unwrap_or(0));
+        let is_in_log = |index: u64| journal.first_index(self.id()) <= Some(index + 1);
+        match (self.inner.holds.rest(id), matched) {
+            (Some((index, rest)), _) if matched < Some(index) => rest + log_after(index),
+            (_, Some(index)) if is_in_log(index) => log_after(index),
+            _ => self.live_bytes(),
+        }
     }
 
     /// Adds a node that gets the log but has no vote. Returns once that is committed, not once

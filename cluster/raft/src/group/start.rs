@@ -60,7 +60,13 @@ impl Inner {
             .map_err(|error| unstored(id, error))?;
         let stopped = CancellationToken::new();
         let rounds = Rounds::default();
-        let purges = Purges::new(raft.clone(), host, id, holds, Arc::clone(&snapshots));
+        let purges = Purges::new(
+            raft.clone(),
+            host,
+            id,
+            holds.clone(),
+            Arc::clone(&snapshots),
+        );
         let watcher = Watcher {
             group: id,
             rounds: rounds.clone(),
@@ -87,6 +93,7 @@ impl Inner {
             snapshots,
             raft,
             purges,
+            holds,
             progress,
             status,
             urgent,

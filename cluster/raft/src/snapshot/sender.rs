@@ -66,6 +66,7 @@ pub async fn send(
         };
         sent.increment(bytes);
         let theirs = codec::vote_in(received.vote).map_err(malformed)?;
+        hold.advance(received.offset);
         if received.offset >= file.size || theirs > *vote {
             hold.finish();
             return Ok(SnapshotResponse::new(theirs));

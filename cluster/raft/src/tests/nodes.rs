@@ -142,6 +142,8 @@ pub struct Chunks {
     pub arrived: tokio::sync::Notify,
     /// Answers wait while a test holds the write lock.
     pub gate: tokio::sync::RwLock<()>,
+    /// The chunks before this offset pass the gate.
+    pub gated_from: AtomicU64,
 }
 
 impl Handler for Router {
@@ -158,9 +160,12 @@ impl Handler for Router {
                 let (chunks, bytes) = (Arc::clone(&self.chunks), chunk.data.len() as u64);
                 chunks.bytes.fetch_add(bytes, Ordering::Relaxed);
                 chunks.arrived.notify_one();
+                let is_gated = chunk.offset >= chunks.gated_from.load(Ordering::Relaxed);
                 let answer = group.handle(from.node_id, request);
                 Box::pin(async move {
-                    drop(chunks.gate.read().await);
+                    if is_gated {
+                        drop(chunks.gate.read().await);
+                    }
                     Body::RaftResponse(answer.await)
                 })
             }

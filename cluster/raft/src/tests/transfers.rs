@@ -61,6 +61,32 @@ async fn a_leader_keeps_the_entries_after_the_snapshot_that_it_sends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_knows_how_many_bytes_a_learner_lacks() {
+    let cluster = one_with_a_snapshot().await;
+    let (leader, chunks) = (&cluster.nodes[&1].group, cluster.nodes[&2].chunks());
+    let lacks = |range: std::ops::Range<u64>| {
+        tokio::time::timeout(LIMIT, async move {
+            while !range.contains(&leader.bytes_lacking(NodeId(2))) {
+                tokio::task::yield_now().await;
+            }
+        })
+    };
+    let (sent, paused) = (512 << 10, chunks.gate.write().await);
+    chunks.gated_from.store(sent, Ordering::Relaxed);
+    let rest = leader.snapshot_bytes() - sent;
+    leader
+        .add_learner(NodeId(2), cluster.info(2))
+        .await
+        .unwrap();
+    lacks(rest..rest + 1_000).await.unwrap();
+    cluster.propose(&"x".repeat(200_000)).await;
+    lacks(rest + 200_000..rest + 201_000).await.unwrap();
+    drop(paused);
+    lacks(0..1).await.unwrap();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_continues_when_every_first_answer_is_lost() {
     let cluster = one_with_a_snapshot().await;
     let (leader, receiver) = (&cluster.nodes[&1], &cluster.nodes[&2].group);

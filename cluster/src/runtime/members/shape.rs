@@ -41,6 +41,16 @@ pub struct PlacedGroup {
     pub moves_from: Option<Vec<String>>,
 }
 
+/// How far a moving group has been copied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Copying {
+    pub id: GroupId,
+    /// The estimated size of all its new replicas.
+    pub bytes: u64,
+    /// What they still lack.
+    pub left_bytes: u64,
+}
+
 impl Membership {
     /// Sets the number of meta voters, the replication factor, or both. Resolves once the change is committed. The replicas move
     /// afterwards.
@@ -76,6 +86,24 @@ impl Membership {
                 Ok(None) | Err(_) => Err(ReshapeError::NoAnswer),
             }
         })
+    }
+
+    /// The groups that this node leads and copies to other nodes.
+    pub fn copying(&self) -> Vec<Copying> {
+        let placement = self.node.meta.read().placement().clone();
+        let copying = placement.iter().filter_map(|(id, assigned)| {
+            let group = self.node.replica(*id)?.group;
+            let lacking = assigned.incoming().map(|to| group.bytes_lacking(to));
+            let lacking: Vec<u64> = lacking.collect();
+            // The log of a busy group can be larger than its data.
+            let sizes = lacking.iter().map(|left| group.live_bytes().max(*left));
+            (group.is_leader() && !lacking.is_empty()).then(|| Copying {
+                id: *id,
+                bytes: sizes.sum(),
+                left_bytes: lacking.iter().sum(),
+            })
+        });
+        copying.collect()
     }
 
     /// The shape according to the local replica.

@@ -106,6 +106,8 @@ pub struct Status {
     pub groups: Vec<GroupStatus>,
     /// The voters of every group. While they change, a group has two entries, and needs a majority of each.
     pub voters: Vec<(GroupId, Vec<NodeId>)>,
+    /// The session groups that are moving.
+    pub moving: Vec<GroupId>,
     /// The groups whose local replica has not caught up in this incarnation.
     pub behind: Vec<GroupId>,
     /// The groups that have lacked a voter since this node came Up, and are getting one.

@@ -31,6 +31,7 @@ impl Reporter {
         let voters = self.voters();
         let meta = node.meta.read();
         let (to_nodes, to_members) = meta.routes().counts();
+        let moving = meta.placement().iter().filter(|(_, one)| one.moving);
         let mut status = Status {
             cluster_id: node.identity.cluster_id(),
             node_id: node.id,
@@ -47,6 +48,7 @@ impl Reporter {
             nodes,
             groups,
             voters,
+            moving: moving.map(|(id, _)| *id).collect(),
             routes: (to_nodes, to_members, meta.routes().count_group()),
             retained: (
                 meta.retained().len() + devices.messages as usize,

@@ -4,15 +4,14 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use flotte_api::operations::{
-    Join, Joining, Leave, NodeLoad, PlacedGroup, Rebalance, Reshape, Shape,
-};
+use flotte_api::operations::{Join, Joining, Leave, NodeLoad, Rebalance, Reshape};
 use flotte_cluster::handle::{JoinError, LeaveError, ReshapeError};
 use flotte_config::HostPort;
 use flotte_core::drain::rebalance;
 use serde_json::{Map, Value};
 use tracing::info;
 
+use super::shape::shape;
 use crate::context::Context;
 use crate::erased;
 use crate::problem::problem;
@@ -80,24 +79,6 @@ pub(crate) async fn reshape(
         }
     };
     problem(status, title, &error.to_string())
-}
-
-pub(crate) async fn shape(State(context): State<Context>) -> Json<Shape> {
-    let shape = context.shared.cluster().membership().shape();
-    let groups = shape.groups.into_iter().map(|group| PlacedGroup {
-        group: group.id.0,
-        nodes: group.members,
-        moves_from: group.moves_from,
-    });
-    Json(Shape {
-        voters: shape.voters,
-        replication_factor: shape.replication_factor,
-        meta_voters: shape.meta_voters,
-        groups: groups.collect(),
-        groups_done: shape.progress.groups_done as u64,
-        done: shape.progress.is_done,
-        waits: shape.progress.waits,
-    })
 }
 
 /// 202: the request is saved on disk. The node drains, restarts with a new identity and joins the other cluster.

@@ -9,5 +9,6 @@ pub(crate) mod orders;
 pub(crate) mod overview;
 pub(crate) mod recover;
 pub(crate) mod reload;
+pub(crate) mod shape;
 pub(crate) mod status;
 pub(crate) mod troubles;

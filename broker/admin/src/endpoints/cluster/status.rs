@@ -82,6 +82,7 @@ fn status_model(
         problems: status.problems.clone(),
         survives: Losses::of(status).map(|losses| losses.model()),
         first_limit,
+        moving_groups: status.moving.iter().map(|id| id.0).collect(),
     }
 }
 

@@ -8,3 +8,4 @@ pub(crate) mod nodes;
 pub(crate) mod rebalance;
 pub(crate) mod recover;
 pub(crate) mod reshape;
+pub(crate) mod status;

@@ -10,10 +10,11 @@ use flotte_api::status::Status;
 use serde_json::{Value, json};
 
 use super::leave::removal_max;
+use crate::ctl::backup::transfer::size;
 use crate::ctl::http::{Api, CtlError};
 use crate::ctl::{pretty, write};
 
-const PATH: &str = "/cluster/shape";
+pub(super) const PATH: &str = "/cluster/shape";
 /// The polling interval.
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
@@ -75,14 +76,7 @@ fn progress(shape: &Shape) -> String {
 }
 
 fn shown(shape: &Shape) -> String {
-    let line = |one: &PlacedGroup| {
-        let (group, nodes) = (one.group, one.nodes.join(", "));
-        match one.moves_from.as_deref() {
-            None => format!("{group:<5} {nodes}\n"),
-            Some([]) => format!("{group:<5} {nodes} (moving)\n"),
-            Some(from) => format!("{group:<5} {nodes} (moving from {})\n", from.join(", ")),
-        }
-    };
+    let line = |one: &PlacedGroup| format!("{:<5} {}\n", one.group, placed(one));
     let groups: String = shape.groups.iter().map(line).collect();
     let state = if shape.done {
         "done".into()
@@ -95,4 +89,27 @@ fn shown(shape: &Shape) -> String {
         shape.replication_factor,
         shape.meta_voters.join(", ")
     )
+}
+
+/// One line for each group that is moving.
+pub(super) fn moves(shape: &Shape) -> String {
+    let moving = shape.groups.iter().filter(|one| one.moves_from.is_some());
+    let line = |one: &PlacedGroup| format!("group {}: {}\n", one.group, placed(one));
+    moving.map(line).collect()
+}
+
+/// The nodes of a group, and how far its move has come.
+fn placed(group: &PlacedGroup) -> String {
+    let nodes = group.nodes.join(", ");
+    let copied = group.copying.map_or_else(String::new, |copying| {
+        let (bytes, left) = (copying.bytes, copying.left_bytes);
+        let percent = bytes.saturating_sub(left) * 100 / bytes.max(1);
+        let (bytes, left) = (size(bytes), size(left));
+        format!("; {percent} % of {bytes} copied, {left} left")
+    });
+    match group.moves_from.as_deref() {
+        None => nodes,
+        Some([]) => format!("{nodes} (moving)"),
+        Some(from) => format!("{nodes} (moving from {}{copied})", from.join(", ")),
+    }
 }
