@@ -4,14 +4,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use flotte_tests::broker::fresh_dir;
-use flotte_tests::cluster::{steady, wait_node_ready};
+use flotte_tests::cluster::{Cluster, steady, wait_node_ready};
 use flotte_tests::packets::Connect;
 use flotte_tests::{
     Broker, Client, Launch, Version, Volume, admin, block_on, connect, fresh, publish, skip, until,
 };
 
 use super::backlogs::{PATIENCE, abandon, come, drain, publisher};
-use crate::common::{durable, numbers, publish_numbers, take};
+use crate::common::{ctl, durable, numbers, publish_numbers, take};
 
 const BUSY: u8 = 0x89;
 const UNAVAILABLE: u8 = 0x88;
@@ -50,6 +50,15 @@ impl Node {
 async fn wait_metric(node: &Broker, series: &str, value: u64) {
     let is_so = async || (admin::metric(node.admin(), series)? == value as f64).then_some(());
     until(PATIENCE, series, is_so).await;
+}
+
+async fn wait_too_small(observer: &Broker, node: &Broker) {
+    let problem = format!("node {} has too little memory or disk", node.name());
+    let is_said = async || {
+        let said = admin::json(observer.admin(), "/api/v1/status")?["problems"].to_string();
+        said.contains(&problem).then_some(())
+    };
+    until(PATIENCE, "the reason in the status", is_said).await;
 }
 
 /// The reason code of a CONNACK.
@@ -371,15 +380,45 @@ fn a_small_node_that_joins_gets_no_replica_that_it_cannot_hold() {
         publish_numbers(&mut publisher(first.mqtt()).await, &long_topic(), 0..COUNT).await;
         let small = launch("small").env("FLOTTE_SESSION__BACKLOG_MEMORY", "1 MiB");
         let small = small.arg("--join").arg(first.cluster().to_string()).start();
-        let is_said = async || {
-            let said = admin::json(first.admin(), "/api/v1/status")?["problems"].to_string();
-            said.contains("node small has too little memory or disk for a replica")
-                .then_some(())
-        };
-        until(PATIENCE, "the reason in the status", is_said).await;
+        wait_too_small(&first, &small).await;
         wait_node_ready(&small);
         for id in &ids {
             assert_eq!(drain(small.mqtt(), id, COUNT - 1).await.len() as u64, COUNT);
         }
+    });
+}
+
+#[test]
+fn a_repair_takes_no_node_above_its_limit_but_a_removal_does() {
+    const COUNT: u64 = 800;
+    let with_limit = |launch, limit| {
+        steady(launch)
+            .env("FLOTTE_CLUSTER__SESSION_GROUPS", 1)
+            .env("FLOTTE_CLUSTER__REPLACE_AFTER_S", 1)
+            .env("FLOTTE_SESSION__BACKLOG_MEMORY", limit)
+    };
+    let mut cluster = Cluster::start_with(|launch| with_limit(launch, "4 MiB"));
+    let spare = with_limit(Launch::new("spare"), "2 MiB").arg("--join");
+    let spare = spare.arg(cluster.nodes[0].cluster().to_string()).start();
+    wait_node_ready(&spare);
+    block_on(async {
+        let (address, topic) = (cluster.mqtt(0), long_topic());
+        abandon(address, "away", "#").await;
+        publish_numbers(&mut publisher(address).await, &topic, 0..COUNT).await;
+        cluster.nodes[2].kill9();
+        wait_too_small(&cluster.nodes[0], &spare).await;
+        publish_numbers(&mut publisher(address).await, &topic, COUNT..COUNT + 50).await;
+
+        let dead = cluster.nodes[2].name();
+        let (said, code) = ctl(spare.admin(), &["leave", "--force", dead]);
+        assert_eq!(code, Some(0), "{said}");
+        let is_whole = async || {
+            let shape = admin::json(spare.admin(), "/api/v1/cluster/shape")?;
+            let is_here = shape["groups"][0]["nodes"].to_string().contains("spare");
+            (is_here && shape["done"] == true).then_some(())
+        };
+        until(PATIENCE, "the replica at the spare node", is_whole).await;
+        let kept = drain(spare.mqtt(), "away", COUNT + 49).await;
+        assert_eq!(kept.len() as u64, COUNT + 50);
     });
 }

@@ -60,8 +60,8 @@ section! {
         /// After the limit, the remaining connections are closed.
         drain_timeout_s: u32 = 10, in 0..=3_600;
         /// The replicas of a node that is Down for this time are made anew on other nodes. The node stays a member and may return.
-        /// The other nodes need the memory and the disk for its part of the backlogs. Unset: never. Use the same value on all nodes.
-        replace_after_s: Option<u64> = None, in 1..=315_360_000;
+        /// A node takes such a replica only if it stays well within its limits. 0: never. Use the same value on all nodes.
+        replace_after_s: u64 = 600, in 0..=315_360_000;
         /// A node that is Down for this time is removed from the cluster, unless a group would lose its majority. Only the
         /// time in which another node has been up without a break counts. Unset: never. Use the same value on all nodes.
         forget_after_s: Option<u64> = None, in 1..=315_360_000;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotte_cluster_base::id::GroupId;
-use flotte_cluster_state::meta::ReplicaSet;
-use flotte_cluster_steps::clients::fitting::{Capacity, Lack, Need};
+use flotte_cluster_state::meta::{Layout, ReplicaSet};
+use flotte_cluster_steps::clients::fitting::{Capacity, Cause, Lack, Need};
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command;
 use flotte_proto::sessions_request::Ask;
@@ -33,8 +33,7 @@ pub struct Verdicts(Mutex<BTreeMap<GroupId, Verdict>>);
 #[derive(Clone, Copy)]
 struct Verdict {
     size: GroupSize,
-    /// The move only evens out the nodes.
-    is_optional: bool,
+    cause: Cause,
     /// `None` if the group fits.
     unfit_since: Option<Instant>,
 }
@@ -106,21 +105,18 @@ fn is_incoming(node: &Node, assigned: &ReplicaSet) -> bool {
 /// Returns `None` while this node is not Up, or no node that has the group answers.
 async fn judge(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<Verdict> {
     node.life()?;
-    let is_optional = {
-        let meta = node.meta.read();
-        let stays = |id| {
-            meta.members()
-                .get(id)
-                .is_some_and(|one| one.up && !one.leaving)
-        };
-        assigned.former.len() >= assigned.members.len() && assigned.former.iter().all(stays)
-    };
     let verdict = Verdict {
         size: ask_size(node, id, assigned).await?,
-        is_optional,
+        cause: cause(node, assigned),
         unfit_since: None,
     };
     Some(verdict.with(id, lack(node, id, &verdict)))
+}
+
+fn cause(node: &Node, assigned: &ReplicaSet) -> Cause {
+    let meta = node.meta.read();
+    let size = Layout::new(meta.members()).size(meta.settings().replication_factor as usize);
+    Cause::of(assigned, meta.members(), size)
 }
 
 /// Asks the nodes that have the group and are Up. One of them may lag, so the largest answer counts.
@@ -167,7 +163,9 @@ fn review(node: &Node, id: GroupId, assigned: &ReplicaSet, verdict: Verdict) -> 
         }
         return is_incoming(node, assigned).then(|| verdict.with(id, lack));
     };
-    let fits = || lack(node, id, &verdict) == Lack::default();
+    // The group may need this node more urgently than at the time of the verdict.
+    let cause = cause(node, assigned).max(verdict.cause);
+    let fits = || lack(node, id, &Verdict { cause, ..verdict }) == Lack::default();
     let [soonest, latest] = RETRY_AFTER.map(|time| since.elapsed() >= time);
     // A replica that has started waits until its move is taken back.
     (replica.is_some() || !(latest || soonest && fits())).then_some(verdict)
@@ -191,16 +189,19 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
         promised = promised.and(rest);
         snapshot_bytes += one.size.snapshot_bytes.saturating_sub(stored);
     }
+    // All clients may belong to one user.
+    let mut clients_room = node.config.storage.node_room_of_user;
+    for replica in node.groups.read().values() {
+        clients_room = clients_room.without(replica.machine.users().all());
+    }
     let capacity = Capacity {
+        clients_room,
         limits: node.backlogs.room(),
         held: node.backlog(),
         promised,
         memory: node.local.memory(),
     };
-    let capacity = match verdict.is_optional {
-        true => capacity.for_evening(&verdict.size),
-        false => capacity.for_replacing(&verdict.size),
-    };
+    let capacity = capacity.for_move(verdict.cause, &verdict.size);
     let mut lack = capacity.lack(need(&verdict.size));
     let usage = node.disk.usage();
     if usage.total > 0 {

@@ -1,7 +1,11 @@
 //! Decides whether a node has the memory for a replica that a move would bring, and whether its limits allow the replica's queues.
 
-use flotte_cluster_state::group::BacklogSum;
-use flotte_proto::GroupSize;
+use std::collections::BTreeMap;
+
+use flotte_cluster_base::id::NodeId;
+use flotte_cluster_state::group::{BacklogSum, Usage};
+use flotte_cluster_state::meta::ReplicaSet;
+use flotte_proto::{GroupSize, Member};
 
 use super::backlogs::Limits;
 use super::budget::Memory;
@@ -11,13 +15,24 @@ const SESSION_BYTES: u64 = 1 << 10;
 /// A group of this size always fits. Otherwise a full node could not take part in a new cluster.
 const SMALL_BYTES: u64 = 256 << 10;
 
+/// Why a group moves. The more urgent the cause, the more of its capacity a node gives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    /// The move only evens out the nodes or the zones.
+    Evening,
+    /// A holder is Down. Nobody has asked for the move, so it must not bring the node near a limit.
+    Repair,
+    /// A holder leaves or was removed, or the group has too few replicas.
+    Order,
+}
+
 /// What a group needs on this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Need {
     /// For its queues.
     pub backlog: BacklogSum,
-    /// The memory for its sessions and wills.
-    pub clients_bytes: u64,
+    /// Its sessions and wills.
+    pub clients: Usage,
 }
 
 /// What a node has for further replicas.
@@ -28,6 +43,8 @@ pub struct Capacity {
     /// The needs of the other groups that are on their way.
     pub promised: Need,
     pub memory: Option<Memory>,
+    /// The sessions and wills that the node can take before the cluster refuses new ones.
+    pub clients_room: Usage,
 }
 
 /// The bytes that a node lacks.
@@ -37,10 +54,28 @@ pub struct Lack {
     pub disk_bytes: u64,
 }
 
+impl Cause {
+    /// Why the group moves, or why it would move next. It should have `size` replicas.
+    pub fn of(assigned: &ReplicaSet, members: &BTreeMap<NodeId, Member>, size: usize) -> Self {
+        let ids = if assigned.moving {
+            &assigned.former
+        } else {
+            &assigned.members
+        };
+        let holders = || ids.iter().map(|id| members.get(id));
+        if ids.len() < size || holders().any(|one| one.is_none_or(|one| one.leaving)) {
+            Cause::Order
+        } else if holders().flatten().all(|one| one.up) {
+            Cause::Evening
+        } else {
+            Cause::Repair
+        }
+    }
+}
+
 impl Need {
     /// `payload_bytes` is how much memory this node gives the payloads of one group.
     pub fn of(size: &GroupSize, payload_bytes: u64) -> Self {
-        let usage = size.usage.unwrap_or_default();
         let with_payloads = size.least_memory_bytes.saturating_add(payload_bytes);
         let backlog = BacklogSum {
             memory_bytes: size.memory_bytes.min(with_payloads),
@@ -49,22 +84,34 @@ impl Need {
         };
         Self {
             backlog,
-            clients_bytes: usage.sessions * SESSION_BYTES + usage.bytes,
+            clients: size.usage.unwrap_or_default().into(),
         }
     }
 
-    pub fn and(self, other: Self) -> Self {
-        Self {
-            backlog: [self.backlog, other.backlog].into_iter().sum(),
-            clients_bytes: self.clients_bytes + other.clients_bytes,
-        }
+    pub fn and(mut self, other: Self) -> Self {
+        self.backlog = [self.backlog, other.backlog].into_iter().sum();
+        self.clients += other.clients;
+        self
     }
 }
 
 impl Capacity {
-    /// For a move that only evens out the nodes. The fullest replica decides when a queue drops messages. So memory stays free for a
-    /// snapshot of the group, and a much smaller node than the one that has the group fills only half of its limit.
-    pub fn for_evening(mut self, size: &GroupSize) -> Self {
+    /// The capacity that this node gives to a move of a group of this size.
+    pub fn for_move(self, cause: Cause, size: &GroupSize) -> Self {
+        let for_any_clients = Self {
+            clients_room: Usage::MAX,
+            ..self
+        };
+        match cause {
+            Cause::Evening => for_any_clients.for_evening(size),
+            Cause::Repair => self.for_repair(),
+            Cause::Order => for_any_clients.for_order(size),
+        }
+    }
+
+    /// The fullest replica decides when a queue drops messages. So memory stays free for a snapshot of the group, and a much smaller
+    /// node than the one that has the group fills only half of its limit.
+    fn for_evening(mut self, size: &GroupSize) -> Self {
         if self.is_much_smaller(size) {
             self.limits.memory_bytes /= 2;
         }
@@ -75,8 +122,20 @@ impl Capacity {
         self
     }
 
-    /// For a repair, or a node that leaves. The holders may be above their limits, so a similar node needs only the memory itself.
-    pub fn for_replacing(mut self, size: &GroupSize) -> Self {
+    /// A fifth of each limit stays free for the queues to grow.
+    fn for_repair(mut self) -> Self {
+        let lower = |bytes: &mut u64| *bytes = *bytes / 5 * 4;
+        lower(&mut self.limits.memory_bytes);
+        lower(&mut self.limits.disk_bytes);
+        if let Some(memory) = &mut self.memory {
+            lower(&mut memory.high_water);
+            lower(&mut memory.obtainable);
+        }
+        self
+    }
+
+    /// The holders may be above their limits, so a similar node needs only the memory itself.
+    fn for_order(mut self, size: &GroupSize) -> Self {
         if !self.is_much_smaller(size) {
             self.limits = Limits::NONE;
         }
@@ -89,30 +148,31 @@ impl Capacity {
 
     pub fn lack(&self, need: Need) -> Lack {
         let own = need.backlog;
-        if own.memory_bytes.max(own.disk_bytes) + need.clients_bytes <= SMALL_BYTES {
+        if own.memory_bytes.max(own.disk_bytes) + memory_of(need.clients) <= SMALL_BYTES {
             return Lack::default();
         }
-        let Need {
-            backlog,
-            clients_bytes,
-        } = need.and(self.promised);
+        let Need { backlog, clients } = need.and(self.promised);
         let for_queues = self.held.memory_bytes + backlog.memory_bytes;
         let above_mark = self.memory.map_or(0, |memory| {
-            let used = memory.used + backlog.memory_bytes + clients_bytes;
+            let used = memory.used + backlog.memory_bytes + memory_of(clients);
             used.saturating_sub(memory.high_water.min(memory.obtainable))
         });
         let on_disk = self.held.disk_bytes + backlog.disk_bytes;
+        let above_limit = for_queues.saturating_sub(self.limits.memory_bytes);
+        let above_room = memory_of(clients.without(self.clients_room));
         Lack {
-            memory_bytes: above_mark.max(for_queues.saturating_sub(self.limits.memory_bytes)),
+            memory_bytes: above_mark.max(above_limit).max(above_room),
             disk_bytes: on_disk.saturating_sub(self.limits.disk_bytes),
         }
     }
 }
 
+fn memory_of(clients: Usage) -> u64 {
+    clients.sessions * SESSION_BYTES + clients.bytes
+}
+
 #[cfg(test)]
 mod tests {
-    use flotte_proto::Usage;
-
     use super::*;
 
     const MIB: u64 = 1 << 20;
@@ -139,6 +199,7 @@ mod tests {
                 high_water: 96 * MIB,
                 obtainable: 128 * MIB,
             }),
+            clients_room: Usage::MAX,
         }
     }
 
@@ -164,7 +225,7 @@ mod tests {
     fn sessions_and_the_disk_count_too() {
         let large = GroupSize {
             backlog_bytes: 101 * MIB,
-            usage: Some(Usage {
+            usage: Some(flotte_proto::Usage {
                 sessions: 80 << 10,
                 bytes: 0,
             }),
@@ -184,10 +245,56 @@ mod tests {
     }
 
     #[test]
-    fn a_similar_node_replaces_one_that_is_above_its_limit() {
+    fn a_similar_node_goes_above_its_limit_only_for_an_order() {
         let mut group = size(70, 70);
-        assert_eq!(lacking(capacity(0).for_replacing(&group), group), 10);
+        let lacks = |cause, group| lacking(capacity(0).for_move(cause, &group), group);
+        assert_eq!(lacks(Cause::Order, group), 10);
         group.memory_limit_bytes = 60 * MIB;
-        assert_eq!(lacking(capacity(0).for_replacing(&group), group), 0);
+        assert_eq!(lacks(Cause::Order, group), 0);
+        assert_eq!(lacks(Cause::Repair, group), 22);
+    }
+
+    #[test]
+    fn a_repair_does_not_use_up_the_room_for_sessions() {
+        let sessions = |sessions| Usage { sessions, bytes: 0 };
+        let (mut capacity, mut group) = (capacity(0), size(0, 0));
+        capacity.clients_room = sessions(4 << 10);
+        group.usage = Some(sessions(7 << 10).into());
+        let lacks = |cause| lacking(capacity.for_move(cause, &group), group);
+        assert_eq!(
+            [Cause::Evening, Cause::Repair, Cause::Order].map(lacks),
+            [0, 3, 0]
+        );
+    }
+
+    #[test]
+    fn the_holders_of_a_group_tell_why_it_moves() {
+        let member = |up, leaving| Member {
+            up,
+            leaving,
+            ..Member::default()
+        };
+        let (up, down, leaving) = (
+            member(true, false),
+            member(false, false),
+            member(true, true),
+        );
+        let members = (1..).map(NodeId).zip([up.clone(), up, down, leaving]);
+        let members: BTreeMap<_, _> = members.collect();
+        for (former, cause) in [
+            (&[1, 2][..], Cause::Evening),
+            (&[1, 3], Cause::Repair),
+            (&[3, 4], Cause::Order),
+            (&[1, 9], Cause::Order),
+            (&[1], Cause::Order),
+        ] {
+            let assigned = ReplicaSet {
+                former: former.iter().copied().map(NodeId).collect(),
+                members: vec![NodeId(1), NodeId(5)],
+                moving: true,
+                ..ReplicaSet::default()
+            };
+            assert_eq!(Cause::of(&assigned, &members, 2), cause, "{former:?}");
+        }
     }
 }

@@ -31,11 +31,10 @@ impl Margin {
         planner: &Planner,
     ) -> Margin {
         let now = &assigned.members;
-        let is_whole = now.len() >= planner.size() && now.iter().all(|id| members.contains_key(id));
         if assigned.moving {
             let mut present = now.iter().filter(|id| members.contains_key(id));
             Margin::short(present.all(|id| is_up(id, members)))
-        } else if is_whole {
+        } else if planner.is_whole(now) {
             Margin::Full
         } else {
             Margin::short(planner.mend(group, now).is_some())

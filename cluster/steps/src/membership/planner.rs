@@ -64,6 +64,11 @@ impl<'a> Planner<'a> {
         self.size
     }
 
+    /// Tells whether a group on these nodes has all its replicas. Some of them may be Down.
+    pub fn is_whole(&self, ids: &[NodeId]) -> bool {
+        ids.len() >= self.size && ids.iter().all(|id| self.members.contains_key(id))
+    }
+
     /// The moves that can begin now.
     pub fn moves(mut self) -> Vec<Move> {
         let placement = self.placement;

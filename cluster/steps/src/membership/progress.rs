@@ -13,9 +13,9 @@ use super::{Planner, Voting, next_move};
 /// The state of all moves. It ignores the replicas of members that are Down for long: only the meta leader knows when they are due.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// The session groups that have the right number of replicas and do not move.
+    /// The session groups that have the right number of replicas in the right zones, and do not move.
     pub groups_done: usize,
-    /// All groups have the right number of voters, and no move is pending.
+    /// All groups have the right number of voters in the right zones, and no move is pending.
     pub is_done: bool,
     /// Why nothing moves, although the cluster is not done.
     pub waits: Option<String>,
@@ -33,7 +33,11 @@ impl Progress {
             let size = Layout::new(members).nodes().min(factor as usize);
             (size, next_move(members, placement, factor).is_some())
         };
-        let is_placed = |one: &&ReplicaSet| !one.moving && one.members.len() == size;
+        let layout = Layout::new(members);
+        let fits = |voters: &[NodeId], size: usize| {
+            voters.len() == size && (!layout.can_spread(size) || layout.is_safe(voters))
+        };
+        let is_placed = |one: &&ReplicaSet| !one.moving && fits(&one.members, size);
         let groups_done = placement.values().filter(is_placed).count();
         let (wanted, next) = voters(meta, status);
         let is_active = has_moves
@@ -42,7 +46,7 @@ impl Progress {
             || placement
                 .values()
                 .any(|one| one.moving && !is_stuck(one, meta));
-        let is_done = !is_active && groups_done == placement.len() && status.voters.len() == wanted;
+        let is_done = !is_active && groups_done == placement.len() && fits(&status.voters, wanted);
         Progress {
             groups_done,
             is_done,

@@ -9,6 +9,9 @@ use flotte_cluster_state::meta::{MetaState, ReplicaSet};
 
 use super::{Margin, Planner};
 
+/// Nodes that came Up within this time have started together.
+const TOGETHER_MS: u64 = 30_000;
+
 /// Tells whether node `me` starts the replica of a group, if it does not run yet. `has_log` asks the node's disk.
 pub fn starts_replica(me: NodeId, assigned: &ReplicaSet, has_log: impl FnOnce() -> bool) -> bool {
     // An outgoing replica votes until the move is finished, also after a restart.
@@ -45,8 +48,16 @@ impl Readiness {
         let (members, settings, level) = (meta.members(), meta.settings(), meta.feature_level());
         let factor = settings.replication_factor.max(1);
         let planner = Planner::new(members, meta.placement(), factor);
+        // Waiting for a move holds up a rolling restart. If all nodes have just started, it would only keep the clients out.
+        let since_ms = members.get(&self.me).map_or(0, |me| me.since_ms);
+        let mut up = members.values().filter(|one| one.up);
+        let all_are_new = up.all(|one| one.since_ms + TOGETHER_MS > since_ms);
+        let is_whole = |ids: &[NodeId]| planner.is_whole(ids);
         self.short.retain(|id| {
             let margin = match meta.placement().get(id) {
+                Some(one) if all_are_new && is_whole(&one.former) && is_whole(&one.members) => {
+                    Margin::Full
+                }
                 Some(assigned) if level >= FeatureLevel::ZONES => {
                     Margin::of_planned(*id, assigned, members, &planner)
                 }
@@ -62,8 +73,9 @@ impl Readiness {
     /// The groups assigned to this node whose local replica is not among those that have `caught_up`.
     pub fn behind(&self, meta: &MetaState, caught_up: &BTreeSet<GroupId>) -> Vec<GroupId> {
         let is_behind = |(id, assigned): &(&GroupId, &ReplicaSet)| {
-            // A move that began after this node came Up does not take it out of service.
-            let counts = !assigned.moving || self.short.contains(id);
+            // A replica that is moving here counts only while its group is short.
+            let is_holder = !assigned.moving || assigned.former.contains(&self.me);
+            let counts = is_holder || self.short.contains(id);
             counts && assigned.members.contains(&self.me) && !caught_up.contains(id)
         };
         let behind = meta.placement().iter().filter(is_behind);

@@ -286,3 +286,37 @@ fn an_outage_of_the_whole_cluster_does_not_count_towards_forgetting() {
     cluster.wait(HOUR / 60);
     assert_eq!(forgotten(&cluster), Some(NodeId(5)), "the others stayed up");
 }
+
+#[test]
+fn a_cluster_is_not_done_while_a_group_waits_for_its_third_zone() {
+    let mut cluster = Cluster::new("aab", 2, 3);
+    let new = cluster.join('c');
+    let progress = |cluster: &Cluster| Progress::new(&cluster.meta, &cluster.status(GroupId::META));
+    report_unfit(&mut cluster, new, &[2]);
+    cluster.settle();
+    let waiting = progress(&cluster);
+    assert_eq!((waiting.is_done, waiting.groups_done), (false, 1));
+    assert!(waiting.waits.unwrap().contains("too little memory or disk"));
+    report_unfit(&mut cluster, new, &[]);
+    cluster.settle();
+    assert!(progress(&cluster).is_done);
+}
+
+#[test]
+fn a_move_delays_a_rolling_restart_but_not_the_start_of_all_nodes() {
+    let (mut cluster, source, target) = moving();
+    let mut holders = cluster.placed(1).members.iter().copied();
+    let holder = holders.find(|id| id.0 != target).unwrap();
+    let waits_for = |cluster: &Cluster| {
+        let mut readiness = Readiness::new(holder, 1);
+        let mut growing = readiness.growing(&cluster.meta, &cluster.status(GroupId::META));
+        growing.retain(|id| *id != GroupId::META);
+        (growing, readiness.behind(&cluster.meta, &BTreeSet::new()))
+    };
+    cluster.wait(REPLACE_AFTER);
+    cluster.start(holder.0);
+    assert_eq!(waits_for(&cluster), (vec![GroupId(1)], vec![GroupId(1)]));
+    (1..=4).for_each(|id| cluster.start(id));
+    assert!(cluster.placed(1).names(NodeId(source)), "it still moves");
+    assert_eq!(waits_for(&cluster), (vec![], vec![GroupId(1)]));
+}
