@@ -18,7 +18,7 @@ from helm import FLOTTE, Failed, main, render, run
 from kubelet import HOST, WORKDIR, files_of, until
 from release import SET, Release
 
-RESTART = {"extraConfig": "[cluster]\ndrain_timeout_s = 3"}
+RESTART = {"extraConfig": "[cluster]\ndrain_timeout_s = 3", "zones": {"source": "auto"}}
 NODE_TLS = ("Secret", "flotte-node-tls")
 
 

@@ -25,11 +25,12 @@ pub(super) fn prepare(
     };
     let set = Set {
         name,
+        current,
         replicas: replicas.into(),
     };
     let deadline = Instant::now() + limit;
     loop {
-        match set.advance(api, current, deadline) {
+        match set.advance(api, deadline) {
             Ok(true) => return Ok(()),
             Ok(false) => {}
             Err(error) if current <= set.replicas => {
@@ -56,13 +57,15 @@ pub(super) fn prepare(
 /// A StatefulSet with its next size.
 struct Set<'a> {
     name: &'a str,
+    /// The number of pods that it has now.
+    current: u64,
     replicas: u64,
 }
 
 impl Set<'_> {
     /// Takes one step. Returns true if none was left.
-    fn advance(&self, api: &ApiServer, current: u64, deadline: Instant) -> Result<bool, HookError> {
-        let status = self.survey(api, current)?;
+    fn advance(&self, api: &ApiServer, deadline: Instant) -> Result<bool, HookError> {
+        let status = self.survey(api)?;
         let Some(words) = self.next(&status.nodes)? else {
             note(format_args!("no node of {} has to leave", self.name));
             return Ok(true);
@@ -77,9 +80,9 @@ impl Set<'_> {
     }
 
     /// Returns the status of a node that stays and has a quorum. Restarts nodes that stay but have left, so that they join again.
-    fn survey(&self, api: &ApiServer, current: u64) -> Result<Status, HookError> {
+    fn survey(&self, api: &ApiServer) -> Result<Status, HookError> {
         let mut found = Err(HookError::Failed(format!("{} has no pod", self.name)));
-        for ordinal in (0..self.replicas.min(current)).rev() {
+        for ordinal in (0..self.replicas.min(self.current)).rev() {
             let pod = format!("{}-{ordinal}", self.name);
             let status = api.ctl(&pod, &["--json", "status"], ANSWER_TIMEOUT);
             let status = status.and_then(|text| {
@@ -124,7 +127,10 @@ impl Set<'_> {
         };
         let goes = |node: &&Node| go.iter().any(|(_, one)| one.name == node.name);
         let rest: Vec<&Node> = members.iter().filter(|node| !goes(node)).collect();
-        if count_zones(members) >= 3 && count_zones(rest.iter().copied()) < rest.len().min(3) {
+        let costs_a_zone =
+            count_zones(members) >= 3 && count_zones(rest.iter().copied()) < rest.len().min(3);
+        // A member whose pod is gone already protects nothing.
+        if costs_a_zone && self.current > self.replicas {
             return Err(HookError::Refused(format!(
                 "{} cannot shrink to {}: the nodes that stay are in too few zones, so the loss of one could stop the cluster. Keep \
                  more nodes. To do without zones, first upgrade with zones.source=none and the present size",
@@ -168,6 +174,7 @@ mod tests {
             .collect();
         let next = Set {
             name: "f",
+            current: members.len() as u64,
             replicas,
         }
         .next(&members);

@@ -279,14 +279,17 @@ impl Group {
             let metrics = self.inner.raft.metrics();
             let metrics = metrics.borrow_watched();
             let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
-            (matched.map(|id| id.index), metrics.last_log_index)
+            (
+                matched.map(|id| id.index),
+                metrics.last_log_index.unwrap_or(0),
+            )
         };
         let journal = &self.inner.host.journal;
-        let log_after = |index: u64| journal.bytes_between(self.id(), index, last.unwrap_or(0));
-        let is_in_log = |index: u64| journal.first_index(self.id()) <= Some(index + 1);
+        let log_after = |index: u64| journal.bytes_between(self.id(), index, last);
+        let first = journal.first_index(self.id()).unwrap_or(last + 1);
         match (self.inner.holds.rest(id), matched) {
             (Some((index, rest)), _) if matched < Some(index) => rest + log_after(index),
-            (_, Some(index)) if is_in_log(index) => log_after(index),
+            (_, Some(index)) if first <= index + 1 => log_after(index),
             _ => self.live_bytes(),
         }
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotte_cluster_base::id::GroupId;
+use flotte_cluster_state::group::Usage;
 use flotte_cluster_state::meta::{Layout, ReplicaSet};
 use flotte_cluster_steps::clients::fitting::{Capacity, Cause, Lack, Need};
 use flotte_proto::envelope::Body;
@@ -163,8 +164,8 @@ fn review(node: &Node, id: GroupId, assigned: &ReplicaSet, verdict: Verdict) -> 
         }
         return is_incoming(node, assigned).then(|| verdict.with(id, lack));
     };
-    // The group may need this node more urgently than at the time of the verdict.
-    let cause = cause(node, assigned).max(verdict.cause);
+    // The next move of the group may have another cause.
+    let cause = cause(node, assigned);
     let fits = || lack(node, id, &Verdict { cause, ..verdict }) == Lack::default();
     let [soonest, latest] = RETRY_AFTER.map(|time| since.elapsed() >= time);
     // A replica that has started waits until its move is taken back.
@@ -189,13 +190,8 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
         promised = promised.and(rest);
         snapshot_bytes += one.size.snapshot_bytes.saturating_sub(stored);
     }
-    // All clients may belong to one user.
-    let mut clients_room = node.config.storage.node_room_of_user;
-    for replica in node.groups.read().values() {
-        clients_room = clients_room.without(replica.machine.users().all());
-    }
     let capacity = Capacity {
-        clients_room,
+        clients_room: clients_room(node),
         limits: node.backlogs.room(),
         held: node.backlog(),
         promised,
@@ -210,6 +206,19 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
             .max(node.config.disk.lacking_for(snapshot_bytes, &usage));
     }
     lack
+}
+
+/// The sessions and wills that this node can still take. All of them may belong to one user.
+fn clients_room(node: &Node) -> Usage {
+    let storage = node.config.storage;
+    let (of_all, of_user) = (storage.node_room, storage.node_room_of_user);
+    let room = Usage {
+        sessions: of_all.sessions.min(of_user.sessions),
+        bytes: of_all.bytes.min(of_user.bytes),
+    };
+    let replicas = node.groups.read();
+    let used = replicas.values().map(|one| one.machine.users().all());
+    used.fold(room, Usage::without)
 }
 
 impl Verdict {

@@ -15,8 +15,8 @@ const SESSION_BYTES: u64 = 1 << 10;
 /// A group of this size always fits. Otherwise a full node could not take part in a new cluster.
 const SMALL_BYTES: u64 = 256 << 10;
 
-/// Why a group moves. The more urgent the cause, the more of its capacity a node gives.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// Why a group moves. That decides how much of its capacity a node gives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
     /// The move only evens out the nodes or the zones.
     Evening,
@@ -104,7 +104,7 @@ impl Capacity {
         };
         match cause {
             Cause::Evening => for_any_clients.for_evening(size),
-            Cause::Repair => self.for_repair(),
+            Cause::Repair => self.for_evening(size).for_repair(),
             Cause::Order => for_any_clients.for_order(size),
         }
     }
@@ -122,14 +122,15 @@ impl Capacity {
         self
     }
 
-    /// A fifth of each limit stays free for the queues to grow.
+    /// A fifth of each limit stays free for the clients and their queues to grow.
     fn for_repair(mut self) -> Self {
-        let lower = |bytes: &mut u64| *bytes = *bytes / 5 * 4;
+        let lower = |limit: &mut u64| *limit -= *limit / 5;
         lower(&mut self.limits.memory_bytes);
         lower(&mut self.limits.disk_bytes);
+        lower(&mut self.clients_room.sessions);
+        lower(&mut self.clients_room.bytes);
         if let Some(memory) = &mut self.memory {
             lower(&mut memory.high_water);
-            lower(&mut memory.obtainable);
         }
         self
     }
@@ -251,14 +252,19 @@ mod tests {
         assert_eq!(lacks(Cause::Order, group), 10);
         group.memory_limit_bytes = 60 * MIB;
         assert_eq!(lacks(Cause::Order, group), 0);
-        assert_eq!(lacks(Cause::Repair, group), 22);
+        assert_eq!(lacks(Cause::Repair, group), 48, "it must fit twice");
     }
 
     #[test]
-    fn a_repair_does_not_use_up_the_room_for_sessions() {
+    fn a_repair_leaves_a_fifth_of_the_limits_free() {
+        let mut group = size(30, 30);
+        group.memory_limit_bytes = 60 * MIB;
+        let lacks = |cause| lacking(capacity(20).for_move(cause, &group), group);
+        assert_eq!([Cause::Evening, Cause::Repair].map(lacks), [0, 2]);
+
         let sessions = |sessions| Usage { sessions, bytes: 0 };
         let (mut capacity, mut group) = (capacity(0), size(0, 0));
-        capacity.clients_room = sessions(4 << 10);
+        capacity.clients_room = sessions(5 << 10);
         group.usage = Some(sessions(7 << 10).into());
         let lacks = |cause| lacking(capacity.for_move(cause, &group), group);
         assert_eq!(

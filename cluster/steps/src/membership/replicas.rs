@@ -52,12 +52,16 @@ impl Readiness {
         let since_ms = members.get(&self.me).map_or(0, |me| me.since_ms);
         let mut up = members.values().filter(|one| one.up);
         let all_are_new = up.all(|one| one.since_ms + TOGETHER_MS > since_ms);
-        let is_whole = |ids: &[NodeId]| planner.is_whole(ids);
+        let me = self.me;
+        // An outgoing replica still votes, and `behind` does not cover it.
+        let is_spared = |one: &ReplicaSet| {
+            let is_outgoing = one.names(me) && !one.members.contains(&me);
+            let is_whole = planner.is_whole(&one.former) && planner.is_whole(&one.members);
+            all_are_new && is_whole && !is_outgoing
+        };
         self.short.retain(|id| {
             let margin = match meta.placement().get(id) {
-                Some(one) if all_are_new && is_whole(&one.former) && is_whole(&one.members) => {
-                    Margin::Full
-                }
+                Some(assigned) if is_spared(assigned) => Margin::Full,
                 Some(assigned) if level >= FeatureLevel::ZONES => {
                     Margin::of_planned(*id, assigned, members, &planner)
                 }
