@@ -144,6 +144,10 @@ fn a_large_group_moves_with_one_snapshot() {
     let log = second.whole_log();
     let is_transfer = |line: &&str| line.contains("receiving a snapshot group=1");
     assert_eq!(log.lines().filter(is_transfer).count(), 1, "{log}");
+    // Only a copy that takes more than 20 s could be mistaken for growth.
+    if is_long() {
+        assert!(!log.contains("on node second will reach"), "{log}");
+    }
     take_all(&second, &id, count);
 }
 

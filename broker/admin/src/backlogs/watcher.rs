@@ -78,6 +78,11 @@ impl Watcher {
         let all = cluster.group_copies();
         self.groups
             .retain(|id, _| all.iter().any(|one| one.group == *id));
+        // A replica that is being copied to this node is no growth.
+        let arriving = cluster.membership().arriving();
+        if !arriving.is_empty() {
+            self.room = None;
+        }
         let pressure = self.observe_room(cluster.backlog_room(), now);
         let others = heard.iter().filter_map(|notice| notice.pressure.as_ref());
         for copies in all {
@@ -86,6 +91,9 @@ impl Watcher {
                 .filter(|one| one.groups.contains(&copies.group.0));
             let pressures: Vec<&Pressure> = pressure.iter().chain(holders).collect();
             let group = self.groups.entry(copies.group).or_default();
+            if arriving.contains(&copies.group) && !copies.is_led {
+                *group = Group::default();
+            }
             let time_ms = cluster.state_time_ms(copies.group);
             if group.is_calm(&copies, time_ms) {
                 group.rest(copies, now);

@@ -106,6 +106,14 @@ impl Membership {
         copying.collect()
     }
 
+    /// The groups that are moving to this node.
+    pub fn arriving(&self) -> Vec<GroupId> {
+        let meta = self.node.meta.read();
+        let all = meta.placement().iter();
+        let arriving = all.filter(|(_, one)| one.incoming().any(|id| id == self.node.id));
+        arriving.map(|(id, _)| *id).collect()
+    }
+
     /// The shape according to the local replica.
     pub fn shape(&self) -> Shape {
         let (status, meta) = (self.node.meta_group.status(), self.node.meta.read());

@@ -291,7 +291,7 @@ impl View<'_> {
             let name = &node.name;
             if node.leaving {
                 let sets = self.placement.values();
-                let left = sets.filter(|set| set.members.contains(&node.id)).count();
+                let left = sets.filter(|set| set.names(node.id)).count();
                 let held_back = self.held_back.iter().find(|(id, _)| *id == node.id);
                 let how_far = match (held_back, left) {
                     (Some((_, why)), _) => why.clone(),
@@ -424,6 +424,8 @@ mod tests {
         behind: Vec<GroupId>,
         lagging: Vec<(GroupId, NodeId, u64)>,
         full: Option<(u64, u64)>,
+        /// The placement of each of five groups.
+        placed: ReplicaSet,
     }
 
     fn known() -> Known {
@@ -434,16 +436,16 @@ mod tests {
             behind: Vec::new(),
             lagging: Vec::new(),
             full: None,
+            placed: ReplicaSet {
+                members: vec![NodeId(1)],
+                ..ReplicaSet::default()
+            },
         }
     }
 
     impl Known {
         /// The problems as node 3 reports them.
         fn problems(&self) -> Vec<String> {
-            let on_one = ReplicaSet {
-                members: vec![NodeId(1)],
-                ..ReplicaSet::default()
-            };
             let view = View {
                 held_back: &[],
                 me: NodeId(3),
@@ -458,7 +460,9 @@ mod tests {
                 lagging: &self.lagging,
                 growing: &[],
                 without_quorum: &[],
-                placement: &(1..=5).map(|id| (GroupId(id), on_one.clone())).collect(),
+                placement: &(1..=5)
+                    .map(|id| (GroupId(id), self.placed.clone()))
+                    .collect(),
                 full: self.full,
             };
             view.problems()
@@ -619,6 +623,8 @@ mod tests {
             "{problems:?}"
         );
         assert!(problems[1].contains("n2 is draining"), "{problems:?}");
+        known.placed.former = std::mem::replace(&mut known.placed.members, vec![NodeId(2)]);
+        assert_eq!(known.problems(), problems, "its replicas are still moving");
     }
 
     #[test]
