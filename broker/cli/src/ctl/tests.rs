@@ -89,7 +89,7 @@ fn the_status_of_a_newer_node_is_shown() {
     let text = r#"{"cluster_id":"c","node":{"name":"n1","id":"7","incarnation":2,"version":"0.1.0","uptime_s":61,"new":1},
         "state":"up","lease_ms_left":1200,"nodes":[{"name":"n1","id":"7","state":"up","incarnation":2,"address":"n1:7883","leader":true,"voter":true}],
         "groups":[{"id":0,"role":"leader","term":3,"leader":"n1","applied":9,"committed":9,"voters":["n1"]}],"clients":4,"problems":["slow disk"]}"#;
-    let shown = show::status(&serde_json::from_str(text).unwrap());
+    let shown = cluster::status::text(&serde_json::from_str(text).unwrap());
     let expected = "problem: slow disk\n\
                     \n\
                     cluster  c\n\
@@ -114,7 +114,7 @@ fn voters_that_change_are_shown_with_both_sets() {
         "state":"up","lease_ms_left":1200,"nodes":[],"clients":4,
         "groups":[{"id":3,"role":"leader","term":3,"leader":"n1","applied":9,"committed":9,"voters":["n1","n2","n3"],
         "change":{"from":["n1","n2"],"to":["n1","n2","n3"]}}]}"#;
-    let shown = show::status(&serde_json::from_str(text).unwrap());
+    let shown = cluster::status::text(&serde_json::from_str(text).unwrap());
     assert!(shown.contains("n1, n2 -> n1, n2, n3"), "{shown}");
 }
 
@@ -133,7 +133,7 @@ fn status_shows_the_feature_level_and_the_nodes_that_limit_it() {
             r#"{{"cluster_id":"c","node":{{"name":"n1","id":"7","incarnation":2,"version":"0.1.0","uptime_s":61}},
             "state":"up","lease_ms_left":1200,"nodes":[{nodes}],"groups":[],"clients":4,"feature_level":{used}}}"#
         );
-        show::status(&serde_json::from_str(&text).unwrap())
+        cluster::status::text(&serde_json::from_str(&text).unwrap())
     };
     let mixed = status(2, [3, 2, 2]);
     let expected = "feature level  2 (some nodes support a higher level; waiting for: n2, n3)\n";

@@ -11,9 +11,10 @@ use flotte_api::page::Page;
 use serde_json::{Value, json};
 
 use super::doctor;
+use super::status;
 use crate::ctl::backup::transfer::size;
 use crate::ctl::http::{Api, CtlError};
-use crate::ctl::show::{self, or_dash, yes_or_no};
+use crate::ctl::show::{duration, or_dash, yes_or_no};
 use crate::ctl::table::Table;
 use crate::ctl::{Arguments, list, write};
 
@@ -103,7 +104,7 @@ fn drained(drain: &Drain) -> String {
 
 fn members(page: &Page<Member>) -> String {
     const AFTER: usize = 4;
-    let mut columns = show::NODE_COLUMNS.to_vec();
+    let mut columns = status::NODE_COLUMNS.to_vec();
     columns.splice(AFTER..AFTER, ["UPTIME", "VERSION", "CLIENTS", "LOG"]);
     let mut table = Table::new(&columns);
     let started = |member: &Member| humantime::parse_rfc3339(member.started_at.as_ref()?).ok();
@@ -112,11 +113,11 @@ fn members(page: &Page<Member>) -> String {
         let uptime = started(member).map(|start| {
             let time = SystemTime::now().duration_since(start).unwrap_or_default();
             let is_last = page.items.len() > 1 && Some(start) == last;
-            show::duration(time.as_secs()) + if is_last { " (started last)" } else { "" }
+            duration(time.as_secs()) + if is_last { " (started last)" } else { "" }
         });
         let clients = member.clients.map(|count| count.to_string());
         let process = [&uptime, &member.version, &clients, &member.log_level];
-        let mut cells = show::node_cells(&member.node);
+        let mut cells = status::node_cells(&member.node);
         cells.splice(AFTER..AFTER, process.map(|cell| or_dash(cell.as_deref())));
         table.push(cells);
     }
@@ -147,7 +148,7 @@ fn overview(overview: &Overview) -> String {
         table.push(cells);
     }
     note_missing(&overview.missing);
-    show::problems(&problems.collect::<Vec<_>>()) + &table.text()
+    status::problems(&problems.collect::<Vec<_>>()) + &table.text()
 }
 
 fn sample_cells(sample: &Sample) -> [String; 10] {
