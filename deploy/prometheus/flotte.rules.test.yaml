@@ -67,6 +67,10 @@ tests:
         values: 0x30
       - series: flotte_nodes{job="small", instance="a", state="up"}
         values: 2x30
+      - series: flotte_zones{job="shrunk", instance="a"}
+        values: 3 2x29
+      - series: flotte_survives_zone{job="shrunk", instance="a"}
+        values: 1 0x29
       - series: flotte_zones{job="cut", instance="a"}
         values: 3x30
       - series: flotte_survives_zone{job="cut", instance="a"}
@@ -92,7 +96,12 @@ tests:
           - exp_labels: {severity: warning, job: flotte}
             exp_annotations:
               summary: "The Flotte cluster flotte may not survive the loss of a zone"
-              description: "It has three zones or more, but a group needs one of them for its majority, or a node names no zone. `flotte ctl status` names it."
+              description: "It has three zones or more, or had them within a day. But a group needs one zone for its majority, or a node names no zone. `flotte ctl status` names it."
+              runbook_url: deploy/docs/monitoring.md#flottezoneatrisk
+          - exp_labels: {severity: warning, job: shrunk}
+            exp_annotations:
+              summary: "The Flotte cluster shrunk may not survive the loss of a zone"
+              description: "It has three zones or more, or had them within a day. But a group needs one zone for its majority, or a node names no zone. `flotte ctl status` names it."
               runbook_url: deploy/docs/monitoring.md#flottezoneatrisk
       - eval_time: 25m
         alertname: FlotteNoNodeToSpare

@@ -49,13 +49,15 @@ groups:
 
       # A repair begins after ten minutes by default. A node that is cut off sees less than the others, so the best view counts.
       - alert: FlotteZoneAtRisk
-        expr: max by (namespace, job) (flotte_survives_zone) == 0 and on (namespace, job) max by (namespace, job) (flotte_zones) >= 3
+        expr: |
+          max by (namespace, job) (flotte_survives_zone) == 0
+            and on (namespace, job) max by (namespace, job) (max_over_time(flotte_zones[1d])) >= 3
         for: 20m
         labels:
           severity: warning
         annotations:
           summary: "The Flotte cluster {{ $labels.job }} may not survive the loss of a zone"
-          description: "It has three zones or more, but a group needs one of them for its majority, or a node names no zone. `flotte ctl status` names it."
+          description: "It has three zones or more, or had them within a day. But a group needs one zone for its majority, or a node names no zone. `flotte ctl status` names it."
           runbook_url: deploy/docs/monitoring.md#flottezoneatrisk
 
       # One or two nodes never survive a failure.
