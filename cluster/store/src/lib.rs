@@ -457,8 +457,9 @@ fn check_format(dir: &Path) -> Result<(), StoreError> {
     }
     for entry in std::fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
-        // A crash in the code below can leave `format.new` behind.
-        if !matches!(name.to_str(), Some("lock" | "format.new" | "lost+found")) {
+        // A crash in the code below can leave `format.new` behind. The chart writes `zone` before the node starts.
+        let expected = ["lock", "format.new", "lost+found", "zone"];
+        if !expected.iter().any(|one| name == *one) {
             return Err(StoreError::Foreign(
                 dir.to_owned(),
                 format!("it holds {name:?} and no format file"),
@@ -610,6 +611,13 @@ mod tests {
             Store::open(dir.path()),
             Err(StoreError::Foreign(..))
         ));
+    }
+
+    #[test]
+    fn a_new_volume_may_hold_the_zone_of_its_pod() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("zone"), "a").unwrap();
+        Store::open(dir.path()).unwrap();
     }
 
     #[test]

@@ -30,6 +30,9 @@ spec:
         {{- if eq $scheme "HTTPS" }}
         {{- $_ := set $scrape "prometheus.io/scheme" "https" }}
         {{- end }}
+        {{- if $searchesZone }}
+        {{- $_ := set $annotations "kubectl.kubernetes.io/default-container" "flotte" }}
+        {{- end }}
         {{- merge $annotations .Values.podAnnotations $scrape | toYaml | nindent 8 }}
     spec:
       # On SIGTERM a node drains and tells new clients where to go, so it needs no preStop hook. It stays a member.
@@ -62,7 +65,7 @@ spec:
       initContainers:
         - name: zone
           {{- include "flotte.container" . | nindent 10 }}
-          args: [kubernetes, zone, {{ include "flotte.headless" . | quote }}, $(MACHINE), /etc/flotte/zone/zone, --timeout=30]
+          args: [kubernetes, zone, {{ include "flotte.headless" . | quote }}, $(MACHINE), /data/zone, --timeout=30]
           env:
             - name: MACHINE
               valueFrom:
@@ -72,8 +75,9 @@ spec:
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
-            - name: zone
-              mountPath: /etc/flotte/zone
+            # Not an emptyDir: `kubectl drain` and the cluster autoscaler refuse to evict a pod that has one.
+            - name: data
+              mountPath: /data
             - name: zone-token
               mountPath: /var/run/secrets/kubernetes.io/serviceaccount
               readOnly: true
@@ -86,7 +90,7 @@ spec:
             - --config
             - /etc/flotte/config/flotte.toml
             {{- if $searchesZone }}
-            - --zone-file=/etc/flotte/zone/zone
+            - --zone-file=/data/zone
             {{- end }}
           env:
             {{- range list "POD_NAME" "FLOTTE_NODE__NAME" }}
@@ -140,11 +144,6 @@ spec:
             - name: config
               mountPath: /etc/flotte/config
               readOnly: true
-            {{- if $searchesZone }}
-            - name: zone
-              mountPath: /etc/flotte/zone
-              readOnly: true
-            {{- end }}
             {{- range $volume, $_ := $plan.secrets }}
             - name: {{ $volume }}
               mountPath: /etc/flotte/{{ ternary "auth" $volume (eq $volume "passwords") }}
@@ -168,8 +167,6 @@ spec:
           configMap:
             name: {{ include "flotte.name" . }}-config
         {{- if $searchesZone }}
-        - name: zone
-          emptyDir: {}
         # Only the init container mounts it.
         - name: zone-token
           projected:

@@ -141,13 +141,10 @@ class Pod:
         self.project(path, files | {"namespace": NAMESPACE.encode()}, 0o644)
 
     def initialize(self, container):
-        """Runs an init container. Its token is gone afterwards, and its empty directories stay."""
+        """Runs an init container. Its token is gone afterwards."""
         paths = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
         (token,) = [paths[volume["name"]] for volume in self.spec["volumes"] if "projected" in volume]
         self.project_account(token)
-        for path in (self.root / paths[volume["name"]][1:] for volume in self.spec["volumes"] if "emptyDir" in volume):
-            path.mkdir(parents=True)
-            path.chmod(0o777)
         variables = self.environment(container)
         with self.log.open("ab") as log:
             words = [expanded(word, variables) for word in container["args"]]
@@ -162,7 +159,7 @@ class Pod:
     def sync_volumes(self):
         paths = {mount["name"]: mount["mountPath"] for mount in self.container.get("volumeMounts", [])}
         for volume in self.spec.get("volumes", []):
-            if "emptyDir" in volume or "projected" in volume:
+            if "projected" in volume:
                 continue
             kind, source = ("Secret", volume["secret"]) if "secret" in volume else ("ConfigMap", volume["configMap"])
             one = self.kubelet.objects[kind, source.get("secretName") or source["name"]]

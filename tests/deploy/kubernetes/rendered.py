@@ -265,6 +265,7 @@ class Chart(unittest.TestCase):
             searches = "initContainers" in pod
             self.assertEqual([("Role", "flotte-zone") in objects, "serviceAccountName" in pod], [searches] * 2)
             self.assertNotIn("zone-token", json.dumps(pod["containers"]))
+            self.assertNotIn("emptyDir", json.dumps(pod), "it would stop `kubectl drain`")
             has_label = "metadata.labels['topology.kubernetes.io/zone']" in json.dumps(pod["containers"])
             return "endpoints" * searches + "podLabel" * has_label
 

@@ -3,6 +3,7 @@
 //!
 //! A node without a zone serves as well as any other, so a failed search never stops the pod. The node then keeps its last zone.
 
+use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -26,7 +27,7 @@ pub(super) fn write(
         Ok(zone) => zone,
         Err(why) => {
             note(format_args!("the zone of {machine} was not found: {why}"));
-            after_failure(file)
+            ZoneName::UNKNOWN.to_owned()
         }
     };
     match zone.as_str() {
@@ -34,13 +35,15 @@ pub(super) fn write(
         ZoneName::UNKNOWN => note("this node keeps its last zone, if it had one"),
         zone => note(format_args!("this node starts in zone {zone}")),
     }
-    std::fs::write(file, zone)
-        .map_err(|why| HookError::Failed(format!("{}: {why}", file.display())))
+    store(file, &zone).map_err(|why| HookError::Failed(format!("{}: {why}", file.display())))
 }
 
-/// The result of an earlier run in this pod stays. A new pod has none, but the cluster may know the zone of its node.
-fn after_failure(file: &Path) -> String {
-    std::fs::read_to_string(file).unwrap_or_else(|_| ZoneName::UNKNOWN.to_owned())
+/// The file is on the node's volume, which may be full. So it is only written if it changes.
+fn store(file: &Path, zone: &str) -> io::Result<()> {
+    if std::fs::read_to_string(file).is_ok_and(|stored| stored == zone) {
+        return Ok(());
+    }
+    std::fs::write(file, zone)
 }
 
 fn search(service: &str, machine: &str, limit: Duration) -> Result<String, HookError> {
@@ -70,17 +73,23 @@ fn zone_in(slices: &Value, machine: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
     use serde_json::json;
 
     use super::*;
 
     #[test]
-    fn a_failed_search_does_not_claim_that_there_is_no_zone() {
+    fn the_file_is_written_only_if_the_zone_changes() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("zone");
-        assert_eq!(after_failure(&file), "?");
-        std::fs::write(&file, "a").unwrap();
-        assert_eq!(after_failure(&file), "a");
+        store(&file, "a").unwrap();
+        let open = std::fs::File::open(&file).unwrap();
+        open.set_modified(UNIX_EPOCH).unwrap();
+        store(&file, "a").unwrap();
+        assert_eq!(open.metadata().unwrap().modified().unwrap(), UNIX_EPOCH);
+        store(&file, "b").unwrap();
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "b");
     }
 
     #[test]
