@@ -3,7 +3,8 @@
 //!
 //! A node without a zone serves as well as any other, so a failed search never stops the pod. The node then keeps its last zone.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -38,12 +39,21 @@ pub(super) fn write(
     store(file, &zone).map_err(|why| HookError::Failed(format!("{}: {why}", file.display())))
 }
 
-/// The file is on the node's volume, which may be full. So it is only written if it changes.
-fn store(file: &Path, zone: &str) -> io::Result<()> {
-    if std::fs::read_to_string(file).is_ok_and(|stored| stored == zone) {
-        return Ok(());
+/// The file is on the node's volume, and a node can start if that is full. So the file keeps its block, and may stay empty.
+fn store(path: &Path, zone: &str) -> io::Result<()> {
+    let mut options = File::options();
+    let mut file = options
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    match file.write_all(zone.as_bytes()) {
+        Err(why) if why.kind() == io::ErrorKind::StorageFull => {
+            note("the volume is full, so the node does not learn this");
+            Ok(())
+        }
+        written => written.and_then(|()| file.set_len(zone.len() as u64)),
     }
-    std::fs::write(file, zone)
 }
 
 fn search(service: &str, machine: &str, limit: Duration) -> Result<String, HookError> {
@@ -73,23 +83,19 @@ fn zone_in(slices: &Value, machine: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::UNIX_EPOCH;
-
     use serde_json::json;
 
     use super::*;
 
     #[test]
-    fn the_file_is_written_only_if_the_zone_changes() {
+    fn a_shorter_zone_replaces_a_longer_one_and_a_full_volume_stops_no_pod() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("zone");
-        store(&file, "a").unwrap();
-        let open = std::fs::File::open(&file).unwrap();
-        open.set_modified(UNIX_EPOCH).unwrap();
-        store(&file, "a").unwrap();
-        assert_eq!(open.metadata().unwrap().modified().unwrap(), UNIX_EPOCH);
-        store(&file, "b").unwrap();
-        assert_eq!(std::fs::read_to_string(&file).unwrap(), "b");
+        for zone in ["eu-west-1a", "b", ""] {
+            store(&file, zone).unwrap();
+            assert_eq!(std::fs::read_to_string(&file).unwrap(), zone);
+        }
+        store(Path::new("/dev/full"), "a").unwrap();
     }
 
     #[test]
