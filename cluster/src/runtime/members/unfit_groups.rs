@@ -42,7 +42,12 @@ struct Verdict {
 /// Tells whether the replica of a group may start. A new one waits for its verdict.
 pub fn may_start(node: &Node, id: GroupId, assigned: &ReplicaSet) -> bool {
     let verdict = node.verdicts.0.lock().get(&id).copied();
-    !is_new(node, id, assigned) || verdict.is_some_and(|one| one.unfit_since.is_none())
+    match verdict.map(|one| one.unfit_since.is_none()) {
+        Some(true) => true,
+        // While the move is taken back, this node counts as outgoing, and the leader may still be sending the snapshot.
+        Some(false) => node.host.replicas().log_end(id).is_some(),
+        None => !is_new(node, id, assigned),
+    }
 }
 
 /// Answers another node's question about a local replica.
