@@ -45,6 +45,18 @@ impl Membership {
         self.probe_these(addresses, request).await
     }
 
+    /// Probes every known address, except those of the members that are there.
+    pub(crate) async fn probe_missing(&self, is_there: impl Fn(&NodeId) -> bool) {
+        let mut addresses = self.discovery.addresses().await;
+        for (id, address) in self.node.store.addresses().unwrap_or_default() {
+            match is_there(&id) {
+                true => addresses.remove(&address),
+                false => addresses.insert(address),
+            };
+        }
+        self.probe_these(addresses, self.node.introduction()).await;
+    }
+
     /// Probes the known addresses. If fewer nodes answer than expected, also probes the addresses learned from other nodes,
     /// because each node's join list may be incomplete.
     pub(crate) async fn probe_expected(&self) -> Vec<(String, ProbeResponse)> {

@@ -12,7 +12,6 @@ use flotte_cluster_base::fatal::FatalError;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::tick;
 use flotte_cluster_store::{StoreError, recovery};
-use flotte_proto::probe_request::Ask;
 use flotte_proto::{Hello, ProbeResponse};
 use tracing::{error, warn};
 
@@ -34,7 +33,7 @@ impl Membership {
             let is_whole = node.meta.read().members().keys().all(is_there);
             // A node without a lease probes anyway.
             if !is_whole && node.lease.held() {
-                self.probe_all(Ask::Nothing).await;
+                self.probe_missing(is_there).await;
             }
         }
     }

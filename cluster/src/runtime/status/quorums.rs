@@ -51,7 +51,14 @@ fn suspects(node: &Node) -> BTreeMap<GroupId, Vec<NodeId>> {
     };
     let suspects = meta.placement().iter().filter_map(|(group, assigned)| {
         let holders = match assigned.moving {
-            true => meta.members().keys().copied().collect(),
+            // A move that began below feature level 9 does not name its former members.
+            true if assigned.former.is_empty() => meta.members().keys().copied().collect(),
+            true => meta
+                .members()
+                .keys()
+                .copied()
+                .filter(|id| assigned.names(*id))
+                .collect(),
             false if assigned.members.iter().all(is_there) => return None,
             false => assigned.members.clone(),
         };
