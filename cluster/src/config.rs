@@ -55,6 +55,8 @@ pub struct Config {
     pub node_down_after: Duration,
     /// The replicas of a member that is Down for this long are made anew on other members. `None` means never.
     pub replace_after: Option<Duration>,
+    /// How often the leader of a group has its replicas compared. `None` means never.
+    pub compare_every: Option<Duration>,
     /// A member that is Down for this long is removed. `None` means never.
     pub forget_after: Option<Duration>,
     /// Limits on retained messages, applied to the clients of this node.

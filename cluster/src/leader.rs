@@ -10,7 +10,7 @@ use flotte_cluster_raft::{Group, SubmitError};
 use flotte_cluster_state::leader::{Draft, responses};
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_state::state_time::{LeaderClock, StateTime};
-use flotte_proto::{Batch, ProposeResponse};
+use flotte_proto::{Batch, Comparison, ProposeResponse};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -40,6 +40,7 @@ enum Wanted {
     Batch(Batch, Answer),
     /// Advance state time.
     Time,
+    Compare(Comparison),
 }
 
 /// Accepts batches for a group that has a replica on this node. Cheap to clone.
@@ -84,6 +85,11 @@ impl Leader {
     /// Advances state time without a proposal, because a deadline is due. A full queue is harmless: its batches advance the time.
     pub fn advance(&self) {
         let _ = self.queue.try_send(Wanted::Time);
+    }
+
+    /// Puts a step of a comparison into the log. If it is lost, the replicas just wait for the next comparison.
+    pub fn compare(&self, comparison: Comparison) {
+        let _ = self.queue.try_send(Wanted::Compare(comparison));
     }
 }
 
@@ -155,9 +161,13 @@ impl Service {
     fn gather(&mut self, first: Wanted, draft: &mut Draft, answers: &mut Vec<Answer>) {
         let mut next = Some(first);
         while let Some(wanted) = next.take() {
-            if let Wanted::Batch(batch, answer) = wanted {
-                draft.push(batch);
-                answers.push(answer);
+            match wanted {
+                Wanted::Batch(batch, answer) => {
+                    draft.push(batch);
+                    answers.push(answer);
+                }
+                Wanted::Compare(comparison) => draft.compare(comparison),
+                Wanted::Time => {}
             }
             if draft.has_capacity() {
                 next = self.waiting.try_recv().ok();

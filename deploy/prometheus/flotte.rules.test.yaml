@@ -762,3 +762,40 @@ tests:
               summary: "The bridge cloud of the Flotte cluster mqtt is more than five minutes behind"
               description: "It connects, but the line or the remote broker takes messages too slowly or not at all."
               runbook_url: deploy/docs/monitoring.md#flottebridgebehind
+
+  - name: a replica differs from its leader
+    interval: 1m
+    input_series:
+      - series: flotte_replicas_differing{job="flotte", instance="a"}
+        values: 0 0 1 1 0
+    alert_rule_test:
+      - {eval_time: 1m, alertname: FlotteReplicasDiffer, exp_alerts: []}
+      - eval_time: 2m
+        alertname: FlotteReplicasDiffer
+        exp_alerts:
+          - exp_labels: {severity: critical, job: flotte, instance: a}
+            exp_annotations:
+              summary: "A replica on the Flotte node a differs from its leader"
+              description: "One of the two has a wrong state. `flotte ctl doctor` tells which."
+              runbook_url: deploy/docs/monitoring.md#flottereplicasdiffer
+      - {eval_time: 4m, alertname: FlotteReplicasDiffer, exp_alerts: []}
+
+  - name: a limit is near
+    interval: 1m
+    input_series:
+      - series: flotte_limit_used_ratio{job="flotte", instance="a", limit="session.durable_max"}
+        values: 0.89 0.92x10
+      - series: flotte_limit_used_ratio{job="flotte", instance="b", limit="session.durable_max"}
+        values: 0x11
+      - series: flotte_limit_used_ratio{job="flotte", instance="a", limit="retained.max_messages"}
+        values: 0.89x11
+    alert_rule_test:
+      - {eval_time: 5m, alertname: FlotteLimitNear, exp_alerts: []}
+      - eval_time: 7m
+        alertname: FlotteLimitNear
+        exp_alerts:
+          - exp_labels: {severity: warning, job: flotte, limit: session.durable_max}
+            exp_annotations:
+              summary: "The Flotte cluster flotte is near its limit session.durable_max"
+              description: "92% of it is taken. `flotte ctl doctor` names the node, and says what to do."
+              runbook_url: deploy/docs/monitoring.md#flottelimitnear

@@ -47,6 +47,15 @@ groups:
           description: "Their clients have to reconnect to other nodes; until then, their durable sessions are offline. `flotte ctl nodes` shows which nodes are down."
           runbook_url: deploy/docs/monitoring.md#flottenodedown
 
+      - alert: FlotteReplicasDiffer
+        expr: flotte_replicas_differing > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "A replica on the Flotte node {{ $labels.instance }} differs from its leader"
+          description: "One of the two has a wrong state. `flotte ctl doctor` tells which."
+          runbook_url: deploy/docs/monitoring.md#flottereplicasdiffer
+
       # A repair begins after ten minutes by default. A node that is cut off sees less than the others, so the best view counts.
       - alert: FlotteZoneAtRisk
         expr: |
@@ -194,6 +203,16 @@ groups:
           summary: "The journal of Flotte node {{ $labels.instance }} does not get shorter"
           description: "It has {{ $value | humanize1024 }}B. A group without a quorum, or a disk without space for a snapshot, prevents truncation; `flotte ctl status` reports both."
           runbook_url: deploy/docs/monitoring.md#flottejournallong
+
+      - alert: FlotteLimitNear
+        expr: max by (namespace, job, limit) (flotte_limit_used_ratio) >= 0.9
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The Flotte cluster {{ $labels.job }} is near its limit {{ $labels.limit }}"
+          description: "{{ $value | humanizePercentage }} of it is taken. `flotte ctl doctor` names the node, and says what to do."
+          runbook_url: deploy/docs/monitoring.md#flottelimitnear
 
       # Only limits that hit well-behaved clients count. Memory and open files have their own alerts.
       - alert: FlotteClientsRefused

@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 
 use flotte_tests::broker::{START_LIMIT, binary};
 use flotte_tests::packets::Connect;
+use flotte_tests::run::until_blocking;
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Client, Cluster, Received, Retries, Shared, Version, connect, fresh, props, publish, retries,
+    Client, Cluster, Received, Retries, Shared, Version, admin, connect, fresh, props, publish,
+    retries,
 };
 
 /// Versions whose clients differ in what they see of a cluster.
@@ -173,4 +175,21 @@ pub fn ctl(admin: SocketAddr, arguments: &[&str]) -> (String, Option<i32>) {
     let run = run.expect("it runs");
     let text = [run.stdout, run.stderr].concat();
     (String::from_utf8(text).expect("text"), run.status.code())
+}
+
+/// Waits until both followers of each of nine groups have compared their replicas with the leader's, and none differs.
+pub fn wait_replicas_agree(cluster: &Cluster) {
+    until_blocking(START_LIMIT, "replicas that agree", || {
+        let findings = admin::json(cluster.nodes[0].admin(), "/api/v1/doctor")?;
+        let findings = findings["items"].as_array()?.iter();
+        let mut compared = 0;
+        for one in findings.filter(|one| one["check"] == "replicas") {
+            let count = one["finding"].as_str()?.split(' ').next()?;
+            compared += count
+                .parse::<u32>()
+                .ok()
+                .filter(|_| one["verdict"] == "ok")?;
+        }
+        (compared >= 18).then_some(())
+    });
 }

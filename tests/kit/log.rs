@@ -11,6 +11,8 @@ const LINES_MAX: usize = 20_000;
 const MARK: &str = "--- ";
 /// The panic hook of a node writes these words, as the default one does.
 const PANIC: &str = " panicked at ";
+/// A node writes these words when a comparison of replicas fails.
+pub const DIFFERS: &str = "the local replica differs from that of the leader";
 
 #[derive(Default)]
 pub struct Log {

@@ -128,11 +128,14 @@ impl Admin {
             &context.vitals.samples,
         ));
         let watching = shutdown.run_until_cancelled(backlogs::keep_watching(&context));
+        let warning =
+            shutdown.run_until_cancelled(context.vitals.near_limits.watch(&context.shared));
         tokio::join!(
             port,
             socket,
             sampling,
             watching,
+            warning,
             shutdown.run_until_cancelled(upkeep)
         );
     }

@@ -67,6 +67,8 @@ pub(super) fn cluster_config(
         replication_factor: u32::from(cluster.replication_factor),
         device_topics: config.unfinished.device_topics.clone(),
         node_down_after: Duration::from_millis(u64::from(cluster.node_down_after_ms)),
+        compare_every: (cluster.compare_every_s > 0)
+            .then(|| Duration::from_secs(cluster.compare_every_s)),
         replace_after: (cluster.replace_after_s > 0)
             .then(|| Duration::from_secs(cluster.replace_after_s)),
         forget_after: cluster.forget_after_s.map(Duration::from_secs),

@@ -61,6 +61,9 @@ impl FeatureLevel {
     /// A retained message may grow a little, although the store is at its limit.
     pub const GROWING_RETAINED: FeatureLevel = FeatureLevel(9);
 
+    /// Replicas compare digests of their states.
+    pub const COMPARISONS: FeatureLevel = FeatureLevel(9);
+
     /// A durable shared subscription has a queue in each session group.
     pub const LANES: FeatureLevel = FeatureLevel(10);
 

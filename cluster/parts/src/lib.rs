@@ -2,7 +2,9 @@
 
 pub mod assemblies;
 pub mod backup;
+pub mod comparisons;
 pub mod cow_deque;
+pub mod digest;
 pub mod entries;
 pub mod fences;
 pub mod ledger;

@@ -8,21 +8,18 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::machine::{Fatal, FrozenState, Machine};
+use flotte_cluster_base::task::in_background;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
-use rustix::process::setpriority_process;
-use rustix::thread::gettid;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 use super::snapshot::{GroupSnapshots, SnapshotError, SnapshotFile, Stored};
 use super::types::{CommittedLeaderId, LogId, NodeInfo, SnapshotMeta, StoredMembership, Types};
 
 /// Approximate bytes that an entry uses in the log in addition to its data.
 const ENTRY_OVERHEAD: u64 = 64;
-/// The `nice` value of the thread that writes a snapshot.
-const BACKGROUND_NICE: i32 = 10;
 /// Within a batch, waiters are notified of progress after at most this many entries.
 const REPORT_EVERY: u64 = 256;
 /// Waiters are also notified after this much time.
@@ -292,7 +289,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let (meta, live) = (self.meta.clone(), self.live);
         let snapshots = Arc::clone(&self.snapshots);
         let _turn = self.snapshots.turn().await;
-        let written = in_background(move || match snapshots.write(&meta, state) {
+        let written = in_background("snapshot", move || match snapshots.write(&meta, state) {
             Ok(stored) => {
                 snapshots.set_live(live);
                 Ok(stored)
@@ -326,22 +323,6 @@ pub fn library_snapshot(stored: Stored) -> LibrarySnapshot {
         meta: stored.meta,
         snapshot: Box::new(stored.file),
     }
-}
-
-/// Runs slow, non-urgent work on a low-priority thread.
-async fn in_background<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let (sender, done) = oneshot::channel();
-    let run = move || {
-        // If this is not permitted, the thread keeps its normal priority.
-        let _ = setpriority_process(Some(gettid()), BACKGROUND_NICE);
-        let _ = sender.send(work());
-    };
-    let thread = std::thread::Builder::new().name("snapshot".to_owned());
-    thread.spawn(run)?;
-    let stopped = |_| io::Error::other("the thread that writes a snapshot has failed");
-    done.await.map_err(stopped)?
 }
 
 /// Runs blocking work outside the async threads.

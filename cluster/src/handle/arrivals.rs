@@ -168,7 +168,15 @@ impl Cluster {
         if groups.is_empty() || !node.remote.shares_calls() || !is_near_a_limit(node, life) {
             return None;
         }
-        // One lost group must not lock out the clients of the others.
+        Some(self.ask_usage(groups, user).await)
+    }
+
+    /// Asks these groups what they store. A group that does not answer in time is left out.
+    pub(super) async fn ask_usage(&self, groups: Vec<GroupId>, user: Option<&str>) -> FarUsage {
+        let node = &self.node;
+        if !node.remote.shares_calls() {
+            return FarUsage::new();
+        }
         let patience = node.config.node_down_after / 2;
         let asked = groups.into_iter().map(|group| async move {
             let ask = Ask::Usage(UsageAsked {
@@ -177,6 +185,6 @@ impl Cluster {
             let answer = timeout(patience, node.remote.ask_replica(group, 0, ask)).await;
             Some((group, answer.ok()??.usage?))
         });
-        Some(join_all(asked).await.into_iter().flatten().collect())
+        join_all(asked).await.into_iter().flatten().collect()
     }
 }

@@ -13,6 +13,7 @@ mod membership;
 mod operators;
 mod publishes;
 mod queue_limits;
+mod quota_use;
 mod sessions;
 mod share_lane;
 mod shares;
@@ -32,6 +33,7 @@ use flotte_cluster_base::level::FeatureLevel;
 pub use flotte_cluster_base::replica::Role;
 pub use flotte_cluster_journal::JournalError;
 pub use flotte_cluster_state::assemblies::PART_BYTES;
+pub use flotte_cluster_state::comparisons::Outcome;
 pub use flotte_cluster_state::group::{
     Backlog, Counts, Expiry, NEVER_S, OutboxEntry, QueueOwner, QueueWatcher, QueuedCopy, ShareQueue,
 };
@@ -52,6 +54,7 @@ use flotte_proto::{Forward, Retain, retain_reply};
 use futures::future::BoxFuture;
 use metrics::histogram;
 pub use publishes::{PublishAttempt, StoredPublish};
+pub use quota_use::QuotaUse;
 pub use sessions::DurableSession;
 pub use share_lane::LaneId;
 pub use shares::ShareMembership;

@@ -44,6 +44,7 @@ use super::members::zone::name_zone;
 use super::node::Node;
 use super::proposals::ToLeader;
 use super::route_sweep::sweep_routes;
+use super::status::comparisons::Comparer;
 use super::status::outages::Outages;
 use super::status::quorums::probe_quorums;
 use super::status::reporter::Reporter;
@@ -93,6 +94,13 @@ impl Runtime {
         let (node, end, this) = (&self.node, &self.node.shutdown, Arc::clone(self));
         let time = Arc::clone(node.meta.time());
         sync_time(node, node.meta_group.clone(), time, end);
+        let comparer = Comparer {
+            node: Arc::clone(node),
+            group: node.meta_group.clone(),
+            leader: node.meta_leader.clone(),
+            comparisons: Arc::clone(node.meta.comparisons()),
+        };
+        spawn_until(end, comparer.run());
         spawn_until(end, store_clock_leads(Arc::clone(node)));
         spawn(run_groups(Arc::clone(node), payloads));
         spawn(maintain_members(

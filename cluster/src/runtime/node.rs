@@ -64,6 +64,8 @@ pub enum LogKey {
     RetainedRoom,
     /// No replica of a group answers a read of its retained messages.
     SilentGroup(GroupId),
+    /// The local replica of a group differs from that of its leader.
+    Differs(GroupId),
 }
 
 /// What a node keeps for the recovery from a lost majority.

@@ -7,7 +7,7 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::replica::{self, ProposeError};
 use flotte_proto::batch_reply::Result as Reply;
 use flotte_proto::propose_response::Result as Response;
-use flotte_proto::{Batch, BatchReply, EntryReply, GroupEntry, ProposeResponse};
+use flotte_proto::{Batch, BatchReply, Comparison, EntryReply, GroupEntry, ProposeResponse};
 use metrics::counter;
 use prost::Message;
 use tracing::warn;
@@ -97,6 +97,11 @@ impl Draft {
         self.bytes += size(&batch);
         self.commands += batch.commands.len();
         self.entry.batches.push(batch);
+    }
+
+    /// Lets the entry ask for digests, or name one. An entry holds only the last comparison.
+    pub fn compare(&mut self, comparison: Comparison) {
+        self.entry.comparison = Some(comparison);
     }
 
     pub fn has_capacity(&self) -> bool {

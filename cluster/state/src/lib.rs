@@ -8,6 +8,6 @@ pub mod meta;
 mod tests;
 
 pub use flotte_cluster_parts::{
-    assemblies, backup, fences, ledger, outbox_keys, snapshot, state_time,
+    assemblies, backup, comparisons, fences, ledger, outbox_keys, snapshot, state_time,
 };
-use flotte_cluster_parts::{cow_deque, entries};
+use flotte_cluster_parts::{cow_deque, digest, entries};

@@ -451,6 +451,30 @@ pub struct GroupEntry {
     /// While a session group holds this many copies, its longer queues do not grow; 0 = no limit. From feature level 8 on.
     #[prost(uint64, tag = "4")]
     pub copies_max: u64,
+    /// It changes no state. From feature level 9 on.
+    #[prost(message, optional, tag = "5")]
+    pub comparison: ::core::option::Option<Comparison>,
+}
+/// A leader asks all replicas for a digest of their state after this entry. In a later entry it names its own digest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Comparison {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// The leader's version of Flotte.
+    #[prost(string, tag = "2")]
+    pub version: ::prost::alloc::string::String,
+    /// The index of the entry that has asked; 0 = this entry asks.
+    #[prost(uint64, tag = "3")]
+    pub index: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub parts: ::prost::alloc::vec::Vec<DigestPart>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DigestPart {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(fixed64, tag = "2")]
+    pub sum: u64,
 }
 /// The commands that one node proposes to one group, in order.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,6 +1,7 @@
 //! Nodes that die, hang, are cut off, or have a wrong clock or a full disk.
 
 mod clocks;
+mod damaged_replica;
 mod full_disk;
 mod interruptions;
 mod lost_group;

@@ -207,6 +207,8 @@ fn subscriptions_beyond_the_limit_are_refused_one_by_one() {
         let refused =
             flotte_tests::admin::metric(node.admin(), "flotte_subscriptions_refused_total");
         assert_eq!(refused, Some(3.0));
+        node.wait_logged("clients have 90% of `session.subscriptions_max`");
+        node.wait_logged("refused: `session.subscriptions_max` is reached");
     });
 }
 

@@ -1,5 +1,5 @@
-//! A large state pauses nobody. A pair of clients that needs none of it works on while the nodes write snapshots and while
-//! another node dies, and no lease is lost.
+//! A large state pauses nobody. A pair of clients that needs none of it works on while the nodes write snapshots and compare
+//! their replicas, and while another node dies and returns. No lease is lost.
 //!
 //! `FLOTTE_TEST_DEVICES` sets the number of devices, and there are ten times as many routes. `tests/bench/limits` runs these tests
 //! with a million devices, and judges the waits.
@@ -76,9 +76,12 @@ fn fleet(mut scene: Scene, what: &str) {
             }
         });
         // The victim starts from a snapshot that it wrote while entries were applied.
-        let victim = &mut scene.cluster.nodes[scene.victim];
-        victim.respawn();
-        victim.wait_ready_within(PATIENCE);
+        scene.undisturbed(&format!("{what}, return of a node"), |scene| {
+            let victim = &mut scene.cluster.nodes[scene.victim];
+            victim.respawn();
+            victim.wait_ready_within(PATIENCE);
+        });
+        let victim = &scene.cluster.nodes[scene.victim];
         let last = format!("d{}", devices - 1);
         let (mut device, is_present) = Raw::open(victim.mqtt(), &connect(&last).resume());
         assert!(is_present, "the session is lost");
@@ -153,9 +156,7 @@ impl Scene {
             let launch = adjust(launch)
                 .env("FLOTTE_CLUSTER__SESSION_GROUPS", 1)
                 .env("FLOTTE_SESSION__QUEUE_MAX_BYTES", 1 << 20)
-                .env("FLOTTE_SESSION__DURABLE_MAX", 2_000_000)
-                .env("FLOTTE_SESSION__DURABLE_MAX_PER_USER", 2_000_000)
-                .env("FLOTTE_RETAINED__MAX_MESSAGES", 2_000_000);
+                .comparing();
             // A debug build needs a longer lease.
             if chosen_devices().is_some() {
                 launch.down_after(DEFAULT_DOWN_AFTER)

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use flotte_tests::bridge::wait_for;
 use flotte_tests::broker::START_LIMIT;
+
 use flotte_tests::cluster::{DEFAULT_DOWN_AFTER, launches, steady};
 use flotte_tests::packets::Connect;
 use flotte_tests::run::until_blocking;
+use flotte_tests::wire::prop;
 use flotte_tests::{
-    Broker, Client, Cluster, Launch, Version, Volume, admin, block_on, connect, disconnect, fresh,
-    publish, skip, will,
+    Broker, Client, Cluster, Launch, Value, Version, Volume, admin, block_on, connect, disconnect,
+    fresh, publish, skip, will,
 };
 use futures::{StreamExt, stream};
 
@@ -121,6 +123,43 @@ fn quotas_count_the_groups_of_other_nodes() {
             }
         });
     }
+}
+
+#[test]
+fn all_nodes_warn_before_a_quota_and_the_refusal_names_its_key() {
+    const KEY: &str = "session.durable_max_per_user";
+    let cluster = start(3, |_, launch| {
+        sparse(launch, 8).env("FLOTTE_SESSION__DURABLE_MAX_PER_USER", 40)
+    });
+    let series = format!("flotte_limit_used_ratio{{limit=\"{KEY}\"}}");
+    let warns_at = |ratio: f64| {
+        let warns = |node: &Broker| {
+            until_blocking(START_LIMIT, &format!("{series} = {ratio}"), || {
+                (admin::metric(node.admin(), &series)? == ratio).then_some(())
+            });
+            let (status, _) = crate::common::ctl(node.admin(), &["status"]);
+            status.contains(&format!("of `{KEY}`, 36 of 40 (clients without"))
+        };
+        Vec::from_iter(cluster.nodes.iter().map(warns))
+    };
+    block_on(async {
+        let arrive = async |numbers: std::ops::Range<u32>| {
+            for number in numbers {
+                come(cluster.mqtt(0), &format!("d{number}")).await;
+            }
+        };
+        arrive(0..34).await;
+        assert_eq!(warns_at(0.85), [false; 3]);
+        assert!(!cluster.nodes[2].logged(KEY));
+        arrive(34..36).await;
+        assert_eq!(warns_at(0.9), [true; 3]);
+        cluster.nodes[2].wait_logged(&format!("take 90% of `{KEY}`"));
+        arrive(36..40).await;
+        let (client, reason) = try_once(cluster.mqtt(1), durable(V5, "d40")).await;
+        let why = client.connack.as_ref().unwrap().prop(prop::REASON_STRING);
+        let expected = Value::Bytes(format!("`{KEY}` is reached").into());
+        assert_eq!((reason, why), (QUOTA_EXCEEDED, vec![expected]));
+    });
 }
 
 #[test]

@@ -57,6 +57,8 @@ fn a_client_over_the_connection_limit_is_refused() {
         is_refused(&node, Version::V5, "third", QUOTA_EXCEEDED).await;
         is_refused(&node, Version::V311, "third", 3).await;
         assert_eq!(refusals(&node, "too_many"), 2.0);
+        node.wait_logged("clients refused: `limits.max_connections`");
+        node.wait_logged("% of `limits.max_connections`");
         // Connections over the limit use no slot, even if they never send CONNECT.
         let mut silent = Vec::new();
         for _ in 0..20 {

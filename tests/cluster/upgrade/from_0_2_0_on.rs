@@ -21,7 +21,7 @@ use serde_json::json;
 
 use super::{feature_level, fixture, start_in, unpack};
 use crate::backup::{come, come_back, guest, lasting, leave_session, restore, until_offline};
-use crate::common::{numbers, publish_numbers, take};
+use crate::common::{numbers, publish_numbers, take, wait_replicas_agree};
 use crate::operations::rolling_restart::{restart_all, under_load};
 
 /// The releases, each with its feature level.
@@ -109,13 +109,14 @@ fn upgrade_under_load((release, level): (Release, u64)) {
         return;
     };
     block_on(async {
-        let cluster = Cluster::start_with(|launch| steady(launch).program(&old));
+        let cluster = Cluster::start_with(|launch| steady(launch).comparing().program(&old));
         drop(fill(&cluster).await);
         let upgrade = async |cluster| restart_all(cluster, Broker::take_binary_under_test).await;
         let cluster = under_load(cluster, upgrade).await;
         until_blocking(START_LIMIT, "a higher feature level", || {
             (feature_level(&cluster.nodes[0]) > level).then_some(())
         });
+        wait_replicas_agree(&cluster);
         holds_messages(&cluster).await;
         holds_bans_and_wills(&cluster).await;
     });
@@ -123,6 +124,7 @@ fn upgrade_under_load((release, level): (Release, u64)) {
 
 fn directories_open_whole(archive: &Path) {
     let cluster = start_in(&unpack(archive), &binary());
+    wait_replicas_agree(&cluster);
     block_on(async {
         holds_messages(&cluster).await;
         holds_bans_and_wills(&cluster).await;

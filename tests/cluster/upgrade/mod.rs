@@ -30,7 +30,7 @@ fn unpack(archive: &Path) -> PathBuf {
 fn start_in(dir: &Path, program: &Path) -> Cluster {
     let nodes = launches(3).into_iter().zip(1..).map(|(launch, number)| {
         let launch = steady(launch).data_dir(&dir.join(format!("n{number}")));
-        launch.program(program).spawn()
+        launch.comparing().program(program).spawn()
     });
     let nodes = nodes.collect();
     let mut cluster = Cluster { nodes };

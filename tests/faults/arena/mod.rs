@@ -410,7 +410,8 @@ fn accounts(admin_address: SocketAddr) -> Option<[u64; 2]> {
 
 fn timed(launch: Launch) -> Launch {
     let launch = launch.env("FLOTTE_CLUSTER__NODE_DOWN_AFTER_MS", NODE_DOWN_AFTER_MS);
-    launch.env("FLOTTE_CLUSTER__MINORITY_GRACE_MS", MINORITY_GRACE_MS)
+    let launch = launch.env("FLOTTE_CLUSTER__MINORITY_GRACE_MS", MINORITY_GRACE_MS);
+    launch.comparing()
 }
 
 /// The start options of the founders and the guest, and the guest's MQTT address.

@@ -34,6 +34,7 @@ pub struct Launch {
     pub(super) binds: BTreeMap<String, SocketAddr>,
     /// The nodes of a cluster take their seats together.
     seats: Option<Arc<Seats>>,
+    pub(super) compares: bool,
 }
 
 impl Launch {
@@ -51,6 +52,7 @@ impl Launch {
                 .map(|listener| (listener.to_owned(), any))
                 .into(),
             seats: None,
+            compares: false,
             shell: String::new(),
         }
     }
@@ -86,6 +88,12 @@ impl Launch {
     /// Sets T, after which the others declare a silent node Down; its lease is three quarters of that.
     pub fn down_after(self, time: Duration) -> Self {
         self.env(DOWN_AFTER_KEY, time.as_millis())
+    }
+
+    /// The replicas compare their states every second, and a difference fails the test. Earlier releases do not compare.
+    pub fn comparing(mut self) -> Self {
+        self.compares = true;
+        self
     }
 
     pub fn bind(mut self, listener: &str, address: SocketAddr) -> Self {
@@ -206,6 +214,9 @@ impl Launch {
             command.env_remove(key);
         }
         command.envs(&self.env);
+        if self.compares && self.program.as_ref().is_none_or(|path| *path == binary()) {
+            command.env("FLOTTE_CLUSTER__COMPARE_EVERY_S", "1");
+        }
         command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

@@ -213,12 +213,15 @@ impl Broker {
 
     /// Panics if the node has panicked, or has ended by itself.
     pub fn assert_healthy(&self) {
-        if let Some(fault) = self.panic().or_else(|| self.unasked_end()) {
+        if let Some(fault) = self.logged_fault().or_else(|| self.unasked_end()) {
             panic!("{fault}");
         }
     }
 
-    fn panic(&self) -> Option<String> {
+    fn logged_fault(&self) -> Option<String> {
+        if self.launch.compares && self.log.contains(crate::log::DIFFERS) {
+            return Some(format!("a replica of node {} differs", self.name()));
+        }
         let line = self.log.first_panic()?;
         Some(format!("node {} has a panic: {line}", self.name()))
     }
@@ -362,7 +365,10 @@ impl Drop for Broker {
             self.log.wait_complete(STOP_LIMIT);
         }
         self.keep_log();
-        let (fault, has_failed) = (self.panic().or(unasked_end), std::thread::panicking());
+        let (fault, has_failed) = (
+            self.logged_fault().or(unasked_end),
+            std::thread::panicking(),
+        );
         if has_failed || fault.is_some() {
             eprintln!("{}", self.log());
         } else if self.data_dir.starts_with(reaper::root()) {

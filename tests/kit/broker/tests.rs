@@ -57,7 +57,7 @@ fn after_hangup(command: &str) -> Broker {
     let node = stand_in(command).start();
     node.sighup();
     until_blocking(STOP_LIMIT, "the stub reacts", || {
-        node.panic().or_else(|| node.unasked_end())
+        node.logged_fault().or_else(|| node.unasked_end())
     });
     node
 }

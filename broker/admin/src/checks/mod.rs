@@ -7,4 +7,5 @@ pub(crate) mod machine;
 pub(crate) mod measurements;
 pub(crate) mod members;
 pub(crate) mod network;
+pub(crate) mod replicas;
 pub(crate) mod survival;

@@ -1,6 +1,7 @@
 //! What the request handlers share: handles of the node's parts, and the state that the admin API keeps itself.
 
 pub(crate) mod baselines;
+pub(crate) mod near_limits;
 pub(crate) mod outlook;
 pub(crate) mod samples;
 pub(crate) mod vitals;

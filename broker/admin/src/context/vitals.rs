@@ -8,6 +8,7 @@ use flotte_core::state::Shared;
 use flotte_transport::{CertificateSummary, NodeTls, Tls};
 
 use super::baselines::Baselines;
+use super::near_limits::NearLimits;
 use super::outlook::Outlook;
 use super::samples::Samples;
 use crate::checks::measurements::Measurements;
@@ -17,6 +18,7 @@ pub struct Vitals {
     pub(crate) started_ms: u64,
     pub(crate) samples: Samples,
     pub(crate) outlook: Outlook,
+    pub(crate) near_limits: NearLimits,
     pub(crate) measurements: Measurements,
     pub(crate) baselines: Arc<Baselines>,
     node_tls: Option<NodeTls>,
@@ -34,6 +36,7 @@ impl Vitals {
             started_ms: wall_ms().saturating_sub(uptime_ms),
             samples: Samples::default(),
             outlook: Outlook::default(),
+            near_limits: NearLimits::default(),
             measurements: Measurements::default(),
             baselines: Arc::default(),
             node_tls,

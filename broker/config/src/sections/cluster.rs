@@ -65,6 +65,9 @@ section! {
         /// A node that is Down for this time is removed from the cluster, unless a group would lose its majority. Only the
         /// time in which another node has been up without a break counts. Unset: never. Use the same value on all nodes.
         forget_after_s: Option<u64> = None, in 1..=315_360_000;
+        /// How often the replicas of each group compare digests of their state. A large state is compared less often, so that
+        /// a group needs at most 0.2% of a core for it. 0: never. The value of the group's leader counts.
+        compare_every_s: u64 = 300, in 0..=315_360_000;
         /// Allows a cluster port without TLS on a non-loopback address. Beside `tls`, nodes use TLS where both have it and
         /// still accept plain connections: this is for changing a running cluster over.
         insecure: bool = false;

@@ -88,9 +88,14 @@ impl Refusal {
         }
     }
 
-    /// The explanation for the log.
+    /// The explanation for the log, the client's events and its CONNACK.
     pub fn why(self) -> &'static str {
         match self {
+            Refusal::TooMany => "`limits.max_connections`, or that of the listener, is reached",
+            Refusal::Files => "the node is short of open files",
+            Refusal::Rate => "`limits.connect_rate` is exceeded",
+            Refusal::Memory => "`limits.memory_high_water` is exceeded",
+            Refusal::Flapping => "it reconnects too often: see `limits.flapping`",
             Refusal::Banned => "banned: see `flotte ctl bans`",
             Refusal::Foreign => "another user is connected with the client identifier",
             Refusal::Storage(StorageLimit::Sessions) => "`session.durable_max` is reached",
@@ -102,7 +107,6 @@ impl Refusal {
             }
             Refusal::Storage(_) => "`session.wills_max_bytes` is reached",
             Refusal::Will => "the will is larger than `session.will_max_bytes`",
-            others => others.label(),
         }
     }
 }

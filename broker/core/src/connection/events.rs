@@ -17,7 +17,6 @@ use super::{Connection, End};
 use crate::activity::{
     Change, Connected, Direction, Event, Kind, NAME_BYTES_MAX, Report, What, clipped,
 };
-use crate::admission;
 use crate::session::{Session, wall_ms};
 use crate::state::Shared;
 
@@ -25,7 +24,7 @@ use crate::state::Shared;
 pub(super) const DOLLAR_TOPIC: &str = "`mqtt.dollar_topics` does not let clients publish there";
 pub(super) const NOT_TEXT: &str = "the payload is declared as UTF-8, but it is not";
 pub(super) const DISK_FULL: &str = "the disk is full, and a durable session would get it";
-pub(super) const NOT_RETAINED: &str = "a limit of `[retained]` is reached";
+pub(super) const NOT_RETAINED: &str = "`retained.max_messages`, `retained.max_bytes` or `retained.max_payload` is reached, or the memory or the disk is full";
 
 impl Arrival {
     /// Records an accepted CONNECT, and lets the running traces watch the session.
@@ -79,19 +78,6 @@ impl Arrival {
             other => other.name(),
         };
         self.note_refused(label_of(reason), why);
-    }
-
-    /// Records a CONNECT that was refused because of a limit.
-    pub(super) fn note_limit(&self, limit: admission::Refusal) {
-        let why = match limit {
-            admission::Refusal::TooMany => "the node or the listener has too many connections",
-            admission::Refusal::Files => "the node is short of open files",
-            admission::Refusal::Rate => "`limits.connect_rate` is exceeded",
-            admission::Refusal::Memory => "`limits.memory_high_water` is exceeded",
-            admission::Refusal::Flapping => "it reconnects too often: see `limits.flapping`",
-            other => other.why(),
-        };
-        self.note_refused(limit.label(), why);
     }
 
     /// Records a failed login. The detail of the error is made for the log, so it has no secret.

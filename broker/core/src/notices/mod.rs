@@ -54,6 +54,10 @@ pub enum Cause {
     SentAway(&'static str),
     /// The client's queue is among the longest while memory is short.
     LongQueue,
+    /// The client has nearly all the subscriptions that it may have.
+    ManySubscriptions,
+    /// A subscription was refused for this reason.
+    SubscriptionRefused(&'static str),
 }
 
 impl Cause {
@@ -235,6 +239,13 @@ impl Notice {
             Cause::Rules(action) => info!(times, action, clients, "refused by rules"),
             Cause::Closed(why) => info!(times, clients, "clients closed: {why}"),
             Cause::SentAway(why) => warn!(times, clients, "clients sent away: {why}"),
+            Cause::ManySubscriptions => warn!(
+                times,
+                clients, "clients have 90% of `session.subscriptions_max`"
+            ),
+            Cause::SubscriptionRefused(why) => {
+                info!(times, clients, "subscriptions refused: {why}")
+            }
             Cause::LongQueue => warn!(
                 times,
                 clients,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use flotte_cluster_base::fatal::FatalError;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_base::task::spawn_until;
 use flotte_cluster_net::Priority;
 use flotte_cluster_raft::{Group, GroupConfig, InitializeError, NodeInfo, Replicas};
 use flotte_cluster_state::group::{GroupMachine, PayloadDir};
@@ -21,6 +22,7 @@ use super::unfit_groups::may_start;
 use super::voter_change::change_members;
 use crate::leader::Leader;
 use crate::runtime::node::{LogKey, Node, Replica};
+use crate::runtime::status::comparisons::Comparer;
 use crate::runtime::time_sync::sync_time;
 
 /// How often the members of groups are compared with the placement. Every membership change in meta also triggers a check.
@@ -209,6 +211,13 @@ async fn start_replica(
         stop.clone(),
     );
     sync_time(node, group.clone(), time, &stop);
+    let comparer = Comparer {
+        node: Arc::clone(node),
+        group: group.clone(),
+        leader: leader.clone(),
+        comparisons: Arc::clone(machine.comparisons()),
+    };
+    spawn_until(&stop, comparer.run());
     let replica = Replica {
         group,
         machine,

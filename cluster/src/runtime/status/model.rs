@@ -6,6 +6,7 @@ use std::time::Duration;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::replica::{Joint, Role};
+use flotte_cluster_state::comparisons::Outcome;
 use flotte_cluster_steps::link::Queued;
 use flotte_cluster_steps::proposer::Pending;
 
@@ -114,6 +115,8 @@ pub struct Status {
     pub growing: Vec<GroupId>,
     /// The session groups for which no node has confirmed a quorum for some seconds.
     pub without_quorum: Vec<GroupId>,
+    /// The last comparison of each local replica with its leader.
+    pub comparisons: Vec<(GroupId, Outcome)>,
     /// One sentence per problem. Empty if the cluster is healthy.
     pub problems: Vec<String>,
     /// The numbers of routes to nodes, to members of shared subscriptions, and to session groups.

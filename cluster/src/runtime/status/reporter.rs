@@ -8,6 +8,7 @@ use flotte_cluster_base::clock::wall_ms;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
 
+use super::comparisons::outcomes;
 use super::model::{GroupStatus, NodeStatus, State, Status};
 use super::problems::{View, groups_named};
 use crate::runtime::devices;
@@ -65,6 +66,7 @@ impl Reporter {
             ..Status::default()
         };
         drop(meta);
+        status.comparisons = outcomes(node);
         if let Some(life) = life {
             status.growing = growing(node, &life);
             status.without_quorum = node.without_quorum.lock().clone();

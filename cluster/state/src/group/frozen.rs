@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use flotte_cluster_base::machine::FrozenState;
 use flotte_mqtt::topic::NameTree;
-use flotte_proto::{AssemblyRecord, GroupRecord, group_record};
+use flotte_proto::{AssemblyRecord, ClientRecord, DigestPart, GroupRecord, group_record};
 
 use super::clients::ClientMap;
 use super::outbox::OutboxMap;
@@ -13,6 +13,7 @@ use super::records::{assembly_records, client_record, outbox_records, retained_r
 use super::sessions::{FrozenSession, PayloadDir, Slots, Written};
 use super::state::GroupState;
 use crate::assemblies::Held;
+use crate::digest::Digest;
 use crate::fences::FrozenFences;
 use crate::meta::Retained;
 use crate::snapshot;
@@ -52,7 +53,9 @@ impl Frozen {
             put(whole(group_record::Record::Fence(fence)))?;
         }
         for (id, client) in self.clients.iter() {
-            put(client_record(id, client))?;
+            put(whole(group_record::Record::Client(client_record(
+                id, client,
+            ))))?;
         }
         for (key, entry) in self.outbox.iter() {
             outbox_records(*key, entry).try_for_each(&mut put)?;
@@ -71,6 +74,48 @@ impl Frozen {
             session.write(&mut self.written, &mut |record| put(whole(record)))?;
         }
         Ok(())
+    }
+
+    /// The digest of the state. It leaves out what replicas of earlier releases may have stored differently.
+    pub fn digest(mut self) -> Vec<DigestPart> {
+        use group_record::Record as R;
+        let mut digest = Digest::default();
+        for mut one in self.records {
+            match &mut one.record {
+                Some(R::Counts(_)) => continue,
+                Some(R::Proposer(proposer)) => proposer.replies.clear(),
+                _ => {}
+            }
+            digest.add("bookkeeping", &one);
+        }
+        for fence in self.fences.records() {
+            digest.add("bookkeeping", &fence);
+        }
+        for (id, client) in self.clients.iter().filter(|(_, one)| !one.is_trace()) {
+            let record = ClientRecord {
+                opened_by: client.session.map_or(0, |_| client.opened_by.0),
+                unsettled_until_ms: 0,
+                ..client_record(id, client)
+            };
+            digest.add("clients", &record);
+            if let Some(session) = client
+                .session
+                .and_then(|one| self.sessions.take_frozen(one))
+            {
+                session.add_to(&mut digest, "sessions");
+            }
+        }
+        for share in self.shares {
+            share.add_to(&mut digest, "shared queues");
+        }
+        let outbox = self.outbox.iter();
+        for record in outbox.flat_map(|(key, entry)| outbox_records(*key, entry)) {
+            digest.add("outbox", &record);
+        }
+        for record in self.retained.iter().flat_map(retained_records) {
+            digest.add("retained messages", &record);
+        }
+        digest.finish()
     }
 }
 

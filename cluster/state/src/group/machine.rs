@@ -19,6 +19,7 @@ use super::remote_polls::RemotePolls;
 use super::sessions::{BacklogSum, EndedBacklog, PayloadDir, Unwanted, Watch};
 use super::state::{Effects, GroupState};
 use super::users::Users;
+use crate::comparisons::Comparisons;
 use crate::entries::VoidLog;
 use crate::snapshot;
 use crate::state_time::StateTime;
@@ -53,6 +54,7 @@ pub struct GroupMachine {
     /// Wakes the leader's runtime when there is work for shared subscriptions.
     sharing: Notify,
     voids: VoidLog,
+    comparisons: Arc<Comparisons>,
     /// `None` if payloads stay in memory.
     payloads: Option<PayloadDir>,
 }
@@ -112,6 +114,7 @@ impl GroupMachine {
             work: Notify::new(),
             sharing: Notify::new(),
             voids: VoidLog::default(),
+            comparisons: Arc::default(),
         }
     }
 
@@ -127,6 +130,16 @@ impl GroupMachine {
     /// Starts to watch this replica for a backup.
     pub fn watch(&self) -> Watch {
         self.state.write().watch()
+    }
+
+    /// The comparisons of this replica with its leader.
+    pub fn comparisons(&self) -> &Arc<Comparisons> {
+        &self.comparisons
+    }
+
+    #[cfg(test)]
+    pub fn digest(&self) -> Vec<flotte_proto::DigestPart> {
+        Frozen::of(&self.state.read(), None).digest()
     }
 
     /// The running state time of the group.
@@ -212,6 +225,17 @@ impl Machine for GroupMachine {
         }
         drop(state);
         self.voids.log(self.group, index, &effects.void);
+        // A replica carries no time while it replays its log. Those comparisons are over.
+        if let Some(comparison) = effects
+            .comparison
+            .take()
+            .filter(|_| self.time.carried().is_some())
+        {
+            self.comparisons.handle_entry(index, comparison, || {
+                let frozen = Frozen::of(&self.state.read(), None);
+                Box::new(|| frozen.digest())
+            });
+        }
         let busy = effects.fired || !effects.ended.is_empty();
         self.applied.lock().add(&mut effects);
         if !effects.news.is_empty() {

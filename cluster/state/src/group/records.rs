@@ -209,8 +209,8 @@ impl GroupState {
     }
 }
 
-pub(super) fn client_record(id: &[u8], c: &Client) -> GroupRecord {
-    whole(group_record::Record::Client(ClientRecord {
+pub(super) fn client_record(id: &[u8], c: &Client) -> ClientRecord {
+    ClientRecord {
         client: Bytes::copy_from_slice(id),
         epoch: c.epoch,
         owner: c.owner().map(|node| owner(node, c.epoch)),
@@ -222,7 +222,7 @@ pub(super) fn client_record(id: &[u8], c: &Client) -> GroupRecord {
         user: c.user.as_deref().map(Into::into),
         opened_by: c.opened_by.0,
         unsettled_until_ms: c.unsettled_until_ms,
-    }))
+    }
 }
 
 /// The record of a message in the outbox, followed by the parts of its payload if the payload is large.

@@ -27,6 +27,21 @@ struct Table {
     /// The usage of clients without a user.
     nobody: Usage,
     all: Usage,
+    /// The users with the most sessions and the most bytes. After one has shrunk, another takes its place with its next client.
+    largest: [(Option<Arc<str>>, u64); 2],
+}
+
+impl Table {
+    /// Notes that a user's usage has grown to `sum`.
+    fn rank(&mut self, user: Option<&Arc<str>>, sum: Usage) {
+        for ((largest, most), value) in self.largest.iter_mut().zip([sum.sessions, sum.bytes]) {
+            if largest.as_ref() == user {
+                *most = value;
+            } else if value > *most {
+                (*largest, *most) = (user.cloned(), value);
+            }
+        }
+    }
 }
 
 impl Users {
@@ -36,6 +51,8 @@ impl Users {
         table.all += usage;
         let Some(name) = user else {
             table.nobody += usage;
+            let sum = table.nobody;
+            table.rank(None, sum);
             return None;
         };
         let known = table.named.get_key_value(&name);
@@ -43,6 +60,8 @@ impl Users {
         let (sum, clients) = table.named.entry(Arc::clone(&name)).or_default();
         *sum += usage;
         *clients += 1;
+        let sum = *sum;
+        table.rank(Some(&name), sum);
         Some(name)
     }
 
@@ -50,6 +69,11 @@ impl Users {
     pub fn remove(&self, user: Option<&str>, usage: Usage) {
         let mut table = self.0.lock();
         table.all -= usage;
+        for ((largest, most), less) in table.largest.iter_mut().zip([usage.sessions, usage.bytes]) {
+            if largest.as_deref() == user {
+                *most = most.saturating_sub(less);
+            }
+        }
         let Some(name) = user else {
             return table.nobody -= usage;
         };
@@ -60,6 +84,11 @@ impl Users {
                 table.named.remove(name);
             }
         }
+    }
+
+    /// The users with the most sessions and with the most bytes. `None` stands for the clients without a user.
+    pub fn largest(&self) -> [Option<Arc<str>>; 2] {
+        self.0.lock().largest.clone().map(|(user, _)| user)
     }
 
     /// The usage of a user's clients. `None` selects the clients without a user.

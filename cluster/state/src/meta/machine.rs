@@ -13,6 +13,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
 
 use super::state::{Effects, MetaState};
+use crate::comparisons::Comparisons;
 use crate::entries::VoidLog;
 use crate::snapshot;
 use crate::state_time::StateTime;
@@ -88,6 +89,7 @@ pub struct MetaMachine {
     /// Notified when a ban may have been added.
     new_bans: Notify,
     voids: VoidLog,
+    comparisons: Arc<Comparisons>,
 }
 
 /// Shared subscriptions that gained or lost a queue in a session group, collected for a single consumer.
@@ -111,6 +113,7 @@ impl Default for MetaMachine {
             share_changes: ShareChanges::default(),
             new_bans: Notify::new(),
             voids: VoidLog::default(),
+            comparisons: Arc::default(),
         }
     }
 }
@@ -131,6 +134,16 @@ impl MetaMachine {
     /// The counters that invalidate cached matches.
     pub fn epochs(&self) -> &BranchEpochs {
         &self.epochs
+    }
+
+    /// The comparisons of this replica with its leader.
+    pub fn comparisons(&self) -> &Arc<Comparisons> {
+        &self.comparisons
+    }
+
+    #[cfg(test)]
+    pub fn digest(&self) -> Vec<flotte_proto::DigestPart> {
+        self.state.read().freeze().digest()
     }
 
     /// The running state time of the group.
@@ -215,6 +228,17 @@ impl Machine for MetaMachine {
         self.time.moved_to(state.time_ms());
         drop(state);
         self.voids.log(GroupId::META, index, &effects.void);
+        // A replica carries no time while it replays its log. Those comparisons are over.
+        if let Some(comparison) = effects
+            .comparison
+            .take()
+            .filter(|_| self.time.carried().is_some())
+        {
+            self.comparisons.handle_entry(index, comparison, || {
+                let frozen = self.state.read().freeze();
+                Box::new(|| frozen.digest())
+            });
+        }
         self.publish(&effects);
         reply.map_err(|e| Fatal(e.to_string()))
     }

@@ -10,13 +10,14 @@ use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::machine::FrozenState;
 use flotte_mqtt::topic::NameTree;
-use flotte_proto::{AssemblyRecord, MetaHead, MetaRecord, RetainedRecord, meta_record};
+use flotte_proto::{AssemblyRecord, DigestPart, MetaHead, MetaRecord, RetainedRecord, meta_record};
 
 use super::commands::parse_topic;
 use super::retained::{Retained, RetainedSet};
 use super::routes::FrozenRoutes;
 use super::state::MetaState;
 use crate::assemblies::{self, Held, cut};
+use crate::digest::Digest;
 use crate::fences::FrozenFences;
 use crate::snapshot;
 
@@ -58,6 +59,29 @@ impl Frozen {
             .iter()
             .flat_map(retained_records)
             .try_for_each(put)
+    }
+
+    /// The digest of the state. It leaves out what replicas of earlier releases may have stored differently.
+    pub fn digest(mut self) -> Vec<DigestPart> {
+        use meta_record::Record as R;
+        let mut digest = Digest::default();
+        self.assemblies.clear();
+        let Ok(()) = self.emit(|mut one| {
+            let part = match &mut one.record {
+                Some(R::Member(_) | R::Placement(_)) => "members",
+                Some(R::Route(_)) => "routes",
+                Some(R::Retained(_) | R::PayloadPart(_)) => "retained messages",
+                Some(R::Ban(_)) => "bans",
+                Some(R::Proposer(proposer)) => {
+                    proposer.replies.clear();
+                    "bookkeeping"
+                }
+                _ => "bookkeeping",
+            };
+            digest.add(part, &one);
+            Ok::<(), Infallible>(())
+        });
+        digest.finish()
     }
 }
 

@@ -44,7 +44,7 @@ pub struct UnknownEntry {
 }
 
 /// The effects of a log entry that other parts of the node must learn about.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq)]
 pub struct Effects {
     /// Members, placement or their states changed.
     pub membership: bool,
@@ -58,6 +58,8 @@ pub struct Effects {
     pub bans: bool,
     /// The reason for each void batch. No version can apply such a batch, so it changed nothing.
     pub void: Vec<String>,
+    /// The entry asks for a digest, or names one.
+    pub comparison: Option<flotte_proto::Comparison>,
 }
 
 /// The state of group 0.
@@ -115,6 +117,7 @@ impl MetaState {
         };
         let entry = entries::read(entry, &mut effects.void).map_err(unknown)?;
         let level = entries::level_of(&entry);
+        effects.comparison = entry.comparison;
         if term != self.term {
             (self.index_before_term, self.term_before) = (self.index, self.term);
         }

@@ -222,6 +222,7 @@ proptest::proptest! {
             let batch = batch(1, number, commands);
             assert_eq!(run(&group, number, batch.clone()), run(&other, number, batch));
             group.read().check_invariants();
+            assert_eq!(group.digest(), other.digest());
             if number % 6 == 0 {
                 let snapshot = written(&group);
                 assert!(snapshot == written(&other));
@@ -244,6 +245,7 @@ proptest::proptest! {
             assert_eq!(run(&lazy, 10 + number, batch.clone()), run(&swept, 10 + number, batch));
             while swept.sweep() {}
             assert!(sorted(&written(&lazy)) == sorted(&written(&swept)));
+            assert_eq!(lazy.digest(), swept.digest());
             let (lazy, swept) = (lazy.read(), swept.read());
             let (lazy, swept) = (lazy.routes(), swept.routes());
             assert_eq!((lazy.has_stale(), swept.has_stale()), (number > 8, false));
@@ -256,6 +258,45 @@ proptest::proptest! {
             }
         });
     }
+}
+
+/// The names of the parts in which two digests differ.
+fn differing(one: &[DigestPart], other: &[DigestPart]) -> Vec<String> {
+    let parts = one.iter().filter(|part| !other.contains(part));
+    parts.map(|part| part.name.clone()).collect()
+}
+
+#[test]
+fn a_digest_names_the_part_that_differs() {
+    let of_queue = |topics: [&'static str; 2]| {
+        let (group, mut commands) = (GroupMachine::new(GroupId(1)), share_of(9));
+        commands.extend(topics.map(|topic| enqueue(topic.into(), SHARE)));
+        run(&group, 1, batch(1, 1, commands));
+        group.digest()
+    };
+    for topics in [["n/1", "n/3"], ["n/2", "n/1"]] {
+        assert_eq!(
+            differing(&of_queue(["n/1", "n/2"]), &of_queue(topics)),
+            ["shared queues"]
+        );
+    }
+    let of_routes = |filters: [&'static str; 2]| {
+        let (meta, routes) = (
+            a_founded_machine(3),
+            filters.map(|one| route(one.into(), true)),
+        );
+        run(
+            &meta,
+            11,
+            batch(10, 1, [up()].into_iter().chain(routes).collect()),
+        );
+        meta.digest()
+    };
+    assert_eq!(of_routes(["a", "b"]), of_routes(["b", "a"]));
+    assert_eq!(
+        differing(&of_routes(["a", "b"]), &of_routes(["a", "c"])),
+        ["routes"]
+    );
 }
 
 #[test]

@@ -93,10 +93,10 @@ fn command(rng: &mut StdRng) -> Bytes {
 /// Applies an entry to all replicas and asserts that their replies match. Returns whether the batch was accepted.
 fn apply(replicas: &[Box<dyn Machine>], index: u64, batch: &Batch) -> bool {
     let entry = GroupEntry {
-        copies_max: 0,
         time_ms: index,
         batches: vec![batch.clone()],
         feature_level: FeatureLevel::KNOWN.number(),
+        ..GroupEntry::default()
     };
     let entry = Bytes::from(entry.encode_to_vec());
     let replies = replicas.iter().map(|replica| {

@@ -63,6 +63,7 @@ impl Rig {
         };
         let entry = GroupEntry {
             copies_max: 0,
+            comparison: None,
             time_ms: self.now_ms,
             batches: vec![batch],
             feature_level: FeatureLevel::KNOWN.number(),

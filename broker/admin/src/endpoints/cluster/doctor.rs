@@ -19,7 +19,7 @@ use super::{nodes, troubles};
 use crate::checks::judgement::Judgement;
 use crate::checks::members::{self, ClockOffset};
 use crate::checks::survival::Losses;
-use crate::checks::{machine, network};
+use crate::checks::{machine, network, replicas};
 use crate::context::Context;
 use crate::time::epoch_ms;
 use crate::{erased, queries};
@@ -109,6 +109,7 @@ impl queries::Query for Examine {
             machine::disk_sync(sync, journal_ms.collect()),
             network::listeners(context.open.is_cancelled(), &listeners(shared)),
         ]);
+        judgements.extend(replicas::agreement(&status));
         judgements.extend(certificates(&context));
         judgements.extend(limits(&context, &status));
         for problem in &vitals.outlook.own().notice.problems {

@@ -4,11 +4,12 @@
 use flotte_api::nodes::Sample;
 use flotte_cluster::backup;
 use flotte_cluster::handle::Status;
-use flotte_config::{Size, retained};
 use flotte_core::session::wall_ms;
 use flotte_mqtt::session::DropReason;
 
 use super::doctor;
+use crate::checks::judgement::Judgement;
+use crate::checks::replicas;
 use crate::context::Context;
 use crate::context::samples::{INTERVAL_MS, LINK_FULL};
 
@@ -35,7 +36,9 @@ const DROPS: [(&str, &str); 3] = [
 
 /// All problems that this node knows of, the most urgent first.
 pub(crate) fn all(context: &Context, status: &Status) -> Vec<String> {
-    let mut problems = of_operation(context, status);
+    let agreement = replicas::agreement(status);
+    let mut problems: Vec<String> = agreement.iter().filter_map(Judgement::sentence).collect();
+    problems.extend(of_operation(context, status));
     problems.extend_from_slice(&context.vitals.outlook.own().notice.problems);
     problems.extend(doctor::shortages(context, status));
     problems
@@ -65,40 +68,10 @@ pub(crate) fn of_operation(context: &Context, status: &Status) -> Vec<String> {
                 .into(),
         );
     }
-    if let Some((name, room)) = &status.retained_room
-        && status.retained_memory >= room / 10 * 9
-    {
-        problems.push(format!(
-            "retained messages take {}% of the {} MiB that `limits.memory_high_water` of {name} leaves them, and those that do not \
-             fit are refused: delete some with `flotte ctl retained delete`, give that node more memory, or set its `retained.max_bytes`",
-            status.retained_memory * 100 / room,
-            room >> 20
-        ));
-    }
-    problems.extend(retained_limits(&shared.config.retained, status.retained));
+    problems.extend(context.vitals.near_limits.problems(shared, status));
     let since_ms = wall_ms().saturating_sub(DROPS_FOR_S * 1_000);
     problems.extend(drops(&context.vitals.samples.after(since_ms)));
     problems
-}
-
-/// The limits of `[retained]` that are nearly reached by this number of messages and their bytes.
-fn retained_limits(
-    config: &retained::Config,
-    (messages, bytes): (usize, u64),
-) -> impl Iterator<Item = String> {
-    let limits = [
-        ("max_messages", messages as u64, Some(config.max_messages)),
-        ("max_bytes", bytes, config.max_bytes.map(Size::value)),
-    ];
-    limits.into_iter().filter_map(|(key, used, max)| {
-        let percent = used.saturating_mul(100).checked_div(max?)?;
-        (percent >= 90).then(|| {
-            format!(
-                "retained messages take {percent}% of `retained.{key}`, and new topics beyond it are not retained: delete some \
-                 with `flotte ctl retained delete`, or raise the key"
-            )
-        })
-    })
 }
 
 fn drops(samples: &[Sample]) -> impl Iterator<Item = String> {

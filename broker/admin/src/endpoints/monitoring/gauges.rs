@@ -30,6 +30,11 @@ pub(crate) fn record(shared: &Shared) {
     let status = shared.cluster().status();
     gauge!("flotte_lease_seconds_left").set(status.lease_left.as_secs_f64());
     gauge!("flotte_groups_without_quorum").set(status.without_quorum.len() as f64);
+    let differing = status
+        .comparisons
+        .iter()
+        .filter(|(_, one)| !one.differing.is_empty());
+    gauge!("flotte_replicas_differing").set(differing.count() as f64);
     gauge!("flotte_feature_level").set(f64::from(status.feature_level.number()));
     gauge!("flotte_routes", "kind" => "node").set(status.routes.0 as f64);
     gauge!("flotte_routes", "kind" => "share").set(status.routes.1 as f64);

@@ -96,18 +96,7 @@ impl Arrival {
         let mut subject = Subject::new(identity.username, client.clone(), ip);
         (subject.own_rules, subject.ends_at_ms) = (identity.rules, identity.ends_at_ms);
         let subject = Arc::new(subject);
-        if self.is_banned(&subject) {
-            return Err(Refusal::Banned.into());
-        }
-        access::check_connect(shared, &subject)
-            .inspect_err(|_| self.note_denied_connect(&subject))?;
-        if let (Some((topic, _)), Some(asked)) = (&will, &connect.will) {
-            access::check_will(shared, &subject, topic, asked)
-                .inspect_err(|_| self.note_denied_will(&subject, topic, asked))?;
-        }
-        if shared.admission.flaps(&subject) {
-            return Err(Refusal::Flapping.into());
-        }
+        self.check_subject(&subject, &connect, will.as_ref().map(|(topic, _)| topic))?;
         let admitted = Admitted {
             client,
             arrived,
@@ -123,6 +112,29 @@ impl Arrival {
             return Err(ReasonCode::PacketTooLarge.into());
         }
         Ok(admitted)
+    }
+
+    /// Checks the bans, the rules and the flapping limit for a client that has logged in.
+    fn check_subject(
+        &self,
+        subject: &Subject,
+        connect: &Connect,
+        will_topic: Option<&TopicName>,
+    ) -> Result<(), Denied> {
+        let shared = &self.worker.shared;
+        if self.is_banned(subject) {
+            return Err(Refusal::Banned.into());
+        }
+        access::check_connect(shared, subject)
+            .inspect_err(|_| self.note_denied_connect(subject))?;
+        if let (Some(topic), Some(asked)) = (will_topic, &connect.will) {
+            access::check_will(shared, subject, topic, asked)
+                .inspect_err(|_| self.note_denied_will(subject, topic, asked))?;
+        }
+        if shared.admission.flaps(subject) {
+            return Err(Refusal::Flapping.into());
+        }
+        Ok(())
     }
 
     /// While memory or disk space is short, admits only a client that comes to read its backlog: that frees both.

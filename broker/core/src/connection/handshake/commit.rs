@@ -94,10 +94,14 @@ impl Arrival {
         match refused {
             Refused::Taken => self.refuse_for(version, Refusal::Foreign, user),
             // A node whose own disk is full gives the same reason.
-            Refused::Full(StorageLimit::Disk)
-            | Refused::NotServing
-            | Refused::TimedOut
-            | Refused::Overtaken => {
+            Refused::Full(StorageLimit::Disk) => {
+                self.refuse_because(
+                    version,
+                    ReasonCode::ServerUnavailable,
+                    "the disks of its session group are full",
+                );
+            }
+            Refused::NotServing | Refused::TimedOut | Refused::Overtaken => {
                 self.refuse(version, ReasonCode::ServerUnavailable);
             }
             Refused::Full(limit) => self.refuse_for(version, Refusal::Storage(limit), user),

@@ -248,7 +248,7 @@ impl Arrival {
         if has_capacity {
             buffer.extend_from_slice(&chunk);
         } else {
-            let why = "pending CONNECTs use too much memory";
+            let why = "pending CONNECTs exceed `mqtt.pending_connect_bytes`";
             self.log(Cause::Refused(why), || "");
             counter!("flotte_connects_total", "result" => "pending_full").increment(1);
         }

@@ -6,13 +6,14 @@ use bytes::BytesMut;
 use flotte_mqtt::packet::ConnAck;
 use flotte_mqtt::property::Property;
 use flotte_mqtt::reason::ReasonCode;
-use flotte_mqtt::{PacketType, Version, codec};
+use flotte_mqtt::{ByteStr, PacketType, Version, codec};
 use flotte_transport::LayerError;
 use metrics::counter;
 
 use super::arrival::Arrival;
 use crate::activity::Direction;
 use crate::admission::Refusal;
+use crate::connection::events::label_of;
 use crate::drain;
 use crate::metrics::Count;
 use crate::notices::Cause;
@@ -28,14 +29,27 @@ impl Arrival {
         self.send_refusal(version, reason);
     }
 
+    /// Like `refuse`, if the reason code does not tell the cause.
+    pub(super) fn refuse_because(&self, version: Version, reason: ReasonCode, why: &'static str) {
+        self.log(Cause::Refused(why), || "");
+        self.note_refused(label_of(reason), why);
+        counter!("flotte_connects_total", "result" => "refused").increment(1);
+        self.send_refusal(version, reason);
+    }
+
     pub(super) fn refuse_for(&self, version: Version, refusal: Refusal, user: Option<&str>) {
         self.log(Cause::Refused(refusal.why()), || match user {
             Some(user) => format!("user {user}"),
             None => String::new(),
         });
         counter!("flotte_connects_total", "result" => refusal.label()).increment(1);
-        self.note_limit(refusal);
-        self.send_refusal(version, refusal.reason());
+        self.note_refused(refusal.label(), refusal.why());
+        // A client learns which limit it has met, but nothing about bans or other clients.
+        let is_limit = !matches!(refusal, Refusal::Banned | Refusal::Foreign);
+        let text = ByteStr::from_static(refusal.why())
+            .ok()
+            .filter(|_| is_limit);
+        self.send_connack(version, refusal.reason(), text.map(Property::ReasonString));
     }
 
     /// Logs a notice about this client.
@@ -68,14 +82,15 @@ impl Arrival {
     pub(super) fn send_refusal(&self, version: Version, reason: ReasonCode) {
         let listener = &self.listener.config;
         let referred = drain::reference(&self.worker.shared, listener, reason);
-        // If the packet is too large for the client, retry without the server reference.
-        for reference in [referred, None] {
+        self.send_connack(version, reason, referred.map(Property::ServerReference));
+    }
+
+    fn send_connack(&self, version: Version, reason: ReasonCode, property: Option<Property>) {
+        // If the packet is too large for the client, retry without the property.
+        for property in [property, None] {
             let mut bytes = BytesMut::new();
             let connack = ConnAck {
-                properties: reference
-                    .map(Property::ServerReference)
-                    .into_iter()
-                    .collect(),
+                properties: property.into_iter().collect(),
                 ..ConnAck::refused(reason)
             };
             // [MQTT-3.2.2-6] of 3.1.1: if no return code applies, no CONNACK is sent.

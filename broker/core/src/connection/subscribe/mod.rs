@@ -28,6 +28,8 @@ use super::close::end::reason_of;
 use super::events::label_of;
 use super::handshake::resuming::record_of;
 use super::{Connection, End, Worker};
+use crate::admission::Refusal;
+use crate::notices::Cause;
 use crate::router::{PendingRoutes, Permit, Replay, ReplayProgress};
 use crate::session::{Durable, Output, Session, flush_dirty, mark_dirty};
 use requests::Answer;
@@ -260,8 +262,9 @@ impl Connection {
         if filter.filter.level_count() > usize::from(levels_max) {
             return Some(ReasonCode::TopicFilterInvalid);
         }
-        if let Some(full) = self.limit_reached_by(filter) {
-            counter!("flotte_subscriptions_refused_total", "reason" => full).increment(1);
+        if let Some((label, why)) = self.limit_reached_by(filter) {
+            counter!("flotte_subscriptions_refused_total", "reason" => label).increment(1);
+            self.log(Cause::SubscriptionRefused(why));
             return Some(ReasonCode::QuotaExceeded);
         }
         // [MQTT-3.8.3-2] of 3.1.1
@@ -280,14 +283,17 @@ impl Connection {
         }
     }
 
-    /// Names the limit that prevents this subscription, if any. An existing subscription can always be replaced.
-    fn limit_reached_by(&self, filter: &SubscriptionFilter) -> Option<&'static str> {
+    /// The label and the text of the limit that prevents this subscription, if any. An existing one can always be replaced.
+    fn limit_reached_by(
+        &self,
+        filter: &SubscriptionFilter,
+    ) -> Option<(&'static str, &'static str)> {
         let shared = &self.worker.shared;
         let subscriptions = self.session.subscriptions().lock();
         let full = if subscriptions.len() >= shared.config.session.subscriptions_max as usize {
-            "quota"
+            ("quota", "`session.subscriptions_max` is reached")
         } else if shared.admission.is_short_of_memory() {
-            "memory"
+            ("memory", Refusal::Memory.why())
         } else {
             return None;
         };
@@ -298,7 +304,19 @@ impl Connection {
     fn remember(&self, filter: &SubscriptionFilter, options: SubscribeOptions, grant: u32) -> bool {
         let mut subscriptions = self.session.subscriptions().lock();
         self.session.note_grant(&subscriptions, grant);
-        subscriptions.insert(filter, options)
+        let is_known = subscriptions.insert(filter, options);
+        let count = subscriptions.len();
+        drop(subscriptions);
+        let max = self.worker.shared.config.session.subscriptions_max as usize;
+        if !is_known && count == max - max / 10 {
+            self.log(Cause::ManySubscriptions);
+        }
+        is_known
+    }
+
+    fn log(&self, cause: Cause) {
+        let client = self.session.client.as_str();
+        self.worker.shared.notices.log(cause, client, || "");
     }
 }
 

@@ -18,6 +18,8 @@ use super::replays::Replays;
 use super::subscriptions::{Entry, Subscriptions, parse};
 use super::{PayloadDir, PayloadFiles, Session, SessionNo, Sessions, Slots, Stored};
 use crate::assemblies::{PART_BYTES, cut};
+use crate::digest::Digest;
+use crate::group::records::whole;
 
 /// Maximum number of copies per record.
 const COPIES: usize = 1_000;
@@ -94,18 +96,8 @@ impl FrozenSession {
         let mut copies = Vec::new();
         for copy in self.queue.copies().iter() {
             let message = copy.message.as_ref();
-            copies.push(CopyRecord {
-                message: message.map_or(Ok(0), |message| written.number_of(message, put))?,
-                qos: u32::from(copy.qos),
-                retain: copy.retain,
-                subscription_ids: copy.ids.as_slice().to_vec(),
-                stage: match copy.stage {
-                    Stage::Waiting => WireStage::Waiting,
-                    Stage::Received => WireStage::Received,
-                    Stage::Done => WireStage::Done,
-                }
-                .into(),
-            });
+            let number = message.map_or(Ok(0), |message| written.number_of(message, put))?;
+            copies.push(copy_record(copy, number));
             if copies.len() == COPIES {
                 let copies = std::mem::take(&mut copies);
                 put(group_record::Record::Copies(CopiesRecord { copies }))?;
@@ -117,6 +109,26 @@ impl FrozenSession {
         Ok(())
     }
 
+    /// Adds the session to a digest as one item. Payloads may be in files, so only their sizes count.
+    pub fn add_to(mut self, digest: &mut Digest, part: &'static str) {
+        use group_record::Record as R;
+        match &mut self.head {
+            R::Session(head) => (head.overflowed, head.expires_from_ms) = (0, 0),
+            R::Queue(head) => (head.overflowed, head.expires_from_ms) = (0, 0),
+            _ => {}
+        }
+        let mut hash = digest.chain(0, &whole(self.head));
+        for copy in self.queue.copies().iter() {
+            let mut payload_bytes = 0;
+            if let Some(message) = &copy.message {
+                let (head, bytes) = message.backup_head();
+                (hash, payload_bytes) = (digest.chain(hash, &head), bytes as u64);
+            }
+            hash = digest.chain(hash, &copy_record(copy, payload_bytes));
+        }
+        digest.add_hash(part, hash);
+    }
+
     /// Collects what `write` passes on.
     #[cfg(test)]
     pub fn records(&self, written: &mut Written) -> io::Result<Vec<group_record::Record>> {
@@ -126,6 +138,21 @@ impl FrozenSession {
             Ok(())
         })?;
         Ok(records)
+    }
+}
+
+fn copy_record(copy: &Copy, message: u64) -> CopyRecord {
+    CopyRecord {
+        message,
+        qos: u32::from(copy.qos),
+        retain: copy.retain,
+        subscription_ids: copy.ids.as_slice().to_vec(),
+        stage: match copy.stage {
+            Stage::Waiting => WireStage::Waiting,
+            Stage::Received => WireStage::Received,
+            Stage::Done => WireStage::Done,
+        }
+        .into(),
     }
 }
 

@@ -78,6 +78,8 @@ pub struct Effects {
     pub ended_backlogs: Vec<super::EndedBacklog>,
     /// The reason for each void batch. No version can apply such a batch, so it changed nothing.
     pub void: Vec<String>,
+    /// The entry asks for a digest, or names one.
+    pub comparison: Option<flotte_proto::Comparison>,
 }
 
 /// The state of one session group.
@@ -133,6 +135,7 @@ impl GroupState {
         let unknown = |what: String| UnknownEntry { group, index, what };
         let entry = entries::read(entry, &mut effects.void).map_err(unknown)?;
         let level = entries::level_of(&entry);
+        effects.comparison = entry.comparison;
         self.index = index;
         self.time_ms = self.time_ms.max(entry.time_ms);
         (self.sessions.copies_max, self.sessions.level) = (entry.copies_max, level);

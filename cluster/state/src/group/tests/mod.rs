@@ -57,6 +57,7 @@ impl Rig {
         };
         let entry = GroupEntry {
             copies_max: self.copies_max,
+            comparison: None,
             time_ms: self.now_ms,
             batches: vec![batch],
             feature_level: FeatureLevel::KNOWN.number(),
