@@ -127,6 +127,11 @@ stage_image() {
     return "$status"
 }
 
+# The chart on a real Kubernetes.
+stage_kubernetes() {
+    tests/kubernetes/run
+}
+
 # Disables one safeguard at a time in a copy of the tree, and expects a test to fail.
 stage_mutants() {
     tests/mutants
@@ -143,7 +148,7 @@ seconds_max() {
         build | tools | clippy | unit | image | interop) echo 1800 ;;
         cluster | simulation | timing) echo $((1500 + FLOTTE_LONG * 2400)) ;;
         deploy) echo $((1200 + FLOTTE_LONG * 1200)) ;;
-        mutants) echo 3600 ;;
+        kubernetes | mutants) echo 3600 ;;
         soak) echo $((${FLOTTE_FAULTS_MINUTES:-60} * 60 + 900)) ;;
         faults) echo $((900 + FLOTTE_LONG * (${FLOTTE_FAULTS_MINUTES:-15} * 60 + 1500))) ;;
         *) echo 1200 ;;

@@ -1,0 +1,169 @@
+# What a platform team does with the chart, in order. `flotte verify` runs beside each change. Sourced, never run.
+# shellcheck shell=bash disable=SC2154 # `inside` sets root and workdir
+
+chart="$root/deploy/helm"
+values="$workdir/values.yaml"
+
+all_steps() {
+    operate || describe_cluster
+    collect_pod_logs
+    check_nodes
+    finish kubernetes
+}
+
+# Each step needs the ones before it.
+operate() {
+    step "Kubernetes starts" start_kubernetes &&
+        step "0.3.0 is installed" install_release "$workdir/0.3.0/deploy/helm" &&
+        step "an upgrade leaves the release without zones" under_load upgrades_without_zones &&
+        step "one value moves it to zones" under_load moves_to_zones &&
+        step "it serves while a zone is without power" under_load loses_a_zone &&
+        step "a machine is drained" under_load drains_a_machine &&
+        step "a volume is replaced" under_load replaces_a_volume &&
+        step "it shrinks and grows" under_load shrinks_and_grows &&
+        step "a change is rolled back" under_load rolls_back &&
+        step "it is uninstalled" uninstall_release &&
+        step "a new release has zones" install_release "$chart" survives_a_zone &&
+        step "helm test passes" helm test flotte --logs
+}
+
+# For `run --shell`. It reads one command from each line.
+open_shell() {
+    local line
+    step "Kubernetes starts" start_kubernetes
+    set +eu
+    while read -r line; do
+        eval "$line"
+    done
+}
+
+start_kubernetes() {
+    # With another policy, a wrong name would make containerd look for a public registry.
+    printf 'image: {repository: localhost/flotte, pullPolicy: Never}\nreplicas: %d\n' "${#machines[@]}" >"$values"
+    start_control_plane && start_machines
+}
+
+# --- the steps ----------------------------------------------------------------------------------------------------------
+
+# install_release CHART [CONDITION]
+install_release() {
+    helm install flotte "$1" --create-namespace --values "$values" --wait && eventually 60 "${2:-true}"
+}
+
+upgrades_without_zones() {
+    upgrade &&
+        eventually 60 status_is '.feature_level >= 9' &&
+        status_is '[.nodes[].zone | values] == []' &&
+        [[ -z "$(kubectl get statefulset flotte --output 'jsonpath={.spec.template.spec.serviceAccountName}')" ]]
+}
+
+# A later upgrade keeps the zones without the value.
+moves_to_zones() {
+    upgrade --set zones.source=auto && eventually 120 survives_a_zone && upgrade && survives_a_zone
+}
+
+# Kubernetes sends connections to the lost pods for nearly a minute, so the clients use the addresses of the others.
+loses_a_zone() {
+    local number survivors=()
+    mapfile -t survivors < <(kubectl get pods --selector app.kubernetes.io/name=flotte --output json |
+        jq -r '.items[] | select(.spec.nodeName | IN("m3", "m6") | not) | .status.podIP')
+    for number in 3 6; do
+        power_off "$number"
+    done
+    eventually 60 status_is '[.nodes[] | select(.state == "down") | .zone] == ["c", "c"]' &&
+        verify --duration 5 --subscribers 48 --rate 5 --topic survivors "${survivors[@]}" || return 1
+    for number in 3 6; do
+        power_on "$number"
+    done
+    eventually 180 is_whole
+}
+
+drains_a_machine() {
+    kubectl drain m2 --timeout 120s && kubectl uncordon m2 && eventually 120 is_whole
+}
+
+replaces_a_volume() {
+    local id='.nodes[] | select(.name == "flotte-1") | .id' former
+    former="$(ctl status --json | jq "$id")"
+    kubectl delete pvc data-flotte-1 --wait=false && kubectl delete pod flotte-1 &&
+        eventually 180 status_is "[$id] | length == 1 and .[0] != $former" && eventually 180 is_whole
+}
+
+shrinks_and_grows() {
+    upgrade --set replicas=5 && status_is '.nodes | length == 5' && survives_a_zone && upgrade && eventually 120 is_whole
+}
+
+rolls_back() {
+    upgrade --set podLabels.trial=one && helm rollback flotte --wait && rolled_out && eventually 60 is_whole
+}
+
+uninstall_release() {
+    helm uninstall flotte --wait && kubectl delete pvc --all --timeout 120s && kubectl delete secret --all
+}
+
+# --- what the steps share -----------------------------------------------------------------------------------------------
+
+upgrade() {
+    helm upgrade flotte "$chart" --values "$values" --wait --timeout 8m "$@" && rolled_out
+}
+
+rolled_out() {
+    kubectl rollout status statefulset/flotte --timeout 8m
+}
+
+# under_load FUNCTION: no acknowledged message may be lost, doubled at QoS 2, or out of order.
+under_load() {
+    local load status=0
+    rm -f "$workdir/verify.log"
+    (exec_verify --rate 10 flotte.flotte.svc) >"$workdir/verify.log" 2>&1 &
+    load=$!
+    eventually 60 grep -q 'kill any node now' "$workdir/verify.log" && "$1" || status=1
+    kill -TERM "$load"
+    wait "$load" || status=1
+    cat "$workdir/verify.log"
+    return "$status"
+}
+
+verify() {
+    (exec_verify "$@")
+}
+
+exec_verify() {
+    FLOTTE_PASSWORD="$(kubectl get secret flotte-first-user --output 'go-template={{.data.password | base64decode}}')" \
+        exec flotte verify --username admin "$@"
+}
+
+# Asks the pod on the first machine, which is never switched off.
+ctl() {
+    local pod
+    pod="$(kubectl get pods --selector app.kubernetes.io/name=flotte --field-selector spec.nodeName=m1 --output name)"
+    timeout 20 kubectl exec "${pod:-flotte-0}" -- /flotte ctl "$@"
+}
+
+# status_is EXPRESSION: of jq. Prints the status if it is false.
+status_is() {
+    ctl status --json | jq --exit-status "$1" >/dev/null || { echo "not true: $1" && ctl status && return 1; }
+}
+
+survives_a_zone() {
+    status_is '.survives.any_zone and .moving_groups == [] and (.survives.zones | length == 3)'
+}
+
+is_whole() {
+    [[ "$(kubectl get statefulset flotte --output 'jsonpath={.status.readyReplicas}')" == "${#machines[@]}" ]] &&
+        status_is "[.nodes[].state] == [range(${#machines[@]}) | \"up\"]" && survives_a_zone
+}
+
+describe_cluster() {
+    kubectl get nodes,pods,pvc --output wide || true
+    kubectl get events --sort-by lastTimestamp | tail -n 20 || true
+}
+
+# The kubelets delete the logs of a pod with the pod, so these are the last ones.
+collect_pod_logs() {
+    local log pod
+    for log in "$workdir"/m*/log/pods/*/*/*.log; do
+        pod="${log#*/pods/flotte_}"
+        collect_log "${pod%%_*}" "$log"
+    done
+}
