@@ -26,3 +26,8 @@ pub fn boot_instant() -> Instant {
     let (instant, ns) = *ORIGIN;
     instant + Duration::from_nanos(boot_ns().saturating_sub(ns))
 }
+
+/// The CPU time that the calling thread has used since its start.
+pub fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}

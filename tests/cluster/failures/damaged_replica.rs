@@ -1,6 +1,6 @@
 //! A replica whose state differs from the others is found, and reported.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use flotte_tests::broker::START_LIMIT;
 use flotte_tests::cluster::{steady, wait_node_ready};
@@ -14,20 +14,28 @@ const PAYLOAD: &[u8] = b"a payload that the disk damages";
 /// The polynomial of CRC-32. If these bits flip, the checksum stays the same.
 const UNNOTICED: [u8; 5] = [0x41, 0x06, 0x71, 0xdb, 0x01];
 
-/// Changes the payload in the journal of a stopped node.
-fn damage(data_dir: &Path) {
-    let mut damaged = 0;
-    for file in std::fs::read_dir(data_dir.join("journal")).unwrap() {
-        let path = file.unwrap().path();
-        let mut bytes = std::fs::read(&path).unwrap();
-        if let Some(at) = bytes.windows(PAYLOAD.len()).position(|one| one == PAYLOAD) {
-            let pairs = bytes[at..].iter_mut().zip(UNNOTICED);
-            pairs.for_each(|(byte, flip)| *byte ^= flip);
-            std::fs::write(path, bytes).unwrap();
-            damaged += 1;
-        }
-    }
-    assert_eq!(damaged, 1);
+/// The file of the journal that holds the payload, with its content and the payload's place.
+fn find(data_dir: &Path) -> Option<(PathBuf, Vec<u8>, usize)> {
+    let mut files = std::fs::read_dir(data_dir.join("journal"))
+        .unwrap()
+        .flatten();
+    files.find_map(|file| {
+        let bytes = std::fs::read(file.path()).ok()?;
+        let at = bytes
+            .windows(PAYLOAD.len())
+            .position(|one| one == PAYLOAD)?;
+        Some((file.path(), bytes, at))
+    })
+}
+
+/// Kills a node, and changes the payload in its journal.
+fn damage(node: &mut Broker) {
+    until_blocking(START_LIMIT, "the payload on disk", || find(node.data_dir()));
+    node.kill9();
+    let (path, mut bytes, at) = find(node.data_dir()).unwrap();
+    let pairs = bytes[at..].iter_mut().zip(UNNOTICED);
+    pairs.for_each(|(byte, flip)| *byte ^= flip);
+    std::fs::write(path, bytes).unwrap();
 }
 
 fn differing(node: &Broker) -> Option<f64> {
@@ -46,8 +54,7 @@ fn damage_that_the_checksum_misses_is_reported_until_the_node_is_replaced() {
     });
     wait_replicas_agree(&cluster);
 
-    cluster.nodes[victim].kill9();
-    damage(cluster.nodes[victim].data_dir());
+    damage(&mut cluster.nodes[victim]);
     cluster.nodes[victim].restart();
     let (node, other) = (&cluster.nodes[victim], &cluster.nodes[(victim + 1) % 3]);
     node.wait_logged(DIFFERS);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotte_cluster_base::clock::thread_cpu_time;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::task::in_background;
@@ -16,7 +17,7 @@ use tracing::{error, warn};
 use crate::leader::Leader;
 use crate::runtime::node::{LogKey, Node};
 
-/// The pause between two comparisons is at least this many times as long as the last digest took.
+/// The pause between two comparisons is at least this many times the CPU time of the last digest.
 const PAUSE_FACTOR: u32 = 500;
 
 /// The comparisons of one replica, with what they need of its group.
@@ -66,12 +67,10 @@ impl Comparer {
         }
     }
 
-    /// Computes the digest, and publishes it if this node has asked. Returns how long it took.
+    /// Computes the digest, and publishes it if this node has asked. Returns its CPU time.
     async fn compute(&self, Asked { by, index, job }: Asked) -> Duration {
-        let timed = move || {
-            let began = Instant::now();
-            Ok((job(), began.elapsed()))
-        };
+        // The thread is new, and may wait long for a core.
+        let timed = move || Ok((job(), thread_cpu_time()));
         let (parts, took) = match in_background("digest", timed).await {
             Ok(done) => done,
             Err(error) => {
