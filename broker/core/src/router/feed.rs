@@ -34,7 +34,7 @@ impl Router {
             return;
         };
         let leased = self.cluster().lease().held();
-        let (rules, now) = (self.acl().rules(), now_ms());
+        let rules = self.acl().rules();
         let mut output = session.output().lock();
         // Report before writing: a client that reads an answer may reconnect at once, and its Open must come second.
         stored.settle(output.take_settled());
@@ -48,9 +48,10 @@ impl Router {
             let mut put = |copy| self.put(stored, session, copy, rules.as_deref(), &mut output);
             // A disk error stops the node, so just stop reading.
             is_readable = page.iter().try_for_each(&mut put).is_ok();
-            output.flush(now, leased);
+            // With a time from before `put`, a message would have more time left than its publisher gave it.
+            output.flush(now_ms(), leased);
         }
-        output.flush(now, leased);
+        output.flush(now_ms(), leased);
         stored.review_jobs(&output);
         let (settled, blocked) = (output.take_settled(), blocked_at(stored, &output));
         drop(output);
