@@ -56,7 +56,7 @@ impl Members<'_> {
         }
         // Leave the joint configuration first. Until then, the loss of one more node could cost the quorum.
         if let Some(joint) = self.joint {
-            return self.vote(joint.way_out(is_up));
+            return self.vote(joint.way_out(&is_up), &is_up);
         }
         let is_member = |id: &NodeId| self.voters.contains(id) || self.learners.contains(id);
         let mut wanted = goal.voters.union(&goal.learners);
@@ -67,7 +67,7 @@ impl Members<'_> {
             let mut new = goal.voters.difference(self.voters);
             // A node that is down still looks caught up for a while, and the group would wait for its vote.
             return match new.all(|id| self.ready.contains(id) && is_up(id)) {
-                true => self.vote(&goal.voters),
+                true => self.vote(&goal.voters, &is_up),
                 false => Next::Wait,
             };
         }
@@ -78,7 +78,7 @@ impl Members<'_> {
         }
     }
 
-    fn vote(&self, voters: &BTreeSet<NodeId>) -> Next {
+    fn vote(&self, voters: &BTreeSet<NodeId>, is_up: impl Fn(&NodeId) -> bool) -> Next {
         if voters.contains(&self.me) {
             return Next::Vote(voters.clone());
         }
@@ -86,8 +86,10 @@ impl Members<'_> {
         if voters.is_disjoint(self.voters) {
             return Next::Vote(voters | self.voters);
         }
-        let mut heirs = voters.intersection(self.voters);
-        Next::HandOver(heirs.find(|id| self.ready.contains(id)).copied())
+        // In a quiet group, a voter that is down looks caught up for ever.
+        let heirs = voters.intersection(self.voters);
+        let ready = heirs.filter(|id| self.ready.contains(id));
+        Next::HandOver(ready.min_by_key(|id| !is_up(id)).copied())
     }
 }
 
@@ -216,5 +218,11 @@ mod tests {
         let group = Group::between(&[1, 2, 3], &[2, 3, 4]);
         let next = group.next(&goal(&[2, 3, 4]), &[1, 2, 3, 4]);
         assert_eq!(next, Next::HandOver(Some(NodeId(2))));
+    }
+
+    #[test]
+    fn a_voter_that_is_down_is_not_the_successor() {
+        let next = Group::new(&[1, 2, 3], &[4]).next(&goal(&[2, 3, 4]), &[1, 3, 4]);
+        assert_eq!(next, Next::HandOver(Some(NodeId(3))));
     }
 }
