@@ -72,7 +72,8 @@ fn bind(address: SocketAddr, family: Family) -> io::Result<Socket> {
     if address.is_ipv6() && family == Family::V6Only {
         socket.set_only_v6(true)?;
     }
-    socket.set_reuse_address(true)?;
+    // A port that the kernel selects has no old connections. Without the option, its bind is exclusive at once.
+    socket.set_reuse_address(address.port() != 0)?;
     socket.set_nonblocking(true)?;
     flotte_transport::limit_unsent(&socket, Some(crate::admission::UNSENT_BYTES));
     socket.bind(&address.into())?;
@@ -116,6 +117,17 @@ mod tests {
         port.open(8).unwrap();
         TcpStream::connect(address).unwrap();
         assert!(is_busy(ReservedPort::take(address, Family::DualStack)));
+    }
+
+    #[test]
+    fn a_port_that_the_kernel_selects_is_reserved_too() {
+        let any = SocketAddr::from(([127, 0, 0, 1], 0));
+        let mut port = ReservedPort::take(any, Family::DualStack).unwrap();
+        let address = port.address();
+        let other = TcpListener::bind(address).unwrap_err();
+        assert_eq!(other.kind(), io::ErrorKind::AddrInUse);
+        port.open(8).unwrap();
+        TcpStream::connect(address).unwrap();
     }
 
     #[test]
