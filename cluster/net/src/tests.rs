@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt as _, copy_bidirectional};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{pause, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
@@ -107,6 +107,14 @@ impl Handler for Echo {
     }
 }
 
+/// With these settings, a stall of the machine ends no connection.
+fn steady_config() -> NetConfig {
+    NetConfig {
+        keep_alive_timeout: LIMIT,
+        ..NetConfig::default()
+    }
+}
+
 struct TestNode {
     id: NodeId,
     network: Network,
@@ -117,11 +125,7 @@ struct TestNode {
 
 impl TestNode {
     async fn start(id: u64, cluster_id: u64, incarnation: u64) -> Self {
-        let config = NetConfig {
-            keep_alive_timeout: LIMIT,
-            ..NetConfig::default()
-        };
-        Self::start_with(id, cluster_id, incarnation, config).await
+        Self::start_with(id, cluster_id, incarnation, steady_config()).await
     }
 
     async fn start_with(id: u64, cluster_id: u64, incarnation: u64, config: NetConfig) -> Self {
@@ -334,10 +338,13 @@ async fn no_answer_ends_in_a_timeout() {
 
 #[tokio::test]
 async fn a_stopped_peer_fails_calls_at_once_and_comes_back() {
-    let (a, b) = (
-        TestNode::start(1, 7, 1).await,
-        TestNode::start(2, 7, 1).await,
-    );
+    // This socket never listens. It keeps other tests from getting the port while the peer is stopped.
+    let reservation = TcpSocket::new_v4().unwrap();
+    reservation.set_reuseaddr(true).unwrap();
+    reservation.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    let address = reservation.local_addr().unwrap();
+    let a = TestNode::start(1, 7, 1).await;
+    let b = TestNode::start_at(address, 2, 7, 1, steady_config()).await;
     a.knows(&b);
     connected(&a, &b).await;
     let hang = Body::ReadIndexRequest(ReadIndexRequest::default());
@@ -346,7 +353,6 @@ async fn a_stopped_peer_fails_calls_at_once_and_comes_back() {
         .send(b.id, hang, LIMIT, Priority::Now)
         .await
         .unwrap();
-    let address = b.address;
     b.stop().await;
     assert_eq!(in_flight.wait().await, Err(CallError::Unreachable));
     until("down", || !a.network.connected(NodeId(2))).await;

@@ -112,6 +112,16 @@ fn busy_port_is_refused() {
 }
 
 #[test]
+fn port_0_selects_a_free_port_and_the_ready_line_names_it() {
+    let any = ([127, 0, 0, 1], 0).into();
+    let launch = Launch::new("any").bind("mqtt", any).bind("admin", any);
+    let node = launch.bind("cluster", any).start();
+    for address in [node.mqtt(), node.admin(), node.cluster()] {
+        std::net::TcpStream::connect(address).expect("the node listens there");
+    }
+}
+
+#[test]
 fn a_node_reserves_its_port_while_it_waits_for_peers() {
     let (mqtt, admin) = (free_address(), free_address());
     let first = Launch::new("first")

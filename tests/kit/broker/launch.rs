@@ -13,6 +13,7 @@ use super::{Broker, binary, fresh_dir};
 use crate::budget::Seats;
 use crate::cluster::{NODE_DOWN_AFTER, STEADY_DOWN_AFTER};
 use crate::log::Log;
+use crate::ports::free_address;
 use crate::run::test_name;
 use crate::{reaper, retries};
 
@@ -30,7 +31,7 @@ pub struct Launch {
     pub(super) env: BTreeMap<String, String>,
     data_dir: Option<PathBuf>,
     namespace: Option<String>,
-    /// Addresses by listener name: mqtt, cluster, admin. Port 0 is replaced by the real port after the first start.
+    /// Addresses by listener name. Port 0 is replaced by the real port after the first start.
     pub(super) binds: BTreeMap<String, SocketAddr>,
     /// The nodes of a cluster take their seats together.
     seats: Option<Arc<Seats>>,
@@ -40,7 +41,6 @@ pub struct Launch {
 impl Launch {
     /// A single node on free loopback ports.
     pub fn new(name: &str) -> Self {
-        let any = SocketAddr::from(([127, 0, 0, 1], 0));
         Self {
             name: name.to_owned(),
             program: None,
@@ -48,9 +48,7 @@ impl Launch {
             env: BTreeMap::new(),
             data_dir: None,
             namespace: None,
-            binds: ["mqtt", "cluster", "admin"]
-                .map(|listener| (listener.to_owned(), any))
-                .into(),
+            binds: BTreeMap::new(),
             seats: None,
             compares: false,
             shell: String::new(),
@@ -96,12 +94,13 @@ impl Launch {
         self
     }
 
+    /// Sets the address of a listener. Do not use port 0 for a node that restarts: another test may get the port in between.
     pub fn bind(mut self, listener: &str, address: SocketAddr) -> Self {
         self.binds.insert(listener.to_owned(), address);
         self
     }
 
-    /// The address that a listener is given: mqtt, cluster or admin.
+    /// The address that [`Launch::bind`] has given to a listener.
     pub fn address(&self, listener: &str) -> SocketAddr {
         self.binds[listener]
     }
@@ -142,6 +141,10 @@ impl Launch {
             };
             self = self.down_after(time);
         }
+        for listener in ["mqtt", "cluster", "admin"] {
+            let address = self.binds.entry(listener.to_owned());
+            address.or_insert_with(free_address);
+        }
         let data_dir = self
             .data_dir
             .get_or_insert_with(|| fresh_dir(&self.name))
@@ -169,7 +172,7 @@ impl Launch {
     /// Whether the node has no peers: it joins no cluster, and its cluster port is not known in advance.
     fn is_alone(&self) -> bool {
         let knows_others = self.args.iter().any(|arg| arg == "--join");
-        self.binds["cluster"].port() == 0 && !knows_others
+        !self.binds.contains_key("cluster") && !knows_others
     }
 
     /// Starts a node that is expected to end by itself, and returns its exit code and log.

@@ -133,12 +133,9 @@ impl Broker {
                 .child
                 .as_mut()
                 .and_then(|child| child.try_wait().ok().flatten());
-            assert!(
-                ended.is_none(),
-                "{} ended with {ended:?} before it was ready\n{}",
-                self.name(),
-                self.log()
-            );
+            if let Some(status) = ended {
+                self.fail_start(status);
+            }
             assert!(
                 begin.elapsed() < limit,
                 "{} is not ready\n{}",
@@ -146,6 +143,15 @@ impl Broker {
                 self.log()
             );
         }
+    }
+
+    /// Panics with the node's last error in the first line, because the summary of a run shows only that line.
+    fn fail_start(&self, status: ExitStatus) -> ! {
+        self.log.wait_complete(STOP_LIMIT);
+        let (name, log) = (self.name(), self.log());
+        let error = log.lines().rfind(|line| line.contains("ERROR"));
+        let error = error.unwrap_or("no error in its log");
+        panic!("{name} ended before it was ready ({status}): {error}\n{log}");
     }
 
     pub(crate) fn note_start(&self) {

@@ -52,6 +52,16 @@ fn run_to_end_returns_the_exit_code() {
     assert_eq!(code, Some(1), "{log}");
 }
 
+#[test]
+#[should_panic(
+    expected = "gone ended before it was ready (exit status: 71): ERROR cannot listen\n"
+)]
+fn a_failed_start_names_its_error() {
+    let script = "echo ERROR cannot listen; echo INFO leaving; exit 71";
+    let stub = Launch::new("gone").program(Path::new("stand-in"));
+    stub.after_shell(script).start();
+}
+
 /// Starts a stub that reacts to SIGHUP with this command, and waits until it has.
 fn after_hangup(command: &str) -> Broker {
     let node = stand_in(command).start();

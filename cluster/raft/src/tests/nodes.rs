@@ -25,6 +25,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 use tokio_util::sync::CancellationToken;
 
 use crate::{Group, GroupConfig, Host, NodeInfo, SnapshotStore, SubmitError};
@@ -297,6 +298,8 @@ pub struct Cluster {
     pub config: GroupConfig,
     dirs: BTreeMap<u64, TempDir>,
     addresses: BTreeMap<u64, SocketAddr>,
+    /// Sockets that are bound to these addresses and never listen. So no other test gets the port of a stopped node.
+    reservations: Vec<TcpSocket>,
 }
 
 /// Short timeouts for tests that need elections. The leader may change at any time.
@@ -326,6 +329,7 @@ impl Cluster {
             config,
             dirs: BTreeMap::new(),
             addresses: BTreeMap::new(),
+            reservations: Vec::new(),
         };
         for id in 1..=count {
             cluster.add(id).await;
@@ -360,14 +364,18 @@ impl Cluster {
     /// A new node, known to all others.
     pub async fn add(&mut self, id: u64) {
         self.dirs.insert(id, tempfile::tempdir().unwrap());
+        let reservation = TcpSocket::new_v4().unwrap();
+        reservation.set_reuseaddr(true).unwrap();
+        reservation.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        self.addresses.insert(id, reservation.local_addr().unwrap());
+        self.reservations.push(reservation);
         self.run(id).await;
     }
 
-    /// Starts a node with its directory and its previous address.
+    /// Starts a node with its directory and its address.
     pub async fn run(&mut self, id: u64) {
-        let port = self.addresses.get(&id).map_or(0, SocketAddr::port);
+        let port = self.addresses[&id].port();
         let node = Node::start(id, self.dirs[&id].path(), self.config.clone(), port).await;
-        self.addresses.insert(id, node.address);
         self.nodes.insert(id, node);
         for node in self.nodes.values() {
             for (id, address) in &self.addresses {
