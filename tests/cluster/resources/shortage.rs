@@ -1,5 +1,6 @@
 //! A derived limit drops messages only in a real shortage, the largest user pays for it, and a change of the cluster deletes nothing.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -325,13 +326,15 @@ fn a_worker_that_reads_ahead_holds_at_most_an_eighth_of_the_mark() {
     });
 }
 
-/// The bytes that wait in each socket of a local port.
-fn unsent_bytes(port: u16) -> Vec<u64> {
+/// The bytes that wait in each socket of a local port, by the peer's address. The kernel repeats lines if its table grows while
+/// it is read.
+fn unsent_bytes(port: u16) -> BTreeMap<String, u64> {
     let table = std::fs::read_to_string("/proc/net/tcp").expect("this is Linux");
     let unsent = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let bytes = u64::from_str_radix(fields.get(4)?.split_once(':')?.0, 16).ok();
-        bytes.filter(|_| fields[1].ends_with(&format!(":{port:04X}")))
+        let bytes = u64::from_str_radix(fields.get(4)?.split_once(':')?.0, 16).ok()?;
+        let is_of_port = fields[1].ends_with(&format!(":{port:04X}"));
+        is_of_port.then(|| (fields[2].to_owned(), bytes))
     };
     table.lines().filter_map(unsent).collect()
 }
@@ -350,7 +353,7 @@ fn only_a_few_clients_that_do_not_read_get_a_large_socket_buffer() {
         publish_large(&mut publisher(address).await, "t", 256, 32).await;
         let large = || {
             unsent_bytes(address.port())
-                .iter()
+                .values()
                 .filter(|bytes| **bytes > 512 << 10)
                 .count()
         };
