@@ -11,6 +11,11 @@ ACROSS = {
     "across0": ("across nodes, QoS 0, 20k/s", "pairs -q 0 --rate 20000", 2.2, 1.8),
     "across1": ("across nodes, QoS 1, 10k/s", "pairs -q 1 --rate 10000", 2.5, 2.0),
 }
+# The same loads, in a burst each millisecond.
+BURSTS = {
+    "across0-bursts": ("across nodes, QoS 0, 20k/s in bursts", "pairs -q 0 --rate 20000 --burst 20", 2.8, 2.0),
+    "across1-bursts": ("across nodes, QoS 1, 10k/s in bursts", "pairs -q 1 --rate 10000 --burst 10", 2.9, 2.0),
+}
 IDLE_S = 20
 
 
@@ -40,13 +45,22 @@ def across_latency(bench):
     return [Figure("across nodes, added median at 5k/s", "ms", own - other, 0.5, own=own, other=other)]
 
 
+def idle_percent(members):
+    """Of one core, at the busiest node."""
+    time.sleep(3 * SETTLE_S)
+    before, began = [member.cpu_s() for member in members], time.monotonic()
+    time.sleep(IDLE_S)
+    return 100 * max(member.cpu_s() - cpu for member, cpu in zip(members, before)) / (time.monotonic() - began)
+
+
 def idle(bench):
     with three(bench.broker) as members:
-        time.sleep(3 * SETTLE_S)
-        before, began = [member.cpu_s() for member in members], time.monotonic()
-        time.sleep(IDLE_S)
-        busiest = max(member.cpu_s() - cpu for member, cpu in zip(members, before))
-        return [Figure("idle cluster of three, busiest node", "% of a core", 100 * busiest / (time.monotonic() - began), 3.0)]
+        return [Figure("idle cluster of three, busiest node", "% of a core", idle_percent(members), 2.3, goal=1)]
+
+
+def idle_alone(bench):
+    with fresh(bench.broker) as node:
+        return [Figure("idle single node", "% of a core", idle_percent([node]), 0.7, goal=0.2)]
 
 
 def subscribe(bench):
@@ -69,10 +83,12 @@ def reconnect(bench):
 
 
 MEASUREMENTS = {
-    **{name: partial(across, title=title, options=options, most=most, goal=goal) for name, (title, options, most, goal) in ACROSS.items()},
+    **{name: partial(across, title=title, options=options, most=most, goal=goal)
+       for name, (title, options, most, goal) in (ACROSS | BURSTS).items()},
     "across-tls": across_tls,
     "across-latency": across_latency,
     "cluster-idle": idle,
+    "single-idle": idle_alone,
     "subscribe": subscribe,
     "reconnect": reconnect,
 }

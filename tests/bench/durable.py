@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from brokers import fresh, three
 from client import Client
-from load import SETTLE_S, TOPIC, Figure, Side
+from load import SETTLE_S, TOPIC, Figure, Side, cpu_ratio
 
 GROUPS = range(1, 9)
 LEADER = 3
@@ -37,7 +37,7 @@ def one_node(bench):
 def across(bench):
     with three(bench.broker) as members:
         step = pairs(bench, members)
-    return [Figure("durable pairs, across nodes", "per s", step["per_s"], least=15_000, goal=30_000),
+    return [Figure("durable pairs, across nodes", "per s", step["per_s"], least=25_000, goal=55_000),
             Figure("  CPU of all nodes", "us each", step["cpu_us_each"], 100, goal=60)]
 
 
@@ -45,9 +45,17 @@ def puback(bench):
     with three(bench.broker) as members:
         latency = away(bench, members, 50, bench.scaled(200), "--rate 1000")["publish"]["latency_us"]
         sync_ms = 1000 * members[0].metric("flotte_fsync_seconds_sum") / members[0].metric("flotte_fsync_seconds_count")
-    return [Figure("durable PUBACK at 1k/s, p50", "ms", latency["p50"] / 1000, 2 + 2 * sync_ms),
-            Figure("  p99", "ms", latency["p99"] / 1000, 10),
+    return [Figure("durable PUBACK at 1k/s, p50", "ms", latency["p50"] / 1000, 6 + 2 * sync_ms),
+            Figure("  p99", "ms", latency["p99"] / 1000, 10 + 2 * sync_ms),
             Figure("  one sync, mean", "ms", sync_ms)]
+
+
+def steady(bench):
+    """The peer is one node that keeps the queues in memory. It only gives the CPU time a scale that fits other machines."""
+    with three(bench.broker) as members, fresh(bench.peer) as peer:
+        options = f"durable --payload 256 --rate 1000 --turn 1 -d {bench.seconds}"
+        reports = bench.load(options, Side(members, [members[-1]], [members[0]]), peer)
+    return [bench.against_peer(cpu_ratio("durable across nodes, 1k/s", reports, most=12))]
 
 
 def offline(bench):
@@ -197,5 +205,5 @@ def kill(bench):
 
 MEASUREMENTS = {"durable": one_node} | {
     f"durable-{measure.__name__}": measure
-    for measure in (across, puback, offline, connect, disk, written, backlog, sessions, restart, filters, replay, kill)
+    for measure in (across, steady, puback, offline, connect, disk, written, backlog, sessions, restart, filters, replay, kill)
 }

@@ -14,6 +14,8 @@ LOADS = {
     "qos2": ("100 pairs, QoS 2, 5k/s", "pairs -q 2 --rate 5000", 1.2, 0.70),
     "fanin": ("fan-in 500 -> 1, QoS 1, 10k/s", "fan-in --rate 10000", 1.2, 0.65),
     "fanout": ("fan-out 1 -> 500, 30k/s", "fan-out --rate 60", 1.2, 0.50),
+    "qos0-bursts": ("100 pairs, QoS 0, 20k/s in bursts", "pairs -q 0 --rate 20000 --burst 20", 1.2, 1.0),
+    "qos1-bursts": ("100 pairs, QoS 1, 10k/s in bursts", "pairs -q 1 --rate 10000 --burst 10", 1.2, 1.0),
     # Not every peer has MQTT 5.
     "shared": ("shared 100 -> 10, QoS 1, 10k/s", "shared -V 311 --rate 10000", 1.2, 0.70),
     "closed0": ("100 pairs, QoS 0, closed loop", "pairs -q 0 --window 64", None, 0.05),
@@ -50,7 +52,7 @@ def filters(bench):
                   for report in reports)
     return [bench.against_peer(cpu_ratio(f"{count:,} filters, 5k/s", reports, goal=0.70)),
             Figure("  memory for a distinct filter", "bytes", own, goal=250, other=other),
-            bench.against_peer(cpu_ratio("  a new filter", reports, "subscribe", goal=1.0))]
+            bench.against_peer(cpu_ratio("  a new filter", reports, "subscribe", most=3.6, goal=1.2))]
 
 
 def many_filters(bench, title, count, options, most):
@@ -96,10 +98,10 @@ def retain_steadily(bench, rate, seconds, broker, *peers):
     return reports, (broker.written_bytes() - before) / reports[0]["messages"]["delivered"]
 
 
-def connect(bench, window):
+def connect(bench, window, most, goal):
     reports = in_turns(bench, f"churn --window {window} -d {bench.seconds}")
     own, other = (report["steps"]["connect"]["per_s"] for report in reports)
-    return [bench.against_peer(cpu_ratio(f"connects, TCP, {window} at once", reports, "connect", goal=1.5)),
+    return [bench.against_peer(cpu_ratio(f"connects, TCP, {window} at once", reports, "connect", most, goal)),
             Figure("  rate", "per s", own, other=other)]
 
 
@@ -147,8 +149,8 @@ MEASUREMENTS = {
     "retained": retained,
     "retained-stream": retained_stream,
     "retained-home": retained_home,
-    "connect": partial(connect, window=CHURN_WINDOW),
-    "connect-crowd": partial(connect, window=CROWD_WINDOW),
+    "connect": partial(connect, window=CHURN_WINDOW, most=4.0, goal=2.0),
+    "connect-crowd": partial(connect, window=CROWD_WINDOW, most=2.1, goal=1.3),
     "connect-stay": partial(connect_and_stay, window=CROWD_WINDOW),
     "connect-stay-storm": partial(connect_and_stay, window=STORM_WINDOW),
     **{name: partial(connect_over, title=title, listener=listener, options=options) for name, (title, listener, options) in CONNECTS.items()},

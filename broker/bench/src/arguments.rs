@@ -78,6 +78,9 @@ pub struct Arguments {
     /// Open loop: messages, connects or subscribes in a second, of all clients together.
     #[arg(long, value_name = "COUNT", value_parser = rate, help_heading = PACE)]
     pub(crate) rate: Option<f64>,
+    /// With --rate: this many are due at the same moment. Otherwise they are evenly spaced.
+    #[arg(long, value_name = "COUNT", value_parser = count(), requires = "rate", help_heading = PACE)]
+    pub(crate) burst: Option<u32>,
     /// Closed loop: messages under way for each publisher, or connects or subscribes under way in all.
     #[arg(long, value_name = "COUNT", value_parser = count(), conflicts_with = "rate", help_heading = PACE)]
     pub(crate) window: Option<u32>,

@@ -69,7 +69,7 @@ fn in_turns(load: &Load, engines: &mut [Engine<'_>]) -> Result<(), Error> {
         _ => &[Step::of(Publish), Step::of(Deliver)],
     };
     let mut turns: Vec<_> = (engines.iter_mut())
-        .map(|engine| (engine, Schedule::new(load.pace)))
+        .map(|engine| (engine, Schedule::new(load.pace).in_bursts(load.burst)))
         .collect();
     for (what, steps, mut left) in [
         ("warming up", &[][..], load.warmup),
@@ -143,7 +143,7 @@ fn idle(engine: &mut Engine<'_>) -> Result<(), Error> {
     engine.measure(&[Step::of(Publish), Step::of(Deliver)], |engine| {
         let extent = Extent::Count(plan.streams.into());
         engine.send(
-            &mut Schedule::new(load.pace),
+            &mut Schedule::new(load.pace).in_bursts(load.burst),
             extent,
             |pool, number, due| {
                 let has_room = load.pace.allows(pool.context.tally.missing());
@@ -221,7 +221,8 @@ fn open(
     pace: Pace,
 ) -> Result<(), Error> {
     let extent = Extent::Count(clients.len() as u64);
-    engine.request(&mut Schedule::new(pace), extent, |pool, number, due| {
+    let mut schedule = Schedule::new(pace).in_bursts(engine.load.burst);
+    engine.request(&mut schedule, extent, |pool, number, due| {
         pool.open(clients[number as usize], purpose, due)
     })
 }
@@ -256,7 +257,7 @@ fn store(engine: &mut Engine<'_>) -> Result<(), Error> {
     engine.measure(&[Step::of(Publish)], |engine| {
         let extent = Extent::Count(load.messages);
         engine.drive(
-            &mut Schedule::new(load.pace),
+            &mut Schedule::new(load.pace).in_bursts(load.burst),
             extent,
             |pool, number, due| {
                 let stream = plan.stream_of(number);

@@ -54,6 +54,8 @@ pub struct Load {
     pub payload_bytes: u32,
     pub messages: u64,
     pub pace: Pace,
+    /// How many operations of a rate are due together.
+    pub burst: u32,
     pub handshakes: u32,
     pub storm: bool,
     pub warmup: Duration,
@@ -114,6 +116,7 @@ impl Load {
             payload_bytes: preset.payload.unwrap_or(PAYLOAD_BYTES_MIN),
             messages: preset.messages.unwrap_or(0).into(),
             pace: (arguments.rate.map(Pace::Rate).or(window)).unwrap_or(preset.pace),
+            burst: arguments.burst.unwrap_or(1),
             handshakes: arguments.handshakes,
             storm: arguments.storm,
             warmup: arguments.warmup,

@@ -27,6 +27,7 @@ impl Pace {
 pub struct Schedule {
     pub pace: Pace,
     pub next: u64,
+    burst: u64,
     /// The length of all earlier turns.
     elapsed: Duration,
 }
@@ -36,8 +37,15 @@ impl Schedule {
         Self {
             pace,
             next: 0,
+            burst: 1,
             elapsed: Duration::ZERO,
         }
+    }
+
+    /// At a rate, this many operations are due together.
+    pub fn in_bursts(mut self, count: u32) -> Self {
+        self.burst = count.into();
+        self
     }
 
     /// How long after the start of this turn the next operation is due. `None` in a closed loop.
@@ -45,7 +53,8 @@ impl Schedule {
         let Pace::Rate(rate) = self.pace else {
             return None;
         };
-        let offset = Duration::from_nanos((self.next as f64 * 1e9 / rate) as u64);
+        let first = self.next - self.next % self.burst;
+        let offset = Duration::from_nanos((first as f64 * 1e9 / rate) as u64);
         Some(offset.saturating_sub(self.elapsed))
     }
 
@@ -57,6 +66,7 @@ impl Schedule {
             return 0;
         };
         let due = (self.elapsed.as_secs_f64() * rate).ceil() as u64;
+        let due = due.next_multiple_of(self.burst);
         let skipped = u64::from(is_behind) * due.saturating_sub(self.next);
         self.next += skipped;
         skipped
@@ -72,6 +82,18 @@ mod tests {
         let mut schedule = Schedule::new(Pace::Rate(30_000.0));
         schedule.next = 54_000_000;
         assert_eq!(schedule.due(), Some(Duration::from_secs(1_800)));
+    }
+
+    #[test]
+    fn bursts_keep_the_rate() {
+        let mut schedule = Schedule::new(Pace::Rate(3_000.0)).in_bursts(3);
+        let due = [0, 2, 3, 5, 6].map(|next| {
+            schedule.next = next;
+            schedule.due().map(|due| due.as_micros())
+        });
+        assert_eq!(due, [0, 0, 1_000, 1_000, 2_000].map(Some));
+        assert_eq!(schedule.end_turn(Duration::from_micros(2_500)), 3);
+        assert_eq!(schedule.due(), Some(Duration::from_micros(500)));
     }
 
     #[test]

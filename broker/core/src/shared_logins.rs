@@ -35,7 +35,7 @@ pub async fn learn(shared: Arc<Shared>) {
             });
         cursors.extend(join_all(asked).await);
         round = round.wrapping_add(1);
-        tokio::time::sleep(ASK_EVERY).await;
+        flotte_cluster::tick::pause(ASK_EVERY).await;
     }
 }
 

@@ -20,6 +20,7 @@ impl Socket {
     /// Sends `packet` and then the layers' closing messages, without blocking. A client with a full socket misses them.
     pub fn close(&self, packet: &[u8]) {
         match self.layered() {
+            None if packet.is_empty() => {}
             None => {
                 let _ = self.stream.try_write(packet);
             }

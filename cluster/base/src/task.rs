@@ -1,6 +1,7 @@
 //! Starts tasks. Each future is boxed first, because tokio's task code is compiled again for each type of future.
 
 use std::io;
+use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
 use rustix::process::setpriority_process;
@@ -14,6 +15,23 @@ use tokio_util::sync::CancellationToken;
 const BACKGROUND_NICE: i32 = 10;
 /// A visit of this many sessions takes some milliseconds.
 pub const MANY_ITEMS: usize = 10_000;
+
+/// How often a task lets all other ready tasks run before it sends or writes what it has collected. By then, all groups that the
+/// same tick, window or frame has woken have added their part, so no timer is needed.
+pub const TURNS: u8 = 4;
+
+/// Lets the ready tasks of this thread run, [`TURNS`] times. Unlike tokio's `yield_now`, this needs no system call.
+pub async fn let_others_run() {
+    let mut turns = 0..TURNS;
+    let turn = |cx: &mut Context<'_>| {
+        if turns.next().is_none() {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    };
+    std::future::poll_fn(turn).await;
+}
 
 /// Runs `task` on the current runtime.
 pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {

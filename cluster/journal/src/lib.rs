@@ -41,6 +41,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+pub use self::queue::Wake;
 use bytes::Bytes;
 use disk::{Disk, RealDisk};
 pub use error::JournalError;
@@ -237,9 +238,9 @@ impl Journal {
         records: Vec<Record>,
         durability: Durability,
         done: Done,
-    ) {
+    ) -> Option<Wake> {
         self.request_when_ready(group, Op::append(records, durability), done)
-            .await;
+            .await
     }
 
     /// As [`Self::append`]; waits for capacity and until the entries are durable.
@@ -295,7 +296,7 @@ impl Journal {
         rx.await.unwrap_or(Err(JournalError::Closed))
     }
 
-    async fn request_when_ready(&self, group: GroupId, op: Op, done: Done) {
+    async fn request_when_ready(&self, group: GroupId, op: Op, done: Done) -> Option<Wake> {
         let shared = &self.inner.shared;
         let mut request = Request { group, op, done };
         loop {
@@ -304,9 +305,12 @@ impl Journal {
             // Register before the attempt, so that a notification in between is not missed.
             capacity.as_mut().enable();
             match shared.admit(request) {
-                Ok(()) => return,
+                Ok(wake) => return wake,
                 Err((again, JournalError::Busy { .. })) => request = again,
-                Err((refused, error)) => return (refused.done)(Err(error)),
+                Err((refused, error)) => {
+                    (refused.done)(Err(error));
+                    return None;
+                }
             }
             capacity.await;
         }

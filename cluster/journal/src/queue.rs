@@ -89,6 +89,15 @@ pub(super) struct Shared {
     config: JournalConfig,
 }
 
+/// Wakes the writer when it is dropped. Requests that come before that share a sync.
+pub struct Wake(Arc<Shared>);
+
+impl Drop for Wake {
+    fn drop(&mut self) {
+        self.0.work.notify_one();
+    }
+}
+
 struct State {
     index: Index,
     /// Admitted and not yet taken by the writer; bounded by `queue_max` and `queue_bytes_max`.
@@ -172,8 +181,12 @@ impl Shared {
 
     // For callers.
 
-    /// Applies a request to the index and queues it. A rejected request is returned with the error.
-    pub(super) fn admit(&self, mut request: Request) -> Result<(), (Request, JournalError)> {
+    /// Applies a request to the index and queues it. The first in the queue gets the duty to wake the writer. A rejected
+    /// request is returned with the error.
+    pub(super) fn admit(
+        self: &Arc<Self>,
+        mut request: Request,
+    ) -> Result<Option<Wake>, (Request, JournalError)> {
         let bytes = request.op.bytes();
         if let Err(error) = request.op.check(self.config.segment_bytes) {
             return Err((request, error));
@@ -188,12 +201,7 @@ impl Shared {
         }
         state.queue.push_back(request);
         state.queue_bytes += bytes;
-        let first = state.queue.len() == 1;
-        drop(state);
-        if first {
-            self.work.notify_one();
-        }
-        Ok(())
+        Ok((state.queue.len() == 1).then(|| Wake(Arc::clone(self))))
     }
 
     fn admissible(&self, state: &State, bytes: usize) -> Result<(), JournalError> {

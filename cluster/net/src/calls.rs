@@ -95,7 +95,7 @@ impl Session {
         let envelope = Envelope {
             call,
             body: Some(body),
-            may_wait: priority == Priority::MayWait,
+            may_wait: priority != Priority::Now,
         };
         match self.outbox.push(envelope).await {
             Ok(()) => Ok(answer),

@@ -128,7 +128,7 @@ pub enum Priority {
     Now,
     /// The request and its response may wait briefly to share a frame with other messages.
     MayWait,
-    /// The request carries payloads. Bulk bytes in flight to a peer are limited, so other requests wait little on a slow link.
+    /// Like `MayWait`, for payloads. Bulk bytes in flight to a peer are limited, so other requests wait little on a slow link.
     Bulk,
 }
 

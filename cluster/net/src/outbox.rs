@@ -2,13 +2,14 @@
 //! the stream of frames made from it.
 //!
 //! A frame takes all queued envelopes, up to a size limit, and is sent at once. Only envelopes marked `may_wait` are held back
-//! briefly. So the heartbeats of all groups on one tick share a frame, and so do their responses.
+//! briefly. So the heartbeats or entries of all groups share a frame, and so do their responses.
 
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use flotte_cluster_base::task::TURNS;
 use flotte_proto::{ControlFrame, Envelope};
 use futures::Stream;
 use metrics::{Counter, counter};
@@ -36,10 +37,6 @@ pub enum PushError {
     #[error("a message of {size} bytes is over the limit of {max}")]
     TooLarge { size: usize, max: usize },
 }
-
-/// How many times the stream yields to other ready tasks before it sends held envelopes. By then, all groups woken by the same
-/// tick or frame have queued their messages, so no timer is needed.
-const TURNS: u8 = 4;
 
 /// The sending end of the queue. Clones share one queue.
 #[derive(Clone, Debug)]

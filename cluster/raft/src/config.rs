@@ -8,7 +8,7 @@ use openraft::SnapshotPolicy;
 const INSTALL_SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
 /// Delays between retries to an unreachable member. They are needed because the transport fails such calls at once.
 const BACKOFF: &str = "50ms 100ms 200ms ...400ms";
-/// The library's heartbeat interval is ours times this factor. The library does not schedule heartbeats here. But it checks its
+/// The library's heartbeat interval is ours times this factor, if that is below the election timeout. The library does not schedule heartbeats here. But it checks its
 /// deadlines a few times in each interval, and uses the interval as the timeout for a heartbeat response.
 const TIMER_STRETCH: u64 = 2;
 /// Limit for the entries in one append request. The size of one log read limits its bytes.
@@ -56,7 +56,7 @@ impl GroupConfig {
     /// replaced within 1.3 s.
     pub fn sessions() -> Self {
         Self {
-            heartbeat_ms: 200,
+            heartbeat_ms: 250,
             election_min_ms: 410,
             election_max_ms: 600,
             ..Self::meta()
@@ -67,7 +67,7 @@ impl GroupConfig {
     pub(super) fn library(&self, group: GroupId) -> openraft::Config {
         openraft::Config {
             cluster_name: format!("group {group}"),
-            heartbeat_interval: TIMER_STRETCH * self.heartbeat_ms,
+            heartbeat_interval: (TIMER_STRETCH * self.heartbeat_ms).min(self.election_min_ms - 1),
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
             enable_pre_vote: Some(true),

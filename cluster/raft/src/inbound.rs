@@ -24,6 +24,7 @@ use tokio::task::coop::unconstrained;
 use super::apply::{Raft, blocking, library_snapshot};
 use super::codec::{self, Malformed};
 use super::host::Host;
+use super::rounds::Rounds;
 use super::snapshot::{GroupSnapshots, Staged};
 use super::snapshot_writers::passes_sync;
 use super::types::{LogId, Types, Vote};
@@ -38,6 +39,8 @@ const SPARE_BYTES: u64 = 4 << 20;
 
 /// The callee's side of a group.
 pub struct Inbound {
+    /// The append requests that this replica has accepted.
+    pub heard: Rounds,
     journal: Journal,
     group: GroupId,
     raft: Raft,
@@ -69,6 +72,7 @@ impl Inbound {
         seen: Option<LogId>,
     ) -> Self {
         Self {
+            heard: Rounds::default(),
             seen,
             journal: host.journal.clone(),
             group,
@@ -123,11 +127,15 @@ impl Inbound {
         }
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+        let began = tokio::time::Instant::now();
         let response = self.raft.append_entries(request).await.map_err(text)?;
         if prev.is_none() && response.is_conflict() {
             return Err("a conflict before the first entry".to_owned());
         }
         let result = response.into_stream_result(prev, last);
+        if result.is_ok() {
+            self.heard.note(began);
+        }
         Ok(Response::Append(codec::appended_out(result)))
     }
 
@@ -154,6 +162,8 @@ impl Inbound {
 
     async fn take_over(&self, request: proto::TransferRequest) -> Result<Response, String> {
         let request = codec::transfer_in(request).map_err(text)?;
+        // The leader gives up its lease. If its successor fails, an election is due soon.
+        self.heard.forget();
         let outcome = self.raft.handle_transfer_leader(request).await;
         let rejected = match outcome.map_err(text)? {
             Ok(()) => String::new(),

@@ -14,8 +14,9 @@ use std::ops::{Bound, Range, RangeBounds};
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::replica::Mark;
+use flotte_cluster_base::task::{let_others_run, spawn};
 use flotte_cluster_journal::{Durability, Journal, JournalError, Record};
-use futures::Stream;
+use futures::{FutureExt, Stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 
@@ -240,9 +241,13 @@ impl RaftLogStorage<Types> for LogStore {
         let done = Box::new(move |result: Result<(), JournalError>| {
             callback.io_completed(result.map_err(broken));
         });
-        self.journal
-            .append_when_ready(self.group, records, durability, done)
-            .await;
+        let appended = self
+            .journal
+            .append_when_ready(self.group, records, durability, done);
+        if let Some(wake) = appended.await {
+            // Other groups may be about to append, too.
+            spawn(let_others_run().map(|()| drop(wake)));
+        }
         Ok(())
     }
 

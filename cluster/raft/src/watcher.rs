@@ -1,6 +1,6 @@
 //! One task for each group watches the consensus library. It publishes the group's status, triggers heartbeats on the node's
-//! tick, triggers snapshots when they are due, and resumes replication to reconnected members. It raises the fatal signal if the
-//! replica cannot continue.
+//! tick, triggers snapshots when they are due, and resumes replication to reconnected members. It runs the library's timer only
+//! while an election may be needed. It raises the fatal signal if the replica cannot continue.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,7 +17,6 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::apply::{Progress, Raft};
@@ -29,7 +28,7 @@ use super::snapshot::GroupSnapshots;
 use super::status;
 use super::types::Types;
 
-/// Each entry changes the library's metrics several times, so changes are checked only once in this interval.
+/// Each entry changes the library's metrics several times, so the next check after a change waits this long.
 const CHECK_EVERY: Duration = Duration::from_millis(10);
 /// A replica counts its log as up to this share larger than it is, so its snapshots come a little early.
 const JITTER_MAX: f64 = 0.2;
@@ -39,6 +38,8 @@ pub struct Watcher {
     pub group: GroupId,
     pub config: GroupConfig,
     pub rounds: Rounds,
+    /// The append requests that this replica has accepted.
+    pub heard: Rounds,
     pub raft: Raft,
     pub purges: Purges,
     /// Set while a removed log has not grown past its previous end. The replica does not stand for election meanwhile.
@@ -61,12 +62,12 @@ impl Watcher {
         let mut connections = self.network.changes();
         let mut connected = HashSet::new();
         let between = Duration::from_millis(self.config.heartbeat_ms);
-        let mut heartbeat = tick::interval(between);
-        let mut trimmed = 0;
+        let (mut heartbeat, mut look) = (tick::interval(between), tick::interval(tick::SLOW));
+        let (mut trimmed, mut is_ticking) = (0, true);
         // Replicas count the same entries. Without jitter, all of them would write their snapshots at once.
         let jitter = rand::random_range(0.0..=JITTER_MAX);
         loop {
-            let (leads, fatal) = {
+            let (changed, leads, fatal) = {
                 let seen = metrics.borrow_and_update();
                 let changed = self
                     .status
@@ -75,29 +76,47 @@ impl Watcher {
                     gauges.show(&self.status.borrow());
                 }
                 let leads = seen.state == ServerState::Leader;
-                (leads, seen.running_state.clone().err())
+                (changed, leads, seen.running_state.clone().err())
             };
             if let Some(fatal) = fatal {
                 self.ended(&fatal);
                 break;
             }
             self.catch_up();
-            self.snapshot_if_due(&gauges, jitter).await;
+            // The library answers each request with new metrics, also one that it ignores.
+            let pauses = self.snapshot_if_due(&gauges, jitter).await || changed;
             self.trim(&mut trimmed).await;
-            let next_check = Instant::now() + CHECK_EVERY;
+            let needs_ticks = !leads && !self.hears_a_leader();
+            if std::mem::replace(&mut is_ticking, needs_ticks) != needs_ticks {
+                self.raft.runtime_config().tick(needs_ticks);
+            }
             let changed = async {
-                tokio::time::sleep_until(next_check).await;
+                if pauses {
+                    tokio::time::sleep(CHECK_EVERY).await;
+                }
                 metrics.changed().await
             };
             tokio::select! {
                 changed = changed => if changed.is_err() { break },
                 Ok(()) = connections.changed() => self.resume(&mut connected).await,
-                _ = heartbeat.tick(), if leads => self.beat(between).await,
+                _ = heartbeat.tick(), if leads && self.has_others() => self.beat(between).await,
+                _ = look.tick(), if !leads && !needs_ticks => {}
             }
         }
         self.status
             .send_modify(|status| status.role = Role::Stopped);
         self.stopped.cancel();
+    }
+
+    /// The library waits for the longest election timeout and then for a random one. So its timer resumes long before that ends.
+    fn hears_a_leader(&self) -> bool {
+        let time = Duration::from_millis(self.config.election_min_ms);
+        self.heard.began_within(time)
+    }
+
+    fn has_others(&self) -> bool {
+        let status = self.status.borrow();
+        status.voters.len() + status.learners.len() > 1
     }
 
     /// Sends a heartbeat, unless a ReadIndex has just done so.
@@ -168,7 +187,8 @@ impl Watcher {
         }
     }
 
-    async fn snapshot_if_due(&self, gauges: &Gauges, jitter: f64) {
+    /// Returns whether it has asked for a snapshot.
+    async fn snapshot_if_due(&self, gauges: &Gauges, jitter: f64) -> bool {
         let (entries, bytes) = self.progress.log_since_snapshot();
         let ahead = |count: u64| count + (count as f64 * jitter) as u64;
         let (entries, bytes) = (ahead(entries), ahead(bytes));
@@ -178,11 +198,12 @@ impl Watcher {
         gauges.snapshot_bytes.set(last_bytes as f64);
         // Without disk space the snapshot would not start, and every change would trigger it again.
         if !enough || bytes < last_bytes || !self.snapshots.has_capacity(last_bytes) {
-            return;
+            return false;
         }
         tracing::debug!(group = %self.group, entries, bytes, "snapshot is due");
         // Does nothing while a snapshot is being written. The caller notices if the group has stopped.
         let _ = self.raft.trigger().snapshot().await;
+        true
     }
 }
 

@@ -8,6 +8,7 @@ use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{Usage, usage_of_open};
 use flotte_cluster_steps::clients::commands;
 use flotte_cluster_steps::clients::open::{KICK_WAIT, LOOK_AFTER, OpenAttempt, Order};
+use flotte_cluster_steps::proposer::Patience;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
@@ -241,8 +242,11 @@ impl Cluster {
                 close.ended_ms = self.node.meta.time().now_ms();
             }
         }
+        // The end of a durable session is stored at once, and a client that is moved waits for the commit.
+        let is_unawaited = close.sent_end.is_none() && close.will_after_s.is_none();
         let close = commands::close(close, self.feature_level());
-        let reply = life.proposers.session(group, close);
+        let patience = is_unawaited.then_some(Patience::Unawaited);
+        let reply = life.proposers.session_with(group, close, patience);
         Box::pin(async move { reply.await.map(|_| ()) })
     }
 

@@ -1,9 +1,11 @@
 //! The tasks that send one node's commands to the leaders of the groups.
 
 mod budget;
+mod gatherer;
 mod service;
 mod set;
 
 pub use self::budget::Budget;
-pub use self::service::{Proposer, Route};
-pub use self::set::{Proposed, Proposers};
+pub use self::gatherer::Gatherer;
+pub use self::service::{Proposed, Proposer, Route};
+pub use self::set::Proposers;

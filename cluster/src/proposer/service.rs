@@ -1,14 +1,13 @@
 //! The task that moves one proposer's batches to the group's leader and its replies back.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::task::spawn_until;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::proposer::{
-    Core, Outcome, Pending, Queue, Refusal, Reply, Ticket, Waiting,
+    Core, Outcome, Patience, Pending, Queue, Refusal, Reply, Ticket, Waiting,
 };
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::{Batch, BatchReply};
@@ -19,9 +18,9 @@ use tokio::sync::oneshot;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::budget::{Budget, Share};
+use super::gatherer::Gatherer;
 
-/// After a lazy batch, the next lazy commands gather for this long. The timer adds up to a millisecond.
-const GATHERING: Duration = Duration::from_millis(2);
+pub type Proposed = BoxFuture<'static, Result<Reply, Refused>>;
 
 /// Sends a batch to the current leader of its group.
 pub trait Route: Send + Sync + 'static {
@@ -35,6 +34,7 @@ pub trait Route: Send + Sync + 'static {
 #[derive(Debug, Clone)]
 pub struct Proposer {
     queue: Arc<Queue>,
+    gatherer: Gatherer,
     /// Stops the task when the last clone is dropped.
     _end: Arc<DropGuard>,
 }
@@ -45,6 +45,7 @@ impl Proposer {
         node: NodeRef,
         stream: BatchStream,
         budget: Budget,
+        gatherer: Gatherer,
         route: Arc<dyn Route>,
         shutdown: CancellationToken,
     ) -> Proposer {
@@ -62,42 +63,47 @@ impl Proposer {
         spawn_until(&ended, service.run());
         Proposer {
             queue,
+            gatherer,
             _end: Arc::new(end.drop_guard()),
         }
     }
 
     /// Proposes a command and resolves to its reply. The command is queued in call order, even if the future is never polled.
-    pub fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<Reply, Refused>> {
-        self.push(command, false)
-    }
-
-    /// Like [`Proposer::propose`], for a [lazy](Waiting::is_lazy) command.
-    pub fn propose_lazily(&self, command: Bytes) -> BoxFuture<'static, Result<Reply, Refused>> {
-        self.push(command, true)
-    }
-
-    /// Sends the lazy commands that wait for others.
-    pub fn hurry(&self) {
-        self.queue.release();
-    }
-
-    fn push(&self, command: Bytes, is_lazy: bool) -> BoxFuture<'static, Result<Reply, Refused>> {
+    pub fn propose(&self, command: Bytes, patience: Option<Patience>) -> Proposed {
         let (ticket, reply) = oneshot::channel();
-        let ticket = Ticket::Task(ticket);
-        self.queue.push(Waiting {
-            command,
-            ticket,
-            is_lazy,
-        });
+        self.push(command, Ticket::Task(ticket), patience);
         Box::pin(async move { reply.await.map_err(|_| Refused::NotServing) })
     }
 
     /// Proposes a command with a callback. `done` gets the reply, and is never called if no reply comes. Returns whether callers
     /// should wait for [`Proposer::capacity`] before proposing more.
-    pub fn propose_then(&self, command: Bytes, done: impl FnOnce(Reply) + Send + 'static) -> bool {
-        let ticket = Ticket::Call(Box::new(done));
-        self.queue.push(Waiting::new(command, ticket));
+    pub fn propose_then(
+        &self,
+        command: Bytes,
+        patience: Option<Patience>,
+        done: impl FnOnce(Reply) + Send + 'static,
+    ) -> bool {
+        self.push(command, Ticket::Call(Box::new(done)), patience);
         self.queue.is_full()
+    }
+
+    fn push(&self, command: Bytes, ticket: Ticket, patience: Option<Patience>) {
+        let bytes = command.len();
+        let waiting = Waiting {
+            command,
+            ticket,
+            is_lazy: patience == Some(Patience::Brief),
+        };
+        let Some(patience) = patience else {
+            return self.queue.push(waiting);
+        };
+        self.queue.hold(waiting);
+        self.gatherer.schedule(&self.queue, patience, bytes);
+    }
+
+    /// Sends the commands that wait for others.
+    pub fn hurry(&self) {
+        self.queue.release();
     }
 
     /// Whether callers should wait for [`Proposer::capacity`] before proposing more.
@@ -139,15 +145,9 @@ struct Service {
 impl Service {
     async fn run(mut self) {
         let mut pause = std::pin::pin!(Fuse::terminated());
-        let mut gathering = std::pin::pin!(Fuse::terminated());
         loop {
             self.queue.drain_into(&mut self.core);
-            if self.send_all() {
-                self.queue.hold();
-                if gathering.is_terminated() {
-                    gathering.set(tokio::time::sleep(GATHERING).fuse());
-                }
-            }
+            self.send_all();
             tokio::select! {
                 () = self.queue.news() => {}
                 (batch, share) = &mut self.next, if !self.next.is_terminated() => self.send(batch, share),
@@ -162,18 +162,14 @@ impl Service {
                     Outcome::Refused(why) => return self.route.ended(Some(why)),
                 },
                 () = &mut pause, if !pause.is_terminated() => self.core.handle_retry(),
-                () = &mut gathering, if !gathering.is_terminated() => self.queue.release(),
             }
         }
     }
 
-    /// Returns whether a lazy batch was among them.
-    fn send_all(&mut self) -> bool {
-        let mut has_lazy = false;
+    fn send_all(&mut self) {
         while self.next.is_terminated()
             && let Some(batch) = self.core.poll_send()
         {
-            has_lazy |= batch.lazy;
             if batch.messages {
                 let bytes = batch.commands.iter().map(Bytes::len).sum();
                 let share = self.budget.clone().take(bytes);
@@ -182,7 +178,6 @@ impl Service {
                 self.send(batch, Share::default());
             }
         }
-        has_lazy
     }
 
     fn send(&mut self, batch: Batch, share: Share) {
@@ -204,6 +199,7 @@ impl Drop for Service {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
+    use std::time::Duration;
 
     use flotte_cluster_base::id::NodeId;
     use flotte_cluster_state::ledger::{Admission, Ledger};
@@ -224,6 +220,18 @@ mod tests {
         node: NodeId(1),
         incarnation: 1,
     };
+
+    fn start(route: Arc<dyn Route>, shutdown: &CancellationToken) -> Proposer {
+        let (stream, gatherer) = (BatchStream::Usual, Gatherer::start(shutdown));
+        Proposer::start(
+            ME,
+            stream,
+            Budget::default(),
+            gatherer,
+            route,
+            shutdown.clone(),
+        )
+    }
 
     impl Route for Flaky {
         fn send(&self, batch: Batch) -> BoxFuture<'static, Option<BatchReply>> {
@@ -273,17 +281,11 @@ mod tests {
             log: Arc::clone(&log),
             ..Flaky::default()
         };
-        let proposer = Proposer::start(
-            ME,
-            BatchStream::Usual,
-            Budget::default(),
-            Arc::new(route),
-            CancellationToken::new(),
-        );
+        let proposer = start(Arc::new(route), &CancellationToken::new());
         let commands: Vec<Bytes> = (0..500_u32).map(|n| Bytes::from(n.to_string())).collect();
         let mut replies = Vec::new();
         for command in &commands {
-            replies.push(proposer.propose(command.clone()));
+            replies.push(proposer.propose(command.clone(), None));
             tokio::task::yield_now().await;
         }
         for (reply, command) in futures::future::join_all(replies)
@@ -313,20 +315,14 @@ mod tests {
         }
         let log = Arc::new(Mutex::new(Vec::new()));
         let route = Arc::new(Steady(Arc::clone(&log)));
-        let proposer = Proposer::start(
-            ME,
-            BatchStream::Usual,
-            Budget::default(),
-            route,
-            CancellationToken::new(),
-        );
+        let proposer = start(route, &CancellationToken::new());
         let numbers = 0..10_000_u32;
         let commands: Vec<Bytes> = numbers.map(|n| Bytes::from(n.to_string())).collect();
         let (early, late) = commands.split_at(9_000);
         let mut kept = Vec::new();
         // The proposer task does not run during this loop.
         for (number, command) in early.iter().enumerate() {
-            let reply = proposer.propose(command.clone());
+            let reply = proposer.propose(command.clone(), None);
             if number % 2 == 0 {
                 kept.push(reply);
             }
@@ -334,7 +330,9 @@ mod tests {
         while log.lock().is_empty() {
             tokio::task::yield_now().await;
         }
-        let last = late.iter().map(|command| proposer.propose(command.clone()));
+        let last = late
+            .iter()
+            .map(|command| proposer.propose(command.clone(), None));
         for reply in last.collect::<Vec<_>>() {
             assert!(reply.await.is_ok());
         }
@@ -356,30 +354,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lazy_commands_gather_only_after_a_lazy_batch_and_delay_no_other_command() {
-        let proposer = Proposer::start(
-            ME,
-            BatchStream::Usual,
-            Budget::default(),
-            Arc::new(Describing),
-            CancellationToken::new(),
-        );
+    async fn patient_commands_gather_only_under_load_and_delay_no_other_command() {
+        let proposer = start(Arc::new(Describing), &CancellationToken::new());
+        let (brief, window) = (Some(Patience::Brief), Duration::from_millis(3));
         // Returns the first batch of the commands, and how long it took.
-        let run = async |lazy: usize, urgent: usize| {
+        let run = async |patient: usize, urgent: usize| {
             let (began, mut replies) = (tokio::time::Instant::now(), Vec::new());
-            for number in 0..lazy + urgent {
-                replies.push(proposer.push(Bytes::new(), number < lazy));
+            for number in 0..patient + urgent {
+                replies.push(proposer.propose(Bytes::new(), brief.filter(|_| number < patient)));
                 tokio::task::yield_now().await;
             }
             (replies.remove(0).await.unwrap().1, began.elapsed())
         };
+        assert_eq!(run(20, 0).await, ("1 true".into(), Duration::ZERO));
+        tokio::time::sleep(Duration::from_millis(40)).await;
         assert_eq!(run(1, 0).await, ("1 true".into(), Duration::ZERO));
-        assert_eq!(run(5, 0).await, ("5 true".into(), GATHERING));
+        assert_eq!(run(5, 0).await, ("5 true".into(), window));
         assert_eq!(run(32, 0).await, ("32 true".into(), Duration::ZERO));
         assert_eq!(run(2, 1).await, ("3 false".into(), Duration::ZERO));
-        assert_eq!(run(1, 0).await, ("1 true".into(), Duration::ZERO));
         let (hurried, ()) = tokio::join!(biased; run(1, 0), async { proposer.hurry() });
         assert_eq!(hurried, ("1 true".into(), Duration::ZERO));
+        assert_eq!(run(1, 0).await, ("1 true".into(), window));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(run(5, 0).await, ("1 true".into(), Duration::ZERO));
     }
 
     struct Silent;
@@ -393,16 +390,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_task_ends_with_the_last_that_can_propose() {
-        let proposer = Proposer::start(
-            ME,
-            BatchStream::Usual,
-            Budget::default(),
-            Arc::new(Silent),
-            CancellationToken::new(),
-        );
+        let proposer = start(Arc::new(Silent), &CancellationToken::new());
         let another = proposer.clone();
         drop(proposer);
-        let reply = another.propose(Bytes::from_static(b"x"));
+        let reply = another.propose(Bytes::from_static(b"x"), None);
         drop(another);
         assert_eq!(reply.await, Err(Refused::NotServing));
     }
@@ -410,18 +401,12 @@ mod tests {
     #[tokio::test]
     async fn waiting_callers_get_an_error_on_shutdown() {
         let shutdown = CancellationToken::new();
-        let proposer = Proposer::start(
-            ME,
-            BatchStream::Usual,
-            Budget::default(),
-            Arc::new(Silent),
-            shutdown.clone(),
-        );
-        let reply = proposer.propose(Bytes::from_static(b"x"));
+        let proposer = start(Arc::new(Silent), &shutdown);
+        let reply = proposer.propose(Bytes::from_static(b"x"), None);
         shutdown.cancel();
         assert_eq!(reply.await, Err(Refused::NotServing));
         assert_eq!(
-            proposer.propose(Bytes::new()).await,
+            proposer.propose(Bytes::new(), None).await,
             Err(Refused::NotServing)
         );
     }

@@ -2,19 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::ledger::BatchStream;
-use flotte_cluster_steps::proposer::{Pending, Reply};
+use flotte_cluster_steps::proposer::{Patience, Pending, Reply};
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::meta_command;
 use flotte_proto::session_command::Command;
-use futures::future::BoxFuture;
 use tracing::error;
 
-use super::service::Proposer;
-
-pub type Proposed = BoxFuture<'static, Result<Reply, Refused>>;
+use super::service::{Proposed, Proposer};
 
 /// Proposals for groups that do not exist are refused.
 #[derive(Default)]
@@ -27,12 +23,14 @@ impl Proposers {
 
     /// Proposes to the meta group, like [`Proposer::propose`].
     pub fn meta(&self, command: meta_command::Command) -> Proposed {
-        self.meta_with(command, Proposer::propose)
+        use meta_command::Command::{SetRoute, SetShare};
+        let is_frequent = matches!(command, SetRoute(_) | SetShare(_));
+        self.meta_with(command, is_frequent.then_some(Patience::Awaited))
     }
 
-    /// Proposes to the meta group, like [`Proposer::propose_lazily`].
+    /// Proposes to the meta group, without telling a client that the command is stored. Its sync may be late.
     pub fn meta_lazily(&self, command: meta_command::Command) -> Proposed {
-        self.meta_with(command, Proposer::propose_lazily)
+        self.meta_with(command, Some(Patience::Brief))
     }
 
     /// See [`Proposer::hurry`].
@@ -42,31 +40,34 @@ impl Proposers {
         }
     }
 
-    fn meta_with(
-        &self,
-        command: meta_command::Command,
-        propose: fn(&Proposer, Bytes) -> Proposed,
-    ) -> Proposed {
+    fn meta_with(&self, command: meta_command::Command, patience: Option<Patience>) -> Proposed {
         let checked = flotte_cluster_state::meta::check(&command);
         let checked = checked.inspect_err(|why| error!(why, "an invalid command was not proposed"));
         match (checked, self.0.get(&(GroupId::META, BatchStream::Usual))) {
-            (Ok(()), Some(proposer)) => propose(proposer, command.into_bytes()),
+            (Ok(()), Some(proposer)) => proposer.propose(command.into_bytes(), patience),
             _ => Box::pin(async { Err(Refused::NotServing) }),
         }
     }
 
     /// Proposes to a session group, like [`Proposer::propose`].
     pub fn session(&self, group: GroupId, command: Command) -> Proposed {
-        self.propose(
-            group,
-            BatchStream::of_command(&command),
-            command.into_bytes(),
-        )
+        let patience = patience_of(&command);
+        self.session_with(group, command, patience)
+    }
+
+    /// Like [`Proposers::session`], for a caller that knows better how long the command may wait.
+    pub fn session_with(
+        &self,
+        group: GroupId,
+        command: Command,
+        patience: Option<Patience>,
+    ) -> Proposed {
+        self.propose(group, BatchStream::of_command(&command), command, patience)
     }
 
     /// Proposes to a session group on the stream of its messages, so that no later message overtakes the command.
     pub fn session_among_messages(&self, group: GroupId, command: Command) -> Proposed {
-        self.propose(group, BatchStream::Messages, command.into_bytes())
+        self.propose(group, BatchStream::Messages, command, None)
     }
 
     /// Proposes to a session group, like [`Proposer::propose_then`].
@@ -77,12 +78,18 @@ impl Proposers {
         done: impl FnOnce(Reply) + Send + 'static,
     ) -> bool {
         let proposer = self.0.get(&(group, BatchStream::of_command(&command)));
-        proposer.is_some_and(|proposer| proposer.propose_then(command.into_bytes(), done))
+        proposer.is_some_and(|proposer| proposer.propose_then(command.into_bytes(), None, done))
     }
 
-    fn propose(&self, group: GroupId, stream: BatchStream, command: Bytes) -> Proposed {
+    fn propose(
+        &self,
+        group: GroupId,
+        stream: BatchStream,
+        command: Command,
+        patience: Option<Patience>,
+    ) -> Proposed {
         match self.0.get(&(group, stream)) {
-            Some(proposer) => proposer.propose(command),
+            Some(proposer) => proposer.propose(command.into_bytes(), patience),
             None => Box::pin(async { Err(Refused::NotServing) }),
         }
     }
@@ -121,5 +128,15 @@ impl Proposers {
             sum.bytes += pending.bytes;
         }
         sums.into_iter().collect()
+    }
+}
+
+/// Only the commands that a fleet sends all day may wait for others.
+fn patience_of(command: &Command) -> Option<Patience> {
+    match command {
+        Command::StorePublish(_) | Command::Open(_) | Command::Subscribe(_) => {
+            Some(Patience::Awaited)
+        }
+        _ => None,
     }
 }

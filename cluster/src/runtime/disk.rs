@@ -20,7 +20,7 @@ use crate::disk_space::{DiskState, Usage};
 use crate::local::Shed;
 
 /// How often the disk is checked. The longer interval applies while `PLENTY` bytes are free beyond the required space.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const LOOK_EVERY: Duration = tick::SLOW;
 const LOOK_SELDOM: Duration = Duration::from_secs(1);
 const PLENTY: u64 = 2 << 30;
 /// The interval while the journal grows fast on a disk without plenty of space.
@@ -70,10 +70,9 @@ async fn wait_for_check(node: &Node, busy_until: Instant) {
     if !has_plenty && Instant::now() < busy_until {
         return tokio::time::sleep(LOOK_SOON).await;
     }
-    let seldom = Instant::now() + LOOK_SELDOM;
+    let (seldom, mut looks) = (Instant::now() + LOOK_SELDOM, tick::interval(LOOK_EVERY));
     loop {
-        let next = Instant::now() + LOOK_EVERY;
-        tokio::time::sleep_until(tick::at_or_after(next.into())).await;
+        let next = looks.tick().await.into_std();
         let is_long = node.host.journal.stats().bytes > limits.journal_max(&usage);
         if !has_plenty || is_long || next >= seldom {
             return;

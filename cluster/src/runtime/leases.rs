@@ -182,7 +182,7 @@ async fn lead(
 ) {
     let mut core = LeaseLeader::<oneshot::Sender<_>>::new(node.id, node.config.node_down_after);
     let (mut status, mut membership) = (node.meta_group.watch(), node.meta.membership());
-    let mut tick = tick::interval(core.tick);
+    let (mut tick, mut slow) = (tick::interval(core.tick), tick::interval(core.slow_tick));
     let mut read = std::pin::pin!(Fuse::terminated());
     core.handle_meta(&node.meta.read(), boot_ns());
     loop {
@@ -195,6 +195,8 @@ async fn lead(
         for (caller, response) in core.poll_responses() {
             let _ = caller.send(response);
         }
+        let watches_others = leader == Some(node.id) && node.meta.read().members().len() > 1;
+        let tick = if watches_others { &mut tick } else { &mut slow };
         tokio::select! {
             Some((request, caller)) = requests.recv() => core.handle_request(request, caller),
             index = &mut read, if !read.is_terminated() => core.handle_read(index, &node.meta.read(), boot_ns()),

@@ -51,7 +51,7 @@ use super::status::reporter::Reporter;
 use super::time_sync::{store_clock_leads, sync_time};
 use crate::barrier::{Barriers, Condition};
 use crate::link::Links;
-use crate::proposer::{Budget, Proposer, Proposers};
+use crate::proposer::{Budget, Gatherer, Proposer, Proposers};
 use crate::routings::Routings;
 
 /// How often a node checks its lease. After this long without a lease, it asks other nodes whether it is still a member.
@@ -245,9 +245,17 @@ impl Runtime {
     /// Commits an Up, waits until it is applied locally, and creates the parts of the new incarnation.
     async fn begin(&self, me: NodeRef, end: CancellationToken) -> Result<Incarnation, Refused> {
         let (node, budget, mut proposers) = (&self.node, Budget::default(), Proposers::default());
+        let gatherer = Gatherer::start(&end);
         let proposer = |group, stream| {
             let route = Arc::new(ToLeader::new(node, group, end.clone()));
-            Proposer::start(me, stream, budget.clone(), route, end.clone())
+            Proposer::start(
+                me,
+                stream,
+                budget.clone(),
+                gatherer.clone(),
+                route,
+                end.clone(),
+            )
         };
         let meta_proposer = proposer(GroupId::META, BatchStream::Usual);
         proposers.insert(GroupId::META, BatchStream::Usual, meta_proposer);
@@ -276,6 +284,7 @@ impl Runtime {
         }
         let (proposers, tasks) = (Arc::new(proposers), Tasks::new(end.clone()));
         let (meta, network) = (|| Arc::clone(&node.meta), || node.network.clone());
+        tasks.spawn(gatherer.follow_members(meta()));
         let barrier = |condition| Barriers::start(me, condition, meta(), network(), &tasks);
         let routings = Routings::new(node.config.barrier_max());
         Ok(Incarnation {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use flotte_cluster_base::fatal::FatalError;
 use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_net::Priority;
 use flotte_cluster_raft::Group;
 use flotte_cluster_state::leader::{Screening, not_leader};
 use flotte_cluster_steps::proposer::{CALL_TIMEOUT, Refusal, Target};
@@ -14,6 +15,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::random;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::node::{Node, Replica};
@@ -51,9 +53,12 @@ impl ToLeader {
             replaced.await.ok().map(drop)
         };
         Box::pin(async move {
+            // The batches that a window releases for several groups share a frame.
+            let sent = network.send(to, request, CALL_TIMEOUT, Priority::MayWait);
+            let call = timeout(CALL_TIMEOUT, async { sent.await?.wait().await });
             tokio::select! {
-                answer = network.call(to, request, CALL_TIMEOUT) => match answer {
-                    Ok(Body::ProposeResponse(response)) => Some(response),
+                answer = call => match answer {
+                    Ok(Ok(Body::ProposeResponse(response))) => Some(response),
                     _ => None,
                 },
                 Some(()) = replaced => None,

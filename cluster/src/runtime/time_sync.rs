@@ -24,7 +24,7 @@ use tracing::{debug, info, warn};
 use super::node::Node;
 
 /// How often the lead is measured. If the node ends sooner after its clock was set, the change counts as an outage.
-const LEAD_EVERY: Duration = Duration::from_millis(100);
+const LEAD_EVERY: Duration = tick::SLOW;
 
 /// Starts a task that obtains the group's state time. The task ends once the replica carries the time, or on `stop`.
 pub fn sync_time(node: &Node, group: Group, time: Arc<StateTime>, stop: &CancellationToken) {

@@ -240,7 +240,7 @@ impl Reloader {
     /// Reloads the parts whose files change. Never returns.
     pub async fn watch(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(POLL_EVERY).await;
+            flotte_cluster::tick::pause(POLL_EVERY).await;
             let this = Arc::clone(&self);
             if let Err(error) = erased::spawn_blocking(move || this.reload_changed()).await
                 && error.is_panic()

@@ -24,6 +24,7 @@ pub struct Report {
     pub payload_bytes: Option<u32>,
     #[serde(flatten)]
     pub pace: Pace,
+    pub burst: u32,
     pub interrupted: bool,
     pub error: Option<String>,
     pub brokers: Vec<BrokerReport>,
@@ -109,6 +110,7 @@ impl Report {
             qos: load.qos,
             payload_bytes: publishes.then_some(load.payload_bytes),
             pace: load.pace,
+            burst: load.burst,
             interrupted: false,
             error: None,
             brokers,

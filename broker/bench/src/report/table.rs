@@ -59,6 +59,9 @@ fn title(report: &Report) -> String {
         Pace::Rate(rate) => format!("{rate} a second"),
         Pace::Window(window) => format!("a window of {window}"),
     });
+    if report.burst > 1 {
+        parts.push(format!("in bursts of {}", report.burst));
+    }
     format!("{}: {}", report.scenario, parts.join(", "))
 }
 

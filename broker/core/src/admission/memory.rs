@@ -66,12 +66,8 @@ impl Admission {
     /// The memory of the node now. `None` if it is not guarded.
     pub fn memory(&self) -> Option<Memory> {
         let known = (*self.surroundings.lock())?;
-        // Without a free file descriptor the size is unknown. The last one counts then.
-        if let Some(bytes) = resident_bytes() {
-            self.resident_bytes.store(bytes, Ordering::Relaxed);
-        }
         Some(Memory {
-            used: self.resident_bytes.load(Ordering::Relaxed) + known.socket_bytes,
+            used: resident_bytes().unwrap_or(0) + known.socket_bytes,
             high_water: known.high_water,
             obtainable: known.obtainable,
         })
@@ -124,7 +120,7 @@ pub async fn watch_memory(shared: Arc<Shared>) {
         } else {
             CHECK_EVERY
         };
-        tokio::time::sleep(pause).await;
+        flotte_cluster::tick::pause(pause).await;
     }
 }
 

@@ -17,7 +17,7 @@ pub use rate_limiter::RateLimiter;
 pub use send_buffers::{SendBuffers, UNSENT_BYTES};
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use flotte_auth::acl::Subject;
@@ -144,8 +144,6 @@ pub struct Admission {
     pub send_buffers: SendBuffers,
     /// `None` while the memory is not guarded.
     surroundings: Mutex<Option<memory::Surroundings>>,
-    /// As last measured.
-    resident_bytes: AtomicU64,
     /// Set while publishes are throttled, because a rate limit is configured or memory is short.
     throttles: AtomicBool,
     /// Set when memory use reaches the high-water mark, cleared below 90 % of the mark.
@@ -169,7 +167,6 @@ impl Admission {
             shortage: Shortage::default(),
             send_buffers: SendBuffers::default(),
             surroundings: Mutex::new(memory::Surroundings::measure(config)),
-            resident_bytes: AtomicU64::new(0),
             throttles: AtomicBool::new(false),
             short_of_memory: AtomicBool::new(false),
             is_eased: AtomicBool::new(false),

@@ -1,7 +1,10 @@
 //! Process statistics from the operating system, under the standard Prometheus names.
 
 use std::fmt::Write;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
 use std::sync::LazyLock;
+use std::sync::OnceLock;
 
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge};
 use rustix::time::{ClockId, clock_gettime};
@@ -26,8 +29,14 @@ pub struct Process {
 }
 
 pub fn resident_bytes() -> Option<u64> {
-    let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
-    resident_of(&statm, rustix::param::page_size() as u64)
+    // The file stays open, because even an idle node reads it several times a second.
+    static FILE: OnceLock<File> = OnceLock::new();
+    let open = || File::open("/proc/self/statm").map(|file| FILE.get_or_init(|| file));
+    let file = FILE.get().or_else(|| open().ok())?;
+    let mut buffer = [0; 160];
+    let len = file.read_at(&mut buffer, 0).ok()?;
+    let statm = str::from_utf8(&buffer[..len]).ok()?;
+    resident_of(statm, rustix::param::page_size() as u64)
 }
 
 fn resident_of(statm: &str, page_bytes: u64) -> Option<u64> {

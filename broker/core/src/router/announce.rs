@@ -47,6 +47,9 @@ impl Router {
         routing: &PendingRoutes,
     ) {
         let known = self.step(&mut self.announcements.lock(), |core, committed| {
+            // The route must change in any case. A look at the replica would wait while that applies an entry.
+            let is_new = matches!(change, Change::Wants(_));
+            let committed = if is_new { &|_: &_| None } else { committed };
             core.handle_wait(filter, change.wanted(), || routing.waiter(), committed)
         });
         if let Some(result) = known {

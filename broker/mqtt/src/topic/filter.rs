@@ -24,7 +24,15 @@ impl TopicFilter {
         if text.is_empty() {
             return Err(TopicError::Empty);
         }
-        let mut levels = text.as_bytes().split(|byte| *byte == b'/').peekable();
+        let filter = Self(text);
+        if filter.is_wildcard() {
+            filter.check_wildcards()?;
+        }
+        Ok(filter)
+    }
+
+    fn check_wildcards(&self) -> Result<(), TopicError> {
+        let mut levels = self.0.as_bytes().split(|byte| *byte == b'/').peekable();
         while let Some(level) = levels.next() {
             // [MQTT-4.7.1-2]
             if level.contains(&b'#') && (level != b"#" || levels.peek().is_some()) {
@@ -35,7 +43,7 @@ impl TopicFilter {
                 return Err(TopicError::MisplacedPlus);
             }
         }
-        Ok(Self(text))
+        Ok(())
     }
 
     pub fn as_str(&self) -> &str {
@@ -56,8 +64,11 @@ impl TopicFilter {
     }
 
     pub fn is_wildcard(&self) -> bool {
-        // A valid filter has these characters as wildcards only.
-        self.0.bytes().any(|byte| byte == b'+' || byte == b'#')
+        // A valid filter has these characters as wildcards only. Without an early exit, the loop uses vector instructions.
+        let is_wildcard = |byte: u8| (byte == b'+') | (byte == b'#');
+        self.0
+            .bytes()
+            .fold(false, |any, byte| any | is_wildcard(byte))
     }
 
     /// Whether this filter matches `name`. Linear in both lengths; allocates nothing.

@@ -93,6 +93,7 @@ impl Inner {
         Watcher {
             group: self.id,
             rounds: self.rounds.clone(),
+            heard: self.inbound.heard.clone(),
             config: self.config.clone(),
             raft: self.raft.clone(),
             purges: self.purges.clone(),

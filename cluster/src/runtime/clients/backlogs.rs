@@ -19,7 +19,7 @@ use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::Node;
 
 /// How often the backlogs are compared with their limits.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const LOOK_EVERY: Duration = tick::SLOW;
 /// How often an unchanged stop is repeated. It lasts some seconds.
 const REPEAT_EVERY: Duration = Duration::from_secs(1);
 

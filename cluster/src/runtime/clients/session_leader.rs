@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotte_cluster_base::id::{GroupId, NodeRef};
+use flotte_cluster_base::replica::GroupStatus;
 use flotte_cluster_base::tick;
 use flotte_cluster_state::group::OutboxEntry;
 use flotte_cluster_steps::clients::kicks::end_session;
@@ -18,7 +19,7 @@ use crate::local::AllEnqueued;
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::{Node, Replica};
 
-/// The maximum delay of a timer.
+/// The time between the steps of unfinished work. Other timers may be as late as the slow tick.
 const TICK: Duration = Duration::from_millis(100);
 
 /// Runs the duties for one group during one incarnation.
@@ -46,16 +47,21 @@ impl GroupLeader {
         let settled_after_ms = u64::try_from(settled_after.as_millis()).unwrap_or(u64::MAX);
         let mut duties = Duties::new(self.group, self.life.me, settled_after_ms);
         let mut membership = self.node.meta.membership();
-        let mut tick = tick::interval(TICK);
+        let mut status = self.replica.group.watch();
+        let (mut tick, mut slow) = (tick::interval(TICK), tick::interval(tick::SLOW));
         let mut in_flight = InFlight::new();
         loop {
+            let is_elected = self.is_elected(&status.borrow());
             let leads = self.serves();
             duties.handle_leadership(leads);
             let applied = self.replica.machine.take_applied();
             duties.handle_applied(applied, |node| self.is_gone(node));
             let orders = self.poll(&mut duties, began);
             in_flight.extend(orders.into_iter().filter_map(|order| self.begin(order)));
+            let is_busy = is_elected && (!leads || duties.is_busy(&self.replica.machine.read()));
+            let tick = if is_busy { &mut tick } else { &mut slow };
             tokio::select! {
+                true = status.wait_for(|now| self.is_elected(now)).map(|elected| elected.is_ok()), if !is_elected => {}
                 _ = tick.tick() => {
                     let orders = self.poll_tick(&mut duties);
                     in_flight.extend(orders.into_iter().filter_map(|order| self.begin(order)));
@@ -76,8 +82,12 @@ impl GroupLeader {
 
     /// Only the leader acts, and only while its node is Up and holds the lease. It leaves a half restored group alone.
     pub fn serves(&self) -> bool {
-        let leads = self.replica.group.status().leader == Some(self.node.id);
+        let leads = self.replica.group.leader() == Some(self.node.id);
         leads && self.node.lease.held() && !self.replica.machine.read().is_loading()
+    }
+
+    fn is_elected(&self, status: &GroupStatus) -> bool {
+        status.leader == Some(self.node.id)
     }
 
     fn is_gone(&self, node: NodeRef) -> bool {

@@ -12,7 +12,7 @@ use flotte_cluster_state::assemblies::PART_BYTES;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::clients::commands::split;
 use flotte_cluster_steps::link::Lane;
-use flotte_cluster_steps::proposer::Reply;
+use flotte_cluster_steps::proposer::{Patience, Reply};
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::message_part_reply::Result as Answer;
 use flotte_proto::session_command::Command;
@@ -41,7 +41,7 @@ const QOS0_PATIENCE: Duration = Duration::from_secs(3);
 pub struct Message {
     pub enqueue: Enqueue,
     pub since: Instant,
-    /// Is notified while the parts of a large message are sent.
+    /// Set if an acknowledgement waits for the message. Is notified while the parts of a large message are sent.
     pub progress: Option<Arc<dyn Progress>>,
     /// Called once a majority of the group has the message on stable storage. Never called if this incarnation ends first.
     pub done: Box<dyn FnOnce(EnqueueReply) + Send>,
@@ -308,10 +308,12 @@ impl Enqueuer {
 
     /// Proposes the message. Returns true if the backlog for the group is full and publishers should wait.
     fn enqueue_now(&self, group: GroupId, message: Message) -> bool {
+        // A publisher that waits for no answer may go on at another node at once. Its message must not wait here meanwhile.
+        let patience = message.progress.is_some().then_some(Patience::Awaited);
         let Message { enqueue, done, .. } = message;
         let done = move |(_, reply): Reply| done(EnqueueReply::decode(reply).unwrap_or_default());
-        self.proposers
-            .session_then(group, Command::Enqueue(enqueue), done)
+        let (proposer, command) = (self.proposers.messages(group), Command::Enqueue(enqueue));
+        proposer.is_some_and(|proposer| proposer.propose_then(command.into_bytes(), patience, done))
     }
 
     /// Sends the messages of one queue until it is empty.
@@ -393,5 +395,70 @@ impl Enqueuer {
             Answer::Full => Ok(false),
             Answer::Lost => Err(Refused::NotServing),
         }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use flotte_cluster_base::id::NodeRef;
+    use flotte_cluster_steps::proposer::Refusal;
+    use flotte_proto::{Batch, BatchReply, Replies, batch_reply};
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::proposer::{Budget, Gatherer, Proposer, Route};
+
+    struct AtOnce;
+
+    impl Route for AtOnce {
+        fn send(&self, batch: Batch) -> BoxFuture<'static, Option<BatchReply>> {
+            let replies = vec![Bytes::new(); batch.commands.len()];
+            let result = Some(batch_reply::Result::Replies(Replies { replies }));
+            Box::pin(async { Some(BatchReply { index: 1, result }) })
+        }
+        fn ended(&self, _: Option<Refusal>) {}
+    }
+
+    impl Progress for AtOnce {
+        fn progressed(&self) {}
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn under_load_a_message_waits_only_if_its_acknowledgement_does() {
+        let (end, group, stream) = (CancellationToken::new(), GroupId(1), BatchStream::Messages);
+        let (me, gatherer, mut proposers) = (
+            NodeRef::new(1, 1),
+            Gatherer::start(&end),
+            Proposers::default(),
+        );
+        let proposer = Proposer::start(
+            me,
+            stream,
+            Budget::default(),
+            gatherer,
+            Arc::new(AtOnce),
+            end.clone(),
+        );
+        proposers.insert(group, stream, proposer);
+        let enqueuer = Arc::new(Enqueuer::new(Arc::new(proposers), Tasks::new(end)));
+        let has_waited = async |progress: Option<Arc<dyn Progress>>| {
+            let (began, (done, committed)) = (tokio::time::Instant::now(), oneshot::channel());
+            let message = Message {
+                enqueue: Enqueue::default(),
+                since: Instant::now(),
+                progress,
+                done: Box::new(|reply| _ = done.send(reply)),
+            };
+            enqueuer.enqueue(group, message);
+            committed.await.unwrap();
+            !began.elapsed().is_zero()
+        };
+        for _ in 0..41 {
+            assert!(!has_waited(Some(Arc::new(AtOnce))).await);
+            tokio::time::advance(Duration::from_millis(1)).await;
+        }
+        assert!(!has_waited(None).await);
+        assert!(has_waited(Some(Arc::new(AtOnce))).await);
     }
 }

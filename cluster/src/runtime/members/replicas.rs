@@ -116,7 +116,7 @@ pub async fn run_groups(node: Arc<Node>, payloads: PayloadDir) {
         let wait = async {
             tokio::select! {
                 changed = membership.changed() => changed.is_ok(),
-                () = tokio::time::sleep(pause) => true,
+                () = flotte_cluster_base::tick::pause(pause) => true,
             }
         };
         if node.shutdown.run_until_cancelled(wait).await != Some(true) {

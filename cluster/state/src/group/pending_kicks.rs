@@ -77,6 +77,10 @@ impl PendingKicks {
         due
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.homes.values().all(BTreeMap::is_empty)
+    }
+
     /// Tells whether the home has yet to confirm the end of this session.
     pub fn contains(&self, ended: &Ended) -> bool {
         let clients = self.homes.get(&ended.home.node);

@@ -19,6 +19,10 @@ pub(super) struct ExpirySweep {
 }
 
 impl ExpirySweep {
+    pub fn is_busy(&self) -> bool {
+        self.from != 0
+    }
+
     /// Runs the next step if it is due. Returns a command if the step found expired messages.
     pub fn poll(&mut self, sessions: &Sessions, now_ms: u64) -> Option<DropExpired> {
         if now_ms < self.next_ms || sessions.counts().queued() == 0 {

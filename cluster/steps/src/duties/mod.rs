@@ -174,7 +174,13 @@ impl Duties {
         orders
     }
 
-    /// Returns the periodic orders. Call it ten times a second.
+    /// Tells whether work is under way that takes one step for each tick.
+    pub fn is_busy(&self, state: &GroupState) -> bool {
+        let has_steps = self.reconciles || self.routing.is_busy() || self.sweeping.is_busy();
+        has_steps || !state.pending_kicks().is_empty()
+    }
+
+    /// Returns the periodic orders. Call it ten times a second while the leader [is busy](Self::is_busy), and otherwise now and then.
     pub fn poll_tick(&mut self, state: &GroupState, routes: &Routes, now_ms: u64) -> Vec<Order> {
         if !self.leads {
             return Vec::new();

@@ -105,6 +105,11 @@ impl RouteSync {
         set
     }
 
+    pub fn is_busy(&self) -> bool {
+        let withdraws = !self.unwanted.is_empty() || !self.came.is_empty();
+        withdraws || !matches!(self.comparison, Comparison::Pause(_))
+    }
+
     fn compare(
         &mut self,
         state: &GroupState,

@@ -27,6 +27,8 @@ pub struct LeaseLeader<T> {
     is_up: bool,
     /// How often to call [`Self::handle_tick`].
     pub tick: Duration,
+    /// The same while this node watches no other: it does not lead, or is alone. Renewals have this period, too.
+    pub slow_tick: Duration,
 }
 
 impl<T> LeaseLeader<T> {
@@ -46,6 +48,7 @@ impl<T> LeaseLeader<T> {
             full: BTreeSet::new(),
             is_up: false,
             tick: down_after / 20,
+            slow_tick: down_after / 8,
         }
     }
 

@@ -30,7 +30,7 @@ pub struct Waiting<T> {
     pub command: Bytes,
     /// Gets the reply.
     pub ticket: T,
-    /// Nobody is told that the command is stored. It may wait for others to share an entry, and its sync may be late.
+    /// Nobody is told that the command is stored. So its sync may be late.
     pub is_lazy: bool,
 }
 

@@ -28,12 +28,6 @@ const FULL_COMMANDS: usize = 1 << 17;
 const BACKLOG_BYTES: usize = 256 << 10;
 const MOVING: Duration = Duration::from_secs(3);
 
-/// Lazy commands are held until there are this many, or this many bytes. They are then worth an entry.
-const HELD_MAX: Pending = Pending {
-    commands: 32,
-    bytes: 32 << 10,
-};
-
 /// Index of the entry and the command's reply.
 pub type Reply = (u64, Bytes);
 
@@ -80,7 +74,7 @@ struct State {
     was_full: bool,
     /// When the group last applied a batch.
     answered_at: Option<Instant>,
-    /// `waiting` holds only a few lazy commands, and they wait for more.
+    /// All of `waiting` waits for [`Queue::release`].
     is_holding: bool,
     closed: bool,
 }
@@ -97,6 +91,15 @@ impl State {
 impl Queue {
     /// Queues a command, in call order. If the command is rejected, its ticket is dropped.
     pub fn push(&self, waiting: Waiting<Ticket>) {
+        self.add(waiting, false);
+    }
+
+    /// Like [`Queue::push`], but the command waits for [`Queue::release`]. It never delays a command that is not held.
+    pub fn hold(&self, waiting: Waiting<Ticket>) {
+        self.add(waiting, true);
+    }
+
+    fn add(&self, waiting: Waiting<Ticket>, is_held: bool) {
         let mut state = self.state.lock();
         if state.closed {
             return;
@@ -107,8 +110,7 @@ impl Queue {
             return counter!("flotte_proposals_refused_total").increment(1);
         }
         let had_none_to_drain = state.is_holding || state.waiting.is_empty();
-        let is_few = state.waiting.len() + 1 < HELD_MAX.commands && bytes < HELD_MAX.bytes;
-        state.is_holding &= waiting.is_lazy && is_few;
+        state.is_holding = is_held && had_none_to_drain;
         state.bytes = bytes;
         state.waiting.push_back(waiting);
         let is_news = had_none_to_drain && !state.is_holding;
@@ -116,12 +118,6 @@ impl Queue {
         if is_news {
             self.news.notify_one();
         }
-    }
-
-    /// Holds the next lazy commands until [`Queue::release`], or until another command or enough of them come.
-    pub fn hold(&self) {
-        let mut state = self.state.lock();
-        state.is_holding |= state.waiting.is_empty();
     }
 
     pub fn release(&self) {

@@ -3,6 +3,7 @@
 mod latency;
 mod pace;
 pub(super) mod threads;
+mod ticker;
 pub(super) mod timers;
 
 use std::cell::{Cell, RefCell, RefMut};

@@ -11,11 +11,10 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug_span};
 
-use super::timers::TICK_MS;
+use super::ticker::Ticker;
 use super::{Accepted, Worker};
 use crate::connection::handshake;
 use crate::state::Shared;
@@ -53,12 +52,17 @@ impl Workers {
                 // A task, because the future of `run_until` is polled in every turn.
                 let intake = local.spawn_local(run(Rc::clone(&worker), accepted, shutdown));
                 let mut tasks = pin!(local.run_until(intake));
+                let (mut ticker, lease) = (None, worker.shared.cluster().lease());
                 // One poll is one turn: it runs a few dozen tasks at most.
                 let ended = runtime.block_on(poll_fn(|cx| {
+                    let ticker = ticker.get_or_insert_with(Ticker::new);
+                    ticker.begin_turn();
                     let turn = tasks.as_mut().poll(cx);
                     // The panic hook logs a panic. As in a task, it must not end the other connections.
                     let _ = catch_unwind(AssertUnwindSafe(|| worker.flush()));
                     worker.pace.refill();
+                    let left = || Duration::from_nanos(lease.left_ns());
+                    ticker.end_turn(cx, &worker.wheel, left);
                     turn
                 }));
                 if let Err(error) = ended {
@@ -88,29 +92,11 @@ impl Workers {
     }
 }
 
-/// Advances the timer wheel. Wakes all connections when the lease is lost, so that idle clients are disconnected in time.
-async fn tick(worker: Rc<Worker>) {
-    let mut interval = tokio::time::interval(Duration::from_millis(TICK_MS));
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut held = true;
-    loop {
-        let due = interval.tick().await;
-        crate::metrics::loop_lag(due.elapsed());
-        worker.wheel.turn();
-        let now = worker.shared.cluster().lease().held();
-        if held && !now {
-            worker.wheel.wake_all();
-        }
-        held = now;
-    }
-}
-
 async fn run(
     worker: Rc<Worker>,
     mut accepted: mpsc::Receiver<Accepted>,
     shutdown: CancellationToken,
 ) {
-    tokio::task::spawn_local(tick(Rc::clone(&worker)));
     tokio::task::spawn_local(crate::allocator::release_periodically());
     loop {
         let next = tokio::select! {

@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use slab::Slab;
 
@@ -115,7 +116,16 @@ impl Wheel {
         }
     }
 
-    /// Fires all expired deadlines. Call it every `TICK_MS`.
+    /// How long no deadline needs a turn, up to `most`.
+    pub fn quiet_for(&self, most: Duration) -> Duration {
+        let (inner, now_ms) = (self.inner.borrow(), self.now_ms());
+        let until = |tick: u64| Duration::from_millis((tick * TICK_MS).saturating_sub(now_ms));
+        let mut ticks = (inner.tick..).take_while(|tick| until(*tick) < most);
+        let next = ticks.find(|tick| !inner.slots[slot_of(*tick)].is_empty());
+        next.map_or(most, until)
+    }
+
+    /// Fires all expired deadlines. Call it every `TICK_MS`, unless the wheel is [quiet](Self::quiet_for).
     pub fn turn(&self) {
         self.turn_to(self.now_ms());
     }
