@@ -13,8 +13,8 @@ ACROSS = {
 }
 # The same loads, in a burst each millisecond.
 BURSTS = {
-    "across0-bursts": ("across nodes, QoS 0, 20k/s in bursts", "pairs -q 0 --rate 20000 --burst 20", 2.8, 2.0),
-    "across1-bursts": ("across nodes, QoS 1, 10k/s in bursts", "pairs -q 1 --rate 10000 --burst 10", 2.9, 2.0),
+    "across0-bursts": ("across nodes, QoS 0, 20k/s in bursts", "pairs -q 0 --rate 20000 --burst 20", 2.2, 2.0),
+    "across1-bursts": ("across nodes, QoS 1, 10k/s in bursts", "pairs -q 1 --rate 10000 --burst 10", 2.5, 2.0),
 }
 IDLE_S = 20
 

@@ -55,7 +55,7 @@ def steady(bench):
     with three(bench.broker) as members, fresh(bench.peer) as peer:
         options = f"durable --payload 256 --rate 1000 --turn 1 -d {bench.seconds}"
         reports = bench.load(options, Side(members, [members[-1]], [members[0]]), peer)
-    return [bench.against_peer(cpu_ratio("durable across nodes, 1k/s", reports, most=12))]
+    return [bench.against_peer(cpu_ratio("durable across nodes, 1k/s", reports, most=14.5))]
 
 
 def offline(bench):

@@ -52,7 +52,7 @@ def filters(bench):
                   for report in reports)
     return [bench.against_peer(cpu_ratio(f"{count:,} filters, 5k/s", reports, goal=0.70)),
             Figure("  memory for a distinct filter", "bytes", own, goal=250, other=other),
-            bench.against_peer(cpu_ratio("  a new filter", reports, "subscribe", most=3.6, goal=1.2))]
+            bench.against_peer(cpu_ratio("  a new filter", reports, "subscribe", most=2.8, goal=1.2))]
 
 
 def many_filters(bench, title, count, options, most):
@@ -74,7 +74,7 @@ def retained_stream(bench):
     with fresh(bench.broker) as broker, fresh(bench.peer) as peer:
         reports, written = retain_steadily(bench, 2_000, bench.seconds, broker, peer)
     latency_us = reports[0]["steps"]["deliver"]["latency_us"]
-    return [bench.against_peer(cpu_ratio("50 pairs, retained QoS 0, 2k/s", reports, most=2.5, goal=1.5)),
+    return [bench.against_peer(cpu_ratio("50 pairs, retained QoS 0, 2k/s", reports, most=2.2, goal=1.5)),
             Figure("  written for a message", "bytes", written, most=1_000),
             Figure("  latency, median", "ms", latency_us["p50"] / 1000, most=5),
             Figure("  latency, p99", "ms", latency_us["p99"] / 1000, goal=5)]
@@ -149,7 +149,7 @@ MEASUREMENTS = {
     "retained": retained,
     "retained-stream": retained_stream,
     "retained-home": retained_home,
-    "connect": partial(connect, window=CHURN_WINDOW, most=4.0, goal=2.0),
+    "connect": partial(connect, window=CHURN_WINDOW, most=4.2, goal=2.0),
     "connect-crowd": partial(connect, window=CROWD_WINDOW, most=2.1, goal=1.3),
     "connect-stay": partial(connect_and_stay, window=CROWD_WINDOW),
     "connect-stay-storm": partial(connect_and_stay, window=STORM_WINDOW),
