@@ -109,17 +109,25 @@ pub async fn run(seed: u64, rounds: usize) {
         })
         .await;
         reading.abort();
-        let (all, mut seen) = (arrived(), BTreeSet::new());
+        stream.assert_whole(seed, count);
+    }
+}
+
+impl Stream {
+    /// The numbers have arrived in order, and at QoS 2 once.
+    fn assert_whole(&self, seed: u64, count: u64) {
+        let all = self.arrived.lock().expect("no panic").clone();
+        let mut seen = BTreeSet::new();
         let firsts = Vec::from_iter(all.iter().filter(|number| seen.insert(**number)).copied());
         println!(
             "seed {seed}, {}: {count} sent, {} arrived",
-            stream.topic,
+            self.topic,
             all.len()
         );
         let wrong = (1..)
-            .zip(if stream.qos == 2 { &all } else { &firsts })
+            .zip(if self.qos == 2 { &all } else { &firsts })
             .find(|(due, came)| due != *came);
-        assert_eq!(wrong, None, "seed {seed}, {}: (due, came)", stream.topic);
+        assert_eq!(wrong, None, "seed {seed}, {}: (due, came)", self.topic);
     }
 }
 

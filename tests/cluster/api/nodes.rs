@@ -78,18 +78,7 @@ async fn the_overview_agrees_with_the_metrics(cluster: &Cluster) {
     let nodes = &cluster.nodes;
     let metric = |node: &Broker, series| admin::metric(node.admin(), series).expect(series);
     let total = |series| nodes.iter().map(|node| metric(node, series)).sum::<f64>();
-    // A sample leaves out the drops of a group whose leader has changed in its interval.
-    until_blocking(START_LIMIT, "leaders that stay", || {
-        let is_settled = |samples: &Vec<Value>| {
-            let mut led = samples.iter().rev().map(|one| one["groups_led"].as_u64());
-            led.next()
-                .is_some_and(|last| last > Some(1) && led.next() == Some(last))
-        };
-        samples_until_now(&nodes[0])
-            .iter()
-            .all(is_settled)
-            .then_some(())
-    });
+    wait_for_leaders_that_stay(&nodes[0]);
     let topic = fresh("t");
     let packet = connect(fresh("slow")).props(props().u16(prop::RECEIVE_MAXIMUM, 1));
     let mut slow = Client::connect(cluster.mqtt(0), Version::V5, packet).await;
@@ -148,10 +137,24 @@ async fn the_overview_agrees_with_the_metrics(cluster: &Cluster) {
         all.iter()
             .all(|sample| sample["at_ms"].as_u64().is_some_and(|ms| ms % 2_000 == 0))
     );
+    a_newer_sample_shows_no_traffic(&nodes[2], last("at_ms")[0]);
+}
 
-    let since_ms = last("at_ms")[0];
+/// A sample leaves out the drops of a group whose leader has changed in its interval.
+fn wait_for_leaders_that_stay(node: &Broker) {
+    until_blocking(START_LIMIT, "leaders that stay", || {
+        let is_settled = |samples: &Vec<Value>| {
+            let mut led = samples.iter().rev().map(|one| one["groups_led"].as_u64());
+            led.next()
+                .is_some_and(|last| last > Some(1) && led.next() == Some(last))
+        };
+        samples_until_now(node).iter().all(is_settled).then_some(())
+    });
+}
+
+fn a_newer_sample_shows_no_traffic(node: &Broker, since_ms: u64) {
     let newer = until_blocking(START_LIMIT, "a newer sample", || {
-        let overview = whole(&nodes[2], &format!("/overview?since_ms={since_ms}"));
+        let overview = whole(node, &format!("/overview?since_ms={since_ms}"));
         overview["nodes"][0]["samples"].get(0).cloned()
     });
     assert!(newer["at_ms"].as_u64() > Some(since_ms), "{newer}");

@@ -401,6 +401,13 @@ fn a_bridge_takes_a_self_signed_certificate_that_it_names_and_old_ones_on_reques
         ),
         ("common", "root", vec![old, ("tls.crl", &lists)], "Revoked"),
     ];
+    assert_bridges(&files, &remote, &cases);
+}
+
+/// The remote's listener, the trusted CA, further keys, and a word of the error. Without a word, the bridge must connect.
+type BridgeCase<'a> = (&'a str, &'a str, Vec<(&'a str, &'a str)>, &'a str);
+
+fn assert_bridges(files: &Files, remote: &Broker, cases: &[BridgeCase<'_>]) {
     let mut local = Launch::new("local");
     for (at, (listener, ca, keys, _)) in cases.iter().enumerate() {
         let (address, ca) = (

@@ -102,7 +102,11 @@ fn status_and_readiness_explain_each_problem() {
         200,
         "another node's failure does not affect readiness"
     );
+    a_lost_quorum_is_explained_until_it_returns(&mut cluster, &down);
+}
 
+/// `down` is the sentence about the third node, which is down already.
+fn a_lost_quorum_is_explained_until_it_returns(cluster: &mut Cluster, down: &str) {
     cluster.nodes[1].kill9();
     let said = wait_said(
         &cluster.nodes[0],
@@ -132,7 +136,7 @@ fn status_and_readiness_explain_each_problem() {
 
     // One restarted node restores the quorum, and the status is current again.
     cluster.nodes[1].restart();
-    let said = wait_said(&cluster.nodes[1], &[&down]);
+    let said = wait_said(&cluster.nodes[1], &[down]);
     assert!(
         !said.contains("no quorum") && !said.contains("may be old"),
         "{said}"

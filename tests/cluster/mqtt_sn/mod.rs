@@ -123,47 +123,50 @@ fn messages_of_every_qos_and_kind_of_topic_cross_the_cluster() {
                 b"\x07\x0d\x00\x09\x00\x05\x02",
             )
             .await;
-
-        device
-            .ask(
-                b"\x0b\x12\x40\x00\x06down/#",
-                b"\x08\x13\x40\x00\x00\x00\x06\x00",
-            )
-            .await;
-        far.publish(publish("down/a").qos2(1).payload("q")).await;
-        device.recv(b"\x0c\x0a\x00\x02\x00\x02down/a").await;
-        device
-            .ask(
-                b"\x07\x0b\x00\x02\x00\x02\x00",
-                b"\x08\x0c\x40\x00\x02\x00\x01q",
-            )
-            .await;
-        device.ask(b"\x04\x0f\x00\x01", b"\x04\x10\x00\x01").await;
-        device.send(b"\x04\x0e\x00\x01").await;
-        device
-            .ask(b"\x0b\x14\x00\x00\x07down/#", b"\x04\x15\x00\x07")
-            .await;
-        device
-            .ask(
-                b"\x07\x12\x02\x00\x08sh",
-                b"\x08\x13\x00\x00\x00\x00\x08\x00",
-            )
-            .await;
-        device
-            .ask(b"\x08\x0c\x02sh\x00\x00s", b"\x08\x0c\x02sh\x00\x00s")
-            .await;
-        far.publish(publish("pre/other").qos1(2).retain().payload("r"))
-            .await;
-        device
-            .ask(
-                b"\x07\x12\x01\x00\x09\x00\x65",
-                b"\x08\x13\x00\x00\x65\x00\x09\x00",
-            )
-            .await;
-        device.recv(b"\x08\x0c\x11\x00\x65\x00\x00r").await;
-        device.ask(DISCONNECT, DISCONNECT).await;
-        device.ask(b"\x02\x16", DISCONNECT).await;
+        subscriptions_of_every_kind_get_messages(&device, &mut far).await;
     });
+}
+
+async fn subscriptions_of_every_kind_get_messages(device: &Device, far: &mut Client) {
+    device
+        .ask(
+            b"\x0b\x12\x40\x00\x06down/#",
+            b"\x08\x13\x40\x00\x00\x00\x06\x00",
+        )
+        .await;
+    far.publish(publish("down/a").qos2(1).payload("q")).await;
+    device.recv(b"\x0c\x0a\x00\x02\x00\x02down/a").await;
+    device
+        .ask(
+            b"\x07\x0b\x00\x02\x00\x02\x00",
+            b"\x08\x0c\x40\x00\x02\x00\x01q",
+        )
+        .await;
+    device.ask(b"\x04\x0f\x00\x01", b"\x04\x10\x00\x01").await;
+    device.send(b"\x04\x0e\x00\x01").await;
+    device
+        .ask(b"\x0b\x14\x00\x00\x07down/#", b"\x04\x15\x00\x07")
+        .await;
+    device
+        .ask(
+            b"\x07\x12\x02\x00\x08sh",
+            b"\x08\x13\x00\x00\x00\x00\x08\x00",
+        )
+        .await;
+    device
+        .ask(b"\x08\x0c\x02sh\x00\x00s", b"\x08\x0c\x02sh\x00\x00s")
+        .await;
+    far.publish(publish("pre/other").qos1(2).retain().payload("r"))
+        .await;
+    device
+        .ask(
+            b"\x07\x12\x01\x00\x09\x00\x65",
+            b"\x08\x13\x00\x00\x65\x00\x09\x00",
+        )
+        .await;
+    device.recv(b"\x08\x0c\x11\x00\x65\x00\x00r").await;
+    device.ask(DISCONNECT, DISCONNECT).await;
+    device.ask(b"\x02\x16", DISCONNECT).await;
 }
 
 #[test]

@@ -3,7 +3,9 @@
 //! All parts are read before any is applied, and each is applied atomically. A part that cannot be read keeps its old state and
 //! does not block the others. Changes to other configuration keys are reported as needing a restart.
 
+mod access;
 mod admin;
+mod certificates;
 mod limits;
 mod otlp;
 mod psk;
@@ -11,20 +13,16 @@ mod watch;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use flotte_api::operations::{Reload, ReloadedPart};
-use flotte_auth::acl::Subject;
 use flotte_auth::admin::AdminAccess;
-use flotte_auth::http::Http;
-use flotte_auth::jwt::Jwt;
 use flotte_config::log::Level;
 use flotte_config::{self as config, Config, Effective, Sources};
-use flotte_core::session::{Session, Wake};
 use flotte_core::state::Shared;
 use flotte_log as log;
 use flotte_transport::NodeTls;
-use metrics::{counter, gauge};
+use metrics::gauge;
 use parking_lot::Mutex;
 use tracing::{error, info, warn};
 
@@ -55,13 +53,6 @@ impl<'a> Cause<'a> {
     }
 }
 
-const USERS: &str = "users";
-const JWT: &str = "jwt";
-const HTTP: &str = "http";
-const RULES: &str = "acl";
-const CERTIFICATES: &str = "certificates";
-const NODE_CERTIFICATES: &str = "node certificates";
-
 /// The files of each part that has files.
 pub type Watched = BTreeMap<&'static str, WatchedFiles>;
 
@@ -86,17 +77,20 @@ pub fn watched_files(config: &Config) -> Watched {
     let auth = &config.auth;
     let keys = auth.jwt_key_files().into_iter().chain([&auth.jwt_jwks_ca]);
     Watched::from([
-        (JWT, WatchedFiles::new(keys)),
+        (access::JWT, WatchedFiles::new(keys)),
         (
-            HTTP,
+            access::HTTP,
             WatchedFiles::new([&auth.http_ca, &auth.http_headers_file]),
         ),
         (otlp::NAME, WatchedFiles::new(collector)),
-        (USERS, WatchedFiles::new([&config.auth.password_file])),
-        (RULES, WatchedFiles::new([&config.acl.file])),
-        (CERTIFICATES, WatchedFiles::new(&listeners)),
+        (
+            access::USERS,
+            WatchedFiles::new([&config.auth.password_file]),
+        ),
+        (access::RULES, WatchedFiles::new([&config.acl.file])),
+        (certificates::LISTENERS, WatchedFiles::new(&listeners)),
         (psk::NAME, WatchedFiles::new(psk_files)),
-        (NODE_CERTIFICATES, WatchedFiles::new(nodes)),
+        (certificates::NODES, WatchedFiles::new(nodes)),
         (
             admin::TOKENS,
             WatchedFiles::new([&config.admin.tokens_file]),
@@ -175,17 +169,17 @@ impl Reloader {
             limits::part(Arc::clone(shared), Arc::clone(&limits)),
         ];
         if shared.auth.has_passwords() {
-            parts.push(users(Arc::clone(shared)));
+            parts.push(access::users(Arc::clone(shared)));
         }
-        parts.extend(shared.auth.jwt().map(|_| jwt(Arc::clone(shared))));
-        parts.extend(shared.auth.http().map(|_| http(Arc::clone(shared))));
+        parts.extend(shared.auth.jwt().map(|_| access::jwt(Arc::clone(shared))));
+        parts.extend(shared.auth.http().map(|_| access::http(Arc::clone(shared))));
         if shared.config.acl.file.is_some() {
-            parts.push(rules(Arc::clone(shared)));
+            parts.push(access::rules(Arc::clone(shared)));
         }
         parts.extend(otlp::part(shared));
-        parts.push(certificates(Arc::clone(shared)));
+        parts.push(certificates::listeners(Arc::clone(shared)));
         parts.extend(psk::part(shared));
-        parts.extend(node_tls.map(node_certificates));
+        parts.extend(node_tls.map(certificates::nodes));
         parts.extend(admin.tokens.map(admin::tokens));
         parts.extend(admin.tls.map(admin::certificate));
         for name in watched.keys() {
@@ -239,6 +233,9 @@ impl Reloader {
 
     /// Reloads the parts whose files change. Never returns.
     pub async fn watch(self: Arc<Self>) {
+        if self.watched.lock().values().all(WatchedFiles::is_empty) {
+            return std::future::pending().await;
+        }
         loop {
             flotte_cluster::tick::pause(POLL_EVERY).await;
             let this = Arc::clone(&self);
@@ -333,141 +330,6 @@ fn log_level(log: log::Handle) -> Reloadable {
         Ok(Box::new(move || {
             let set = log.set_level(&level).map_err(|error| error.to_string());
             set.map(|()| Vec::new())
-        }))
-    })
-}
-
-/// Reloads users. Clients of deleted users are disconnected (0x87). A changed password disconnects nobody.
-fn users(shared: Arc<Shared>) -> Reloadable {
-    Reloadable::new(USERS, move |cause| {
-        let table = shared
-            .auth
-            .read_again()
-            .map_err(|error| error.to_string())?;
-        if let (Cause::FileChanged, Some(table), Some(path)) =
-            (cause, &table, &shared.config.auth.password_file)
-        {
-            // Nobody reads the warnings of an automatic reload, and a damaged file would disconnect the users that it lacks.
-            let problem = table.problems().first().map(ToString::to_string);
-            if let Some(why) = problem.or(table.is_empty().then(|| "it has no user".into())) {
-                return Err(format!(
-                    "{path:?}: {why}; `flotte ctl reload` applies it anyway"
-                ));
-            }
-        }
-        let shared = Arc::clone(&shared);
-        Ok(Box::new(move || {
-            let Some(table) = table else {
-                return Ok(Vec::new());
-            };
-            let warnings = table.problems().iter().map(ToString::to_string).collect();
-            shared.auth.replace(table);
-            close_unknown(&shared);
-            Ok(warnings)
-        }))
-    })
-}
-
-/// Reloads the keys of tokens. Connected clients stay until their tokens expire.
-fn jwt(shared: Arc<Shared>) -> Reloadable {
-    Reloadable::in_one_step(JWT, move || {
-        let reloaded = shared.auth.jwt().map_or(Ok(()), Jwt::reload);
-        reloaded
-            .map(|()| Vec::new())
-            .map_err(|error| error.to_string())
-    })
-}
-
-/// Reloads the CAs and headers for the HTTP service.
-fn http(shared: Arc<Shared>) -> Reloadable {
-    Reloadable::in_one_step(HTTP, move || {
-        let reloaded = shared.auth.http().map_or(Ok(()), Http::reload);
-        reloaded
-            .map(|()| Vec::new())
-            .map_err(|error| error.to_string())
-    })
-}
-
-fn close_unknown(shared: &Shared) {
-    for session in shared.registry.all() {
-        let gone = session.client_info().is_some_and(|info| {
-            !shared
-                .auth
-                .user_exists(info.username.as_deref(), info.proof)
-        });
-        if gone {
-            let _ = session.close(Wake::UNAUTHORIZED, Box::new(|| ()));
-        }
-    }
-}
-
-/// Disconnects (0x87) the clients that may no longer use their client identifier.
-fn close_denied(shared: &Shared, sessions: &[Arc<Session>]) {
-    let Some(rules) = shared.router.acl().rules() else {
-        return;
-    };
-    for session in sessions {
-        let is_denied = |who: Arc<Subject>| !rules.may_connect(&who);
-        if session.is_connected() && session.subject().is_some_and(is_denied) {
-            counter!("flotte_acl_denied_total", "action" => "connect").increment(1);
-            session.wake(Wake::UNAUTHORIZED);
-        }
-    }
-}
-
-/// Reloads certificates. Disconnects (0x87) clients whose certificate is revoked or whose CA is no longer trusted.
-fn certificates(shared: Arc<Shared>) -> Reloadable {
-    Reloadable::in_one_step(CERTIFICATES, move || {
-        let warnings = shared.listeners.reload()?;
-        let shared = Arc::clone(&shared);
-        // Verification takes 0.1 ms per client, so it runs in the background and may finish after the response.
-        let verifier = std::thread::Builder::new().name("certificates".to_owned());
-        let cloned = Arc::clone(&shared);
-        if verifier.spawn(move || close_distrusted(&cloned)).is_err() {
-            close_distrusted(&shared);
-        }
-        Ok(warnings)
-    })
-}
-
-/// Reloads `[cluster.tls]`. Connections to nodes that are no longer trusted end.
-fn node_certificates(tls: NodeTls) -> Reloadable {
-    Reloadable::in_one_step(NODE_CERTIFICATES, move || {
-        tls.reload().map_err(|error| error.to_string())?;
-        Ok(Vec::new())
-    })
-}
-
-fn close_distrusted(shared: &Shared) {
-    for session in shared.registry.all() {
-        let link = session.output().lock().link().cloned();
-        let (Some(link), Some(info)) = (link, session.client_info()) else {
-            continue;
-        };
-        let since = Duration::from_millis(info.connected_at_ms);
-        if !link.socket.is_still_trusted(since) {
-            // Close this connection, not the session: the client may have reconnected with another certificate.
-            link.signal.raise(Wake::UNAUTHORIZED);
-        }
-    }
-}
-
-/// Reloads the access rules. They apply at once to publishes and to deliveries on existing subscriptions.
-fn rules(shared: Arc<Shared>) -> Reloadable {
-    Reloadable::new(RULES, move |_| {
-        let acl = shared.router.acl();
-        let rules = acl.read_again().map_err(|error| error.to_string())?;
-        let shared = Arc::clone(&shared);
-        Ok(Box::new(move || {
-            let Some(rules) = rules else {
-                return Ok(Vec::new());
-            };
-            let warnings = rules.warnings().iter().map(ToString::to_string).collect();
-            shared.router.acl().replace(rules);
-            let sessions = shared.registry.all();
-            shared.router.rules_changed(&sessions);
-            close_denied(&shared, &sessions);
-            Ok(warnings)
         }))
     })
 }

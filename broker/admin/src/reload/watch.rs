@@ -36,6 +36,10 @@ impl WatchedFiles {
         }
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.paths.is_empty()
+    }
+
     /// Tells whether the files must be reloaded now.
     pub fn poll(&mut self, now: Instant) -> bool {
         let current = version(&self.paths);

@@ -208,6 +208,12 @@ impl Checked<'_> {
         } else if listener.ws_paths.iter().any(|path| !path.starts_with('/')) {
             self.refuse(&key("ws_paths"), "a path must begin with `/`");
         }
+        self.transport_tls(listener);
+    }
+
+    fn transport_tls(&mut self, listener: &listener::Config) {
+        let key = |key: &str| format!("listener.{}.{key}", listener.name);
+        let protocol = listener.protocol;
         let files = [
             ("tls.cert", &listener.tls_cert),
             ("tls.key", &listener.tls_key),

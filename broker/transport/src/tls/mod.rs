@@ -16,6 +16,7 @@ mod server_verifier;
 mod session;
 mod settings;
 mod signatures;
+mod steps;
 mod verifier;
 
 pub use certificate::Summary as CertificateSummary;

@@ -82,7 +82,9 @@ pub async fn run_groups(node: Arc<Node>, payloads: PayloadDir) {
             (meta.members().clone(), meta.feature_level())
         };
         node.identity.set_cluster_level(level);
-        node.take_addresses(members.values());
+        if members.keys().any(|id| *id != node.id) || !node.network.peers().is_empty() {
+            node.take_addresses(members.values());
+        }
         if members.is_empty() {
             call_first_voters(&node);
         }

@@ -264,10 +264,10 @@ impl Arrival {
         rest: BytesMut,
     ) -> Option<Connection> {
         let shared = Arc::clone(&self.worker.shared);
-        let mut stored = opened.durable.take();
-        let subscriptions = stored.as_mut().map(|stored| stored.take_subscriptions());
+        let (mut stored, mut subscriptions) = (opened.durable.take(), Default::default());
         let is_stored = stored.is_some();
         if let Some(stored) = &mut stored {
+            subscriptions = stored.take_subscriptions();
             admitted.topic_ids = stored.take_topic_ids();
         }
         // A session that the cluster stores has no local state to resume.
@@ -314,7 +314,6 @@ impl Arrival {
         session.stored().into_iter().for_each(Durable::begin);
         let (subject, proof) = (&admitted.subject, admitted.proof);
         access::attach(&shared, &session, subject, proof, &self.signal);
-        let subscriptions = subscriptions.unwrap_or_default();
         let replays = resuming::restore(&shared, &session, subscriptions).await;
         if self.refuses_late(&admitted, &opened) {
             shared.end_session(&session);
