@@ -17,7 +17,7 @@ mod routings;
 mod runtime;
 
 pub use flotte_cluster_backup as backup;
-pub use flotte_cluster_base::{clock, descriptors, eviction, id, level, log_limit, tick};
+pub use flotte_cluster_base::{clock, descriptors, eviction, glob, id, level, log_limit, tick};
 pub use flotte_cluster_state::{fences, meta};
 pub use flotte_cluster_steps::{clients, lease};
 

@@ -92,7 +92,6 @@ pub struct Share {
     pub durable: bool,
     /// The parts of the queue in the session groups, in the order of the groups. Empty if one group keeps the whole queue.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(skip)]
     pub lanes: Vec<Lane>,
     /// At most 100 members, those with the longest backlog first.
     #[serde(default)]
@@ -100,7 +99,7 @@ pub struct Share {
 }
 
 /// The part of a shared subscription's queue that one session group keeps.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Lane {
     /// The number of the session group.
     pub group: u32,

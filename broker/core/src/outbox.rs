@@ -10,6 +10,7 @@ use flotte_cluster::wire::{MessageAuthor, OutboxKey, Retain, RetainResult};
 use flotte_mqtt::ClientId;
 use flotte_mqtt::property::PropertyId;
 use flotte_mqtt::session::Message;
+use flotte_mqtt::topic::SubscriptionFilter;
 use futures::FutureExt;
 use metrics::counter;
 use parking_lot::Mutex;
@@ -119,6 +120,7 @@ async fn route(
             Ok((index, stored)) => message.handle_retained(index, stored),
         }
     }
+    let served = served_shares(&shared, &message).await?;
     let start = shared.cluster().me();
     let (task, enqueued) = oneshot::channel();
     // Wait even at QoS 0: the client's next publish, possibly through another node, must not overtake this one.
@@ -127,12 +129,31 @@ async fn route(
         return None;
     }
     note(&shared, &message, outcome.0, outcome.1);
-    shared.router.publish_once(&message, Some(&completion));
+    let mut matched = shared.router.matched(&message.topic, &message.publisher);
+    matched
+        .shares
+        .retain(|one| !served.contains(&one.share.filter));
+    shared.router.route(&message, &matched, Some(&completion));
     flush_dirty(shared.cluster().lease());
     completion.done();
     // When an incarnation ends, its links close and the wait ends although the message may not be enqueued.
     let is_same_start = move || start.is_some() && shared.cluster().me() == start;
     Some(async move { enqueued.await.is_ok() && is_same_start() }.boxed())
+}
+
+/// The shared subscriptions that have got this message before, in a queue with another number of lanes.
+async fn served_shares(shared: &Shared, message: &Outgoing) -> Option<Vec<SubscriptionFilter>> {
+    let (cluster, publisher) = (shared.cluster(), message.publisher.as_bytes());
+    let mut served = Vec::new();
+    for target in cluster.destinations(message.topic.as_str()).0.shares {
+        let (share, filter) = (Some(target.group), target.filter);
+        let filter = SubscriptionFilter { share, filter };
+        let taken = cluster.has_former_queue_taken(&filter, publisher, message.dedup_key?);
+        if taken.await.ok()? {
+            served.push(filter);
+        }
+    }
+    Some(served)
 }
 
 fn outgoing(entry: OutboxEntry, key: OutboxKey) -> Option<Outgoing> {

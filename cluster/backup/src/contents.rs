@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::lanes::Lanes;
 use flotte_mqtt::topic::DeviceTopics;
-use flotte_proto::BackupQueueSize;
 use flotte_proto::backup_record::Record;
+use flotte_proto::{BackupQueueSize, BackupShare};
 
 use super::file::{Decoder, FileError};
 
@@ -58,13 +59,18 @@ pub struct Verifier {
     groups: u32,
     /// The patterns in the head of the file.
     patterns: DeviceTopics,
+    /// The most lanes that a queue can have in the cluster that will restore the file.
+    lanes_max: u32,
+    /// The sizes of the lanes of each share. Bounded by the shares in the file.
+    lanes: HashMap<Vec<u8>, Vec<BackupQueueSize>>,
 }
 
 impl Verifier {
     /// A verifier that counts the retained messages of device topics for the session groups of their owners.
-    pub fn for_groups(groups: u32) -> Self {
+    pub fn for_groups(groups: u32, lanes_max: u32) -> Self {
         Self {
             groups,
+            lanes_max,
             ..Self::default()
         }
     }
@@ -130,12 +136,33 @@ impl Verifier {
             }
             Record::Share(one) => {
                 all.shares += u64::from(!one.continued);
-                all.count_queue(one.size.unwrap_or_default());
+                let size = self.size_when_restored(&one);
+                self.contents.count_queue(size);
             }
             Record::Queued(one) => {
                 all.items.queued += one.copies.iter().filter(|copy| !copy.done).count() as u64;
             }
             Record::Part(_) | Record::End(_) | Record::Failed(_) => {}
+        }
+    }
+
+    /// The most that a restored lane of this share holds, by its records so far. A cluster with other groups joins several lanes.
+    fn size_when_restored(&mut self, share: &BackupShare) -> BackupQueueSize {
+        let (Some(size), Some(lane)) = (share.size, share.lane) else {
+            return share.size.unwrap_or_default();
+        };
+        let kept = Lanes::restored(GroupId::META, lane.count, self.lanes_max).count;
+        let sizes = self.lanes.entry(share.share.to_vec()).or_default();
+        sizes.push(size);
+        let largest = |figure: fn(&BackupQueueSize) -> u64| {
+            let mut all = Vec::from_iter(sizes.iter().map(figure));
+            all.sort_unstable();
+            let joined = all.iter().rev().take((lane.count / kept.max(1)) as usize);
+            joined.fold(0, |sum: u64, one| sum.saturating_add(*one))
+        };
+        BackupQueueSize {
+            messages: largest(|size| size.messages),
+            bytes: largest(|size| size.bytes),
         }
     }
 }

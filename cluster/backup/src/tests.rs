@@ -123,7 +123,7 @@ fn messages_of_device_topics_count_only_for_the_group_of_their_owner() {
     ];
     let file = frames(records).concat();
     let held = |groups, group: GroupId| {
-        let mut verifier = Verifier::for_groups(groups);
+        let mut verifier = Verifier::for_groups(groups, groups);
         verifier.push(&file).expect("a good file");
         let found = verifier.finish().expect("a complete file");
         found.retained_in(|one| one == group)
@@ -131,4 +131,37 @@ fn messages_of_device_topics_count_only_for_the_group_of_their_owner() {
     assert_eq!(held(8, GroupId::META), (1, 2));
     assert_eq!(held(8, GroupId::of(b"a", 8)), (1, 4));
     assert_eq!(held(0, GroupId::META), (2, 6));
+}
+
+#[test]
+fn lanes_that_a_restore_joins_count_as_one_queue() {
+    let lane = |messages: u64| {
+        Record::Share(flotte_proto::BackupShare {
+            share: "$share/g/t".into(),
+            members: vec![flotte_proto::BackupMember {
+                client: "c".into(),
+                ..Default::default()
+            }],
+            continued: messages > 1,
+            lane: Some(flotte_proto::ShareLane {
+                count: 4,
+                generation: 1,
+                home: messages == 1,
+            }),
+            size: Some(flotte_proto::BackupQueueSize { messages, bytes: 9 }),
+            ..Default::default()
+        })
+    };
+    let head = Record::Head(BackupHead {
+        id: 1,
+        ..BackupHead::default()
+    });
+    let lanes = [1, 20, 300, 4_000].map(lane);
+    let file = frames([&[head], &lanes[..], &[Record::End(true)]].concat()).concat();
+    let needed = [8, 3, 0].map(|lanes_max| {
+        let mut verifier = Verifier::for_groups(8, lanes_max);
+        verifier.push(&file).expect("a good file");
+        verifier.finish().expect("a whole file").queue_messages_max
+    });
+    assert_eq!(needed, [4_000, 4_300, 4_321]);
 }

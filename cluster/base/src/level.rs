@@ -74,7 +74,7 @@ impl FeatureLevel {
     pub const COMPARISONS: FeatureLevel = FeatureLevel(9);
 
     /// A durable shared subscription has a queue in each session group.
-    pub const LANES: FeatureLevel = FeatureLevel(10);
+    pub const LANES: FeatureLevel = FeatureLevel(9);
 
     /// The filters and retained messages of a device's own topics live in its session group.
     pub const DEVICE_TOPICS: FeatureLevel = FeatureLevel(10);

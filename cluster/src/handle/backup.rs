@@ -42,7 +42,8 @@ impl Cluster {
 
     /// A verifier for a file whose patterns of device topics this cluster is to add.
     pub fn verifier(&self) -> Verifier {
-        Verifier::for_groups(self.node.meta.read().settings().session_groups)
+        let groups = self.node.meta.read().settings().session_groups;
+        Verifier::for_groups(groups, self.possible_lanes())
     }
 
     /// The member that lacks the most memory for its retained messages of a backup: its name, its room and its need, in bytes.

@@ -8,6 +8,7 @@ mod checks;
 mod clients;
 mod devices;
 mod enqueuing;
+mod lanes;
 mod logins;
 mod membership;
 mod operators;
@@ -36,7 +37,8 @@ pub use flotte_cluster_journal::JournalError;
 pub use flotte_cluster_state::assemblies::PART_BYTES;
 pub use flotte_cluster_state::comparisons::Outcome;
 pub use flotte_cluster_state::group::{
-    Backlog, Counts, Expiry, NEVER_S, OutboxEntry, QueueOwner, QueueWatcher, QueuedCopy, ShareQueue,
+    Backlog, Counts, Expiry, NEVER_S, OutboxEntry, QueueOwner, QueueWatcher, QueuedCopy,
+    ShareQueue, WIDE_WINDOW_MIN,
 };
 use flotte_cluster_state::meta::{Destinations, Retained, ShareMembers, TopicOwner};
 use flotte_cluster_steps::clients::commands;

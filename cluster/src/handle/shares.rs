@@ -1,8 +1,9 @@
 //! Access to the replicated queue of a shared subscription from a member's node. The member joins in the queue's home group, and
 //! then in all other lanes that the reply names.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
@@ -25,6 +26,9 @@ use super::Cluster;
 use super::share_lane::{LaneId, MemberLane};
 use super::subscribed::route;
 use crate::runtime::{Due, Incarnation, Node};
+
+/// How long a new member of an existing queue waits for the lanes outside the home group.
+const LANES_WITHIN: Duration = Duration::from_secs(1);
 
 /// Makes the names of the former members of one connection differ.
 static NEXT_FORMER: AtomicU64 = AtomicU64::new(0);
@@ -52,6 +56,8 @@ struct MemberLanes {
     leaves: Mutex<bool>,
     /// The window of the latest join, in each lane.
     window: AtomicU32,
+    /// How many lanes the next read passes over at first. So no lane starves while the member's node reads only a little.
+    turn: AtomicUsize,
 }
 
 impl std::fmt::Debug for ShareMembership {
@@ -133,9 +139,15 @@ impl ShareMembership {
             let Some(others) = others else {
                 return Ok(None);
             };
-            let replies = try_join_all(others)
-                .await
-                .map_err(|_| Refused::NotServing)?;
+            // Once the route is set, each lane keeps its messages for this member, also before its join. So a group without a
+            // quorum need not stop the subscription.
+            let is_routed =
+                keeper_of(&node, &filter).is_some_and(|one| one.version >= wants.version);
+            let replies = tokio::select! {
+                biased;
+                replies = try_join_all(others) => replies.map_err(|_| Refused::NotServing)?,
+                () = tokio::time::sleep(LANES_WITHIN), if is_routed => Vec::new(),
+            };
             if replies.iter().any(|reply| reply.elsewhere) {
                 return Err(Refused::Overtaken);
             }
@@ -156,10 +168,35 @@ impl ShareMembership {
 
     /// Returns unread copies of one lane. A copy without a message was moved to the client's session. One caller at a time.
     pub fn next(&self) -> Option<(LaneId, Vec<QueuedCopy>)> {
-        let mut pages = self.lanes.all().map(|lane| (lane.group, lane.next()));
-        let (group, page) = pages.find(|(_, page)| !page.is_empty())?;
-        let count = self.lanes.others.get().map_or(0, |(count, _)| *count);
+        let (turn, all) = (self.lanes.turn.load(Ordering::Relaxed), || {
+            self.lanes.all().enumerate()
+        });
+        let in_turn = all().skip(turn).chain(all().take(turn));
+        let mut pages = in_turn.map(|(at, lane)| (at, lane.group, lane.next()));
+        let (at, group, page) = pages.find(|(.., page)| !page.is_empty())?;
+        self.lanes.turn.store(at + 1, Ordering::Relaxed);
+        let count = self.lane_count();
         Some((LaneId { group, count }, page))
+    }
+
+    /// The number of the queue's lanes, or 0.
+    pub fn lane_count(&self) -> u32 {
+        self.lanes.others.get().map_or(0, |(count, _)| *count)
+    }
+
+    /// The most messages that one lane assigns to this member.
+    pub fn lane_window(&self) -> u32 {
+        self.lanes.window.load(Ordering::Relaxed)
+    }
+
+    /// Tells all lanes that the member works. A lane whose messages wait behind those of other lanes would take it for stalled.
+    pub fn report_work(&self) {
+        for lane in self.lanes.all() {
+            self.life.acks.add(lane.group, |acks| {
+                acks.handle_working(self.key.clone());
+                Due::Soon
+            });
+        }
     }
 
     /// The ms left until this state time of a lane. Copies read from another node already hold their remaining lifetime.
@@ -178,7 +215,7 @@ impl ShareMembership {
             None if is_member => {}
             None => return,
         }
-        let is_urgent = is_urgent(fate, self.lanes.window.load(Ordering::Relaxed));
+        let is_urgent = is_urgent(fate, self.lane_window());
         self.life.acks.add(lane.group, |acks| {
             acks.handle_shared(key, number, fate);
             if is_urgent { Due::Now } else { Due::Soon }
@@ -338,6 +375,7 @@ impl Cluster {
                 others: OnceLock::new(),
                 leaves: Mutex::new(false),
                 window: AtomicU32::new(0),
+                turn: AtomicUsize::new(0),
             }),
             former: OnceLock::new(),
             is_last: AtomicBool::new(false),
@@ -352,24 +390,6 @@ impl Cluster {
     /// The last meta index that this node has applied.
     pub fn meta_index(&self) -> u64 {
         self.node.meta.read().index()
-    }
-
-    /// The number of lanes that the queue of a shared subscription has, or must have if it begins again now.
-    pub fn fixed_lanes(&self, filter: &SubscriptionFilter) -> Option<u32> {
-        let now_ms = self.node.meta.time().now_ms();
-        self.node.meta.read().fixed_lanes(filter, now_ms)
-    }
-
-    /// How many lanes a new queue can have. A single node would gain nothing by them.
-    pub fn possible_lanes(&self) -> u32 {
-        let meta = self.node.meta.read();
-        let groups = meta.settings().session_groups;
-        let is_useful = groups > 1 && meta.members().len() > 1;
-        if is_useful && meta.feature_level() >= FeatureLevel::LANES {
-            groups
-        } else {
-            0
-        }
     }
 
     /// Lists the shared queues in the local replicas, each with its group and the age of its oldest message in ms.

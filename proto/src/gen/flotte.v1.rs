@@ -162,7 +162,7 @@ pub struct BackupShare {
     #[prost(message, optional, tag = "55")]
     pub lane: ::core::option::Option<ShareLane>,
 }
-/// The part of a shared subscription's queue that one session group keeps. From feature level 10 on.
+/// The part of a shared subscription's queue that one session group keeps. From feature level 9 on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShareLane {
     /// The groups from 1 to this number take messages.
@@ -1424,17 +1424,15 @@ pub mod meta_record {
         EndedQueue(super::EndedQueueRecord),
     }
 }
-/// `$share/NAME/FILTER` had no queue at log index `version` of its home group. Its last route led to `lanes` lanes.
+/// `$share/NAME/FILTER` had no queue at log index `version` of its home group. `lanes` has the numbers of lanes that its routes had.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndedQueueRecord {
     #[prost(bytes = "bytes", tag = "1")]
     pub share: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub version: u64,
-    #[prost(uint32, tag = "3")]
-    pub lanes: u32,
-    #[prost(uint64, tag = "4")]
-    pub lanes_until_ms: u64,
+    #[prost(uint32, repeated, tag = "5")]
+    pub lanes: ::prost::alloc::vec::Vec<u32>,
 }
 /// An incomplete payload. The `held_bytes` received so far follow as parts.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1568,7 +1566,7 @@ pub struct RetainedRecord {
 pub struct SessionCommand {
     #[prost(
         oneof = "session_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 22, 23, 24, 25, 26, 29, 30, 40, 41, 42, 50, 55, 56, 60, 61, 70"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 22, 23, 24, 25, 26, 29, 30, 40, 41, 42, 50, 55, 56, 57, 60, 61, 70"
     )]
     pub command: ::core::option::Option<session_command::Command>,
 }
@@ -1630,6 +1628,8 @@ pub mod session_command {
         AskLane(super::AskLane),
         #[prost(message, tag = "56")]
         SetLane(super::SetLane),
+        #[prost(message, tag = "57")]
+        AskKey(super::AskKey),
         #[prost(message, tag = "60")]
         DeviceRetain(super::DeviceRetain),
         #[prost(message, tag = "61")]
@@ -2267,6 +2267,9 @@ pub struct EnqueueReply {
     /// With `held`: no retry can succeed, because the replay has ended, or a newer one of its filter has begun.
     #[prost(bool, tag = "6")]
     pub superseded: bool,
+    /// A lane without members has taken the message. Its home group may have ended this generation.
+    #[prost(uint64, optional, tag = "55")]
+    pub unattended_generation: ::core::option::Option<u64>,
 }
 /// Changes the subscriptions of a client. The reply is SubscribeReply.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2330,7 +2333,7 @@ pub struct GroupWants {
     pub wants: i32,
     #[prost(uint64, tag = "2")]
     pub version: u64,
-    /// Since level 10, for a shared subscription: the number of its lanes. 0 = its home group takes all messages.
+    /// Since level 9, for a shared subscription: the number of its lanes. 0 = its home group takes all messages.
     #[prost(uint32, tag = "55")]
     pub lanes: u32,
 }
@@ -2505,23 +2508,37 @@ pub struct JoinShare {
     /// Since level 8: only unsettled messages count against the window, and their bytes are bounded, too.
     #[prost(bool, tag = "75")]
     pub counts_open: bool,
-    /// Since level 10: the number of lanes of the queue, if this command creates it.
+    /// Since level 9: the number of lanes of the queue, if this command creates it.
     #[prost(uint32, tag = "55")]
     pub lanes: u32,
-    /// Since level 10: the client has joined in the home group, and now joins this lane. The lane is created if needed.
+    /// Since level 9: the client has joined in the home group, and now joins this lane. The lane is created if needed.
     #[prost(message, optional, tag = "56")]
     pub lane: ::core::option::Option<ShareLane>,
     /// The number of packet ids that the member has for all lanes together. In a snapshot: for this lane, or 0 without lanes.
     #[prost(uint32, tag = "57")]
     pub ids: u32,
 }
-/// Asks the home group of a shared subscription what its lanes must be. Changes nothing. The reply is SetLane. From level 10 on.
+/// Asks the home group of a shared subscription what its lanes must be. Changes nothing. The reply is SetLane. From level 9 on.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AskLane {
     #[prost(bytes = "bytes", tag = "1")]
     pub share: ::prost::bytes::Bytes,
 }
-/// Brings a lane in line with its home group. The reply is SetLaneReply. From level 10 on.
+/// Asks whether a former queue of a shared subscription in this group has taken an outbox message. Changes nothing. The reply is
+/// AskKeyReply. From level 9 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskKey {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub share: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub key: ::core::option::Option<OutboxKey>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskKeyReply {
+    #[prost(bool, tag = "1")]
+    pub taken: bool,
+}
+/// Brings a lane in line with its home group. The reply is SetLaneReply. From level 9 on.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SetLane {
     /// The name is always set. `lane`, the strategy and some durable members are set if the lane must exist.
@@ -2836,7 +2853,7 @@ pub struct QueueRecord {
     /// Since level 8.
     #[prost(message, repeated, tag = "90")]
     pub former: ::prost::alloc::vec::Vec<FormerMemberRecord>,
-    /// Since level 10.
+    /// Since level 9.
     #[prost(message, optional, tag = "55")]
     pub lane: ::core::option::Option<ShareLane>,
 }

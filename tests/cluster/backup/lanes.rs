@@ -1,10 +1,10 @@
 //! Backups of a shared queue that has lanes.
 
-use flotte_tests::{Launch, block_on};
+use flotte_tests::block_on;
 
 use super::{backup, come_back, leave_session, restore, shaped};
 use crate::common::{numbers, take};
-use crate::routing::lanes::{DEVICES, assert_rounds, lanes_of, report};
+use crate::routing::lanes::{DEVICES, assert_rounds, laned, lanes_of, report};
 
 /// Each cluster adds two rounds to the backup of the previous one.
 #[test]
@@ -16,7 +16,7 @@ fn each_publisher_keeps_its_order_in_clusters_with_other_numbers_of_groups() {
             .into_iter()
             .zip((0..).step_by(2))
         {
-            let cluster = shaped(nodes, groups, 3, Launch::unfinished);
+            let cluster = shaped(nodes, groups, 3, laned);
             let node = &cluster.nodes[0];
             match &file {
                 Some(file) => drop(restore(node, file)),

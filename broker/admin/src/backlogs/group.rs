@@ -54,6 +54,7 @@ pub(super) struct Found {
 #[derive(Debug, Clone)]
 pub(super) struct Urgent {
     pub(super) backlog: Backlog,
+    pub(super) is_lane: bool,
     pub(super) is_overflowing: bool,
     /// Its drops since the previous look.
     pub(super) dropped: u64,
@@ -138,6 +139,7 @@ impl Group {
             };
             found.add(Urgent {
                 backlog,
+                is_lane: queue.is_lane,
                 is_overflowing: trend.overflow.is_some(),
                 dropped,
             });

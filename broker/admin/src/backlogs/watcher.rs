@@ -1,6 +1,6 @@
 //! One look at the queues of all local replicas and at the node's room. It makes the findings, and writes the log lines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use flotte_api::backlogs::{BacklogLimit, FirstLimit};
@@ -301,11 +301,11 @@ impl Watcher {
             if one.dropped > 0
                 && self
                     .drops
-                    .add(owner(), || words::overflows(queue), one.dropped)
+                    .add(owner(), || words::overflows(one), one.dropped)
             {
                 dropped -= one.dropped;
             } else if needs_warning(one) {
-                self.warnings.add(owner(), || words::fills(queue), 0);
+                self.warnings.add(owner(), || words::fills(one), 0);
             }
         }
         if dropped > 0 {
@@ -340,16 +340,18 @@ fn needs_warning(one: &Urgent) -> bool {
 }
 
 fn problems(urgent: &[Urgent]) -> Vec<String> {
+    let mut named = BTreeSet::new();
     let mut all = urgent
         .iter()
-        .filter(|one| one.is_overflowing || needs_warning(one));
+        .filter(|one| one.is_overflowing || needs_warning(one))
+        .filter(|one| !one.is_lane || named.insert(&one.backlog.name));
     let sentence = |one: &Urgent| {
         let words = if one.is_overflowing {
             words::overflows
         } else {
             words::fills
         };
-        words(&one.backlog)
+        words(one)
     };
     let mut problems: Vec<String> = all.by_ref().take(NAMED_MAX).map(sentence).collect();
     if all.next().is_some() {

@@ -1,8 +1,10 @@
 //! The sentences about queues that fill up or overflow. The log and the list of problems use the same ones.
 
-use flotte_api::backlogs::{Backlog, BacklogLimit};
+use flotte_api::backlogs::BacklogLimit;
 use flotte_core::notices::NAME_CHARS_MAX;
 use flotte_text::visible::cut;
+
+use super::group::Urgent;
 
 /// A node warns when less time than this is left.
 pub(super) const WARN_S: u64 = 30 * 60;
@@ -19,21 +21,27 @@ pub(super) fn owner(name: &str, is_shared: bool) -> String {
     format!("{kind} `{name}`")
 }
 
-pub(super) fn overflows(queue: &Backlog) -> String {
-    format!(
-        "the queue of {} is full, and has dropped {} messages so far: {}",
-        owner(&queue.name, queue.shared),
-        queue.dropped,
-        remedy(queue)
-    )
+/// All lanes of a queue have the same sentences, so that the queue is named once.
+pub(super) fn overflows(one: &Urgent) -> String {
+    let queue = &one.backlog;
+    let what = match one.is_lane {
+        true => " in at least one lane, and drops messages".to_owned(),
+        false => format!(", and has dropped {} messages so far", queue.dropped),
+    };
+    let owner = owner(&queue.name, queue.shared);
+    format!("the queue of {owner} is full{what}: {}", remedy(one))
 }
 
-pub(super) fn fills(queue: &Backlog) -> String {
+pub(super) fn fills(one: &Urgent) -> String {
+    let queue = &one.backlog;
+    let when = match one.is_lane {
+        true => format!("within {} in at least one lane", time(WARN_S)),
+        false => format!("in about {}", time(queue.full_in_s.unwrap_or_default())),
+    };
     format!(
-        "the queue of {} will be full in about {}, and will then drop messages: {}",
+        "the queue of {} will be full {when}, and will then drop messages: {}",
         owner(&queue.name, queue.shared),
-        time(queue.full_in_s.unwrap_or_default()),
-        remedy(queue)
+        remedy(one)
     )
 }
 
@@ -79,7 +87,8 @@ pub(super) fn limit_of(limit: BacklogLimit, whose: &str) -> String {
 }
 
 /// Names the limit that binds, and says what to do.
-fn remedy(queue: &Backlog) -> String {
+fn remedy(one: &Urgent) -> String {
+    let queue = &one.backlog;
     let action = match (queue.shared, queue.connected) {
         (true, true) => "Add members",
         (true, false) => "No member is connected. Start one",
@@ -103,8 +112,9 @@ fn remedy(queue: &Backlog) -> String {
             "its own limit is {max} {unit}. See the remote broker with `flotte ctl bridges`, or raise `queue_max_{unit}` of the bridge"
         );
     }
+    let each = if one.is_lane { " for each lane" } else { "" };
     format!(
-        "its own limit is {max} {unit}. {action}, or raise `{}` (or `max_{unit}` in its `[[session.queue]]` rule) and run \
+        "its own limit is {max} {unit}{each}. {action}, or raise `{}` (or `max_{unit}` in its `[[session.queue]]` rule) and run \
          `flotte ctl reload`",
         key(limit)
     )

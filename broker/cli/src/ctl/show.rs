@@ -132,7 +132,10 @@ pub fn shares(shares: &[Share]) -> String {
             one.waiting.to_string(),
             one.bytes.to_string(),
             or_dash(one.oldest_s.map(duration).as_deref()),
-            yes_or_no(one.durable),
+            match one.lanes.len() {
+                0 => yes_or_no(one.durable),
+                lanes => format!("yes, {lanes} lanes"),
+            },
             or_dash(one.durable.then(|| one.dropped.to_string()).as_deref()),
             backlogs::full_in(one.full_in_s),
             members.join(", "),

@@ -42,5 +42,13 @@ section! {
         /// Few assignments change when members join or leave.
         /// "sticky": each node sends its clients' messages to one member until that member leaves. Nodes may share a member.
         strategy: Strategy = Strategy::RoundRobin;
+        /// The shared subscriptions whose queue gets a lane in each session group, so that all nodes share its load. Each entry is
+        /// the NAME in `$share/NAME/FILTER`, and may have the wildcards `*` and `?`. Other queues get lanes if the cluster has more
+        /// nodes than `cluster.replication_factor`, and their first durable member takes at least 16 messages at a time.
+        /// Lanes keep the order of each publisher, but not the order between publishers. The limits of the queue apply to each
+        /// lane. An existing queue never changes, and with "sticky" no queue has lanes.
+        lanes: Vec<String> = Vec::new();
+        /// The shared subscriptions whose new queue never gets lanes, in the same form. It overrules `lanes`.
+        no_lanes: Vec<String> = Vec::new();
     }
 }

@@ -6,7 +6,7 @@ use crate::load::section::section;
 section! {
     /// Features that are not finished. They may change or go, and a later version may not open what they store.
     "unfinished" {
-        /// Offers the feature level of lanes and device topics. When all members do, new shared queues get lanes.
+        /// Offers the feature level of device topics.
         enabled: bool = false;
         /// The patterns of device topics of a new cluster, such as `fleet/{client}/cmd/#`.
         device_topics: Vec<String> = Vec::new();

@@ -37,10 +37,32 @@ impl Checked<'_> {
         self.admin();
         self.otlp();
         self.bridges();
+        self.lanes();
         self.unfinished();
         let capacity = limits::Capacity::of_this_machine(self.config);
         self.warnings
             .extend(limits::limit_warnings(self.config, capacity));
+    }
+
+    fn lanes(&mut self) {
+        let config = &self.config.shared;
+        for (key, names) in [
+            ("shared.lanes", &config.lanes),
+            ("shared.no_lanes", &config.no_lanes),
+        ] {
+            if names
+                .iter()
+                .any(|one| one.is_empty() || one.contains(['/', '+', '#']))
+            {
+                self.refuse(key, "each entry is only the NAME in $share/NAME/FILTER, with the wildcards `*` and `?`");
+            }
+        }
+        if config.strategy == crate::shared::Strategy::Sticky && !config.lanes.is_empty() {
+            self.refuse(
+                "shared.lanes",
+                "with the strategy \"sticky\", a queue cannot have lanes",
+            );
+        }
     }
 
     fn unfinished(&mut self) {

@@ -83,6 +83,7 @@ pub struct Router {
     permits: Permits,
     /// How the member of a shared subscription is chosen.
     strategy: Strategy,
+    lanes: share::LaneChoice,
     /// What an acknowledgement promises.
     durability: durability::Config,
     /// The shared subscriptions that this node publishes to. Before the map grows, entries that no publisher has cached are
@@ -134,6 +135,7 @@ impl Router {
             announcements: Mutex::default(),
             permits: Permits::default(),
             strategy: config.shared.strategy,
+            lanes: share::LaneChoice::new(&config.shared),
             durability: config.durability.clone(),
             shares: Mutex::default(),
             consumers: Mutex::default(),

@@ -19,7 +19,8 @@ use flotte_proto::backup_record::Record;
 use flotte_proto::restore::Command;
 use flotte_proto::restore_state::Stage;
 use flotte_proto::{
-    BackupMessage, BackupQueued, GroupWants, QueueLimits, Restore, RestoreStep, Wants,
+    AskLane, BackupMessage, BackupQueued, GroupWants, QueueLimits, Restore, RestoreStep, SetLane,
+    Wants, session_command,
 };
 use futures::future::{BoxFuture, try_join_all};
 use prost::Message as _;
@@ -160,9 +161,8 @@ impl Restorer {
         let sealed = self.attempt.step_all(RestoreStep::Seal).await?;
         let mut pending: Vec<BoxFuture<'_, Result<(u64, ()), Error>>> = Vec::new();
         let devices = Arc::clone(self.node.meta.read().device_patterns().active());
-        let mut shares = self.lanes();
         while let Some(record) = reader.next().await? {
-            let (group, filters, lanes) = routed(life, record, limits, &mut shares);
+            let (group, filters) = routed(life, &record, limits);
             let (version, reply) = sealed[group.0 as usize - 1];
             // A group that an earlier attempt has opened has its routes, and its clients may have changed them.
             if reply.state.unwrap_or_default().stage() == Stage::Idle {
@@ -176,7 +176,7 @@ impl Restorer {
                 }
                 .into(),
                 version,
-                lanes,
+                lanes: self.loaded_lanes(group, &record).await?,
             };
             let filters = filters.into_iter();
             let filters = filters.filter(|filter| !devices.leads_to(filter, group));
@@ -196,28 +196,36 @@ impl Restorer {
         let passed = life.barrier.wait(index).await;
         passed.map_err(|_| Error::NotServing)
     }
+
+    /// Asks the home group of a share how many lanes it has. They depend on the feature level at the time of the loading.
+    async fn loaded_lanes(&self, home: GroupId, record: &Record) -> Result<u32, Error> {
+        let level = self.node.meta.read().feature_level();
+        let share = match record {
+            Record::Share(one) if one.lane.is_some() && level >= FeatureLevel::LANES => &one.share,
+            _ => return Ok(0),
+        };
+        let ask = session_command::Command::AskLane(AskLane {
+            share: share.clone(),
+        });
+        let reply = self.attempt.life.proposers.session(home, ask);
+        let (_, order) = committed::<SetLane>(home, reply).await?;
+        let lane = order.share.and_then(|head| head.lane);
+        Ok(lane.map_or(0, |lane| lane.count))
+    }
 }
 
-/// The session group of a record, the filters that need a route to it, and the number of lanes in that route.
-fn routed(
-    life: &Incarnation,
-    record: Record,
-    limits: QueueLimits,
-    shares: &mut RestoredLanes,
-) -> (GroupId, Vec<Bytes>, u32) {
+/// The session group of a record, and the filters that need a route to it.
+fn routed(life: &Incarnation, record: &Record, limits: QueueLimits) -> (GroupId, Vec<Bytes>) {
     match record {
-        Record::Share(share) => match shares.learn(&share) {
-            Some(lanes) => (lanes.home, vec![share.share], lanes.count),
-            None => (GroupId(1), Vec::new(), 0),
-        },
+        Record::Share(one) => (life.group_of(&one.share), vec![one.share.clone()]),
         Record::Session(session) => {
-            let all = session.subscriptions.into_iter();
+            let all = session.subscriptions.iter();
             let queued = all.filter(|one| limits.qos0 || one.options & 3 > 0);
             let own = queued.filter(|one| !one.filter.starts_with(b"$share/"));
-            let filters = own.map(|one| one.filter).collect();
-            (life.group_of(&session.client), filters, 0)
+            let filters = own.map(|one| one.filter.clone()).collect();
+            (life.group_of(&session.client), filters)
         }
-        _ => (GroupId(1), Vec::new(), 0),
+        _ => (GroupId(1), Vec::new()),
     }
 }
 

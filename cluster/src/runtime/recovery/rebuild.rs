@@ -89,8 +89,9 @@ async fn build(config: &Config, old_store: &Store, staging: &Path) -> Result<(),
         lanes.extend(machine.read().wanted_lanes());
         machines.push((group, machine));
     }
+    let count = meta.read().settings().session_groups;
     for (group, machine) in machines {
-        machine.recover_lanes(group, &lanes);
+        machine.recover_lanes(group, count, &lanes);
         let nodes = machine.read().proposers();
         meta.recover_group(group, nodes, machine.read().wanted_routes());
         let seeded = new.seed(group, start, id, info.clone(), &machine).await;

@@ -79,7 +79,7 @@ fn required_level(command: &Command) -> FeatureLevel {
         | Command::Moved(_) => FeatureLevel::DURABLE_SESSIONS,
         Command::Restore(_) => FeatureLevel::BACKUPS,
         Command::DeviceRetain(_) | Command::DeviceSubscribe(_) => FeatureLevel::DEVICE_TOPICS,
-        Command::AskLane(_) | Command::SetLane(_) => FeatureLevel::LANES,
+        Command::AskLane(_) | Command::SetLane(_) | Command::AskKey(_) => FeatureLevel::LANES,
         Command::ChangeWill(_) => FeatureLevel::WILL_CHANGES,
         Command::StoreTopicId(_) => FeatureLevel::SN_SESSIONS,
         Command::ApplyQueueRules(_) | Command::GiveWay(_) | Command::RefusePublish(_) => {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::replica::INDEX_STEP;
 use flotte_mqtt::topic::SubscriptionFilter;
-use flotte_proto::{SetLane, Wants};
+use flotte_proto::{SetLane, ShareLane, Wants};
 
 use super::machine::GroupMachine;
 use super::sessions::{SessionNo, parse};
@@ -24,14 +24,19 @@ impl GroupMachine {
     }
 
     /// Creates the lanes that the group lacks, because it was lost or its replica was behind. A message for a missing lane would
-    /// pass the queue by. Call it after [`GroupMachine::recover`], with the [`GroupState::wanted_lanes`] of all groups.
-    pub fn recover_lanes(&self, group: GroupId, orders: &[SetLane]) {
+    /// pass the queue by, and a missing home would end all lanes. Call it after [`GroupMachine::recover`], with the
+    /// [`GroupState::wanted_lanes`] of all groups.
+    pub fn recover_lanes(&self, group: GroupId, groups: u32, orders: &[SetLane]) {
         let state = &mut *self.state.write();
         let index = state.index;
-        for order in orders {
-            let lane = order.share.as_ref().and_then(|head| head.lane);
-            if lane.is_some_and(|lane| lane.count >= group.0) {
-                state.sessions.shares_mut().0.open_lane(order, index);
+        for mut order in orders.iter().cloned() {
+            let Some(head) = &mut order.share else {
+                continue;
+            };
+            let home = GroupId::of(&head.share, groups) == group;
+            if let Some(lane) = head.lane.filter(|lane| home || lane.count >= group.0) {
+                head.lane = Some(ShareLane { home, ..lane });
+                state.sessions.shares_mut().0.open_lane(&order, index);
             }
         }
     }
@@ -52,12 +57,9 @@ impl GroupState {
         records.map(|record| NodeId(record.node_id)).collect()
     }
 
-    /// The lanes that the shared queues of this home group need in other groups.
+    /// The lanes that the shared queues of this group need in other groups.
     pub fn wanted_lanes(&self) -> Vec<SetLane> {
-        let shares = self.sessions.shares().iter();
-        let with_lanes = shares.filter(|(_, wanted)| wanted.lanes > 0);
-        let orders = with_lanes.map(|(text, _)| self.lane_order(text.as_bytes()));
-        orders.collect()
+        self.sessions.shares().recovery_orders().collect()
     }
 
     /// The routes that the group's sessions and shared queues need, each with its number of lanes.

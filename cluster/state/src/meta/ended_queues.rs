@@ -1,9 +1,11 @@
 //! The shared queues whose routes were withdrawn last. The lanes of an ended queue take messages until they learn of the end, so
-//! a slow node must not set its route again. Pure state.
+//! a slow node must not set its route again. The groups that kept it know the keys of its messages. Pure state.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::{EndedQueueRecord, Wants};
@@ -13,9 +15,6 @@ use super::state::MetaState;
 
 /// Room for a few thousand queues. Their lanes end within seconds.
 const BYTES_MAX: usize = 256 << 10;
-/// For this long, a queue that begins again gets its former number of lanes. A QoS 2 message that the outbox repeats then comes to
-/// the group that knows its key.
-const SAME_LANES_MS: u64 = 60_000;
 
 /// The ended queues, oldest first.
 #[derive(Debug, Default)]
@@ -32,42 +31,46 @@ impl MetaState {
         if new.wants != Wants::Nothing && self.ended_queues.contains(share, new.version) {
             return false;
         }
-        if new.wants == Wants::Nothing && self.level >= FeatureLevel::LANES {
-            let known = self.routes.keeper(name, &share.filter);
-            let ended = known.filter(|known| known.version <= new.version);
-            self.ended_queues
-                .insert(share, new.version, ended, self.time_ms);
+        let known = self.routes.keeper(name, &share.filter);
+        let ended = match new.wants {
+            Wants::Nothing => Some((new.version, known.filter(|one| one.version <= new.version))),
+            // The route of the next queue may come before the withdrawal.
+            _ => known
+                .filter(|one| one.version < new.version && one.lanes != new.lanes)
+                .map(|one| (one.version, known)),
+        };
+        if let Some((version, route)) = ended.filter(|_| self.level >= FeatureLevel::LANES) {
+            self.ended_queues.insert(share, version, route);
         }
         self.routes.set_keeper(name, &share.filter, new)
     }
 
-    /// The number of lanes that the queue of a share has, or must have if it begins at state time `now_ms`.
-    pub fn fixed_lanes(&self, share: &SubscriptionFilter, now_ms: u64) -> Option<u32> {
-        let route = self.routes.keeper(share.share.as_ref()?, &share.filter);
-        let ended = || {
-            let ended = self.ended_queues.find(share)?;
-            (now_ms < ended.lanes_until_ms).then_some(ended.lanes)
+    /// The other groups that took a publisher's messages for a share, when its queue had another number of lanes.
+    pub fn former_lanes(&self, share: &SubscriptionFilter, publisher: &[u8]) -> BTreeSet<GroupId> {
+        let name = share.share.as_ref();
+        let Some(route) = name.and_then(|name| self.routes.keeper(name, &share.filter)) else {
+            return BTreeSet::new();
         };
-        route.map(|route| route.lanes.count).or_else(ended)
+        let counts = self.ended_queues.find(share).map(|one| &one.lanes);
+        let former = counts.into_iter().flatten().map(|&count| {
+            let home = route.lanes.home;
+            Lanes { home, count }.group_of(publisher)
+        });
+        let present = route.lanes.group_of(publisher);
+        former.filter(|group| *group != present).collect()
     }
 }
 
 impl EndedQueues {
     /// Records that a share had no queue at log index `version` of its home group. `route` is the route that this has removed.
-    fn insert(
-        &mut self,
-        share: &SubscriptionFilter,
-        version: u64,
-        route: Option<Keeper>,
-        now_ms: u64,
-    ) {
+    fn insert(&mut self, share: &SubscriptionFilter, version: u64, route: Option<Keeper>) {
         let share = Bytes::from(share.to_string());
         let known = self.all.iter().position(|one| one.share == share);
         let mut record = known.and_then(|at| self.all.remove(at)).unwrap_or_default();
         (record.share, record.version) = (share, record.version.max(version));
-        if let Some(route) = route {
-            (record.lanes, record.lanes_until_ms) = (route.lanes.count, now_ms + SAME_LANES_MS);
-        }
+        let count = route.map(|route| route.lanes.count);
+        let count = count.filter(|count| !record.lanes.contains(count));
+        record.lanes.extend(count);
         self.all.push_back(record);
         let size = |one: &EndedQueueRecord| size_of::<EndedQueueRecord>() + one.share.len();
         let mut bytes: usize = self.all.iter().map(size).sum();

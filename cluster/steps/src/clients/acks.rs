@@ -87,6 +87,11 @@ impl Acks {
         self.queues.entry(key).or_default().push(number, fate);
     }
 
+    /// Records that a member works, although it has settled nothing in this group.
+    pub fn handle_working(&mut self, key: QueueKey) {
+        self.queues.entry(key).or_default();
+    }
+
     /// Takes the batch. Also returns the connections that wait for its commit, each with its position in the command.
     pub fn poll(&mut self) -> Option<(Settle, Vec<(u32, Received)>)> {
         let (mut sessions, mut waiting) = (Vec::with_capacity(self.queues.len()), Vec::new());

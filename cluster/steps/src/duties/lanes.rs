@@ -18,7 +18,8 @@ pub fn doubtful(group: GroupId, state: &GroupState, routes: &Routes) -> Vec<Byte
         Some(keeper.lanes.count >= group.0)
     };
     let lanes = shares.other_lanes();
-    let lanes = lanes.filter(|(text, members)| *members == 0 || has_route(text) != Some(true));
+    let lanes =
+        lanes.filter(|(text, lacks_members)| *lacks_members || has_route(text) != Some(true));
     let mut found: Vec<String> = lanes.map(|(text, _)| text.to_owned()).collect();
     routes.for_each_durable_share(|name, filter, lanes| {
         if lanes.home != group && lanes.count >= group.0 {

@@ -17,13 +17,8 @@ fn simulate(seed: u64, traced: bool) -> Outcome {
     ctx.oracle.jobs.is_on = true;
     ctx.oracle.jobs.has_lanes = seed % 2 == 1;
     // Older feature levels keep neither the packet ids nor the topics of a member.
-    let level = if ctx.oracle.jobs.has_lanes {
-        FeatureLevel::LANES
-    } else {
-        FeatureLevel::FINISHED
-    };
     for machine in &mut ctx.machines {
-        machine.level = level.number();
+        machine.level = FeatureLevel::LANES.number();
     }
     world.run()
 }

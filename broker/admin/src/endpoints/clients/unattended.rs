@@ -27,6 +27,8 @@ pub(super) fn rank(
     totals.rates.dropped_per_s += findings.unattended_dropped_per_s;
     // A queue needs a score above `floor` to get into the list.
     let (mut first, mut floor) = (Vec::new(), (0, 0));
+    // Lanes compete only with each other, because their sum over all nodes decides.
+    let mut lanes = Vec::new();
     let groups = cluster.group_copies().into_iter();
     for led in groups.filter(|one| one.is_led && one.copies.queued() + one.copies.overflowed() > 0)
     {
@@ -42,23 +44,28 @@ pub(super) fn rank(
             };
             let known = urgent.get(&(queue.is_shared, queue.name));
             let dropped_per_s = known.map_or(0.0, |one| one.dropped_per_s);
-            if score(by, queue.messages, dropped_per_s, queue.overflowed) <= floor {
+            let (list, least) = match queue.is_lane {
+                true => (&mut lanes, &mut (0, 0)),
+                false => (&mut first, &mut floor),
+            };
+            if score(by, queue.messages, dropped_per_s, queue.overflowed) <= *least {
                 return;
             }
-            first.push(Backlog {
+            list.push(Backlog {
                 dropped_per_s,
                 full_in_s: known.and_then(|one| one.full_in_s),
                 limit: known.and_then(|one| one.limit),
                 ..described(&queue)
             });
-            if first.len() >= 2 * limit {
-                keep_first(&mut first, by, limit);
-                floor = first.last().map_or(floor, |last| score_of(by, last));
+            if list.len() >= 2 * limit {
+                keep_first(list, by, limit);
+                *least = list.last().map_or(*least, |last| score_of(by, last));
             }
         });
     }
     keep_first(&mut first, by, limit);
-    fitting(first.into_iter()).0
+    keep_first(&mut lanes, by, limit);
+    fitting(lanes.into_iter().chain(first)).0
 }
 
 /// Sorts the queues, worst first, and keeps `limit` of them. The lanes of a shared subscription count as one queue.

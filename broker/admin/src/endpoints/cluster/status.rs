@@ -16,12 +16,16 @@ pub(crate) async fn status(State(context): State<Context>) -> Json<flotte_api::s
     let mut status = context.shared.cluster().status();
     status.problems = troubles::all(&context, &status);
     let outlook = &context.vitals.outlook;
-    status.problems.extend(
-        outlook
-            .heard()
-            .into_iter()
-            .flat_map(|notice| notice.problems),
-    );
+    for problem in outlook
+        .heard()
+        .into_iter()
+        .flat_map(|notice| notice.problems)
+    {
+        // The leader of each lane reports the same queue.
+        if !status.problems.contains(&problem) {
+            status.problems.push(problem);
+        }
+    }
     let clients = context.shared.registry.connected();
     let memory = Memory {
         used_bytes: flotte_core::metrics::resident_bytes().unwrap_or(0),

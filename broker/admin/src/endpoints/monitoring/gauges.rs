@@ -158,7 +158,9 @@ fn sessions(shared: &Shared) {
     let full_shares = shares.filter(|(group, queue, _)| {
         queue.is_nearly_full && led.iter().any(|one| one.group == *group)
     });
-    gauge!("flotte_queues_nearly_full").set(census.nearly_full as f64 + full_shares.count() as f64);
+    let full_shares =
+        std::collections::BTreeSet::from_iter(full_shares.map(|(_, queue, _)| queue.share));
+    gauge!("flotte_queues_nearly_full").set(census.nearly_full as f64 + full_shares.len() as f64);
     let coming = led.iter().map(|group| group.coming);
     let (messages, bytes) = coming.fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
     gauge!("flotte_kept_coming_messages").set(messages as f64);

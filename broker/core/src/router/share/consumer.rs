@@ -1,7 +1,7 @@
 //! A local member of a shared subscription that has a durable queue. It reads the messages that the cluster assigns to it, as fast
 //! as its client accepts them. Messages that the member does not complete return to the queue.
 
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use flotte_auth::acl::Rules;
@@ -31,6 +31,8 @@ pub(in crate::router) struct ShareConsumer {
     pub(super) awaits_room: AtomicBool,
     /// A task defers the messages that wait for room.
     pub(super) is_watched: AtomicBool,
+    /// When the member last completed a message of a lane, or was found idle.
+    pub(super) worked_ms: AtomicU64,
     pub(super) holding: Holding,
 }
 
@@ -40,7 +42,7 @@ struct Fetched {
     consumer: Arc<ShareConsumer>,
     lane: LaneId,
     number: u64,
-    /// When it was read. `None` if it must not be deferred: it may have been sent before, or it waits for another lane.
+    /// When it was read. `None` if it must not be deferred: it may have been sent before.
     came_ms: Option<u64>,
     fate: AtomicI32,
     payload_bytes: usize,
@@ -69,6 +71,7 @@ impl ShareConsumer {
             is_stopped: AtomicBool::new(false),
             awaits_room: AtomicBool::new(false),
             is_watched: AtomicBool::new(false),
+            worked_ms: AtomicU64::new(now_ms()),
             holding: Holding::default(),
         });
         let watcher: Arc<dyn QueueWatcher> = Arc::clone(&consumer) as _;
@@ -89,6 +92,9 @@ impl ShareConsumer {
         if is_stopped || session.is_ended() || output.version().is_none() {
             return;
         }
+        if output.counts().0 == 0 {
+            self.note_work();
+        }
         let mut has_offers = false;
         while self.router.fetched.may_read(&self.holding)
             && let Some((lane, page)) = self.member.next()
@@ -101,7 +107,10 @@ impl ShareConsumer {
             output.flush(now_ms(), leased);
         }
         let (held, in_flight) = output.counts();
-        if has_offers || held > in_flight && output.is_at_receive_maximum() {
+        // Messages of one lane may also wait behind those of others in the socket.
+        let has_lanes = self.member.lane_count() > 0;
+        let must_wait = held > in_flight && output.is_at_receive_maximum();
+        if has_offers || must_wait || has_lanes && held > 0 && self.is_bound() {
             me.watch_unsent();
         }
         drop(output);
@@ -124,6 +133,7 @@ impl ShareConsumer {
             number: copy.sequence,
         };
         let Some(stored) = &copy.message else {
+            self.note_work();
             return self.router.handle_moved(session, job());
         };
         // A disk error stops the node, so it needs no handling here.
@@ -177,6 +187,12 @@ impl ShareConsumer {
         let _ = output.enqueue_at(stage, delivery, now_ms());
     }
 
+    fn note_work(&self) {
+        if self.member.lane_count() > 0 {
+            self.worked_ms.store(now_ms(), Ordering::Relaxed);
+        }
+    }
+
     pub(super) fn is_of(&self, session: &Arc<Session>) -> bool {
         std::ptr::eq(self.session.as_ptr(), Arc::as_ptr(session))
     }
@@ -206,7 +222,7 @@ impl Fetched {
             consumer: Arc::clone(consumer),
             lane,
             number: copy.sequence,
-            came_ms: (!copy.is_repeated && lane.count == 0).then(now_ms),
+            came_ms: (!copy.is_repeated).then(now_ms),
             fate: AtomicI32::new(Fate::Handed.into()),
         })
     }
@@ -258,7 +274,11 @@ impl Drop for Fetched {
     fn drop(&mut self) {
         let fate = Fate::try_from(self.fate.load(Ordering::Relaxed));
         let member = &self.consumer.member;
-        member.settle(self.lane, self.number, fate.unwrap_or(Fate::Handed));
+        let fate = fate.unwrap_or(Fate::Handed);
+        if fate == Fate::Handed {
+            self.consumer.note_work();
+        }
+        member.settle(self.lane, self.number, fate);
         let (router, holding) = (&self.consumer.router, &self.consumer.holding);
         if router.fetched.release(holding, self.payload_bytes) {
             // The caller may hold the lock of the output.

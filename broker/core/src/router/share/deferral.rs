@@ -1,6 +1,9 @@
 //! Keeps the messages of a durable shared queue from waiting at a busy member. A queue assigns as many as fit into the member's
 //! window, but the client's other subscriptions use that window too. The member therefore *defers* what it cannot be sent, and the
 //! queue then prefers an idle member.
+//!
+//! Each lane assigns a window, so its messages regularly wait behind those of other lanes. Deferring some of them would change
+//! their order. So the member does it only if it hangs, or if each lane assigns a single message.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -18,6 +21,10 @@ use crate::session::{Job, Session, now_ms};
 
 /// How long a message may wait at a member.
 const WAIT_MS: u64 = 100;
+/// A member of a queue with lanes hangs if it has completed nothing for this long.
+const HANGS_AFTER_MS: u64 = 10_000;
+/// How often a member with its own topics tells its lanes that it works.
+const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// While all members are busy, a deferred message comes back. The pause before the next attempt doubles up to this.
 const PAUSE_MAX: Duration = Duration::from_millis(800);
 /// The pause after a session group has not answered.
@@ -26,15 +33,15 @@ const RETRY_AFTER: Duration = Duration::from_millis(200);
 impl ShareConsumer {
     /// Call with the output locked, when a message may have to wait for room in the client's window.
     pub(super) fn watch_unsent(self: &Arc<Self>) {
-        // These strategies want a message to wait for its member.
-        let is_bound = matches!(
-            self.router.strategy,
-            Strategy::HashClient | Strategy::HashTopic | Strategy::Sticky
-        );
-        if is_bound || self.is_watched.swap(true, Ordering::AcqRel) {
+        let is_bound = self.is_bound();
+        let has_no_task = is_bound && self.member.lane_count() == 0;
+        if has_no_task || self.is_watched.swap(true, Ordering::AcqRel) {
             return;
         }
         let me = Arc::downgrade(self);
+        if is_bound {
+            return self.router.spawn(|_| report_work(me));
+        }
         self.router.spawn(|_| async move {
             let mut pause = Duration::from_millis(WAIT_MS);
             loop {
@@ -47,13 +54,28 @@ impl ShareConsumer {
         });
     }
 
+    /// These strategies want a message to wait for its member.
+    pub(super) fn is_bound(&self) -> bool {
+        matches!(
+            self.router.strategy,
+            Strategy::HashClient | Strategy::HashTopic | Strategy::Sticky
+        )
+    }
+
+    fn idle_ms(&self) -> u64 {
+        now_ms().saturating_sub(self.worked_ms.load(Ordering::Relaxed))
+    }
+
     /// Defers the messages that have waited too long. Returns whether any had to wait.
     fn defer_unsent(&self) -> bool {
         let Some(session) = self.session.upgrade().filter(|one| !one.is_ended()) else {
             return false;
         };
         let filter = self.member.filter();
-        let may_defer = self.member.may_defer() && self.router.has_several_members(filter);
+        let keeps_order = self.member.lane_count() == 0 || self.member.lane_window() == 1;
+        let may_defer = self.member.may_defer()
+            && self.router.has_several_members(filter)
+            && (keeps_order || self.idle_ms() >= HANGS_AFTER_MS);
         let came_before_ms = if may_defer { now_ms() + 1 - WAIT_MS } else { 0 };
         let mut output = session.output().lock();
         let (mut had_any, mut deferred) = (output.has_unsent_shared(filter), Vec::new());
@@ -62,7 +84,7 @@ impl ShareConsumer {
         }
         self.retain_offers(&session, |job, came_ms| {
             had_any = true;
-            let is_due = came_ms < came_before_ms && job.lane.count == 0;
+            let is_due = came_ms < came_before_ms;
             if is_due {
                 job.settle(Fate::Deferred);
             }
@@ -103,6 +125,27 @@ impl Router {
         if stored.is_some_and(|stored| stored.with_jobs(|jobs| jobs.handle_moved(job))) {
             let session = Arc::downgrade(session);
             self.spawn(|router| catch_up(router, session));
+        }
+    }
+}
+
+/// Keeps the lanes from giving the topics of a working member to others. Runs while the member holds messages.
+async fn report_work(consumer: Weak<ShareConsumer>) {
+    let mut reported_ms = 0;
+    loop {
+        tokio::time::sleep(REPORT_EVERY).await;
+        let Some(me) = consumer.upgrade() else { return };
+        let Some(session) = me.session.upgrade().filter(|one| !one.is_ended()) else {
+            return;
+        };
+        let output = session.output().lock();
+        if output.counts().0 == 0 {
+            return me.is_watched.store(false, Ordering::Release);
+        }
+        drop(output);
+        let worked_ms = me.worked_ms.load(Ordering::Relaxed);
+        if std::mem::replace(&mut reported_ms, worked_ms) != worked_ms {
+            me.member.report_work();
         }
     }
 }

@@ -20,6 +20,7 @@ pub(super) mod dedup;
 mod deferral;
 mod delivery;
 mod fetched_bytes;
+mod lanes;
 pub(super) mod members;
 pub(super) mod node_choice;
 mod pick;
@@ -27,6 +28,7 @@ pub(super) mod queue;
 mod stall;
 
 pub(super) use fetched_bytes::FetchedBytes;
+pub(super) use lanes::LaneChoice;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

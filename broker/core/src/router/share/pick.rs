@@ -55,6 +55,17 @@ impl Pick {
         pick
     }
 
+    fn handle_enqueued(self: &Arc<Self>, reply: &EnqueueReply) {
+        if !reply.unmatched {
+            self.note(reply);
+            return self.succeed();
+        }
+        // The queue has ended and its route is stale. Choose among the remaining members directly.
+        self.is_queue_gone.store(true, Ordering::Relaxed);
+        let _ = self.router.advance(self, Tried::new(), Round::First);
+        flush_dirty(self.router.cluster().lease());
+    }
+
     /// Creates a pick for a message that a member left undelivered.
     pub(super) fn again(
         router: &Arc<Router>,
@@ -202,15 +213,14 @@ impl Router {
                 // The publisher has a newer connection, so the old connection gets no acknowledgement.
                 return;
             }
-            if !reply.unmatched {
-                pick.note(&reply);
-                return pick.succeed();
-            }
-            // The queue has ended and its route is stale. Choose among the remaining members directly.
-            pick.is_queue_gone.store(true, Ordering::Relaxed);
-            let router = &pick.router;
-            let _ = router.advance(&pick, Tried::new(), Round::First);
-            flush_dirty(router.cluster().lease());
+            let Some(generation) = reply.unattended_generation else {
+                return pick.handle_enqueued(&reply);
+            };
+            let (router, share) = (Arc::clone(&pick.router), pick.share.text.clone());
+            (router.cluster()).ask_generation(share, generation, move |exists| {
+                let unmatched = !exists;
+                pick.handle_enqueued(&EnqueueReply { unmatched, ..reply });
+            });
         };
         self.cluster().enqueue(group, enqueue, progress, done)
     }

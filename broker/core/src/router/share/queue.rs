@@ -22,8 +22,6 @@ use crate::session::Session;
 
 /// The most messages assigned to one member at a time. The limit leaves messages for faster members.
 const WINDOW_MAX: u32 = 256;
-/// A member with a smaller window wants few jobs at a time, but would get a window from each lane. So its queue has no lanes.
-const LANES_WINDOW_MIN: u16 = 16;
 
 /// All such members on this node, by subscription and client.
 pub(in crate::router) type Consumers =
@@ -63,15 +61,16 @@ impl Router {
         // No window means that the client is not connected yet. It joins once it is connected.
         let window = session.output().lock().window()?;
         let limits_packets = session.output().lock().limits_packets() && self.has_exact_queues();
-        let lanes = self.lanes_for(filter, window);
+        let lanes = self.lanes_for(filter, name.as_str(), window);
         let consumer = self.consumer(session, filter, lanes)?;
         let is_restricted = self.acl().rules().is_some_and(|rules| {
             let subject = session.subject();
             subject.and_then(|who| rules.granted(&who, &filter.filter, options.qos))
                 != Some(Granted::Whole)
         });
-        let awaits_room =
-            self.share_window(session, &consumer, joining) && options.qos == QoS::ExactlyOnce;
+        let is_crowded = u32::from(window) < lanes;
+        let awaits_room = self.share_window(session, &consumer, joining, is_crowded)
+            && options.qos == QoS::ExactlyOnce;
         let owner = QueueOwner::Share(name.as_str());
         let limits = self.cluster().queue_limits(owner, self.queue);
         Some(consumer.member.join(ShareTerms {
@@ -95,6 +94,7 @@ impl Router {
         session: &Arc<Session>,
         consumer: &ShareConsumer,
         joining: Joining,
+        has_more_lanes_than_room: bool,
     ) -> bool {
         let Some(stored) = session.stored().filter(|_| consumer.member.may_defer()) else {
             return false;
@@ -103,7 +103,7 @@ impl Router {
         others.retain(|other| other != consumer.member.filter());
         // A returning client may still have the jobs of its previous connection.
         let may_have_jobs = || joining == Joining::Continues && !stored.session().is_empty_from(0);
-        if others.is_empty() && !may_have_jobs() {
+        if others.is_empty() && !has_more_lanes_than_room && !may_have_jobs() {
             return false;
         }
         stored.with_jobs(|jobs| jobs.handle_membership_changed());
@@ -128,15 +128,19 @@ impl Router {
     }
 
     /// The number of lanes that the queue has, or that a member with this window would create.
-    fn lanes_for(&self, filter: &SubscriptionFilter, window: u16) -> u32 {
-        if let Some(count) = self.cluster().fixed_lanes(filter) {
-            return count;
-        }
-        // Each lane would choose its own sticky member.
-        if self.strategy != Strategy::Sticky && window >= LANES_WINDOW_MIN {
-            self.cluster().possible_lanes()
-        } else {
-            0
+    fn lanes_for(&self, filter: &SubscriptionFilter, name: &str, window: u16) -> u32 {
+        let cluster = self.cluster();
+        match cluster.share_keeper(filter) {
+            Some(keeper) => keeper.lanes.count,
+            None if (self.lanes).are_wanted(
+                name,
+                window,
+                cluster.has_more_nodes_than_replicas(),
+            ) =>
+            {
+                cluster.possible_lanes()
+            }
+            None => 0,
         }
     }
 

@@ -13,6 +13,8 @@ pub struct Backlog<'a> {
     /// The client id, or `$share/NAME/FILTER`.
     pub name: &'a [u8],
     pub is_shared: bool,
+    /// This is one lane of a shared queue.
+    pub is_lane: bool,
     /// The client or a member is connected.
     pub is_connected: bool,
     /// Distinguishes the queue from an earlier queue with the same name.

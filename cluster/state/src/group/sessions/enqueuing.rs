@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::task::step_over;
 use flotte_proto::{DeviceOwner, Overflow, Publication, ReplayStep, Replayed};
 use smallvec::SmallVec;
@@ -21,6 +22,8 @@ pub enum To<'a> {
     },
     /// One session, with these subscription identifiers.
     One(SessionNo, &'a [u32]),
+    /// The same for a message that a shared queue has assigned. The member's window bounds those, so the session's limits do not.
+    Member(SessionNo, &'a [u32]),
 }
 
 /// The result of enqueuing a message.
@@ -100,7 +103,7 @@ impl Sessions {
             Some(Arc::clone(stored))
         };
         match to {
-            To::One(number, ids) => {
+            To::One(number, ids) | To::Member(number, ids) => {
                 let copy = Copy {
                     message: stored(&mut self.files),
                     ids: Ids::new(ids),
@@ -109,7 +112,9 @@ impl Sessions {
                     stage: Stage::Waiting,
                 };
                 result.is_matched = true;
-                self.push(number.0, copy, now_ms, &mut result);
+                let is_exempt =
+                    matches!(to, To::Member(..)) && self.level >= FeatureLevel::FLOWING_QUEUES;
+                self.push(number.0, copy, is_exempt, now_ms, &mut result);
             }
             To::Subscribers { publisher, owner } => {
                 let topic = std::str::from_utf8(&message.topic).unwrap_or_default();
@@ -136,7 +141,7 @@ impl Sessions {
                             retain: message.retain && matched.retain_as_published,
                             stage: Stage::Waiting,
                         };
-                        self.push(matched.session, copy, now_ms, &mut result);
+                        self.push(matched.session, copy, false, now_ms, &mut result);
                     }
                 });
             }
@@ -182,15 +187,26 @@ impl Sessions {
         self.filters.has_match(topic)
     }
 
-    fn push(&mut self, number: u32, copy: Copy, now_ms: u64, result: &mut Enqueued) {
+    fn push(
+        &mut self,
+        number: u32,
+        copy: Copy,
+        is_exempt: bool,
+        now_ms: u64,
+        result: &mut Enqueued,
+    ) {
         let room = self.room(now_ms);
         let Some(session) = self.all.get_mut(number) else {
             return;
         };
         self.sums.subtract(Sums::of(session));
+        let mut limits = room.narrow(session.limits, &session.queue, || session.is_connected);
+        if is_exempt {
+            (limits.messages, limits.bytes) = (u32::MAX, u64::MAX);
+        }
         let is_in = session.queue.push(
             copy,
-            &room.narrow(session.limits, &session.queue, || session.is_connected),
+            &limits,
             session.is_connected,
             self.level,
             now_ms,

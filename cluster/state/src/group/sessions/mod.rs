@@ -42,7 +42,7 @@ pub use queue::{PageSize, QueuedCopy};
 pub(super) use records::{FrozenSession, Reading, Written, take_large};
 use replays::Replays;
 pub use room::{BacklogSum, Largest, QueueSizes, Room};
-pub use shares::{Absent, Apply, MOVES, News, ShareQueue, Shares, lane_window};
+pub use shares::{Absent, Apply, MOVES, News, ShareQueue, Shares, WIDE_WINDOW_MIN, lane_window};
 pub(super) use slots::Slots;
 use smallvec::SmallVec;
 pub use subscriptions::parse;

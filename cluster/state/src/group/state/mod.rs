@@ -232,7 +232,8 @@ impl GroupState {
             }
             Command::LeaveShare(leave) => self.leave_share(from, &leave, level, effects),
             Command::AskLane(ask) => return encoded(&self.lane_order(&ask.share)),
-            Command::SetLane(order) => return encoded(&self.set_lane(&order)),
+            Command::AskKey(ask) => return encoded(&self.ask_key(&ask)),
+            Command::SetLane(order) => return encoded(&self.set_lane(&order, effects)),
             Command::Moved(moved) => self.moved(&moved, effects),
             Command::Restore(restore) => {
                 self.followed = None;

@@ -150,6 +150,7 @@ impl GroupState {
         let to = match &to {
             None => To::Subscribers { publisher, owner },
             Some(to) => match self.session_of(&to.client, to.epoch) {
+                Some(number) if to.connected => To::Member(number, &to.subscription_ids),
                 Some(number) => To::One(number, &to.subscription_ids),
                 None => {
                     return EnqueueReply {

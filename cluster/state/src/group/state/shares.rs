@@ -4,8 +4,8 @@ use bytes::Bytes;
 use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
-    EnqueueReply, JoinShare, JoinShareReply, LeaveShare, Moved, OutboxKey, Publication, SetLane,
-    SetLaneReply, SettledSession,
+    AskKey, AskKeyReply, EnqueueReply, JoinShare, JoinShareReply, LeaveShare, Moved, OutboxKey,
+    Publication, SetLane, SetLaneReply, SettledSession,
 };
 
 use super::{Effects, GroupState};
@@ -71,7 +71,7 @@ impl GroupState {
         effects.openers.insert(from);
         let text = std::str::from_utf8(&join.share).unwrap_or_default();
         if let Some(lane) = join.lane {
-            self.end_lane_before(text, lane.generation);
+            self.end_lane_before(text, lane.generation, effects);
         }
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         let is_new = shares.wanted(text).is_none();
@@ -93,12 +93,12 @@ impl GroupState {
         self.sessions.shares().lane_order(share, index)
     }
 
-    pub(super) fn set_lane(&mut self, order: &SetLane) -> SetLaneReply {
+    pub(super) fn set_lane(&mut self, order: &SetLane, effects: &mut Effects) -> SetLaneReply {
         let Some(head) = order.share.as_ref().filter(|_| !self.is_loading()) else {
             return SetLaneReply::default();
         };
         let text = std::str::from_utf8(&head.share).unwrap_or_default();
-        self.end_lane_before(text, order.generation);
+        self.end_lane_before(text, order.generation, effects);
         let shares = self.sessions.shares_mut().0;
         let is_new = shares.wanted(text).is_none();
         let exists = shares.open_lane(order, self.index);
@@ -108,12 +108,21 @@ impl GroupState {
         SetLaneReply { exists }
     }
 
-    fn end_lane_before(&mut self, text: &str, generation: u64) {
+    pub(super) fn ask_key(&self, ask: &AskKey) -> AskKeyReply {
+        let key = ask.key.unwrap_or_default();
+        let group = key.group | ENDED;
+        let taken = self.sessions.shares().has_key(&ask.share, &key)
+            || self.keys.contains(&OutboxKey { group, ..key });
+        AskKeyReply { taken }
+    }
+
+    fn end_lane_before(&mut self, text: &str, generation: u64, effects: &mut Effects) {
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         shares.end_lane_before(text, generation, &mut apply);
         for record in apply.news.ended_keys.records() {
             self.keys.merge(record.group | ENDED, record);
         }
+        effects.add(apply.news);
     }
 
     /// Gives a new share the keys that ended shares had accepted.
@@ -156,11 +165,15 @@ impl GroupState {
         effects: &mut Effects,
     ) -> EnqueueReply {
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
+        // A repeat must not go to another member.
+        let unattended = shares.unattended_generation(share);
+        let unattended = unattended.filter(|_| key.is_none_or(|key| !shares.has_key(share, key)));
         let enqueued = shares.enqueue(share, message, key, &mut apply);
         effects.add(apply.news);
         EnqueueReply {
             unmatched: enqueued.is_none(),
             refused: enqueued.is_some_and(|enqueued| enqueued.is_refused),
+            unattended_generation: unattended,
             ..EnqueueReply::default()
         }
     }

@@ -1,5 +1,6 @@
 //! Tests of the routes of shared queues that have ended.
 
+use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{SetGroupRoute, Wants};
 
@@ -15,13 +16,17 @@ fn at(level: FeatureLevel) -> Rig {
 impl Rig {
     /// Sets or withdraws the route of `$share/g/FILTER` to four lanes. Returns the version of its route afterwards.
     fn route_queue(&mut self, filter: &str, wants: Wants, version: u64) -> Option<u64> {
+        self.route_lanes(filter, wants, version, 4)
+    }
+
+    fn route_lanes(&mut self, filter: &str, wants: Wants, version: u64, lanes: u32) -> Option<u64> {
         let route = SetGroupRoute {
             group: 1,
             filter: filter.to_owned().into(),
             share: Some("g".into()),
             wants: wants.into(),
             version,
-            lanes: 4,
+            lanes,
         };
         self.run(node(1, 1), Command::SetGroupRoute(route));
         let share = parse_filter(format!("$share/g/{filter}").into()).unwrap();
@@ -45,19 +50,26 @@ fn the_route_of_an_ended_queue_cannot_be_set_again() {
 }
 
 #[test]
-fn a_queue_that_begins_again_soon_keeps_its_number_of_lanes() {
-    let (mut rig, share) = (
-        at(FeatureLevel::LANES),
-        parse_filter("$share/g/a".into()).unwrap(),
-    );
-    rig.route_queue("a", Wants::Nothing, 1);
-    assert_eq!(rig.state.fixed_lanes(&share, 0), None);
+fn a_queue_that_begins_again_with_other_lanes_names_the_groups_that_know_its_keys() {
+    let share = parse_filter("$share/g/a".into()).unwrap();
+    let publisher = (0..)
+        .map(|id: u8| [id])
+        .find(|id| GroupId::of(id, 4).0 == 3);
+    let former = |rig: &Rig| {
+        let groups = rig.state.former_lanes(&share, &publisher.unwrap());
+        Vec::from_iter(groups.into_iter().map(|group| group.0))
+    };
+    let mut rig = at(FeatureLevel::LANES);
     rig.route_queue("a", Wants::Reliable, 5);
-    assert_eq!(rig.state.fixed_lanes(&share, 100_000), Some(4));
     rig.route_queue("a", Wants::Nothing, 7);
-    rig.route_queue("a", Wants::Nothing, 9);
-    assert_eq!(rig.state.fixed_lanes(&share, 50_000), Some(4));
-    assert_eq!(rig.state.fixed_lanes(&share, 100_000), None);
+    rig.route_queue("a", Wants::Reliable, 8);
+    assert_eq!(former(&rig), [0; 0]);
+    // This route overtakes the withdrawal.
+    rig.route_lanes("a", Wants::Reliable, 10, 0);
+    assert_eq!(former(&rig), [3]);
+    rig.route_queue("a", Wants::Nothing, 11);
+    rig.route_queue("a", Wants::Reliable, 12);
+    assert_eq!(former(&rig), [1]);
 }
 
 #[test]

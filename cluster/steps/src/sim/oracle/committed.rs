@@ -184,6 +184,7 @@ impl Oracle {
                 | Session::LeaveShare(_)
                 | Session::Moved(_)
                 | Session::AskLane(_)
+                | Session::AskKey(_)
                 | Session::SetLane(_)
                 | Session::Restore(_) => continue,
             };

@@ -342,7 +342,7 @@ impl Oracle {
                     sessions
                         .shares()
                         .other_lanes()
-                        .filter(|lane| lane.1 == 0)
+                        .filter(|lane| lane.1)
                         .count(),
                 ),
             ];

@@ -15,6 +15,17 @@ impl Shares {
     /// What the other lanes of a share must be, if this is its home group. `index` is that of the entry being applied: a share that
     /// a later command of this entry creates has it as its generation.
     pub fn lane_order(&self, text: &[u8], index: u64) -> SetLane {
+        self.order(text, index, NAMED_MAX)
+    }
+
+    /// What the lanes of each share must be after a recovery. Any lane may be the only one that is left.
+    pub fn recovery_orders(&self) -> impl Iterator<Item = SetLane> {
+        let lanes = self.all.values().filter(|one| one.lane.is_some());
+        let kept = lanes.filter(|one| one.other_lane().is_none() || one.has_durable_member());
+        kept.map(|one| self.order(one.text.as_bytes(), 0, usize::MAX))
+    }
+
+    fn order(&self, text: &[u8], index: u64, members_max: usize) -> SetLane {
         let mut head = BackupShare {
             share: Bytes::copy_from_slice(text),
             ..BackupShare::default()
@@ -23,7 +34,7 @@ impl Shares {
         let lane = share.and_then(|share| share.lane);
         if let Some((share, lane)) = share.zip(lane) {
             let durable = share.members.iter().filter(|one| one.terms.is_durable);
-            let members = durable.take(NAMED_MAX).map(|one| BackupMember {
+            let members = durable.take(members_max).map(|one| BackupMember {
                 epoch: one.epoch,
                 ..one.backup()
             });
@@ -48,7 +59,7 @@ impl Shares {
         }
     }
 
-    /// Creates the lane that an order describes. A lane without members gets those of the order, so that a backup includes it.
+    /// Creates the lane that an order describes. A lane without durable members gets those of the order, so that a backup includes it.
     /// Returns whether the lane exists.
     pub fn open_lane(&mut self, order: &SetLane, index: u64) -> bool {
         let Some(head) = order.share.as_ref().filter(|head| head.lane.is_some()) else {
@@ -59,16 +70,26 @@ impl Shares {
             .get(str::from_utf8(&head.share).unwrap_or_default())
         {
             Some(share) if share.lane != head.lane => return false,
-            Some(share) if !share.members.is_empty() => {}
+            Some(share) if share.has_durable_member() => {}
             _ => self.load(head, order.limits.unwrap_or_default(), index),
         }
         true
     }
 
-    /// The lanes whose home is another group, each with the number of its members.
-    pub fn other_lanes(&self) -> impl Iterator<Item = (&str, usize)> {
+    /// The lanes whose home is another group. The flag is set if the home group may have members that the lane needs.
+    pub fn other_lanes(&self) -> impl Iterator<Item = (&str, bool)> {
         let lanes = self.all.values().filter(|one| one.other_lane().is_some());
-        lanes.map(|share| (&*share.text, share.members.len()))
+        lanes.map(|one| {
+            let lacks = one.members.is_empty() || !one.has_durable_member() && one.has_waiting();
+            (&*one.text, lacks)
+        })
+    }
+
+    /// The generation of this group's lane of a share, if that lane has no members.
+    pub fn unattended_generation(&self, text: &[u8]) -> Option<u64> {
+        let share = self.all.get(str::from_utf8(text).ok()?)?;
+        let lane = share.other_lane().filter(|_| share.members.is_empty());
+        lane.map(|lane| lane.generation)
     }
 
     /// Makes all lanes of a share agree after a recovery. Their groups may have been recovered from different moments.
@@ -80,6 +101,10 @@ impl Shares {
 }
 
 impl Share {
+    fn has_durable_member(&self) -> bool {
+        self.members.iter().any(|one| one.terms.is_durable)
+    }
+
     /// The number of the share's lanes, or 0.
     pub fn lanes(&self) -> u32 {
         self.lane.map_or(0, |lane| lane.count)

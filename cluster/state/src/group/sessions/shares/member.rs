@@ -14,6 +14,8 @@ use flotte_proto::JoinShare;
 const BYTES_MAX: u64 = 32 << 20;
 /// The same for each lane of a queue with lanes.
 const LANE_BYTES_MAX: u64 = 4 << 20;
+/// A member with a smaller window wants few jobs at a time. Each lane assigns it only one.
+pub const WIDE_WINDOW_MIN: u32 = 16;
 
 /// A message assigned to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,10 +119,15 @@ pub fn lane_window(join: &JoinShare, lanes: u32) -> u32 {
     let Some(ids) = join.ids.checked_div(lanes) else {
         return join.window;
     };
-    // The QoS 2 messages of a live member die with its node, so its lanes together must not hold more than one queue would.
-    let is_mortal = !join.durable && join.options & 3 == QoS::ExactlyOnce as u32;
-    let parts = if is_mortal { lanes } else { 1 };
-    join.window.div_ceil(parts).min((ids / 2).max(1))
+    let window = if join.window < WIDE_WINDOW_MIN {
+        join.window.min(1)
+    } else if join.options & 3 == QoS::ExactlyOnce as u32 {
+        // No other member can get these messages, so all lanes together must not assign more than one queue would.
+        (join.window / lanes).max(1)
+    } else {
+        join.window
+    };
+    window.min((ids / 2).max(1))
 }
 
 impl Member {

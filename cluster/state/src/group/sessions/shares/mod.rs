@@ -32,8 +32,8 @@ use flotte_proto::{
     Addressee, Enqueue, GroupWants, JoinShare, JoinShareReply, LeaveShare, MovedCopy, OutboxKey,
     Publication, SettledRun, ShareLane, ShareStrategy, Wants,
 };
-pub use member::lane_window;
 use member::{Member, Terms, watcher_key};
+pub use member::{WIDE_WINDOW_MIN, lane_window};
 use moves::Moves;
 use share::{SentEnd, Share, ShareContext};
 pub use summary::ShareQueue;
@@ -229,14 +229,10 @@ impl Shares {
             }
             Some(was_offline)
         })??;
-        let share = self.all.get(text)?;
+        let share = self.all.get_mut(text)?;
+        share.was_left_offline = was_offline;
         // Only the home group knows whether the share has members.
         (share.members.is_empty() && share.other_lane().is_none()).then_some(())?;
-        apply.news.ended_backlog = (was_offline && share.queue.len() > 0).then(|| EndedBacklog {
-            name: text.to_owned(),
-            is_shared: true,
-            messages: share.queue.len().into(),
-        });
         self.end(text, apply)
     }
 
@@ -245,6 +241,12 @@ impl Shares {
         let (text, mut share) = self.all.remove_entry(text)?;
         self.bytes -= share.queue.bytes();
         self.moves.forget(&text);
+        let is_lost = share.was_left_offline || share.members.iter().any(|one| one.node.is_none());
+        apply.news.ended_backlog = (is_lost && share.queue.len() > 0).then(|| EndedBacklog {
+            name: text.to_string(),
+            is_shared: true,
+            messages: share.queue.len().into(),
+        });
         apply.news.ended_keys = std::mem::take(&mut share.keys);
         share.end(apply.counts);
         Some(text)
@@ -302,6 +304,12 @@ impl Shares {
                 }
             });
         }
+    }
+
+    /// Tells whether a share has accepted a key.
+    pub fn has_key(&self, text: &[u8], key: &OutboxKey) -> bool {
+        let share = self.all.get(str::from_utf8(text).unwrap_or_default());
+        share.is_some_and(|share| share.keys.contains(key))
     }
 
     /// The keys that a share has accepted.
@@ -465,6 +473,7 @@ impl Shares {
             .range::<str, _>((Bound::Included(from), Bound::Unbounded));
         all.map(|(text, share)| Backlog {
             is_shared: true,
+            is_lane: share.lane.is_some(),
             is_connected: share.members.iter().any(|member| member.node.is_some()),
             since: share.version,
             ..Backlog::of(text.as_bytes(), &share.queue, &share.limits)

@@ -63,6 +63,8 @@ pub(super) struct Share {
     pub version: u64,
     /// Set if this is one lane of the share's queue: see `lanes`.
     pub lane: Option<ShareLane>,
+    /// The last member that left was offline, so its session has ended. Only the report of lost messages uses this.
+    pub was_left_offline: bool,
 }
 
 /// The number up to which a member's assigned messages were sent.
@@ -115,6 +117,7 @@ impl Share {
             keys: OutboxKeys::default(),
             version,
             lane: None,
+            was_left_offline: false,
         }
     }
 
@@ -297,6 +300,10 @@ impl Share {
     /// Records the outcomes that a member's node reports for assigned messages.
     pub fn settle(&mut self, at: usize, runs: &[SettledRun], context: &mut ShareContext<'_>) {
         let mut is_busy = false;
+        if runs.is_empty() {
+            // The member works on the messages of other lanes.
+            self.members[at].full_since_ms = 0;
+        }
         for run in runs {
             let end = run.first.saturating_add(run.count.into());
             let open = self.members[at].given(run.first).map(|(number, ..)| number);

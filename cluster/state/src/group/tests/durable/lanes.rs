@@ -1,12 +1,12 @@
 //! Tests of the lanes of a shared subscription. Each rig is one session group.
 
 use flotte_proto::{
-    Fate, JoinShare, JoinShareReply, LeaveShare, OutboxKey, SetLane, SetLaneReply, Settle,
-    SettledRun, SettledSession, ShareLane,
+    AskKey, AskKeyReply, EnqueueReply, Fate, JoinShare, JoinShareReply, LeaveShare, OutboxKey,
+    SetLane, SetLaneReply, Settle, SettledRun, SettledSession, ShareLane,
 };
 
 use super::*;
-use crate::group::{GroupMachine, PageSize};
+use crate::group::{GroupMachine, PageSize, lane_window};
 
 const SHARE: &str = "$share/g/a/#";
 
@@ -28,6 +28,14 @@ fn joining(client: &'static str) -> JoinShare {
         lanes: 2,
         ids: 32,
         ..JoinShare::default()
+    }
+}
+
+fn key(key: u64) -> OutboxKey {
+    OutboxKey {
+        group: 2,
+        key,
+        floor: 1,
     }
 }
 
@@ -60,18 +68,17 @@ impl Rig {
     }
 
     /// Returns whether a queue took the message.
-    fn report(&mut self, key: Option<u64>) -> bool {
-        let key = key.map(|key| OutboxKey {
-            group: 2,
-            key,
-            floor: 1,
-        });
+    fn report(&mut self, number: Option<u64>) -> bool {
+        !self.reported(number).unmatched
+    }
+
+    fn reported(&mut self, number: Option<u64>) -> EnqueueReply {
         let enqueue = Enqueue {
-            key,
+            key: number.map(key),
             share: SHARE.into(),
             ..message("m")
         };
-        !self.enqueue(enqueue).0.unmatched
+        self.enqueue(enqueue).0
     }
 
     fn order(&self) -> SetLane {
@@ -147,28 +154,89 @@ fn late_commands_of_an_ended_queue_leave_the_next_one_alone() {
     assert_eq!(lane.in_lane(), Some(1));
 }
 
+/// Recovers a group of three. Only the home and the groups 1 and 2 have a lane.
+fn recovered(group: GroupId, rig: Rig, orders: &[SetLane]) -> Rig {
+    const START: u64 = 1_000;
+    let machine = GroupMachine::new(group);
+    *machine.state.write() = rig.state;
+    machine.recover(START);
+    machine.recover_lanes(group, 3, orders);
+    Rig {
+        state: machine.state.into_inner(),
+        index: START,
+        ..rig
+    }
+}
+
 #[test]
 fn a_recovery_gives_a_lost_group_its_lane() {
-    const START: u64 = 1_000;
-    let recovered = |group, rig: Rig, orders: &[SetLane]| {
-        let machine = GroupMachine::new(GroupId(group));
-        *machine.state.write() = rig.state;
-        machine.recover(START);
-        machine.recover_lanes(GroupId(group), orders);
-        Rig {
-            state: machine.state.into_inner(),
-            index: START,
-            ..rig
+    let home_group = GroupId::of(SHARE.as_bytes(), 3);
+    for group in (1..=3).map(GroupId).filter(|one| *one != home_group) {
+        let mut home = recovered(home_group, both().0, &[]);
+        let mut lane = recovered(group, Rig::default(), &home.state.wanted_lanes());
+        if group.0 == 3 {
+            assert_eq!(lane.in_lane(), None, "the queue has only two lanes");
+            continue;
         }
-    };
-    let mut home = recovered(1, both().0, &[]);
-    let orders = home.state.wanted_lanes();
-    let mut lane = recovered(2, Rig::default(), &orders);
-    assert!(lane.report(None) && lane.obey(home.order()));
+        assert!(lane.report(None) && lane.obey(home.order()));
+        assert!(!lane.join_lane(home.join_with(joining("c")).lane).absent);
+        assert_eq!(lane.assigned().len(), 1);
+    }
+}
+
+#[test]
+fn a_lane_survives_a_recovery_that_has_lost_its_home_group() {
+    let (home_group, mut lane) = (GroupId::of(SHARE.as_bytes(), 3), both().1);
+    lane.report(None);
+    let mut lane = recovered(GroupId(1 + home_group.0 % 2), lane, &[]);
+    let mut home = recovered(home_group, Rig::default(), &lane.state.wanted_lanes());
+    assert_eq!(home.state.wanted_routes()[0].2, 2);
+    assert!(lane.obey(home.order()));
     assert!(!lane.join_lane(home.join_with(joining("c")).lane).absent);
-    assert_eq!(lane.assigned().len(), 1);
-    let third = recovered(3, Rig::default(), &orders);
-    assert_eq!(third.in_lane(), None, "the queue has only two lanes");
+    assert_eq!(lane.in_lane(), Some(1));
+}
+
+#[test]
+fn a_lane_without_members_says_so_and_knows_its_keys_after_its_end() {
+    let (mut home, mut lane) = both();
+    let generation = home.order().generation;
+    assert_eq!(lane.reported(Some(1)).unattended_generation, None);
+    home.unsubscribe_member();
+    lane.unsubscribe_member();
+    assert_eq!(lane.reported(Some(1)).unattended_generation, None);
+    assert_eq!(lane.reported(None).unattended_generation, Some(generation));
+    let taken = |lane: &mut Rig| {
+        [1, 2].map(|number| {
+            let (share, key) = (SHARE.into(), Some(key(number)));
+            let reply = lane.run(A, Command::AskKey(AskKey { share, key })).0;
+            AskKeyReply::decode(reply).unwrap().taken
+        })
+    };
+    assert_eq!(taken(&mut lane), [true, false]);
+    lane.obey(home.order());
+    assert_eq!(taken(&mut lane), [true, false]);
+}
+
+#[test]
+fn a_lane_reports_the_messages_that_end_with_the_session_of_the_last_member() {
+    for (is_offline, lost) in [(false, vec![]), (true, vec![1])] {
+        let (mut home, mut lane) = both();
+        lane.report(None);
+        if is_offline {
+            let leave = lane.state.sessions().shares().orphans(|_| true).next();
+            lane.run(A, Command::LeaveShare(leave.unwrap()));
+        }
+        home.unsubscribe_member();
+        lane.unsubscribe_member();
+        let effects = lane.run(A, Command::SetLane(home.order())).1;
+        assert!(
+            effects
+                .ended_backlogs
+                .iter()
+                .map(|one| one.messages)
+                .eq(lost)
+        );
+    }
 }
 
 #[test]
@@ -225,21 +293,17 @@ fn a_member_stays_within_the_packet_ids_of_its_lane() {
 }
 
 #[test]
-fn the_lanes_divide_the_window_of_a_live_member_at_qos_2() {
-    let windows = [(true, 2), (false, 1), (false, 2)].map(|(durable, options)| {
-        let mut home = Rig::default();
-        home.join_with(JoinShare {
-            window: 0,
-            ..joining("d")
-        });
-        home.join_with(JoinShare {
+fn the_lanes_divide_a_window_at_qos_2_and_give_one_job_to_a_member_that_takes_few() {
+    let windows = [(true, 1, 16), (true, 2, 17), (false, 2, 17), (true, 1, 15)];
+    let windows = windows.map(|(durable, options, window)| {
+        let join = JoinShare {
             durable,
             options,
-            window: 6,
+            window,
+            ids: 1_024,
             ..joining("c")
-        });
-        (0..9).for_each(|_| assert!(home.report(None)));
-        home.assigned().len()
+        };
+        lane_window(&join, 2)
     });
-    assert_eq!(windows, [6, 6, 3]);
+    assert_eq!(windows, [16, 8, 8, 1]);
 }

@@ -1,5 +1,7 @@
 //! The queue of a shared subscription with a lane in each session group.
 
+mod members;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -7,22 +9,43 @@ use std::ops::Range;
 use flotte_tests::cluster::{launches, steady};
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Broker, Cluster, Launch, Version, admin, block_on, connect, fresh, props, puback, publish,
-    until,
+    Broker, Client, Cluster, Launch, Version, admin, block_on, connect, fresh, props, puback,
+    publish, subscribe, unsubscribe, until,
 };
 use futures::future::join_all;
 use serde_json::Value;
 
-use crate::common::{numbers, on_shared, reconnect, take};
+use crate::common::{ctl, numbers, on_shared, reconnect, take};
 use crate::routing::durable_shares::{come, finish_jobs, open_jobs, take_from};
 use crate::routing::shared::{RECOVERY, part, take_what_is_there};
 
 /// The ids of this many devices are spread evenly over eight groups.
 pub const DEVICES: u64 = 24;
 
-fn laned(launch: Launch) -> Launch {
-    steady(launch).unfinished()
+/// The queues of `$share/g/...` get lanes in a cluster of any size.
+pub fn laned(launch: Launch) -> Launch {
+    steady(launch).env("FLOTTE_SHARED__LANES", "g")
 }
+
+fn cluster_of(nodes: usize, adjust: impl Fn(Launch) -> Launch) -> Cluster {
+    let nodes = launches(nodes).into_iter().map(|one| adjust(one).spawn());
+    let mut cluster = Cluster {
+        nodes: nodes.collect(),
+    };
+    cluster.wait_ready();
+    cluster
+}
+
+/// A durable member with this Receive Maximum.
+async fn worker(node: SocketAddr, id: &str, window: u16) -> Client {
+    let limits = props()
+        .u16(prop::RECEIVE_MAXIMUM, window)
+        .u32(prop::SESSION_EXPIRY, 300);
+    let mut worker = reconnect(node, Version::V5, connect(id).resume().props(limits)).await;
+    worker.patience = RECOVERY;
+    worker
+}
+
 /// A report is the number `device * STEP + round`.
 const STEP: u64 = 1_000;
 
@@ -81,11 +104,7 @@ fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 #[test]
 fn reports_spread_over_all_groups_and_keep_their_order_across_a_kill() {
     block_on(async {
-        let nodes = launches(5).into_iter().map(|launch| laned(launch).spawn());
-        let mut cluster = Cluster {
-            nodes: nodes.collect(),
-        };
-        cluster.wait_ready();
+        let mut cluster = cluster_of(5, steady);
         let (victim, mut nodes) = (cluster.follower(), addresses(&cluster));
         let observer = cluster.nodes[(victim + 1) % 5].admin();
         let mut members = Vec::new();
@@ -173,12 +192,7 @@ fn a_member_gets_distinct_and_lasting_packet_ids_within_its_receive_maximum() {
         );
         member.leave().await;
 
-        let limits = props()
-            .u16(prop::RECEIVE_MAXIMUM, WINDOW as u16)
-            .u32(prop::SESSION_EXPIRY, 300);
-        let mut member =
-            reconnect(nodes[1], Version::V5, connect(&id).resume().props(limits)).await;
-        member.patience = RECOVERY;
+        let mut member = worker(nodes[1], &id, WINDOW as u16).await;
         let mut again = open_jobs(&mut member, WINDOW).await;
         assert!(member.collect_to_fence().await.is_empty());
         for at in 0..jobs.len() - WINDOW {
@@ -192,31 +206,90 @@ fn a_member_gets_distinct_and_lasting_packet_ids_within_its_receive_maximum() {
 }
 
 #[test]
-fn the_queue_of_a_member_that_takes_few_jobs_has_no_lanes() {
-    block_on(async {
-        let cluster = Cluster::start_with(laned);
-        let filter = format!("$share/g/{}", fresh("t"));
-        let limits = props()
-            .u16(prop::RECEIVE_MAXIMUM, 1)
-            .u32(prop::SESSION_EXPIRY, 300);
-        let packet = connect(fresh("d")).props(limits);
-        let mut worker = reconnect(cluster.mqtt(0), Version::V5, packet).await;
-        worker.subscribe(&filter, 1).await;
-        let mut other = come(cluster.mqtt(1), &fresh("d")).await;
-        other.subscribe(&filter, 1).await;
-        lanes_of(cluster.nodes[0].admin(), &filter, 0, 0).await;
-    });
-}
-
-#[test]
-fn by_default_a_queue_has_no_lanes_and_a_pattern_is_refused() {
+fn by_default_three_nodes_give_a_queue_no_lanes() {
     on_shared(async |cluster| {
         let (node, filter) = (cluster.nodes[0].admin(), format!("$share/g/{}", fresh("t")));
         let mut member = come(cluster.mqtt(0), &fresh("d")).await;
         member.subscribe(&filter, 1).await;
         lanes_of(node, &filter, 0, 0).await;
-        let pattern = serde_json::json!({ "pattern": "fleet/{client}" });
-        let (code, said) = admin::post(node, "/api/v1/device-topics", &pattern).expect("an answer");
-        assert_eq!(code, 409, "{said}");
+    });
+}
+
+#[test]
+fn four_nodes_give_lanes_to_new_queues_and_show_each_as_one_queue() {
+    block_on(async {
+        let cluster = cluster_of(4, |launch| {
+            let launch = steady(launch).env("FLOTTE_SHARED__NO_LANES", "ordered-*");
+            launch.env("FLOTTE_SESSION__QUEUE", "share=g;max_messages=5")
+        });
+        let admin = cluster.nodes[0].admin();
+        for (name, window, lanes) in [("jobs", 1, 0), ("ordered-1", 100, 0), ("g", 100, 8)] {
+            let filter = format!("$share/{name}/t");
+            // The second member changes nothing.
+            for (node, window) in [(0, window), (1, 101 - window)] {
+                let mut member = worker(cluster.mqtt(node), &fresh("d"), window).await;
+                member.subscribe(&filter, 1).await;
+                member.leave().await;
+            }
+            lanes_of(admin, &filter, 0, lanes).await;
+        }
+        let shown = ctl(admin, &["shares"]).0;
+        assert_eq!(shown.matches("yes, 8 lanes").count(), 1, "{shown}");
+        let rounds = std::cell::Cell::new(0);
+        let said = until(RECOVERY, "the overflow of all lanes", async || {
+            let round = rounds.replace(rounds.get() + 1);
+            report(&addresses(&cluster), "t", 1, round..round + 1).await;
+            let mut nodes = cluster.nodes.iter();
+            let all_know = nodes.all(|node| node.logged("is full in at least one lane"));
+            Some(ctl(admin, &["status"]).0).filter(|_| all_know)
+        })
+        .await;
+        assert_eq!(said.matches("`$share/g/t` is full").count(), 1, "{said}");
+    });
+}
+
+/// The third node does not confirm the message, so it stays in the outbox. Its publisher's return repeats it.
+#[test]
+fn a_queue_that_begins_again_with_lanes_does_not_repeat_a_qos_2_message() {
+    const FILTER: &str = "$share/g/t";
+    block_on(async {
+        let asking = std::cell::Cell::new(0);
+        let cluster = cluster_of(3, |launch| {
+            let launch = match asking.replace(asking.get() + 1) {
+                1 => laned(launch),
+                _ => launch,
+            };
+            launch.down_after(2 * RECOVERY)
+        });
+        let routes = async |count: f64| {
+            let series = "flotte_routes{kind=\"group\"}";
+            let is_it = || admin::metric(cluster.nodes[0].admin(), series) == Some(count);
+            until(RECOVERY, "the route", async || is_it().then_some(())).await;
+        };
+        let mut frozen = cluster.client(2, Version::V5).await;
+        frozen.subscribe("t", 2).await;
+        let mut member = come(cluster.mqtt(0), "first").await;
+        member.subscribe(FILTER, 2).await;
+        cluster.nodes[2].pause();
+        // At least one of them has its lane outside the home group.
+        let publishers = ["device-0", "device-1", "device-2"];
+        for id in publishers {
+            let mut publisher = come(cluster.mqtt(0), id).await;
+            publisher.send(publish("t").qos2(1).payload("1")).await;
+            member.take("1").await;
+            publisher.cut();
+        }
+        member.send(unsubscribe(9).from(FILTER)).await;
+        routes(0.0).await;
+        let mut member = come(cluster.mqtt(1), "second").await;
+        member.send(subscribe(9).to(FILTER, 2)).await;
+        routes(1.0).await;
+        let mut returned = Vec::new();
+        for id in publishers {
+            let mut publisher = come(cluster.mqtt(0), id).await;
+            publisher.send(publish("t").qos1(2).payload("2")).await;
+            member.take("2").await;
+            returned.push(publisher);
+        }
     });
 }

@@ -1,0 +1,75 @@
+//! What members and publishers ask about the lanes of a shared queue.
+
+use bytes::Bytes;
+use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_steps::refused::Refused;
+use flotte_mqtt::topic::SubscriptionFilter;
+use flotte_proto::session_command::Command;
+use flotte_proto::{AskKey, AskKeyReply, AskLane, OutboxKey, SetLane};
+use futures::future::BoxFuture;
+use prost::Message;
+
+use super::Cluster;
+
+impl Cluster {
+    /// How many lanes a new queue can have.
+    pub fn possible_lanes(&self) -> u32 {
+        let meta = self.node.meta.read();
+        match meta.settings().session_groups {
+            groups if groups > 1 && meta.feature_level() >= FeatureLevel::LANES => groups,
+            _ => 0,
+        }
+    }
+
+    /// Tells whether the cluster has more nodes than a session group has replicas. Only then do lanes spare a node any work.
+    pub fn has_more_nodes_than_replicas(&self) -> bool {
+        let meta = self.node.meta.read();
+        meta.members().len() > meta.settings().replication_factor as usize
+    }
+
+    /// Asks the home group of a shared queue whether this generation of its lanes still exists. Answers come in call order, or
+    /// never if this incarnation ends first.
+    pub fn ask_generation(
+        &self,
+        share: Bytes,
+        generation: u64,
+        done: impl FnOnce(bool) + Send + 'static,
+    ) {
+        let Some(life) = self.node.life() else { return };
+        let (home, ask) = (life.group_of(&share), Command::AskLane(AskLane { share }));
+        life.proposers.session_then(home, ask, move |(_, reply)| {
+            if let Ok(order) = SetLane::decode(reply) {
+                let lane = order.share.and_then(|head| head.lane);
+                done(lane.is_some_and(|lane| lane.generation == generation));
+            }
+        });
+    }
+
+    /// Tells whether an earlier queue of a shared subscription has taken an outbox message in another group than the present queue
+    /// would. Only that group knows the key.
+    pub fn has_former_queue_taken(
+        &self,
+        filter: &SubscriptionFilter,
+        publisher: &[u8],
+        key: OutboxKey,
+    ) -> BoxFuture<'_, Result<bool, Refused>> {
+        let groups = self.node.meta.read().former_lanes(filter, publisher);
+        let (share, key) = (Bytes::from(filter.to_string()), Some(key));
+        let ask = move |group: GroupId| {
+            let share = share.clone();
+            let command = Command::AskKey(AskKey { share, key });
+            Ok::<_, Refused>(self.life()?.proposers.session(group, command))
+        };
+        Box::pin(async move {
+            for group in groups {
+                let (_, reply) = ask(group)?.await?;
+                let reply = AskKeyReply::decode(reply).map_err(|_| Refused::NotServing)?;
+                if reply.taken {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        })
+    }
+}
