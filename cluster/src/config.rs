@@ -73,7 +73,7 @@ pub struct Config {
     pub backlogs: BacklogConfig,
     /// Limits on the disk usage of this node.
     pub disk: DiskLimits,
-    /// The highest feature level that this node offers: [`FeatureLevel::FINISHED`], except in tests.
+    /// The highest feature level that this node offers: [`FeatureLevel::KNOWN`], except in tests.
     pub feature_level: FeatureLevel,
 }
 

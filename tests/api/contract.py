@@ -97,6 +97,8 @@ class Contract:
         trace = api("POST /traces", 201, body={"topic": "plant/#", "payloads": True})["id"]
         api("POST /publish", body={"topic": "plant/pump", "payload": "on", "qos": 1, "retain": True})
         api("POST /bans", 201, body={"kind": "user", "value": "gone", "duration_s": 600})
+        api("POST /device-topics", 201, body={"pattern": "fleet/{client}/state"})
+        api("GET /device-topics")
         for name in "nodes groups listeners bridges certificates doctor clients top sessions shares retained retained/levels bans traces".split():
             api.items(f"GET /{name}")
         for name in "status overview me rebalance cluster/shape openapi.json".split():

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from client import CLEAN_SESSION, CONNECT, KEEP_ALIVE, PATIENCE_S, PUBLISH_QOS1, SUBSCRIBE, packet, text
 
 PATTERNS = ["fleet/{client}/cmd/#", "fleet/{client}/status", "fleet/{client}/state"]
-UNFINISHED = {"FLOTTE_UNFINISHED__ENABLED": "true", "FLOTTE_UNFINISHED__DEVICE_TOPICS": ",".join(PATTERNS)}
+DEVICE_TOPICS = {"FLOTTE_CLUSTER__DEVICE_TOPICS": ",".join(PATTERNS)}
 RETAINED_WILL_QOS1, USER = 0x2C, 0x80
 PUBLISH_TYPE, PUBACK, DISCONNECT = 3, b"\x40\x02", b"\xe0\x00"
 

@@ -23,7 +23,6 @@ pub mod secret;
 mod shared;
 pub mod skip;
 pub mod tls;
-mod unfinished;
 pub mod verify;
 pub mod wire;
 

@@ -118,9 +118,7 @@ mod tests {
         let router = format!("{:?}", all());
         let served = router
             .split('"')
-            .filter(|text| text.starts_with("/api/v1/"))
-            // Device topics are not finished.
-            .filter(|path| *path != "/api/v1/device-topics");
+            .filter(|text| text.starts_with("/api/v1/"));
         let document = openapi::document();
         let paths = document["paths"].as_object().expect("an object").keys();
         assert_eq!(

@@ -28,7 +28,6 @@ pub struct Backup {
     pub shares: u64,
     /// The patterns of device topics that its cluster had.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(skip)]
     pub device_topics: Vec<String>,
 }
 
@@ -51,7 +50,6 @@ pub struct RestoreQuery {
     pub over_limits: bool,
     /// Do not add the backup's patterns of device topics to the cluster.
     #[serde(default)]
-    #[schemars(skip)]
     pub without_device_topics: bool,
 }
 
@@ -83,7 +81,6 @@ pub struct Restored {
     pub over_limits: Vec<String>,
     /// Each pattern of device topics that was not added to the cluster, with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(skip)]
     pub patterns_left_out: Vec<String>,
 }
 

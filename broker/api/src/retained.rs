@@ -107,7 +107,7 @@ pub struct TopicQuery {
 }
 
 /// An item of `/device-topics`, and the request that adds one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DeviceTopic {
     /// A topic filter in which one level is `{client}`, such as `fleet/{client}/cmd/#`.
     pub pattern: String,

@@ -21,7 +21,7 @@ pub use load::reference::reference;
 pub use load::section::{Effective, Reload};
 pub use sections::{
     acl, admin, auth, bridge, cluster, durability, limits, listener, log, metrics, mqtt, node,
-    otlp, retained, session, shared, sn, sparkplug, sys, unfinished,
+    otlp, retained, session, shared, sn, sparkplug, sys,
 };
 pub use validate::limits::{Capacity, limit_warnings};
 pub use values::address::Address;
@@ -99,7 +99,6 @@ config! {
     log,
     sys,
     sparkplug,
-    unfinished,
 }
 
 /// A configuration that is safe to start with.
@@ -126,7 +125,6 @@ impl Config {
     fn check(mut layers: Layers) -> Result<Loaded, Vec<ConfigError>> {
         let mut effective = Vec::new();
         let config = Self::read(&mut layers, &mut effective);
-        effective.retain(|value| is_documented(&value.key) || value.origin != Origin::Default);
         let mut errors = layers.errors;
         let unread = layers.keys.into_iter();
         errors.extend(unread.map(|(key, given)| unknown(key, given.origin)));
@@ -281,18 +279,6 @@ fn all_sections() -> Vec<SectionKeys> {
     all
 }
 
-/// The sections that the manual and the default file describe.
-fn documented_sections() -> Vec<SectionKeys> {
-    let mut all = all_sections();
-    all.retain(|section| is_documented(section.name));
-    all
-}
-
-/// Tells whether users are told of this key or section.
-fn is_documented(key: &str) -> bool {
-    key.split('.').next() != Some(unfinished::Config::NAME)
-}
-
 /// All known keys as `SECTION.KEY`. The keys of a repeated section have no name.
 fn known_keys() -> &'static [String] {
     static KEYS: OnceLock<Vec<String>> = OnceLock::new();
@@ -331,7 +317,6 @@ fn nearest(key: &str) -> Option<String> {
         .iter()
         .cloned()
         .chain(sections)
-        .filter(|known| is_documented(known))
         .map(|known| (score(&known), known))
         .filter(|(score, _)| *score > 0.6)
         .max_by(|left, right| left.0.total_cmp(&right.0))

@@ -99,8 +99,7 @@ fn the_printed_default_file_reads_back_as_the_defaults() {
 #[test]
 fn the_printed_default_file_names_every_known_key() {
     let file = default_file();
-    assert!(!file.contains("[unfinished]"));
-    for known in known_keys().iter().filter(|key| is_documented(key)) {
+    for known in known_keys() {
         let (section, key) = known.split_once('.').unwrap();
         let at = file.find(&format!("[{section}]")).unwrap();
         assert!(

@@ -65,7 +65,7 @@ pub(super) fn cluster_config(
         voters: u32::from(cluster.voters),
         session_groups: u32::from(cluster.session_groups_of_a_new_cluster()),
         replication_factor: u32::from(cluster.replication_factor),
-        device_topics: config.unfinished.device_topics.clone(),
+        device_topics: cluster.device_topics.clone(),
         node_down_after: Duration::from_millis(u64::from(cluster.node_down_after_ms)),
         compare_every: (cluster.compare_every_s > 0)
             .then(|| Duration::from_secs(cluster.compare_every_s)),
@@ -87,11 +87,7 @@ pub(super) fn cluster_config(
             .payload_memory_bytes(config.limits.memory_mark()),
         backlogs: backlog_config(config),
         disk: DiskLimits::default(),
-        feature_level: if config.unfinished.enabled {
-            FeatureLevel::KNOWN
-        } else {
-            FeatureLevel::FINISHED
-        },
+        feature_level: FeatureLevel::KNOWN,
     }
 }
 

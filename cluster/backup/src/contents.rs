@@ -75,6 +75,11 @@ impl Verifier {
         }
     }
 
+    /// Counts all retained messages for the meta group.
+    pub fn ignore_patterns(&mut self) {
+        self.groups = 0;
+    }
+
     /// Takes the next bytes of the file. After an error the verifier must not be used.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), FileError> {
         self.decoder.push(bytes);

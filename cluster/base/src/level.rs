@@ -77,17 +77,14 @@ impl FeatureLevel {
     pub const LANES: FeatureLevel = FeatureLevel(9);
 
     /// The filters and retained messages of a device's own topics live in its session group.
-    pub const DEVICE_TOPICS: FeatureLevel = FeatureLevel(10);
+    pub const DEVICE_TOPICS: FeatureLevel = FeatureLevel(9);
 
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 
-    /// The level that a node offers by default. The features above it are not finished, and only tests switch them on.
-    pub const FINISHED: FeatureLevel = FeatureLevel(9);
-
     /// The highest level that this version can apply. A new command, field that changes the effect of a command, or kind of
     /// snapshot record needs a level that no release has offered.
-    pub const KNOWN: FeatureLevel = FeatureLevel(10);
+    pub const KNOWN: FeatureLevel = FeatureLevel(9);
 
     /// Converts the number from a message. 0 (not set) means the first level.
     pub fn from_wire(number: u32) -> FeatureLevel {

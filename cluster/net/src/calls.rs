@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
 
 use flotte_proto::Envelope;
 use flotte_proto::envelope::Body;
@@ -46,6 +47,8 @@ pub struct Session {
     asked: AtomicBool,
     /// A response came since the last ping or [`Session::take_heard`].
     heard: AtomicBool,
+    /// When the last response came.
+    pub heard_at: Mutex<Instant>,
 }
 
 impl Session {
@@ -61,6 +64,7 @@ impl Session {
             expired: CancellationToken::new(),
             asked: AtomicBool::new(false),
             heard: AtomicBool::new(true),
+            heard_at: Mutex::new(Instant::now()),
         }
     }
 
@@ -116,6 +120,7 @@ impl Session {
     pub fn answered_all(&self, envelopes: Vec<Envelope>) {
         self.asked.store(false, Ordering::Relaxed);
         self.heard.store(true, Ordering::Relaxed);
+        *self.heard_at.lock() = Instant::now();
         envelopes.into_iter().for_each(|one| self.answered(one));
     }
 

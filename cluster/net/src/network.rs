@@ -160,8 +160,12 @@ impl Network {
         self.session_of(id).is_ok()
     }
 
-    /// How long ago the control stream to an incarnation broke. `None` if it has not, or if a later one has broken since.
-    pub fn lost_since(&self, id: NodeId, incarnation: u64) -> Option<Duration> {
+    /// How long ago an incarnation last answered on the control stream, or closed it. `None` if a later one has replaced that knowledge.
+    pub fn alive_ago(&self, id: NodeId, incarnation: u64) -> Option<Duration> {
+        let session = self.session_of(id).ok();
+        if let Some(session) = session.filter(|one| one.peer.incarnation == incarnation) {
+            return Some(session.heard_at.lock().elapsed());
+        }
         let (lost, at) = (*self.shared.peers.read().get(&id)?.lost.lock())?;
         (lost == incarnation).then(|| at.elapsed())
     }

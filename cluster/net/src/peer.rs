@@ -37,6 +37,8 @@ use super::{CallError, Claims, NO_MEMBER_YET, NodeId, PeerIdentity, identity, ou
 /// How long the name of a peer gets before its last IP address is tried. A former address often gives no answer at all.
 const NAME_PATIENCE: Duration = Duration::from_millis(300);
 
+const PING_TIMED_OUT: &str = "a ping timed out";
+
 /// A node that this one calls.
 pub(super) struct Peer {
     id: NodeId,
@@ -48,7 +50,7 @@ pub(super) struct Peer {
     detour: Mutex<Option<SocketAddr>>,
     /// Written by the task alone, read by all callers.
     state: RwLock<State>,
-    /// The incarnation whose stream broke last, and when. `None` once that incarnation is connected again.
+    /// The incarnation whose stream broke last, and its last sign of life. `None` once that incarnation is connected again.
     pub(super) lost: Mutex<Option<(u64, Instant)>>,
     /// Ends the wait before the next attempt.
     wake: Notify,
@@ -373,7 +375,7 @@ impl Peer {
                     continue;
                 }
                 () = session.closed() => break (Retry::AfterBackoff, "the stream ended".to_owned()),
-                () = &mut silent, if pinger == Pinger::Node => break (Retry::AfterBackoff, "no answer to a ping".to_owned()),
+                () = &mut silent, if pinger == Pinger::Node => break (Retry::AfterBackoff, PING_TIMED_OUT.to_owned()),
                 () = session.expired() => break (Retry::Now, "the peer has a newer incarnation".to_owned()),
                 _ = claims.changed() => break (Retry::Now, "this node's identity changed".to_owned()),
                 _ = address.changed() => break (Retry::Now, "the address changed".to_owned()),
@@ -388,7 +390,12 @@ impl Peer {
         // A deliberate reconnect is not logged.
         let is_lost = matches!(retry, Retry::AfterBackoff);
         if is_lost {
-            *self.lost.lock() = Some((peer.incarnation, Instant::now()));
+            // The sockets of a process close when it dies. A timeout says nothing about the time since the last response.
+            let at = match why.contains("timed out") {
+                true => *session.heard_at.lock(),
+                false => Instant::now(),
+            };
+            *self.lost.lock() = Some((peer.incarnation, at));
         }
         if is_lost && self.should_log(&format!("{} is gone", peer.incarnation)) {
             tracing::info!(peer = self.name(), reason = why, "connection to peer ended");

@@ -88,6 +88,12 @@ impl Cluster {
         Arc::clone(self.node.meta.read().device_patterns().declared())
     }
 
+    /// Tells whether this is a device topic whose session group leaves messages of this node unanswered.
+    pub fn is_owner_silent(&self, topic: &TopicName) -> bool {
+        let owner = self.device_topics().group_of(topic.as_str().as_bytes());
+        owner.is_some_and(|owner| self.has_stalled_group(|group| group == owner))
+    }
+
     /// Adds a pattern, and waits until all nodes use it. Returns `false` if the cluster already had it.
     pub fn add_device_topic(
         &self,
@@ -95,8 +101,7 @@ impl Cluster {
     ) -> BoxFuture<'_, Result<bool, AddPatternError>> {
         Box::pin(async move {
             if self.feature_level() < FeatureLevel::DEVICE_TOPICS {
-                let why =
-                    "device topics are not finished, and this cluster has not switched them on";
+                let why = "device topics need feature level 9: finish the upgrade of all nodes";
                 return Err(AddPatternError::Conflict(why.into()));
             }
             self.read_index().await?;
@@ -113,7 +118,7 @@ impl Cluster {
                     self.change_patterns(Step::Withdraw, text, proposed).await?;
                     return Err(AddPatternError::Conflict(format!(
                         "the pattern would hide retained messages, such as that of `{topic}`: delete them first, or restore a \
-                         backup into a new cluster with `unfinished.device_topics`"
+                         backup into a new cluster with `cluster.device_topics`"
                     )));
                 }
                 index = self.change_patterns(Step::Declare, text, proposed).await?;

@@ -115,6 +115,10 @@ fn answer(runtime: Arc<Runtime>, from: &PeerIdentity, request: Body) -> BoxFutur
             let answer = time_of(&node, id).map_or_else(|| no_replica(id), Body::TimeResponse);
             Box::pin(async { answer })
         }
+        Body::AliveRequest(request) => {
+            let answer = Body::AliveResponse(super::devices::ends::answer(&node, request));
+            Box::pin(async { answer })
+        }
         Body::LoadRequest(request) => Box::pin(async move {
             let load = node.local.load(request.shed.map(Shed::from));
             Body::LoadResponse(LoadResponse {

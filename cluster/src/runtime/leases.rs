@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_base::id::{NodeId, NodeRef};
 use flotte_cluster_base::replica::GroupStatus;
 use flotte_cluster_base::task::spawn_until;
 use flotte_cluster_base::tick;
@@ -60,7 +60,9 @@ impl Leases {
     pub async fn answer(&self, request: RenewRequest) -> Option<RenewResponse> {
         let (caller, response) = oneshot::channel();
         self.sightings.lock().handle_report(&request.sightings);
-        let is_voter = self.is_voter(NodeId(request.node_id));
+        let from = NodeRef::new(request.node_id, request.incarnation);
+        self.node.devices.ends.note_renewal(from);
+        let is_voter = self.is_voter(from.node);
         self.queue.try_send((request, caller)).ok()?;
         let mut response = response.await.ok()?;
         if let Some(renew_response::Result::Lease(lease)) = &mut response.result

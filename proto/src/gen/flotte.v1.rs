@@ -694,7 +694,7 @@ pub struct Found {
     pub settings: ::core::option::Option<ClusterSettings>,
     #[prost(message, repeated, tag = "4")]
     pub placement: ::prost::alloc::vec::Vec<Placement>,
-    /// The patterns count only if all founders have feature level 10.
+    /// The patterns count only if all founders have feature level 9.
     #[prost(string, repeated, tag = "60")]
     pub device_topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -3448,7 +3448,7 @@ pub struct Envelope {
     pub may_wait: bool,
     #[prost(
         oneof = "envelope::Body",
-        tags = "2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43, 60, 61, 50, 51, 52"
+        tags = "2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43, 60, 61, 50, 51, 52, 53, 54"
     )]
     pub body: ::core::option::Option<envelope::Body>,
 }
@@ -3515,7 +3515,24 @@ pub mod envelope {
         /// Answered by `applied_response` when all nodes that are Up meet the request. From feature level 9 on.
         #[prost(message, tag = "52")]
         BarrierRequest(super::AppliedRequest),
+        #[prost(message, tag = "53")]
+        AliveRequest(super::AliveRequest),
+        #[prost(message, tag = "54")]
+        AliveResponse(super::AliveResponse),
     }
+}
+/// Asks how long ago the callee last knew an incarnation to be alive. From feature level 9 on.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AliveRequest {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub incarnation: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AliveResponse {
+    #[prost(uint64, optional, tag = "1")]
+    pub ago_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeRequest {
@@ -4025,7 +4042,7 @@ pub struct GroupSummary {
     #[prost(message, optional, tag = "2")]
     pub usage: ::core::option::Option<Usage>,
 }
-/// Asks about the retained messages of device topics. Without `kind`, only for the usage. From feature level 10 on.
+/// Asks about the retained messages of device topics. Without `kind`, only for the usage. From feature level 9 on.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetainedAsked {
     #[prost(oneof = "retained_asked::Kind", tags = "1, 2, 3, 63")]
@@ -4589,6 +4606,9 @@ pub struct ProbeResponse {
     /// The callee's replicas. Sent only to nodes of its cluster.
     #[prost(message, repeated, tag = "12")]
     pub logs: ::prost::alloc::vec::Vec<LogEnd>,
+    /// The patterns with which the callee would found a cluster.
+    #[prost(string, repeated, tag = "13")]
+    pub device_topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The last log entry of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotte_tests::cluster::steady;
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Broker, Cluster, Launch, Version, admin, block_on, connect, fresh, props, will,
+    Broker, Cluster, Version, admin, block_on, connect, fresh, props, publish, will,
 };
 
 use super::{
@@ -84,9 +84,17 @@ fn held_wills_yield_only_to_messages_from_after_a_crash_with_a_restart() {
     wills_yield(cluster, victim, Broker::respawn);
 }
 
+/// The victim alone holds some groups, and cannot know when it died.
+#[test]
+fn held_wills_yield_only_to_messages_from_after_a_crash_that_their_leader_did_not_see() {
+    let cluster = cluster(3, 1, steady);
+    let victim = cluster.follower();
+    wills_yield(cluster, victim, Broker::respawn);
+}
+
 #[test]
 fn held_wills_yield_only_to_messages_from_after_the_death_of_the_leader() {
-    let cluster = Cluster::start_with(Launch::unfinished);
+    let cluster = Cluster::start();
     let victim = cluster.leader();
     wills_yield(cluster, victim, |_| ());
 }
@@ -122,10 +130,12 @@ fn wills_yield(mut cluster: Cluster, victim: usize, afterwards: fn(&mut Broker))
         tokio::time::sleep(APART).await;
         cluster.nodes[victim].kill9();
         tokio::time::sleep(APART).await;
-        let late = writers.iter_mut().enumerate();
-        let late = late
-            .map(async |(number, writer)| retain(writer, &topic("late", number), "online").await);
-        futures::future::join_all(late).await;
+        for (number, writer) in writers.iter_mut().enumerate() {
+            let online = publish(topic("late", number)).qos1(7).retain();
+            writer.send(online.payload("online")).await;
+        }
+        // The node dates a message when it reads it.
+        tokio::time::sleep(APART).await;
         afterwards(&mut cluster.nodes[victim]);
         let heard = take(&mut watcher, 3 * EACH).await;
         let wills = heard
@@ -164,7 +174,7 @@ fn a_restart_and_a_recovery_keep_patterns_and_messages() {
     }
     cluster.nodes.iter_mut().for_each(|node| node.kill9());
     let mut node = cluster.nodes.remove(0);
-    node.set_env("FLOTTE_UNFINISHED__DEVICE_TOPICS", "");
+    node.set_env("FLOTTE_CLUSTER__DEVICE_TOPICS", "");
     node.respawn();
     let plan = crate::membership::recovery::recover(&node, &[]);
     assert_eq!(plan["retained"], 50);

@@ -24,7 +24,7 @@ fn patterned(launch: Launch) -> Launch {
 
 /// Three nodes without patterns, which may get some.
 fn unpatterned() -> Cluster {
-    Cluster::start_with(|launch| steady(launch).unfinished())
+    Cluster::start_steady()
 }
 
 /// A cluster with this many nodes and replicas of each session group.

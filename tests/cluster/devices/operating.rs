@@ -235,7 +235,7 @@ fn a_backup_moves_the_messages_into_patterns_other_groups_and_back() {
         .device_topics("s/fleet/{client}/state")
         .env("FLOTTE_CLUSTER__SESSION_GROUPS", 3)
         .start();
-    let again = Launch::new("again").unfinished().start();
+    let again = Launch::new("again").start();
     block_on(async {
         let mut all = retain_fleet(plain.mqtt(), "s", 60).await;
         for (topic, bytes) in [("s/fleet/large/state", 600_000), ("s/other", 1)] {
@@ -294,7 +294,7 @@ fn sparkplug_commands_may_be_device_topics() {
 
 #[test]
 fn the_doctor_suggests_a_pattern_while_the_meta_group_is_busy() {
-    let cluster = cluster(2, 1, |launch| steady(launch).unfinished());
+    let cluster = cluster(2, 1, steady);
     let node = cluster.nodes[0].admin();
     let suggested = move || {
         let mut all = items(node, "doctor").into_iter();
@@ -319,4 +319,32 @@ fn the_doctor_suggests_a_pattern_while_the_meta_group_is_busy() {
         assert!(finding.ends_with("fit `s/fleet/{client}/state`"), "{found}");
         assert_eq!(found["verdict"], "warn");
     });
+}
+
+#[test]
+fn founders_with_different_patterns_found_nothing() {
+    let patterns = [
+        "a/{client},b/{client}",
+        "b/{client},a/{client}",
+        "a/{client}",
+    ];
+    let launches = flotte_tests::cluster::launches(3).into_iter().zip(patterns);
+    let nodes = launches.map(|(launch, patterns)| launch.device_topics(patterns).spawn());
+    let mut cluster = flotte_tests::Cluster {
+        nodes: nodes.collect(),
+    };
+    for node in &cluster.nodes {
+        node.wait_logged("`cluster.device_topics` must be the same at all founders");
+    }
+    assert!(
+        !cluster
+            .nodes
+            .iter()
+            .any(|node| node.logged("belongs to a cluster"))
+    );
+    cluster.nodes[2].kill9();
+    cluster.nodes[2].set_env("FLOTTE_CLUSTER__DEVICE_TOPICS", patterns[0]);
+    cluster.nodes[2].respawn();
+    cluster.wait_ready();
+    assert_eq!(items(cluster.nodes[2].admin(), "device-topics").len(), 2);
 }

@@ -43,7 +43,7 @@ fn patterned(launch: Launch) -> Launch {
     launch.device_topics("fleet/{client}")
 }
 
-/// Returns a cluster and two publishers at one node. The topic "lost" goes to a group whose node is killed, and "busy" to another.
+/// Returns a cluster and two publishers at its first node. The topic "lost" goes to a group whose node is killed, and "busy" to another.
 /// The last result is a device topic of the lost group, if `adjust` is [`patterned`].
 async fn lose_a_group(adjust: fn(Launch) -> Launch) -> (Cluster, Client, Client, String) {
     let mut cluster = Cluster::start_with(|launch| {
@@ -74,6 +74,7 @@ async fn lose_a_group(adjust: fn(Launch) -> Launch) -> (Cluster, Client, Client,
     let publisher = Client::connect(address, Version::V5, connect(id_in(busy))).await;
     let other = Client::connect(address, Version::V311, connect(id_in(busy))).await;
     cluster.nodes[killed].kill9();
+    cluster.nodes.swap(0, here);
     (cluster, publisher, other, format!("fleet/{}", id_in(lost)))
 }
 
@@ -133,6 +134,41 @@ fn qos_0_messages_for_a_lost_group_do_not_hold_up_their_publisher() {
         };
         let ended = tokio::time::timeout(TIMEOUT_MAX, flood).await;
         assert!(ended.is_ok(), "the node reads no more from the publisher");
+    });
+}
+
+#[test]
+fn a_retained_message_for_a_lost_group_holds_up_neither_a_closed_connection_nor_the_api() {
+    block_on(async {
+        let (cluster, mut publisher, mut watcher, topic) = lose_a_group(patterned).await;
+        let admin = cluster.nodes[0].admin();
+        publisher.send(publish(&topic).retain().payload("x")).await;
+        publisher.send(publish("later").payload("y")).await;
+        publisher.cut();
+        watcher.patience = 4 * TIMEOUT_MAX;
+        watcher.subscribe("later", 0).await;
+        watcher.take("y").await;
+        let message = serde_json::json!({ "topic": topic, "payload": "z" });
+        let (code, said) = admin::post(admin, "/api/v1/publish", &message).expect("an answer");
+        assert!(
+            code == 503 && said.contains("device topic"),
+            "{code}: {said}"
+        );
+    });
+}
+
+/// A QoS 2 publish stays in the client's outbox until it is retained. The next connection must not publish before that.
+#[test]
+fn a_publish_behind_an_outbox_message_for_a_lost_group_times_out() {
+    block_on(async {
+        let (cluster, publisher, _, topic) = lose_a_group(patterned).await;
+        for message in [publish(&topic).qos2(1).retain(), publish("other")] {
+            let packet = durable(Version::V5, &publisher.name);
+            let mut client = Client::connect(cluster.mqtt(0), Version::V5, packet).await;
+            client.send(message.payload("x")).await;
+            (client.patience, client.wants_reasons) = (TIMEOUT_MAX, true);
+            client.expect_refused(&[0x83]).await;
+        }
     });
 }
 

@@ -18,13 +18,10 @@ const DEVICE_TOPICS: &str = "cmd/{client}/#,state/{client},last/{client}/#,nomad
 /// The ids of this many clients fall into all eight groups.
 const PROBES: usize = 16;
 
-/// `FLOTTE_FAULTS_UNFINISHED` switches on lanes and device topics.
+/// The cluster has device topics. Its shared queues have lanes, because it has more nodes than replicas.
 pub fn launch(node: u8, launch: Launch) -> Launch {
-    let launch = match std::env::var_os("FLOTTE_FAULTS_UNFINISHED") {
-        Some(_) => launch.device_topics(DEVICE_TOPICS),
-        None => launch,
-    };
     launch
+        .device_topics(DEVICE_TOPICS)
         .env("FLOTTE_NODE__ZONE", zone_of(node))
         .env("FLOTTE_CLUSTER__REPLACE_AFTER_S", REPLACE_AFTER_S)
 }

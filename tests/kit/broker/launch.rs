@@ -88,6 +88,11 @@ impl Launch {
         self.env(DOWN_AFTER_KEY, time.as_millis())
     }
 
+    /// A new cluster has these patterns of device topics. Commas separate them.
+    pub fn device_topics(self, patterns: &str) -> Self {
+        self.env("FLOTTE_CLUSTER__DEVICE_TOPICS", patterns)
+    }
+
     /// The replicas compare their states every second, and a difference fails the test. Earlier releases do not compare.
     pub fn comparing(mut self) -> Self {
         self.compares = true;

@@ -137,7 +137,6 @@ enum Command {
         command: Option<RetainedCommand>,
     },
     /// The patterns of the topics that live in the session group of their device.
-    #[command(hide = true)]
     DeviceTopics {
         #[command(subcommand)]
         command: Option<device_topics::DeviceTopicsCommand>,

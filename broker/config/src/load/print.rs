@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::section::Section as _;
-use crate::{Effective, REPEATED, bridge, documented_sections};
+use crate::{Effective, REPEATED, all_sections, bridge};
 
 /// Renders every key with its description, allowed values and default. Parsing the result gives the default configuration.
 pub fn default_file() -> String {
@@ -13,7 +13,7 @@ pub fn default_file() -> String {
          # The variable of a key is FLOTTE_SECTION__KEY, such as FLOTTE_CLUSTER__BIND; lists are separated by commas.\n\
          # Relative paths start from the working directory of the process.\n",
     );
-    for section in &documented_sections() {
+    for section in &all_sections() {
         let is_repeated = REPEATED.contains(&section.name);
         let (open, close) = if is_repeated {
             ("[[", "]]")

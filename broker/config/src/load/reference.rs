@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::environment::variable_of_key;
 use super::section::{Key, Reload};
-use crate::{REPEATED, SectionKeys, documented_sections};
+use crate::{REPEATED, SectionKeys, all_sections};
 
 /// The introduction of the page.
 const HEAD: &str = "\
@@ -30,7 +30,7 @@ change needs a restart.
 
 /// Every key with its type, default, allowed values, environment variable, and what a reload does with it, in Markdown.
 pub fn reference() -> String {
-    let sections = documented_sections();
+    let sections = all_sections();
     let mut out = String::from(HEAD);
     out.push_str("\nSections:");
     for (at, section) in sections.iter().enumerate() {
@@ -100,7 +100,7 @@ fn push(out: &mut String, text: std::fmt::Arguments<'_>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{is_documented, known_keys};
+    use crate::known_keys;
 
     #[test]
     fn the_page_of_the_manual_is_what_the_command_prints() {
@@ -121,8 +121,7 @@ mod tests {
         let page = reference();
         for known in known_keys() {
             let heading = format!("\n### `{known}`\n");
-            let expected = usize::from(is_documented(known));
-            assert_eq!(page.matches(&heading).count(), expected, "{known}");
+            assert_eq!(page.matches(&heading).count(), 1, "{known}");
         }
         let about = "\n### `limits.connect_rate`\n\n";
         let facts = page.split(about).nth(1).unwrap().split("\n\n").nth(1);

@@ -51,6 +51,11 @@ section! {
         /// The number of replicas of each session group. The value counts when the cluster is created; `flotte ctl reshape` changes
         /// it later.
         replication_factor: u8 = 3, in 1..=7;
+        /// Topics that belong to one device, such as `fleet/{client}/cmd/#`. `{client}` stands for the client id. Their retained
+        /// messages, and the device's own filters, live in the device's session group instead of on every node. Each publish to
+        /// such a topic costs a commit, so name commands and state, but not telemetry. Patterns must not overlap or begin with `$`.
+        /// The value counts when the cluster is created, and all founders need the same. `flotte ctl device-topics add` adds one later.
+        device_topics: Vec<String> = Vec::new();
         /// A node that is silent for this time is declared Down. Its lease to serve clients lasts three quarters of this time.
         /// If it led the meta group, the election of the next leader adds up to 1.2 s with the defaults.
         node_down_after_ms: u32 = 2_000, in NODE_DOWN_AFTER_MS_MIN..=600_000;

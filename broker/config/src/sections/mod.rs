@@ -22,4 +22,3 @@ pub mod shared;
 pub mod sn;
 pub mod sparkplug;
 pub mod sys;
-pub mod unfinished;

@@ -38,7 +38,7 @@ impl Checked<'_> {
         self.otlp();
         self.bridges();
         self.lanes();
-        self.unfinished();
+        self.device_topics();
         let capacity = limits::Capacity::of_this_machine(self.config);
         self.warnings
             .extend(limits::limit_warnings(self.config, capacity));
@@ -65,13 +65,10 @@ impl Checked<'_> {
         }
     }
 
-    fn unfinished(&mut self) {
-        const KEY: &str = "unfinished.device_topics";
-        let config = &self.config.unfinished;
-        if let Err(why) = flotte_mqtt::topic::DeviceTopics::parse(&config.device_topics) {
-            self.refuse(KEY, &why);
-        } else if !config.enabled && !config.device_topics.is_empty() {
-            self.refuse(KEY, "device topics need `unfinished.enabled = true`");
+    fn device_topics(&mut self) {
+        let patterns = &self.config.cluster.device_topics;
+        if let Err(why) = flotte_mqtt::topic::DeviceTopics::parse(patterns) {
+            self.refuse("cluster.device_topics", &why);
         }
     }
 

@@ -191,6 +191,9 @@ impl Connection {
     /// Sets the deadline to the earliest time at which a timeout can expire. A time in the past stays as it is: a busy
     /// connection comes here more often than the wheel turns, and would postpone its timeouts forever.
     pub(super) fn set_deadline(&mut self) {
+        if self.is_behind_outbox() {
+            self.time_waiting();
+        }
         let now = self.worker.wheel.now_ms();
         // A held lease needs no polling: the worker wakes all its connections when the lease is lost.
         let mut next = now

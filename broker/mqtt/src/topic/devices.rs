@@ -85,7 +85,8 @@ impl DevicePattern {
             }
             match levels.next()? {
                 "#" => return None,
-                "+" if at == self.client_level => return None,
+                // Below a mountpoint, the broker's Sparkplug certificates have this level. Every node needs them.
+                "+" | "$sparkplug" if at == self.client_level => return None,
                 level if at == self.client_level => owner = Some(level),
                 level if wanted == "+" || wanted == level => {}
                 _ => return None,
@@ -237,6 +238,7 @@ mod tests {
             "fleet/7/+",
             "fleet/7/status/#",
             "fleet/7",
+            "fleet/$sparkplug/cmd/#",
         ] {
             assert_eq!(all.owner_of(other), None, "{other}");
         }

@@ -147,16 +147,17 @@ fn memory_of(retain: &Retain) -> u64 {
 }
 
 /// Logs the refusal of a message of this `memory`.
-fn log_refusal(node: &Node, memory: u64) {
+pub fn log_refusal(node: &Node, memory: u64) {
+    let Some(times) = node.is_due(LogKey::RetainedRoom) else {
+        return;
+    };
+    let (_, of_devices) = crate::runtime::devices::usage(node);
     let (used, room) = {
         let meta = node.meta.read();
         (
-            meta.retained().memory() + meta.assembling().1,
+            meta.retained().memory() + meta.assembling().1 + of_devices,
             meta.retained_room(),
         )
-    };
-    let Some(times) = node.is_due(LogKey::RetainedRoom) else {
-        return;
     };
     if let Some(room) = room.filter(|room| used + memory > room.bytes) {
         warn!(

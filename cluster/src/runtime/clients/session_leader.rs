@@ -107,7 +107,7 @@ impl GroupLeader {
             open_ms,
             is_gone: &|node| self.is_gone(node),
             ended_index: &|node| meta.read().ended_index(node),
-            ended_ms: &|gone| crate::runtime::devices::ended_ms(&self.node, gone),
+            ended_ms: &|gone| crate::runtime::devices::ends::ended_ms(&self.node, gone),
         })
     }
 

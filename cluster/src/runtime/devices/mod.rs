@@ -1,6 +1,7 @@
 //! Device topics, whose retained messages live in the session groups of their owners: stores and reads those messages, and keeps
 //! track of what the groups hold.
 
+pub mod ends;
 pub mod reading;
 pub mod retaining;
 pub mod rounds;
@@ -8,8 +9,8 @@ pub mod rounds;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeRef};
-use flotte_cluster_steps::devices::{self as steps, Usages};
+use flotte_cluster_base::id::GroupId;
+use flotte_cluster_steps::devices::Usages;
 use flotte_proto::change_device_topics::Step;
 use flotte_proto::meta_command::Command;
 use flotte_proto::sessions_request::Ask;
@@ -30,22 +31,9 @@ const USAGE_EVERY_NEAR: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub struct Devices {
     pub usages: Mutex<Usages>,
+    pub ends: ends::Ends,
     line: retaining::Line,
     rounds: rounds::AllRounds,
-}
-
-/// When the connections of a gone incarnation ended, in the state time of the meta group. 0 in a cluster without patterns.
-pub fn ended_ms(node: &Node, gone: NodeRef) -> u64 {
-    let ago = node.network.lost_since(gone.node, gone.incarnation);
-    let (now_ms, meta) = (node.meta.time().now_ms(), node.meta.read());
-    if meta.device_patterns().declared().is_empty() {
-        return 0;
-    }
-    let closed_ms = ago.map(|ago| now_ms.saturating_sub(ago.as_millis() as u64));
-    let member = meta.members().get(&gone.node);
-    member.map_or(now_ms, |one| {
-        steps::ended_ms(one, closed_ms, meta.open_since_ms())
-    })
 }
 
 /// What the session groups hold together, and the memory that this takes in the local replicas. Other groups are up to a second
@@ -70,7 +58,7 @@ pub async fn maintain(node: Arc<Node>, life: Arc<Incarnation>) {
         if !(declared().topics().patterns().iter()).any(|one| one.as_str() == pattern) {
             warn!(
                 pattern,
-                "`unfinished.device_topics` counts only when a cluster is founded, and this cluster lacks a pattern: \
+                "`cluster.device_topics` counts only when a cluster is founded, and this cluster lacks a pattern: \
                  add it with `flotte ctl device-topics add`"
             );
         }

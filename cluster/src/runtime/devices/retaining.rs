@@ -110,6 +110,9 @@ impl Retaining {
 
     fn propose_to_meta(mut self) -> BoxFuture<'static, Outcome> {
         let is_refused = self.is_refused || !self.leave_room_for_groups();
+        if is_refused && !self.is_refused {
+            retained::log_refusal(&self.node, size_of(&self.retain).memory);
+        }
         let message = self.retain.message.as_ref();
         if is_refused {
             retained::refuse(&self.node, &self.life, self.retain)
@@ -142,7 +145,9 @@ impl Retaining {
             .memory
             .saturating_sub(former.map_or(0, |former| former.memory()));
         let memory_max = usages.memory_max(GroupId::META, &meta);
-        let has_memory = added == 0 || memory_max.is_none_or(|max| own.memory() + added <= max);
+        let has_memory = added == 0
+            || memory_max.is_none_or(|max| own.memory() + added <= max)
+            || meta.is_update(&topic, size.bytes, self.node.config.retained);
         let retain = &mut self.retain;
         let is_full = (1..=others.messages).contains(&retain.messages_max);
         // A limit of 0 would mean no limit.
@@ -159,6 +164,12 @@ impl Retaining {
         let (node, is_refused) = (self.node, self.is_refused);
         if is_refused && !self.retain.evict {
             return Box::pin(async { Ok((0, Answer::Quota)) });
+        }
+        // Clients that connect again and again must not pile up messages for a lost group. The outbox has its own bound.
+        let proposer = self.life.proposers.messages(group);
+        let is_clogged = proposer.is_some_and(|one| one.is_full() && one.is_stalled());
+        if is_clogged && self.retain.outbox_key.is_none() {
+            return Box::pin(async { Err(Refused::NotServing) });
         }
         if let Some(message) = self.retain.message.as_mut().filter(|_| is_refused) {
             // The publisher does not learn of the refusal, so the previous message must not stay.
@@ -187,6 +198,9 @@ impl Retaining {
             let reply = RetainReply::decode(reply).map_err(|_| Refused::NotServing)?;
             reservation.after = reply.usage;
             drop(reservation);
+            if reply.result() == Answer::Quota {
+                retained::log_refusal(&node, size.memory);
+            }
             let result = if is_refused {
                 Answer::Quota
             } else {

@@ -90,7 +90,23 @@ impl Membership {
                 }),
             });
         }
-        bootstrap.poll()
+        let step = bootstrap.poll();
+        let founds = matches!(step, Step::Ask(_) | Step::Found(_) | Step::Wait(_));
+        let conflict = self.other_patterns(probed).filter(|_| founds);
+        conflict.map_or(step, Step::Conflict)
+    }
+
+    /// Names a founder whose patterns of device topics differ from those of this node.
+    fn other_patterns(&self, probed: &[(String, ProbeResponse)]) -> Option<String> {
+        let own = BTreeSet::from_iter(&self.node.config.device_topics);
+        probed.iter().find_map(|(_, response)| {
+            let name = &other(&response.hello, self.node.id)?.name;
+            let theirs = BTreeSet::from_iter(&response.device_topics);
+            let both_found = response.bootstrap_expect > 0 && self.node.config.expect() > 0;
+            (both_found && theirs != own).then(|| {
+                format!("`cluster.device_topics` must be the same at all founders: node {name} has {theirs:?}, this node {own:?}")
+            })
+        })
     }
 
     /// Runs a step of the bootstrap and does its writes. If the disk is full, the step has no effect.
@@ -197,6 +213,7 @@ impl Membership {
             superseded: false,
             serves: self.node.lease.held(),
             logs: self.logs_for(hello),
+            device_topics: self.node.config.device_topics.clone(),
         }
     }
 

@@ -38,7 +38,7 @@ pub use node_wants::NodeWants;
 pub use placement::{Layout, ReplicaSet, Zone, can_take, can_take_group};
 pub(crate) use records::retained_records;
 pub use retained::{Retained, RetainedLimits, RetainedSet};
-pub use retained_room::{RetainedRoom, retained_memory};
+pub use retained_room::{RetainedRoom, is_ordinary_update, retained_memory};
 pub use routes::{Destinations, Routes};
 pub use shares::{Keeper, ShareMembers, ShareTarget};
 pub use state::{Effects, MetaState, UnknownEntry};

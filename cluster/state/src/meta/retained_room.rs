@@ -24,6 +24,14 @@ pub fn retained_memory(bytes: u64, publisher_bytes: usize) -> u64 {
     bytes.saturating_add(bytes / 8 + OVERHEAD_BYTES)
 }
 
+/// See [`MetaState::is_update`]. `used` has each figure with its limit, and 0 is no limit.
+pub fn is_ordinary_update(former: &Retained, bytes: u64, used: [(u64, u64); 2]) -> bool {
+    let growth = bytes.saturating_sub(former.bytes());
+    let fits_twice = |(used, max): (u64, u64)| max == 0 || used.saturating_add(growth) / 2 <= max;
+    bytes <= SMALL_BYTES
+        || growth <= SMALL_BYTES.max(former.bytes() / 8) && used.into_iter().all(fits_twice)
+}
+
 /// The memory that retained messages may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetainedRoom {
@@ -60,18 +68,17 @@ impl MetaState {
 
     /// Tells whether a message of this size is an ordinary update of its topic, which no limit stops. Otherwise a full store would
     /// keep a stale state, or lose the topic. Only small messages may grow beyond twice a limit.
-    pub(super) fn is_update(&self, topic: &TopicName, bytes: u64, limits: RetainedLimits) -> bool {
+    pub fn is_update(&self, topic: &TopicName, bytes: u64, limits: RetainedLimits) -> bool {
         let former = self.retained.tree().get(topic);
         let Some(former) = former.filter(|_| self.level >= FeatureLevel::GROWING_RETAINED) else {
             return false;
         };
-        let growth = bytes.saturating_sub(former.bytes());
-        let fits_twice = |used: u64, max: u64| max == 0 || used.saturating_add(growth) / 2 <= max;
         let room = self.retained_room().map_or(0, |room| room.bytes);
-        bytes <= SMALL_BYTES
-            || growth <= SMALL_BYTES.max(former.bytes() / 8)
-                && fits_twice(self.retained.memory() + self.assemblies.bytes(), room)
-                && fits_twice(self.retained.bytes(), limits.bytes_max)
+        let used = [
+            (self.retained.memory() + self.assemblies.bytes(), room),
+            (self.retained.bytes(), limits.bytes_max),
+        ];
+        is_ordinary_update(former, bytes, used)
     }
 
     pub(super) fn set_retained_room(&mut self, node: NodeId, bytes: u64) {

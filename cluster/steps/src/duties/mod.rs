@@ -11,6 +11,7 @@ pub mod shares;
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use end_notices::{EndNotices, homes_gone};
@@ -70,8 +71,8 @@ pub struct View<'a> {
     pub is_gone: &'a dyn Fn(NodeRef) -> bool,
     /// The meta index at which the connections of a gone incarnation ended, or 0 if it is unknown.
     pub ended_index: &'a dyn Fn(NodeRef) -> u64,
-    /// The same moment in the state time of the meta group, for wills on device topics.
-    pub ended_ms: &'a dyn Fn(NodeRef) -> u64,
+    /// The same moment in the state time of the meta group, for wills on device topics. `None` while it is being found out.
+    pub ended_ms: &'a dyn Fn(NodeRef) -> Option<u64>,
 }
 
 /// The leader duties for one group during one incarnation. Pass events to `handle_*`, then fetch orders with `poll*`.
@@ -207,16 +208,23 @@ impl Duties {
         let expired = expired.or(end.map(|_| Default::default()));
         commands.extend(expired.map(Command::DropExpired));
         if self.reconciles {
-            let is_up = |node| !(view.is_gone)(node);
+            // The clients of a node wait until its end has a date.
+            let waits = Cell::new(false);
+            let is_up = |node| {
+                let is_gone = (view.is_gone)(node);
+                let is_undated = is_gone && (view.ended_ms)(node).is_none();
+                waits.set(waits.get() || is_undated);
+                !is_gone || is_undated
+            };
             let mut orphans = state.orphans(is_up, ROUND_MAX, &mut self.search);
             for command in &mut orphans {
                 if let Command::Offline(offline) = command {
                     let home = state.client(&offline.client).and_then(|client| client.home);
                     offline.ended_index = home.map_or(0, view.ended_index);
-                    offline.ended_ms = home.map_or(0, view.ended_ms);
+                    offline.ended_ms = home.and_then(view.ended_ms).unwrap_or(view.now_ms);
                 }
             }
-            self.reconciles = self.search.has_more();
+            self.reconciles = self.search.has_more() || waits.get();
             commands.extend(orphans);
             commands.extend(homes_gone(state, view.is_gone));
         }

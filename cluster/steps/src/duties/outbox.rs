@@ -9,17 +9,30 @@ use flotte_proto::OutboxKey;
 
 /// The maximum number of messages in flight.
 const AT_ONCE: usize = 64;
+/// A small message that takes this long waits for a silent group. It then gives its place to the messages for other groups.
+const STUCK_MS: u64 = 3_000;
+const SMALL_BYTES: usize = 16 << 10;
+/// The maximum number of messages in flight, including the stuck ones.
+const WITH_STUCK_MAX: usize = 16_384;
+
+/// A message in flight.
+#[derive(Debug)]
+struct InFlight {
+    is_routed: bool,
+    /// The state time from which it does not count against [`AT_ONCE`].
+    stuck_ms: u64,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct OutboxPublisher {
-    /// Messages in flight by key, at most [`AT_ONCE`]. The value is true once the message is routed.
-    in_flight: BTreeMap<u64, bool>,
+    /// Messages in flight by key, at most [`WITH_STUCK_MAX`].
+    in_flight: BTreeMap<u64, InFlight>,
 }
 
 impl OutboxPublisher {
     pub fn handle_sent(&mut self, key: u64) {
-        if let Some(is_sent) = self.in_flight.get_mut(&key) {
-            *is_sent = true;
+        if let Some(one) = self.in_flight.get_mut(&key) {
+            one.is_routed = true;
         }
     }
 
@@ -35,20 +48,36 @@ impl OutboxPublisher {
         now_ms: u64,
     ) -> impl Iterator<Item = (OutboxKey, OutboxEntry)> + use<> {
         let floor = outbox.floor();
-        let is_sent = |key| self.in_flight.get(&key) == Some(&true);
+        let is_sent = |key| self.in_flight.get(&key).is_some_and(|one| one.is_routed);
+        let moving = self.in_flight.values().filter(|one| now_ms < one.stuck_ms);
+        let capacity = AT_ONCE.saturating_sub(moving.count());
         let is_next = |key, entry: &OutboxEntry| {
             !self.in_flight.contains_key(&key) && outbox.before(&entry.client, key).all(is_sent)
         };
         let due = outbox.publishable(now_ms);
         let next = due.filter(|(key, entry)| is_next(*key, entry));
         let next: Vec<(OutboxKey, OutboxEntry)> = next
-            .take(AT_ONCE.saturating_sub(self.in_flight.len()))
+            .take(capacity.min(WITH_STUCK_MAX - self.in_flight.len()))
             .map(|(key, entry)| {
                 let group = group.0;
                 (OutboxKey { group, key, floor }, entry.clone())
             })
             .collect();
-        let keys = next.iter().map(|(key, _)| (key.key, false));
+        let keys = next.iter().map(|(key, entry)| {
+            let bytes = entry.message.payload.len() + entry.message.properties.len();
+            let stuck_ms = match bytes <= SMALL_BYTES {
+                true => now_ms + STUCK_MS,
+                false => u64::MAX,
+            };
+            let is_routed = false;
+            (
+                key.key,
+                InFlight {
+                    is_routed,
+                    stuck_ms,
+                },
+            )
+        });
         self.in_flight.extend(keys);
         next.into_iter()
     }

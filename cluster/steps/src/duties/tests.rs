@@ -89,7 +89,7 @@ impl Rig {
             open_ms: 0,
             is_gone: &|node| gone.contains(&node),
             ended_index: &|_| 0,
-            ended_ms: &|_| 0,
+            ended_ms: &|_| Some(0),
         })
     }
 
@@ -349,4 +349,18 @@ fn a_route_from_before_a_subscription_does_not_serve_it() {
         )
     });
     assert_eq!(serving, [Some(1), None]);
+}
+
+#[test]
+fn wills_that_wait_for_a_silent_group_let_the_others_pass() {
+    let mut rig = Rig::new();
+    for epoch in 1..=70 {
+        let client = String::leak(format!("c{epoch}"));
+        rig.apply(vec![open(client, Some("t")), close(client, epoch)]);
+    }
+    assert_eq!(published(rig.poll()).len(), 64);
+    rig.now_ms += 2_999;
+    assert_eq!(published(rig.poll()).len(), 0);
+    rig.now_ms += 1;
+    assert_eq!(published(rig.poll()).len(), 6);
 }

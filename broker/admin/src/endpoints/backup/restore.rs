@@ -15,7 +15,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use flotte_api::backup::{RestoreLine, RestoreQuery, RestoreState, Restored};
-use flotte_cluster::backup::{Contents, Error, Verifier};
+use flotte_cluster::backup::{Contents, Error};
 use flotte_cluster::config::StorageLimits;
 use flotte_cluster::handle::AddPatternError;
 use flotte_config::Config;
@@ -207,11 +207,10 @@ async fn receive(
 ) -> Result<(File, Contents), Error> {
     let (pieces, mut arrived) = mpsc::channel::<Bytes>(PIECES);
     let shared = Arc::clone(&context.shared);
-    let mut verifier = if asked.without_device_topics {
-        Verifier::default()
-    } else {
-        shared.cluster().verifier()
-    };
+    let mut verifier = shared.cluster().verifier();
+    if asked.without_device_topics {
+        verifier.ignore_patterns();
+    }
     let stored = erased::spawn_blocking(move || {
         let mut file = tempfile::tempfile_in(&shared.config.node.data_dir)?;
         while let Some(piece) = arrived.blocking_recv() {

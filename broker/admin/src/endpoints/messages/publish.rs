@@ -51,6 +51,8 @@ enum Failure {
     NoCapacity(&'static str),
     Busy,
     NotServing,
+    /// The session group of a device topic does not answer.
+    OwnerSilent,
     /// The node's incarnation ended while the message was on its way.
     Interrupted,
     TimedOut,
@@ -121,6 +123,9 @@ async fn send(
     let cluster = shared.cluster().clone();
     let start = cluster.me().filter(|_| cluster.lease().held());
     let start = start.ok_or(Failure::NotServing)?;
+    if cluster.is_owner_silent(&message.topic) {
+        return Err(Failure::OwnerSilent);
+    }
     let permit = pending.try_acquire_owned().ok();
     let deletes = message.retain && message.payload.is_empty();
     let permit = permit.filter(|_| deletes || !shared.admission.is_short_of_memory());
@@ -130,8 +135,16 @@ async fn send(
     let limit = Duration::from_millis(shared.config.mqtt.publish_timeout_ms.into());
     // The task outlives a timeout, because subscribers must also get a retained message that is committed late.
     let enqueued = erased::spawn(async move {
-        let _permit = permit;
-        enqueue(&shared, message).await
+        let topic = message.topic.clone();
+        let mut enqueued = std::pin::pin!(enqueue(&shared, message));
+        // Further messages for a silent group are refused, so this one need not keep those for other topics out.
+        while !shared.cluster().is_owner_silent(&topic) {
+            if let Ok(result) = timeout(limit, &mut enqueued).await {
+                return result;
+            }
+        }
+        drop(permit);
+        enqueued.await
     });
     let confirmed = async {
         let matched = enqueued.await.map_err(|_| Failure::Interrupted)??;
@@ -245,6 +258,11 @@ fn answer(result: Result<bool, Failure>) -> Response {
         }
         Err(Failure::NotServing) => {
             let detail = "this node has no lease or no quorum: ask another node, and see `flotte ctl status`";
+            ("not_serving", unavailable(detail))
+        }
+        Err(Failure::OwnerSilent) => {
+            let detail =
+                "the session group of this device topic does not answer: see `flotte ctl status`";
             ("not_serving", unavailable(detail))
         }
         Err(Failure::Interrupted) => {

@@ -16,7 +16,7 @@ use flotte_api::page::{Page, PageQuery};
 use flotte_api::publish::{Publish, Published};
 use flotte_api::recovery::{Plan, Recover};
 use flotte_api::retained::{
-    RetainedAnswer, RetainedLevel, RetainedLevelsQuery, RetainedQuery, TopicQuery,
+    DeviceTopic, RetainedAnswer, RetainedLevel, RetainedLevelsQuery, RetainedQuery, TopicQuery,
 };
 use flotte_api::sessions::{PurgeQuery, Session, SessionsQuery};
 use flotte_api::sparkplug::{SparkplugEntity, SparkplugQuery};
@@ -35,6 +35,7 @@ pub(super) fn describe(api: &mut Document) {
     clients(api);
     subscriptions(api);
     messages(api);
+    device_topics(api);
     bans(api);
     traces(api);
     backups(api);
@@ -233,6 +234,20 @@ fn messages(api: &mut Document) {
         .query::<LiveQuery>()
         .frames::<LiveFrame>()
         .errors(&[426, 429]);
+}
+
+fn device_topics(api: &mut Document) {
+    api.tag(
+        "device topics",
+        "Topics that live in the session group of their device.",
+    );
+    api.add("GET /device-topics", "listDeviceTopics", "The patterns")
+        .ok::<Page<DeviceTopic>>();
+    api.add("POST /device-topics", "addDeviceTopic", "Add a pattern")
+        .body::<DeviceTopic>()
+        .answer::<DeviceTopic>(200, "The cluster had the pattern")
+        .answer::<DeviceTopic>(201, "All nodes use the pattern")
+        .errors(&[409, 503, 504]);
 }
 
 fn bans(api: &mut Document) {

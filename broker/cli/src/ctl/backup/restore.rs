@@ -32,7 +32,7 @@ pub(crate) struct Arguments {
     #[arg(long, conflicts_with = "check")]
     over_limits: bool,
     /// Do not add the backup's patterns of device topics to the cluster.
-    #[arg(long, hide = true, conflicts_with_all = ["check", "abort"])]
+    #[arg(long, conflicts_with_all = ["check", "abort"])]
     without_device_topics: bool,
     /// Undo an interrupted restore: remove what it has loaded, and let clients connect again.
     #[arg(long, conflicts_with_all = ["file", "check", "over_limits"])]

@@ -10,17 +10,20 @@ use crate::session::{Wake, ack_packet};
 impl Connection {
     /// Stops the timeout if no publish waits, and tells whether that is so. Another thread may have sent the last acknowledgement.
     pub(in crate::connection) fn stop_timeout_if_settled(&mut self) -> bool {
-        let is_settled = self.waiting.is_empty() && self.session.inbound().lock().is_settled();
+        let is_settled = self.waiting.is_empty()
+            && !self.is_behind_outbox()
+            && self.session.inbound().lock().is_settled();
         if is_settled {
             self.unacked_since = Since::NEVER;
         }
         is_settled
     }
 
-    /// Starts the timeout if a QoS 0 publish waits for its commit. A session group may be lost for good while this node keeps its
+    /// Starts the timeout if a QoS 0 publish waits for its commit, or a publish for the outbox. A session group may be lost for good while this node keeps its
     /// lease. Without device topics, such a publish waits only for the meta group, whose loss ends the lease.
-    pub(super) fn time_waiting(&mut self) {
-        let is_untimed = !self.waiting.is_empty() && !self.unacked_since.is_set();
+    pub(in crate::connection) fn time_waiting(&mut self) {
+        let waits = !self.waiting.is_empty() || self.is_behind_outbox();
+        let is_untimed = waits && !self.unacked_since.is_set();
         if is_untimed && !self.worker.shared.cluster().device_topics().is_empty() {
             self.unacked_since = Since::at(self.worker.wheel.now_ms());
         }

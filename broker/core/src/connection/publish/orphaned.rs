@@ -4,11 +4,14 @@
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
+use flotte_cluster::fences::FENCED_MS;
 use flotte_mqtt::Version;
 use flotte_otlp::{Outcome, Span};
 use metrics::counter;
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use super::unflushed::Unflushed;
 use super::wait_queue::{Verdict, WaitQueue};
@@ -19,6 +22,10 @@ use crate::session::flush_dirty;
 /// exceed the byte limit. Publishes of further clients are dropped and counted.
 const CLIENTS_MAX: usize = 1_024;
 const BYTES_MAX: usize = 64 << 20;
+/// How long these publishes wait for a retained message whose session group is silent. They must be routed while the fences of
+/// the client's next connection last. Otherwise they could follow newer messages.
+const SILENT_GROUP_MAX: Duration = Duration::from_millis(FENCED_MS / 4);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// A worker's current usage of these limits.
 #[derive(Debug, Clone, Copy, Default)]
@@ -67,9 +74,15 @@ impl Worker {
         self.shared.closing.fetch_add(1, Ordering::AcqRel);
         let (worker, me) = (Rc::clone(self), self.shared.cluster().me());
         Some(tokio::task::spawn_local(async move {
-            let mut groups = Unflushed::default();
+            let (mut groups, began) = (Unflushed::default(), Instant::now());
             while !queue.is_empty() {
-                poll_fn(|cx| queue.poll_routable(cx)).await;
+                let routable = poll_fn(|cx| queue.poll_routable(cx));
+                if timeout(LOOK_EVERY, routable).await.is_err() {
+                    if began.elapsed() >= SILENT_GROUP_MAX {
+                        worker.abandon_stuck(&mut queue);
+                    }
+                    continue;
+                }
                 // The end of an incarnation drops its proposals. These publishes would overtake the dropped ones.
                 if me.is_none() || worker.shared.cluster().me() != me {
                     counter!("flotte_publishes_abandoned_total").increment(queue.len() as u64);
@@ -81,6 +94,15 @@ impl Worker {
             worker.shared.closing.fetch_sub(1, Ordering::AcqRel);
             groups
         }))
+    }
+
+    /// Drops the retained messages that wait for a silent session group.
+    fn abandon_stuck(&self, queue: &mut WaitQueue) {
+        let (cluster, before) = (self.shared.cluster(), queue.len());
+        queue.retain(|one| {
+            !one.waits() || !one.message.retain || !cluster.is_owner_silent(&one.message.topic)
+        });
+        counter!("flotte_publishes_abandoned_total").increment((before - queue.len()) as u64);
     }
 
     fn route_first(&self, queue: &mut WaitQueue, version: Version, groups: &mut Unflushed) {

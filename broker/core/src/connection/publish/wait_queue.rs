@@ -76,7 +76,7 @@ impl Waiting {
     }
 
     /// Tells whether a commit is still pending.
-    fn waits(&self) -> bool {
+    pub(super) fn waits(&self) -> bool {
         self.retain.is_some() || self.qos2_commit.is_some()
     }
 

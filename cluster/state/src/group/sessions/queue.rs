@@ -491,7 +491,7 @@ mod tests {
 
     use super::*;
 
-    const LEVEL: FeatureLevel = FeatureLevel::FINISHED;
+    const LEVEL: FeatureLevel = FeatureLevel::KNOWN;
 
     fn copy(expiry_ms: Option<u64>) -> Copy {
         let message = Publication {

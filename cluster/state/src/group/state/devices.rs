@@ -10,7 +10,7 @@ use flotte_proto::{
 
 use super::{Effects, GroupState};
 use crate::group::sessions::parse;
-use crate::meta::{Retained, RetainedSet, parse_topic};
+use crate::meta::{Retained, RetainedSet, is_ordinary_update, parse_topic};
 
 /// One entry removes at most this many expired messages, so that apply stays fast.
 pub(super) const EXPIRED_MAX: usize = 4_096;
@@ -117,10 +117,17 @@ impl GroupState {
         Outcome::Quota
     }
 
-    /// Each limit refuses only what adds to its own figure. So an "offline" may replace an "online" at the limit of messages.
+    /// Each limit refuses only what adds to its own figure, and none refuses an ordinary update of a topic.
     fn has_capacity_for(&self, new: &Retained, retain: &Retain, command: &DeviceRetain) -> bool {
         let former = self.retained.tree().get_named_as(new);
         let (own, others) = (self.retained_usage(), command.others.unwrap_or_default());
+        let used = [
+            (own.memory, command.memory_max.map_or(0, |max| max.max(1))),
+            (own.bytes + others.bytes, retain.bytes_max),
+        ];
+        if former.is_some_and(|former| is_ordinary_update(former, new.bytes(), used)) {
+            return true;
+        }
         let fits = |used: u64, size: fn(&Retained) -> u64, max: Option<u64>| {
             let added = size(new).saturating_sub(former.map_or(0, size));
             added == 0 || max.is_none_or(|max| used.saturating_add(added) <= max)

@@ -61,7 +61,7 @@ impl Process {
             open_ms: now_ms(GroupId::META).saturating_sub(meta.open_since_ms()),
             is_gone: &|node| meta.is_gone(node),
             ended_index: &|node| meta.ended_index(node),
-            ended_ms: &|_| 0,
+            ended_ms: &|_| Some(0),
         };
         duties.handle_leadership(leads);
         for order in poll(duties, &view, meta) {

@@ -232,3 +232,23 @@ fn an_own_filter_without_retained_messages_gets_no_replay() {
         [false, true, true]
     );
 }
+
+#[test]
+fn a_full_store_takes_the_next_state_of_a_topic() {
+    let mut rig = Rig::default();
+    rig.retain_at(0, retained("a/b", "online", "p"));
+    let mut retain = |topic| {
+        let will = Retain {
+            bytes_max: 9,
+            evict: true,
+            ..retained(topic, "offline", "p")
+        };
+        let rest = DeviceRetain {
+            memory_max: Some(0),
+            ..DeviceRetain::default()
+        };
+        rig.retain_as(will, rest)
+    };
+    assert_eq!(["a/b", "a/c"].map(&mut retain), [Unmatched, Quota]);
+    assert_eq!(rig.retained_payload(), Some(&b"offline"[..]));
+}

@@ -64,7 +64,7 @@ impl Bench {
         let mut apply = Apply {
             counts: &mut self.counts,
             now_ms: self.now_ms,
-            level: self.level.unwrap_or(FeatureLevel::FINISHED),
+            level: self.level.unwrap_or(FeatureLevel::KNOWN),
             room: Room::default(),
             news: News::default(),
         };

@@ -1,0 +1,98 @@
+//! Finds out when a gone incarnation was last alive. Any one node may have missed that, for example because it has restarted. So
+//! the node asks all others, and takes the latest sign of life.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flotte_cluster_base::id::{NodeId, NodeRef};
+use flotte_cluster_base::task::spawn_until;
+use flotte_cluster_steps::devices as steps;
+use flotte_proto::envelope::Body;
+use flotte_proto::{AliveRequest, AliveResponse};
+use futures::future::join_all;
+use parking_lot::Mutex;
+
+use crate::runtime::node::Node;
+
+/// Other nodes may have failed together with the gone one. The wills wait for them at most this long.
+const ANSWER_MAX: Duration = Duration::from_millis(300);
+/// The most incarnations whose end is remembered. A forgotten one is asked for again.
+const ENDS_MAX: usize = 1_024;
+
+/// What a node knows about the ends of incarnations.
+#[derive(Default)]
+pub struct Ends {
+    /// The last renewal of each node that came here, with its incarnation.
+    renewals: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
+    /// The ends in the state time of the meta group. `None` while the question is open.
+    dated: Mutex<BTreeMap<NodeRef, Option<u64>>>,
+}
+
+impl Ends {
+    pub fn note_renewal(&self, from: NodeRef) {
+        let renewal = (from.incarnation, Instant::now());
+        self.renewals.lock().insert(from.node, renewal);
+    }
+}
+
+/// When the connections of a gone incarnation ended, in the state time of the meta group. 0 in a cluster without patterns.
+/// Returns `None` until the other nodes have answered.
+pub fn ended_ms(node: &Arc<Node>, gone: NodeRef) -> Option<u64> {
+    if node.meta.read().device_patterns().declared().is_empty() {
+        return Some(0);
+    }
+    let mut dated = node.devices.ends.dated.lock();
+    if let Some(known) = dated.get(&gone) {
+        return *known;
+    }
+    if dated.len() >= ENDS_MAX {
+        dated.clear();
+    }
+    dated.insert(gone, None);
+    let asking = Arc::clone(node);
+    spawn_until(&node.shutdown, async move {
+        let ended_ms = date(&asking, gone).await;
+        (asking.devices.ends.dated.lock()).insert(gone, Some(ended_ms));
+    });
+    None
+}
+
+/// Answers the question of [`ended_ms`].
+pub fn answer(node: &Node, asked: AliveRequest) -> AliveResponse {
+    let id = NodeId(asked.node_id);
+    let renewal = node.devices.ends.renewals.lock().get(&id).copied();
+    let renewal = renewal.filter(|(incarnation, _)| *incarnation == asked.incarnation);
+    let signs = [
+        renewal.map(|(_, at)| at.elapsed()),
+        node.network.alive_ago(id, asked.incarnation),
+    ];
+    let ago = signs.into_iter().flatten().min();
+    let ago_ms = ago.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX));
+    AliveResponse { ago_ms }
+}
+
+async fn date(node: &Node, gone: NodeRef) -> u64 {
+    let asked = AliveRequest {
+        node_id: gone.node.0,
+        incarnation: gone.incarnation,
+    };
+    let (now_ms, own) = (node.meta.time().now_ms(), answer(node, asked).ago_ms);
+    let mut others = Vec::from_iter(node.meta.read().up_members().map(|(one, _)| one.node));
+    others.retain(|id| *id != node.id && *id != gone.node);
+    let ask = async |id| match (node.network.call(id, Body::AliveRequest(asked), ANSWER_MAX)).await
+    {
+        Ok(Body::AliveResponse(response)) => response.ago_ms,
+        _ => None,
+    };
+    let answers = join_all(others.into_iter().map(ask)).await;
+    let ago_ms = answers.into_iter().chain([own]).flatten().min();
+    let (alive_ms, meta) = (
+        ago_ms.map(|ago| now_ms.saturating_sub(ago)),
+        node.meta.read(),
+    );
+    let member = meta.members().get(&gone.node);
+    member.map_or(alive_ms.unwrap_or(now_ms), |one| {
+        steps::ended_ms(one, alive_ms, meta.open_since_ms())
+    })
+}
