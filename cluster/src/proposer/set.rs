@@ -134,9 +134,11 @@ impl Proposers {
 /// Only the commands that a fleet sends all day may wait for others.
 fn patience_of(command: &Command) -> Option<Patience> {
     match command {
-        Command::StorePublish(_) | Command::Open(_) | Command::Subscribe(_) => {
-            Some(Patience::Awaited)
-        }
+        Command::StorePublish(_)
+        | Command::Open(_)
+        | Command::Subscribe(_)
+        | Command::DeviceSubscribe(_)
+        | Command::DeviceRetain(_) => Some(Patience::Awaited),
         _ => None,
     }
 }

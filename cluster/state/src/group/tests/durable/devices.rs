@@ -142,8 +142,9 @@ fn each_limit_counts_the_other_groups_and_refuses_only_growth() {
     assert_eq!(say("a/c", "1", false, None), (Quota, 1));
     assert_eq!(say("a/b", "1234567", false, None), (Unmatched, 1));
     assert_eq!(say("a/b", "7654321", false, Some(10)), (Unmatched, 1));
-    assert_eq!(say("a/b", "12345678", false, None), (Quota, 1));
-    assert_eq!(say("a/b", "12345678", true, None), (Quota, 0));
+    let large = &*"x".repeat(300).leak();
+    assert_eq!(say("a/b", large, false, None), (Quota, 1));
+    assert_eq!(say("a/b", large, true, None), (Quota, 0));
 }
 
 #[test]
