@@ -84,6 +84,8 @@ pub struct PayloadFiles {
     failed_at: Option<Instant>,
     /// Bytes of all messages, in memory or in files. Each counts once, however many queues hold it.
     held: Tally,
+    /// The lanes of the queue that is being filled. Together they keep as much in memory as one queue in one group.
+    pub(super) lanes: u32,
 }
 
 /// Bytes that are in use.
@@ -172,7 +174,7 @@ impl PayloadFiles {
 
     /// Writes a payload to a file if the memory limit is reached. Returns `None` if the payload stays in memory.
     pub(super) fn put(&mut self, payload: &[u8]) -> Option<FiledPayload> {
-        if self.held.bytes() < self.dir.as_ref()?.memory_bytes {
+        if self.held.bytes() < self.dir.as_ref()?.memory_bytes / u64::from(self.lanes.max(1)) {
             self.current.take_if(|(file, _)| file.used.bytes() == 0);
             return None;
         }

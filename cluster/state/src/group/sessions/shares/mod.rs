@@ -121,6 +121,7 @@ impl Shares {
     ) -> Option<R> {
         let share = self.all.get_mut(text)?;
         let (before, last_key) = (share.queue.bytes(), self.moves.last_key);
+        self.files.lanes = share.lanes();
         let mut context = ShareContext {
             files: &mut self.files,
             moves: &mut self.moves,
