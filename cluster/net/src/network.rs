@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flotte_proto::envelope::Body;
 use flotte_proto::node_client::NodeClient;
@@ -134,11 +134,12 @@ impl Network {
     }
 
     /// Closes the control stream to a node and stops reconnecting.
-    pub fn remove_peer(&self, id: NodeId) {
-        if let Some(peer) = self.shared.peers.write().remove(&id) {
-            peer.stop();
-        }
+    /// Returns the incarnation whose stream broke last, and its last sign of life.
+    pub fn remove_peer(&self, id: NodeId) -> Option<(u64, Instant)> {
         self.shared.last_ips.remove(id);
+        let peer = self.shared.peers.write().remove(&id)?;
+        peer.stop();
+        *peer.lost.lock()
     }
 
     /// The addresses at which peers are called if their names lead nowhere.

@@ -6,7 +6,8 @@ use std::time::Duration;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{device_version, device_will_yields, index_of_version};
-use flotte_cluster_state::meta::DeviceGroups;
+use flotte_cluster_state::ledger::BatchStream;
+use flotte_cluster_state::meta::{DeviceGroups, Retained};
 use flotte_cluster_steps::devices::{Page, branches, suggest};
 use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::{DevicePattern, TopicFilter, TopicName};
@@ -91,7 +92,8 @@ impl Cluster {
     /// Tells whether this is a device topic whose session group leaves messages of this node unanswered.
     pub fn is_owner_silent(&self, topic: &TopicName) -> bool {
         let owner = self.device_topics().group_of(topic.as_str().as_bytes());
-        owner.is_some_and(|owner| self.has_stalled_group(|group| group == owner))
+        let both = owner.zip(self.node.life());
+        both.is_some_and(|(owner, life)| life.proposers.is_silent(owner, BatchStream::Messages))
     }
 
     /// Adds a pattern, and waits until all nodes use it. Returns `false` if the cluster already had it.
@@ -288,6 +290,19 @@ impl Cluster {
         })
     }
 
+    /// The version of the retained message of a device topic. Waits while its group is silent.
+    pub fn retained_version<'a>(&'a self, topic: &'a TopicName) -> BoxFuture<'a, Option<u64>> {
+        Box::pin(async move { self.device_message(topic).await.map(|one| one.index()) })
+    }
+
+    async fn device_message(&self, topic: &TopicName) -> Option<Retained> {
+        let group = self.device_topics().group_of(topic.as_str().as_bytes())?;
+        let filter = TopicFilter::parse(topic.text().clone()).ok()?;
+        let index = reading::group_index(&self.node, group).await;
+        let page = reading::page(&self.node, (group, index), &filter, None, 1).await;
+        page.found.into_iter().next().map(|one| one.retained)
+    }
+
     /// Tells whether a will that was held back yields to the retained message of a device topic. Fails if the group is silent.
     pub fn device_will_yields<'a>(
         &'a self,
@@ -296,16 +311,8 @@ impl Cluster {
         ended_ms: u64,
     ) -> BoxFuture<'a, Result<bool, Refused>> {
         let yields = async move {
-            let Some(group) = self.device_topics().group_of(topic.as_str().as_bytes()) else {
-                return false;
-            };
-            let Ok(filter) = TopicFilter::parse(topic.text().clone()) else {
-                return false;
-            };
-            let index = reading::group_index(&self.node, group).await;
-            let page = reading::page(&self.node, (group, index), &filter, None, 1).await;
-            let stored = page.found.first();
-            stored.is_some_and(|one| device_will_yields(&one.retained, client, ended_ms))
+            let stored = self.device_message(topic).await;
+            stored.is_some_and(|stored| device_will_yields(&stored, client, ended_ms))
         };
         let yields = timeout(self.barrier_max(), yields);
         Box::pin(async move { yields.await.map_err(|_| Refused::TimedOut) })

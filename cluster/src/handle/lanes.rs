@@ -1,16 +1,23 @@
 //! What members and publishers ask about the lanes of a shared queue.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::session_command::Command;
 use flotte_proto::{AskKey, AskKeyReply, AskLane, OutboxKey, SetLane};
 use futures::future::BoxFuture;
 use prost::Message;
+use tokio::time::timeout;
 
 use super::Cluster;
+
+/// This long after the end of a queue, outbox messages no longer wait for its groups if those are silent.
+const KEYS_NEEDED_MS: u64 = 600_000;
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 impl Cluster {
     /// How many lanes a new queue can have.
@@ -56,17 +63,27 @@ impl Cluster {
     ) -> BoxFuture<'_, Result<bool, Refused>> {
         let groups = self.node.meta.read().former_lanes(filter, publisher);
         let (share, key) = (Bytes::from(filter.to_string()), Some(key));
-        let ask = move |group: GroupId| {
-            let share = share.clone();
-            let command = Command::AskKey(AskKey { share, key });
-            Ok::<_, Refused>(self.life()?.proposers.session(group, command))
-        };
+        let ended_ms = self.node.meta.read().queue_ended_ms(filter);
+        let is_old = move || self.node.meta.time().now_ms() >= ended_ms + KEYS_NEEDED_MS;
         Box::pin(async move {
             for group in groups {
-                let (_, reply) = ask(group)?.await?;
-                let reply = AskKeyReply::decode(reply).map_err(|_| Refused::NotServing)?;
-                if reply.taken {
-                    return Ok(true);
+                let life = self.life()?;
+                let gives_up = || is_old() && life.proposers.is_silent(group, BatchStream::Usual);
+                if gives_up() {
+                    continue;
+                }
+                let share = share.clone();
+                let mut asked =
+                    (life.proposers).session(group, Command::AskKey(AskKey { share, key }));
+                while !gives_up() {
+                    let Ok(reply) = timeout(LOOK_EVERY, &mut asked).await else {
+                        continue;
+                    };
+                    match AskKeyReply::decode(reply?.1) {
+                        Ok(AskKeyReply { taken: false }) => break,
+                        Ok(_) => return Ok(true),
+                        Err(_) => return Err(Refused::NotServing),
+                    }
                 }
             }
             Ok(false)

@@ -121,6 +121,11 @@ impl Proposer {
         self.queue.is_stalled()
     }
 
+    /// Whether commands have waited for some seconds without any answer.
+    pub fn is_silent(&self) -> bool {
+        self.queue.is_silent()
+    }
+
     /// Resolves when there is capacity for more.
     pub async fn capacity(&self) {
         self.queue.capacity().await;

@@ -119,6 +119,12 @@ impl Proposers {
             .is_none_or(Proposer::is_stalled)
     }
 
+    /// See [`Proposer::is_silent`].
+    pub fn is_silent(&self, group: GroupId, stream: BatchStream) -> bool {
+        let proposer = self.0.get(&(group, stream));
+        proposer.is_some_and(Proposer::is_silent)
+    }
+
     /// The unanswered proposals of each group, for metrics.
     pub fn pending(&self) -> Vec<(GroupId, Pending)> {
         let mut sums = BTreeMap::<GroupId, Pending>::new();

@@ -1,7 +1,7 @@
 //! The tasks for both sides of the lease: one [`LeaseLeader`] for the process, and one [`Renewer`] for each incarnation.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flotte_cluster_base::id::{NodeId, NodeRef};
 use flotte_cluster_base::replica::GroupStatus;
@@ -61,7 +61,7 @@ impl Leases {
         let (caller, response) = oneshot::channel();
         self.sightings.lock().handle_report(&request.sightings);
         let from = NodeRef::new(request.node_id, request.incarnation);
-        self.node.devices.ends.note_renewal(from);
+        self.node.devices.ends.note_sign(from, Instant::now());
         let is_voter = self.is_voter(from.node);
         self.queue.try_send((request, caller)).ok()?;
         let mut response = response.await.ok()?;

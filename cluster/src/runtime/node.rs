@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use flotte_cluster_base::fatal::FatalError;
-use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_base::log_limit::LogLimit;
 use flotte_cluster_net::{Identity, Network};
 use flotte_cluster_raft::{Group, Host};
@@ -330,7 +330,11 @@ impl Node {
             called.filter(|id| meta.is_banned(*id)).collect()
         };
         for id in gone {
-            self.network.remove_peer(id);
+            if let Some((incarnation, at)) = self.network.remove_peer(id) {
+                self.devices
+                    .ends
+                    .note_sign(NodeRef::new(id.0, incarnation), at);
+            }
             known.remove(&id);
         }
         if known != before {

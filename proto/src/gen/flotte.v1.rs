@@ -1425,6 +1425,7 @@ pub mod meta_record {
     }
 }
 /// `$share/NAME/FILTER` had no queue at log index `version` of its home group. `lanes` has the numbers of lanes that its routes had.
+/// The last of them ended at state time `ended_ms`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndedQueueRecord {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1433,6 +1434,8 @@ pub struct EndedQueueRecord {
     pub version: u64,
     #[prost(uint32, repeated, tag = "5")]
     pub lanes: ::prost::alloc::vec::Vec<u32>,
+    #[prost(uint64, tag = "6")]
+    pub ended_ms: u64,
 }
 /// An incomplete payload. The `held_bytes` received so far follow as parts.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -140,7 +140,7 @@ fn qos_0_messages_for_a_lost_group_do_not_hold_up_their_publisher() {
 #[test]
 fn a_retained_message_for_a_lost_group_holds_up_neither_a_closed_connection_nor_the_api() {
     block_on(async {
-        let (cluster, mut publisher, mut watcher, topic) = lose_a_group(patterned).await;
+        let (mut cluster, mut publisher, mut watcher, topic) = lose_a_group(patterned).await;
         let admin = cluster.nodes[0].admin();
         publisher.send(publish(&topic).retain().payload("x")).await;
         publisher.send(publish("later").payload("y")).await;
@@ -148,12 +148,16 @@ fn a_retained_message_for_a_lost_group_holds_up_neither_a_closed_connection_nor_
         watcher.patience = 4 * TIMEOUT_MAX;
         watcher.subscribe("later", 0).await;
         watcher.take("y").await;
+        watcher.subscribe(&topic, 0b10_0000).await;
         let message = serde_json::json!({ "topic": topic, "payload": "z" });
         let (code, said) = admin::post(admin, "/api/v1/publish", &message).expect("an answer");
         assert!(
             code == 503 && said.contains("device topic"),
             "{code}: {said}"
         );
+        let killed = cluster.nodes.iter_mut().find(|node| !node.is_started());
+        killed.expect("the killed node").restart();
+        assert!(!watcher.take("x").await.retain());
     });
 }
 

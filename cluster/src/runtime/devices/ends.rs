@@ -23,16 +23,17 @@ const ENDS_MAX: usize = 1_024;
 /// What a node knows about the ends of incarnations.
 #[derive(Default)]
 pub struct Ends {
-    /// The last renewal of each node that came here, with its incarnation.
-    renewals: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
+    /// The signs of life that the network does not keep, with their incarnations: renewals, and the last streams of removed nodes.
+    signs: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
     /// The ends in the state time of the meta group. `None` while the question is open.
     dated: Mutex<BTreeMap<NodeRef, Option<u64>>>,
 }
 
 impl Ends {
-    pub fn note_renewal(&self, from: NodeRef) {
-        let renewal = (from.incarnation, Instant::now());
-        self.renewals.lock().insert(from.node, renewal);
+    pub fn note_sign(&self, of: NodeRef, at: Instant) {
+        let (mut signs, sign) = (self.signs.lock(), (of.incarnation, at));
+        let known = signs.entry(of.node).or_insert(sign);
+        *known = sign.max(*known);
     }
 }
 
@@ -61,10 +62,10 @@ pub fn ended_ms(node: &Arc<Node>, gone: NodeRef) -> Option<u64> {
 /// Answers the question of [`ended_ms`].
 pub fn answer(node: &Node, asked: AliveRequest) -> AliveResponse {
     let id = NodeId(asked.node_id);
-    let renewal = node.devices.ends.renewals.lock().get(&id).copied();
-    let renewal = renewal.filter(|(incarnation, _)| *incarnation == asked.incarnation);
+    let noted = node.devices.ends.signs.lock().get(&id).copied();
+    let noted = noted.filter(|(incarnation, _)| *incarnation == asked.incarnation);
     let signs = [
-        renewal.map(|(_, at)| at.elapsed()),
+        noted.map(|(_, at)| at.elapsed()),
         node.network.alive_ago(id, asked.incarnation),
     ];
     let ago = signs.into_iter().flatten().min();

@@ -167,7 +167,7 @@ impl Retaining {
         }
         // Clients that connect again and again must not pile up messages for a lost group. The outbox has its own bound.
         let proposer = self.life.proposers.messages(group);
-        let is_clogged = proposer.is_some_and(|one| one.is_full() && one.is_stalled());
+        let is_clogged = proposer.is_some_and(|one| one.is_full() && one.is_silent());
         if is_clogged && self.retain.outbox_key.is_none() {
             return Box::pin(async { Err(Refused::NotServing) });
         }

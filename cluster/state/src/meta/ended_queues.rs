@@ -40,9 +40,15 @@ impl MetaState {
                 .map(|one| (one.version, known)),
         };
         if let Some((version, route)) = ended.filter(|_| self.level >= FeatureLevel::LANES) {
-            self.ended_queues.insert(share, version, route);
+            self.ended_queues
+                .insert(share, version, route, self.time_ms);
         }
         self.routes.set_keeper(name, &share.filter, new)
+    }
+
+    /// The state time at which the last queue of a share ended, or 0.
+    pub fn queue_ended_ms(&self, share: &SubscriptionFilter) -> u64 {
+        self.ended_queues.find(share).map_or(0, |one| one.ended_ms)
     }
 
     /// The other groups that took a publisher's messages for a share, when its queue had another number of lanes.
@@ -63,7 +69,13 @@ impl MetaState {
 
 impl EndedQueues {
     /// Records that a share had no queue at log index `version` of its home group. `route` is the route that this has removed.
-    fn insert(&mut self, share: &SubscriptionFilter, version: u64, route: Option<Keeper>) {
+    fn insert(
+        &mut self,
+        share: &SubscriptionFilter,
+        version: u64,
+        route: Option<Keeper>,
+        now_ms: u64,
+    ) {
         let share = Bytes::from(share.to_string());
         let known = self.all.iter().position(|one| one.share == share);
         let mut record = known.and_then(|at| self.all.remove(at)).unwrap_or_default();
@@ -71,6 +83,7 @@ impl EndedQueues {
         let count = route.map(|route| route.lanes.count);
         let count = count.filter(|count| !record.lanes.contains(count));
         record.lanes.extend(count);
+        record.ended_ms = route.map_or(record.ended_ms, |_| now_ms);
         self.all.push_back(record);
         let size = |one: &EndedQueueRecord| size_of::<EndedQueueRecord>() + one.share.len();
         let mut bytes: usize = self.all.iter().map(size).sum();

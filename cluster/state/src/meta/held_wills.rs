@@ -22,7 +22,9 @@ impl MetaState {
     /// latest gone one the index is too high, so fewer wills yield.
     pub fn ended_index(&self, gone: NodeRef) -> u64 {
         let member = self.members.get(&gone.node);
-        member.map_or(0, |member| member.ended_index)
+        let removed = || self.removed_ends.get(&gone.node).copied();
+        let known = member.map(|member| member.ended_index).or_else(removed);
+        known.unwrap_or(0)
     }
 
     /// The last applied index that is not known to be of `term`. It may differ between replicas, so apply must not use it.

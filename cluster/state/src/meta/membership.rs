@@ -150,7 +150,9 @@ impl MetaState {
     fn remove_member(&mut self, id: NodeId) {
         self.routes.remove_node(id);
         self.assemblies.drop_of(id);
-        self.members.remove(&id);
+        // A new node may replace this one before all groups have taken its clients offline.
+        let removed = self.members.remove(&id);
+        (self.removed_ends).extend(removed.map(|member| (id, member.ended_index)));
         self.ledger.forget(id);
         self.refused.insert(id);
     }

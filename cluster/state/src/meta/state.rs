@@ -66,6 +66,8 @@ pub struct MetaState {
     pub(super) members: BTreeMap<NodeId, Member>,
     /// Permanently banned ids. These nodes have left, or a node with another id took over their name.
     pub(super) refused: BTreeSet<NodeId>,
+    /// `Member.ended_index` of the members whose removal this process has applied. Snapshots omit it, so apply must not use it.
+    pub(super) removed_ends: BTreeMap<NodeId, u64>,
     pub(super) placement: BTreeMap<GroupId, ReplicaSet>,
     pub(super) routes: Routes,
     pub(super) ended_queues: EndedQueues,

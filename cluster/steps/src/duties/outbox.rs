@@ -50,7 +50,10 @@ impl OutboxPublisher {
         let floor = outbox.floor();
         let is_sent = |key| self.in_flight.get(&key).is_some_and(|one| one.is_routed);
         let moving = self.in_flight.values().filter(|one| now_ms < one.stuck_ms);
-        let capacity = AT_ONCE.saturating_sub(moving.count());
+        let moving = moving.count();
+        // The rounds grow, so that thousands of stuck messages are passed soon.
+        let round = AT_ONCE.max(self.in_flight.len() - moving);
+        let capacity = round.saturating_sub(moving);
         let is_next = |key, entry: &OutboxEntry| {
             !self.in_flight.contains_key(&key) && outbox.before(&entry.client, key).all(is_sent)
         };

@@ -74,6 +74,8 @@ struct State {
     was_full: bool,
     /// When the group last applied a batch.
     answered_at: Option<Instant>,
+    /// When a command last came while none was pending.
+    busy_since: Option<Instant>,
     /// All of `waiting` waits for [`Queue::release`].
     is_holding: bool,
     closed: bool,
@@ -108,6 +110,9 @@ impl Queue {
         if state.waiting.len() >= COMMANDS_MAX || bytes > BYTES_MAX {
             drop(state);
             return counter!("flotte_proposals_refused_total").increment(1);
+        }
+        if state.pending().commands == 0 {
+            state.busy_since = Some(Instant::now());
         }
         let had_none_to_drain = state.is_holding || state.waiting.is_empty();
         state.is_holding = is_held && had_none_to_drain;
@@ -168,6 +173,12 @@ impl Queue {
     pub fn is_stalled(&self) -> bool {
         let state = self.state.lock();
         state.pending().commands > 0 && state.answered_at.is_none_or(|at| at.elapsed() >= MOVING)
+    }
+
+    /// Like [`Queue::is_stalled`], but the time in which no command waited does not count.
+    pub fn is_silent(&self) -> bool {
+        let busy_since = self.state.lock().busy_since;
+        busy_since.is_some_and(|since| since.elapsed() >= MOVING) && self.is_stalled()
     }
 
     /// Resolves when a full queue has drained to half, or is closed.

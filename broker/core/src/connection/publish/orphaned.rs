@@ -79,7 +79,7 @@ impl Worker {
                 let routable = poll_fn(|cx| queue.poll_routable(cx));
                 if timeout(LOOK_EVERY, routable).await.is_err() {
                     if began.elapsed() >= SILENT_GROUP_MAX {
-                        worker.abandon_stuck(&mut queue);
+                        worker.set_stuck_aside(&mut queue, version);
                     }
                     continue;
                 }
@@ -96,13 +96,33 @@ impl Worker {
         }))
     }
 
-    /// Drops the retained messages that wait for a silent session group.
-    fn abandon_stuck(&self, queue: &mut WaitQueue) {
-        let (cluster, before) = (self.shared.cluster(), queue.len());
-        queue.retain(|one| {
-            !one.waits() || !one.message.retain || !cluster.is_owner_silent(&one.message.topic)
+    /// Moves the retained messages that wait for a silent session group to a task of their own. The proposer bounds their number.
+    /// The group will still store them, so subscribers get each one that is not outdated by then.
+    fn set_stuck_aside(self: &Rc<Self>, queue: &mut WaitQueue, version: Version) {
+        let cluster = self.shared.cluster().clone();
+        let stuck = queue.take_if(|one| {
+            one.waits() && one.message.retain && cluster.is_owner_silent(&one.message.topic)
         });
-        counter!("flotte_publishes_abandoned_total").increment((before - queue.len()) as u64);
+        let (worker, me, mut late) = (Rc::clone(self), cluster.me(), WaitQueue::default());
+        for mut one in stuck {
+            // Replays of other topics must not wait for it.
+            one.message.routing = None;
+            late.push(one);
+        }
+        tokio::task::spawn_local(async move {
+            while !late.is_empty() {
+                poll_fn(|cx| late.poll_routable(cx)).await;
+                let is_news = match late.first_retained() {
+                    Some((topic, stored)) => cluster.retained_version(&topic).await == stored,
+                    None => false,
+                };
+                if is_news && cluster.me() == me {
+                    worker.route_first(&mut late, version, &mut Unflushed::default());
+                } else if late.pop_routable().is_some() {
+                    counter!("flotte_publishes_abandoned_total").increment(1);
+                }
+            }
+        });
     }
 
     fn route_first(&self, queue: &mut WaitQueue, version: Version, groups: &mut Unflushed) {

@@ -8,6 +8,7 @@ use flotte_cluster::handle::{PART_BYTES, Refused, StoredPublish};
 use flotte_cluster::wire::RetainResult;
 use flotte_mqtt::Version;
 use flotte_mqtt::session::Ticket;
+use flotte_mqtt::topic::TopicName;
 use flotte_otlp::{Outcome, Span};
 use flotte_sparkplug::topic::Kind;
 use futures::future::{BoxFuture, FutureExt};
@@ -196,6 +197,14 @@ impl WaitQueue {
         first.retain.then_some(first.topic.as_str())
     }
 
+    /// The topic and the version of the first publish, once it is retained. A deletion leaves no version.
+    pub(super) fn first_retained(&self) -> Option<(TopicName, Option<u64>)> {
+        let first = self.publishes().next()?;
+        let (version, _) = first.retained.as_ref()?.as_ref().ok()?;
+        let version = (!first.message.payload.is_empty()).then_some(*version);
+        Some((first.message.topic.clone(), version))
+    }
+
     /// The total size of the waiting payloads and properties.
     pub(in crate::connection) fn bytes(&self) -> usize {
         let held = |one: &Waiting| one.message.payload.len() + one.message.properties.held_bytes();
@@ -236,6 +245,17 @@ impl WaitQueue {
             queue.publishes.retain(keep);
             self.drop_if_idle();
         }
+    }
+
+    /// Removes the chosen publishes, and returns them in order.
+    pub(super) fn take_if(&mut self, is_chosen: impl Fn(&Waiting) -> bool) -> VecDeque<Waiting> {
+        let Some(queue) = &mut self.0 else {
+            return VecDeque::new();
+        };
+        let taken;
+        (taken, queue.publishes) = queue.publishes.drain(..).partition(is_chosen);
+        self.drop_if_idle();
+        taken
     }
 
     /// Removes the first publish if it can be routed.

@@ -1,7 +1,7 @@
 //! Applies the commands that members, their nodes and publishers send for the group's shared subscriptions.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeRef;
+use flotte_cluster_base::id::{GroupId, NodeRef};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
     AskKey, AskKeyReply, EnqueueReply, JoinShare, JoinShareReply, LeaveShare, Moved, OutboxKey,
@@ -15,6 +15,13 @@ use crate::group::sessions::{News, Unwanted};
 /// would reach a member again after its share has ended and begun again. These messages are older than the new share, so it loses
 /// nothing by the keys of other shares.
 const ENDED: u32 = 1 << 30;
+
+/// The same keys once more, by a hash of the share's name. An older share must not take the keys of others for its own.
+const ENDED_BY_NAME: u32 = 1 << 29;
+
+fn ended_mark(share: &[u8]) -> u32 {
+    ENDED_BY_NAME | GroupId::of(share, 1_024).0 << 8
+}
 
 impl Effects {
     fn add(&mut self, news: News) {
@@ -110,7 +117,7 @@ impl GroupState {
 
     pub(super) fn ask_key(&self, ask: &AskKey) -> AskKeyReply {
         let key = ask.key.unwrap_or_default();
-        let group = key.group | ENDED;
+        let group = key.group | ended_mark(&ask.share);
         let taken = self.sessions.shares().has_key(&ask.share, &key)
             || self.keys.contains(&OutboxKey { group, ..key });
         AskKeyReply { taken }
@@ -120,6 +127,8 @@ impl GroupState {
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         shares.end_lane_before(text, generation, &mut apply);
         for record in apply.news.ended_keys.records() {
+            let marked = record.group | ended_mark(text.as_bytes());
+            self.keys.merge(marked, record.clone());
             self.keys.merge(record.group | ENDED, record);
         }
         effects.add(apply.news);
@@ -149,6 +158,10 @@ impl GroupState {
         let ended = shares.leave(leave, &mut apply);
         if level >= FeatureLevel::EXACT_QUEUES {
             for record in apply.news.ended_keys.records() {
+                if level >= FeatureLevel::LANES {
+                    let marked = record.group | ended_mark(&leave.share);
+                    self.keys.merge(marked, record.clone());
+                }
                 self.keys.merge(record.group | ENDED, record);
             }
         }

@@ -85,6 +85,22 @@ fn an_incarnation_ends_at_the_last_index_that_it_saw() {
 }
 
 #[test]
+fn the_end_of_an_incarnation_is_still_known_when_a_new_node_has_replaced_it() {
+    let mut rig = current();
+    let seen = rig.index;
+    rig.run(node(1, 2), down_at(2, seen));
+    let namesake = flotte_proto::Join {
+        node_id: 9,
+        name: "n2".into(),
+        feature_level: FeatureLevel::KNOWN.number(),
+        ..Default::default()
+    };
+    rig.run(node(1, 2), Command::Join(namesake));
+    assert!(rig.state.is_banned(node(2, 2).node));
+    assert_eq!(rig.state.ended_index(node(2, 2)), seen);
+}
+
+#[test]
 fn the_end_of_an_incarnation_is_not_recorded_below_its_feature_level() {
     let mut rig = Rig::new();
     rig.run(node(1, 1), down_at(1, 3));

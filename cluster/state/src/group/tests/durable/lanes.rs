@@ -215,6 +215,12 @@ fn a_lane_without_members_says_so_and_knows_its_keys_after_its_end() {
     assert_eq!(taken(&mut lane), [true, false]);
     lane.obey(home.order());
     assert_eq!(taken(&mut lane), [true, false]);
+    let (share, key) = ("$share/other/a".into(), Some(key(1)));
+    assert!(
+        lane.run(A, Command::AskKey(AskKey { share, key }))
+            .0
+            .is_empty()
+    );
 }
 
 #[test]
