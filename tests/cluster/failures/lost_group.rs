@@ -144,10 +144,14 @@ fn a_retained_message_for_a_lost_group_holds_up_neither_a_closed_connection_nor_
         let admin = cluster.nodes[0].admin();
         publisher.send(publish(&topic).retain().payload("x")).await;
         publisher.send(publish("later").payload("y")).await;
+        let hello = connect(&publisher.name);
         publisher.cut();
         watcher.patience = 4 * TIMEOUT_MAX;
         watcher.subscribe("later", 0).await;
         watcher.take("y").await;
+        let mut watcher = Client::connect(cluster.mqtt(0), Version::V5, hello).await;
+        watcher.patience = 4 * TIMEOUT_MAX;
+        // No replay.
         watcher.subscribe(&topic, 0b10_0000).await;
         let message = serde_json::json!({ "topic": topic, "payload": "z" });
         let (code, said) = admin::post(admin, "/api/v1/publish", &message).expect("an answer");

@@ -19,8 +19,8 @@ impl Connection {
         is_settled
     }
 
-    /// Starts the timeout if a QoS 0 publish waits for its commit, or a publish for the outbox. A session group may be lost for good while this node keeps its
-    /// lease. Without device topics, such a publish waits only for the meta group, whose loss ends the lease.
+    /// Starts the timeout if a QoS 0 publish waits for its commit, or a publish for the outbox. A session group may be lost for good
+    /// while this node keeps its lease. Without device topics, such a publish waits only for the meta group, whose loss ends the lease.
     pub(in crate::connection) fn time_waiting(&mut self) {
         let waits = !self.waiting.is_empty() || self.is_behind_outbox();
         let is_untimed = waits && !self.unacked_since.is_set();
