@@ -12,6 +12,7 @@ mod lanes;
 mod limits;
 mod member;
 mod moves;
+mod moving;
 mod records;
 mod returned;
 mod share;
@@ -26,11 +27,11 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeRef};
+use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
-    Addressee, Enqueue, GroupWants, JoinShare, JoinShareReply, LeaveShare, MovedCopy, OutboxKey,
-    Publication, SettledRun, ShareLane, ShareStrategy, Wants,
+    GroupWants, JoinShare, JoinShareReply, LeaveShare, OutboxKey, Publication, SettledRun,
+    ShareLane, ShareStrategy, Wants,
 };
 use member::{Member, Terms, watcher_key};
 pub use member::{WIDE_WINDOW_MIN, lane_window};
@@ -293,20 +294,6 @@ impl Shares {
         });
     }
 
-    /// Records the outcomes that the leader reports for moves into sessions.
-    pub fn moved(&mut self, copies: &[MovedCopy], apply: &mut Apply<'_>) {
-        for copy in copies {
-            let Some(one) = self.moves.remove(copy.key) else {
-                continue;
-            };
-            self.change(&one.share, apply, |share, context| {
-                if share.version == one.version {
-                    share.moved(copy, &one, context);
-                }
-            });
-        }
-    }
-
     /// Tells whether a share has accepted a key.
     pub fn has_key(&self, text: &[u8], key: &OutboxKey) -> bool {
         let share = self.all.get(str::from_utf8(text).unwrap_or_default());
@@ -316,11 +303,6 @@ impl Shares {
     /// The keys that a share has accepted.
     pub fn keys_mut(&mut self, text: &str) -> Option<&mut OutboxKeys> {
         self.all.get_mut(text).map(|share| &mut share.keys)
-    }
-
-    /// Gives later moves keys above `key`.
-    pub fn raise_keys(&mut self, key: u64) {
-        self.moves.last_key = self.moves.last_key.max(key);
     }
 
     /// The shares whose queues may hold expired messages, or that have assignments to catch up on.
@@ -336,55 +318,6 @@ impl Shares {
         self.change(text, apply, |Share { queue, .. }, context| {
             queue.drop_expired(context.now_ms, queue.sent_end(), context.counts);
         });
-    }
-
-    /// The pending moves, starting at key `from`. Each item is a key and the command that the leader has to propose.
-    pub fn moving(
-        &self,
-        group: GroupId,
-        from: u64,
-        now_ms: u64,
-    ) -> impl Iterator<Item = (u64, Enqueue)> {
-        let floor = self.moves.floor();
-        let moves = self.moves.iter().skip_while(move |(key, _)| *key < from);
-        moves.filter_map(move |(key, one)| {
-            let copy = self.all.get(&one.share)?.queue.copy(one.sequence)?;
-            let stored = copy.message.as_ref()?;
-            let left_ms = match stored.expires_at_ms() {
-                0 => None,
-                at => Some(at.saturating_sub(now_ms).max(1)),
-            };
-            // A read error stops the node, so it needs no handling here.
-            let publication = stored.publication().ok()?;
-            let message = Publication {
-                qos: 2,
-                retain: one.retain,
-                expiry_ms: left_ms,
-                retain_index: 0,
-                ..publication
-            };
-            let command = Enqueue {
-                message: Some(message),
-                publisher: Bytes::new(),
-                key: Some(OutboxKey {
-                    group: group.0 | MOVES,
-                    key,
-                    floor,
-                }),
-                to: Some(Addressee {
-                    client: Bytes::copy_from_slice(&one.client),
-                    epoch: one.epoch,
-                    subscription_ids: (one.id != 0).then_some(one.id).into_iter().collect(),
-                    connected: true,
-                    replay: None,
-                }),
-                share: Bytes::new(),
-                origin: None,
-                assembled: None,
-                owner: None,
-            };
-            Some((key, command))
-        })
     }
 
     /// Returns a member's assigned messages, starting at number `from`.

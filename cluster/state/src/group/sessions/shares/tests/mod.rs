@@ -3,7 +3,9 @@
 mod backlogs;
 mod former;
 
+use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::id::NodeId;
+use flotte_proto::{Enqueue, MovedCopy};
 use flotte_proto::{Fate, Overflow, QueueLimits, ShareStrategy};
 use proptest::prelude::*;
 

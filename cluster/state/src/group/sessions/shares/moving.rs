@@ -1,0 +1,77 @@
+//! What the group's leader needs to move QoS 2 messages into the sessions of members, and the outcomes that it reports.
+
+use bytes::Bytes;
+use flotte_cluster_base::id::GroupId;
+use flotte_proto::{Addressee, Enqueue, MovedCopy, OutboxKey, Publication};
+
+use super::{Apply, MOVES, Shares};
+
+impl Shares {
+    /// The pending moves, starting at key `from`. Each item is a key and the command that the leader has to propose.
+    pub fn moving(
+        &self,
+        group: GroupId,
+        from: u64,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (u64, Enqueue)> {
+        let floor = self.moves.floor();
+        let moves = self.moves.iter().skip_while(move |(key, _)| *key < from);
+        moves.filter_map(move |(key, one)| {
+            let copy = self.all.get(&one.share)?.queue.copy(one.sequence)?;
+            let stored = copy.message.as_ref()?;
+            let left_ms = match stored.expires_at_ms() {
+                0 => None,
+                at => Some(at.saturating_sub(now_ms).max(1)),
+            };
+            // A read error stops the node, so it needs no handling here.
+            let publication = stored.publication().ok()?;
+            let message = Publication {
+                qos: 2,
+                retain: one.retain,
+                expiry_ms: left_ms,
+                retain_index: 0,
+                ..publication
+            };
+            let command = Enqueue {
+                message: Some(message),
+                publisher: Bytes::new(),
+                key: Some(OutboxKey {
+                    group: group.0 | MOVES,
+                    key,
+                    floor,
+                }),
+                to: Some(Addressee {
+                    client: Bytes::copy_from_slice(&one.client),
+                    epoch: one.epoch,
+                    subscription_ids: (one.id != 0).then_some(one.id).into_iter().collect(),
+                    connected: true,
+                    replay: None,
+                }),
+                share: Bytes::new(),
+                origin: None,
+                assembled: None,
+                owner: None,
+            };
+            Some((key, command))
+        })
+    }
+
+    /// Records the outcomes that the leader reports for moves into sessions.
+    pub fn moved(&mut self, copies: &[MovedCopy], apply: &mut Apply<'_>) {
+        for copy in copies {
+            let Some(one) = self.moves.remove(copy.key) else {
+                continue;
+            };
+            self.change(&one.share, apply, |share, context| {
+                if share.version == one.version {
+                    share.moved(copy, &one, context);
+                }
+            });
+        }
+    }
+
+    /// Gives later moves keys above `key`.
+    pub fn raise_keys(&mut self, key: u64) {
+        self.moves.last_key = self.moves.last_key.max(key);
+    }
+}
