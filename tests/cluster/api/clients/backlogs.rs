@@ -72,11 +72,12 @@ fn has_cell(table: &str, name: &str, cell: u64) -> bool {
     rows.any(|row| row.split_whitespace().any(|word| word == cell.to_string()))
 }
 
-/// Each group has two replicas, so one of the three nodes lacks the queue.
+/// Each group has two replicas, so one of the three nodes lacks the queue. `routing::lanes` tests a queue with lanes.
 #[test]
 fn every_node_names_the_queues_that_overflow() {
     let cluster = Cluster::start_with(|launch| {
         let launch = steady(launch).env("FLOTTE_CLUSTER__REPLICATION_FACTOR", 2);
+        let launch = launch.env("FLOTTE_SHARED__NO_LANES", "*");
         launch.env("FLOTTE_SESSION__QUEUE_MAX_MESSAGES", 20)
     });
     block_on(async {

@@ -3,10 +3,8 @@
 mod backlogs;
 mod former;
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::id::NodeId;
-use flotte_proto::{Enqueue, MovedCopy};
-use flotte_proto::{Fate, Overflow, QueueLimits, ShareStrategy};
+use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_proto::{Enqueue, Fate, MovedCopy, Overflow, QueueLimits, ShareStrategy};
 use proptest::prelude::*;
 
 use super::*;
