@@ -387,20 +387,25 @@ impl Peer {
             }
         };
         self.set_state(shared, State::Down);
-        // A deliberate reconnect is not logged.
-        let is_lost = matches!(retry, Retry::AfterBackoff);
-        if is_lost {
-            // The sockets of a process close when it dies. A timeout says nothing about the time since the last response.
-            let at = match why.contains("timed out") {
-                true => *session.heard_at.lock(),
-                false => Instant::now(),
-            };
-            *self.lost.lock() = Some((peer.incarnation, at));
-        }
-        if is_lost && self.should_log(&format!("{} is gone", peer.incarnation)) {
-            tracing::info!(peer = self.name(), reason = why, "connection to peer ended");
+        // A deliberate reconnect is no loss.
+        if matches!(retry, Retry::AfterBackoff) {
+            self.note_lost(&session, &why);
         }
         retry
+    }
+
+    /// Records when a stream broke, and logs why.
+    fn note_lost(&self, session: &Session, why: &str) {
+        // The sockets of a process close when it dies. A timeout says nothing about the time since the last response.
+        let at = match why.contains("timed out") {
+            true => *session.heard_at.lock(),
+            false => Instant::now(),
+        };
+        let incarnation = session.peer.incarnation;
+        *self.lost.lock() = Some((incarnation, at));
+        if self.should_log(&format!("{incarnation} is gone")) {
+            tracing::info!(peer = self.name(), reason = why, "connection to peer ended");
+        }
     }
 
     /// Tells whether `cause` has not been logged in the last minute.
