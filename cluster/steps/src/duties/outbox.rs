@@ -9,11 +9,13 @@ use flotte_proto::OutboxKey;
 
 /// The maximum number of messages in flight.
 const AT_ONCE: usize = 64;
-/// A small message that takes this long waits for a silent group. It then gives its place to the messages for other groups.
+/// A message that takes this long waits for a silent group. It then gives its place to the messages for other groups.
 const STUCK_MS: u64 = 3_000;
-const SMALL_BYTES: usize = 16 << 10;
 /// The maximum number of messages in flight, including the stuck ones.
 const WITH_STUCK_MAX: usize = 16_384;
+const SMALL_BYTES: usize = 16 << 10;
+/// Once [`AT_ONCE`] large messages in flight have this size together, only small ones begin.
+const LARGE_BYTES_MAX: usize = 256 << 20;
 
 /// A message in flight.
 #[derive(Debug)]
@@ -21,6 +23,31 @@ struct InFlight {
     is_routed: bool,
     /// The state time from which it does not count against [`AT_ONCE`].
     stuck_ms: u64,
+    bytes: usize,
+}
+
+/// The large messages in flight.
+#[derive(Debug, Default)]
+struct Large {
+    count: usize,
+    bytes: usize,
+}
+
+impl Large {
+    fn add(&mut self, bytes: usize) {
+        if bytes > SMALL_BYTES {
+            (self.count, self.bytes) = (self.count + 1, self.bytes.saturating_add(bytes));
+        }
+    }
+
+    /// Tells whether a message of this size may begin, and counts it.
+    fn admits(&mut self, bytes: usize) -> bool {
+        let fits = bytes <= SMALL_BYTES || self.count < AT_ONCE || self.bytes < LARGE_BYTES_MAX;
+        if fits {
+            self.add(bytes);
+        }
+        fits
+    }
 }
 
 #[derive(Debug, Default)]
@@ -57,8 +84,10 @@ impl OutboxPublisher {
         let is_next = |key, entry: &OutboxEntry| {
             !self.in_flight.contains_key(&key) && outbox.before(&entry.client, key).all(is_sent)
         };
+        let mut large = Large::default();
+        self.in_flight.values().for_each(|one| large.add(one.bytes));
         let due = outbox.publishable(now_ms);
-        let next = due.filter(|(key, entry)| is_next(*key, entry));
+        let next = due.filter(|(key, entry)| is_next(*key, entry) && large.admits(bytes_of(entry)));
         let next: Vec<(OutboxKey, OutboxEntry)> = next
             .take(capacity.min(WITH_STUCK_MAX - self.in_flight.len()))
             .map(|(key, entry)| {
@@ -66,22 +95,32 @@ impl OutboxPublisher {
                 (OutboxKey { group, key, floor }, entry.clone())
             })
             .collect();
-        let keys = next.iter().map(|(key, entry)| {
-            let bytes = entry.message.payload.len() + entry.message.properties.len();
-            let stuck_ms = match bytes <= SMALL_BYTES {
-                true => now_ms + STUCK_MS,
-                false => u64::MAX,
+        for (key, entry) in &next {
+            let one = InFlight {
+                is_routed: false,
+                stuck_ms: now_ms + STUCK_MS,
+                bytes: bytes_of(entry),
             };
-            let is_routed = false;
-            (
-                key.key,
-                InFlight {
-                    is_routed,
-                    stuck_ms,
-                },
-            )
-        });
-        self.in_flight.extend(keys);
+            self.in_flight.insert(key.key, one);
+        }
         next.into_iter()
+    }
+}
+
+fn bytes_of(entry: &OutboxEntry) -> usize {
+    entry.message.payload.len() + entry.message.properties.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_messages_pass_when_the_large_ones_have_used_up_their_bytes() {
+        for (bytes, count) in [(1 << 20, 256), (16 << 20, AT_ONCE)] {
+            let mut large = Large::default();
+            assert_eq!((0..999).filter(|_| large.admits(bytes)).count(), count);
+            assert!(large.admits(SMALL_BYTES));
+        }
     }
 }

@@ -353,14 +353,23 @@ fn a_route_from_before_a_subscription_does_not_serve_it() {
 
 #[test]
 fn wills_that_wait_for_a_silent_group_let_the_others_pass() {
-    let mut rig = Rig::new();
-    for epoch in 1..=70 {
-        let client = String::leak(format!("c{epoch}"));
-        rig.apply(vec![open(client, Some("t")), close(client, epoch)]);
+    for bytes in [0, 20_000] {
+        let mut rig = Rig::new();
+        for epoch in 1..=70 {
+            let client = String::leak(format!("c{epoch}"));
+            let mut open = open(client, Some("t"));
+            if let Command::Open(Open {
+                will: Some(will), ..
+            }) = &mut open
+            {
+                will.payload = vec![0; bytes].into();
+            }
+            rig.apply(vec![open, close(client, epoch)]);
+        }
+        assert_eq!(published(rig.poll()).len(), 64);
+        rig.now_ms += 2_999;
+        assert_eq!(published(rig.poll()).len(), 0);
+        rig.now_ms += 1;
+        assert_eq!(published(rig.poll()).len(), 6);
     }
-    assert_eq!(published(rig.poll()).len(), 64);
-    rig.now_ms += 2_999;
-    assert_eq!(published(rig.poll()).len(), 0);
-    rig.now_ms += 1;
-    assert_eq!(published(rig.poll()).len(), 6);
 }

@@ -314,4 +314,15 @@ mod tests {
         tokio::time::advance(MOVING).await;
         assert!(!queue.has_moving_backlog());
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_time_does_not_make_a_group_silent() {
+        let queue = Queue::default();
+        queue.note_answer();
+        tokio::time::advance(MOVING).await;
+        push(&queue, 1, &Bytes::from_static(b"x"));
+        assert!(!queue.is_silent());
+        tokio::time::advance(MOVING).await;
+        assert!(queue.is_silent());
+    }
 }
