@@ -1,14 +1,16 @@
 //! What members and publishers ask about the lanes of a shared queue.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::session_command::Command;
-use flotte_proto::{AskKey, AskKeyReply, AskLane, OutboxKey, SetLane};
+use flotte_proto::{AskKey, AskKeyReply, AskLane, LaneMark, OutboxKey, SetLane, SetLaneReply};
 use futures::future::BoxFuture;
 use prost::Message;
 use tokio::time::timeout;
@@ -35,21 +37,34 @@ impl Cluster {
         meta.members().len() > meta.settings().replication_factor as usize
     }
 
-    /// Asks the home group of a shared queue whether this generation of its lanes still exists. Answers come in call order, or
-    /// never if this incarnation ends first.
-    pub fn ask_generation(
+    /// Asks whether a message has ended with the lane in `group` that took it at `mark`, before any member got it. Answers come in
+    /// call order, or never if this incarnation ends first.
+    pub fn ask_unassigned(
         &self,
         share: Bytes,
-        generation: u64,
+        group: GroupId,
+        mark: LaneMark,
         done: impl FnOnce(bool) + Send + 'static,
     ) {
         let Some(life) = self.node.life() else { return };
         let (home, ask) = (life.group_of(&share), Command::AskLane(AskLane { share }));
+        let later = Arc::downgrade(&life);
         life.proposers.session_then(home, ask, move |(_, reply)| {
-            if let Ok(order) = SetLane::decode(reply) {
-                let lane = order.share.and_then(|head| head.lane);
-                done(lane.is_some_and(|lane| lane.generation == generation));
+            let (Ok(mut order), Some(life)) = (SetLane::decode(reply), later.upgrade()) else {
+                return;
+            };
+            let lane = order.share.as_ref().and_then(|head| head.lane);
+            if lane.is_some_and(|lane| lane.generation == mark.generation) {
+                return done(false);
             }
+            // A member may have come and gone in the meantime. Only the lane knows, and only once it has ended.
+            order.unattended = Some(mark);
+            let end = Command::SetLane(order);
+            life.proposers.session_then(group, end, move |(_, reply)| {
+                if let Ok(reply) = SetLaneReply::decode(reply) {
+                    done(reply.unassigned);
+                }
+            });
         });
     }
 

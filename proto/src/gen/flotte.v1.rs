@@ -2270,9 +2270,21 @@ pub struct EnqueueReply {
     /// With `held`: no retry can succeed, because the replay has ended, or a newer one of its filter has begun.
     #[prost(bool, tag = "6")]
     pub superseded: bool,
-    /// A lane without members has taken the message. Its home group may have ended this generation.
-    #[prost(uint64, optional, tag = "55")]
-    pub unattended_generation: ::core::option::Option<u64>,
+    /// A lane without a connected member has taken the message. Its home group may have ended the queue.
+    #[prost(message, optional, tag = "56")]
+    pub unattended: ::core::option::Option<LaneMark>,
+}
+/// How far a lane has come. From level 9 on.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LaneMark {
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    /// The log index at which the lane began in its own group.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// The messages from this sequence on were never assigned to a member.
+    #[prost(uint64, tag = "3")]
+    pub sent_end: u64,
 }
 /// Changes the subscriptions of a client. The reply is SubscribeReply.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2552,12 +2564,18 @@ pub struct SetLane {
     /// All lower generations have ended.
     #[prost(uint64, tag = "3")]
     pub generation: u64,
+    /// Set by a publisher's node: `EnqueueReply.unattended` of its message.
+    #[prost(message, optional, tag = "4")]
+    pub unattended: ::core::option::Option<LaneMark>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetLaneReply {
     /// The group has a lane of that generation.
     #[prost(bool, tag = "1")]
     pub exists: bool,
+    /// The lane of `SetLane.unattended` has ended, and no member got that message.
+    #[prost(bool, tag = "2")]
+    pub unassigned: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinShareReply {
@@ -2636,7 +2654,7 @@ pub struct HomeGone {
 pub struct GroupRecord {
     #[prost(
         oneof = "group_record::Record",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62"
     )]
     pub record: ::core::option::Option<group_record::Record>,
 }
@@ -2681,7 +2699,21 @@ pub mod group_record {
         Retained(super::RetainedRecord),
         #[prost(message, tag = "61")]
         RetainedKeys(super::OutboxKeysRecord),
+        #[prost(message, tag = "62")]
+        EndedShare(super::EndedShareRecord),
     }
+}
+/// A shared queue or a lane at its end. From level 9 on.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EndedShareRecord {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub share: ::prost::bytes::Bytes,
+    /// Set for a lane outside the home group.
+    #[prost(message, optional, tag = "2")]
+    pub lane: ::core::option::Option<LaneMark>,
+    /// The keys that it had accepted.
+    #[prost(message, repeated, tag = "3")]
+    pub keys: ::prost::alloc::vec::Vec<OutboxKeysRecord>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupHead {
@@ -3020,6 +3052,9 @@ pub struct CopyRecord {
     pub subscription_ids: ::prost::alloc::vec::Vec<u32>,
     #[prost(enumeration = "copy_record::Stage", tag = "5")]
     pub stage: i32,
+    /// A shared queue has assigned the message. From level 9 on.
+    #[prost(bool, tag = "6")]
+    pub assigned: bool,
 }
 /// Nested message and enum types in `CopyRecord`.
 pub mod copy_record {

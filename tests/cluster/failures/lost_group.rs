@@ -12,23 +12,26 @@ use flotte_tests::{
 
 use crate::common::durable;
 
-const GROUPS: u32 = 16;
+pub const GROUPS: u32 = 16;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Allows for a debug build on a busy machine.
 const TIMEOUT_MAX: Duration = Duration::from_secs(9);
 
-/// Returns a new client id that belongs to this session group.
-fn id_in(group: u32) -> String {
+/// The session group of a client id, or the home group of a shared subscription.
+pub fn group_of(name: &str) -> u32 {
     let step = |crc: u32, _| (crc >> 1) ^ ((crc & 1) * 0xedb8_8320);
     let add = |crc: u32, byte: u8| (0..8).fold(crc ^ u32::from(byte), step);
-    let crc32 = |id: &str| !id.bytes().fold(u32::MAX, add);
+    1 + !name.bytes().fold(u32::MAX, add) % GROUPS
+}
+
+/// Returns a new client id that belongs to this session group.
+pub fn id_in(group: u32) -> String {
     let mut ids = std::iter::repeat_with(|| fresh("g"));
-    ids.find(|id| 1 + crc32(id) % GROUPS == group)
-        .expect("an id")
+    ids.find(|id| group_of(id) == group).expect("an id")
 }
 
 /// Returns each session group with the node of its only replica.
-fn homes(cluster: &Cluster) -> Option<Vec<(u32, usize)>> {
+pub fn homes(cluster: &Cluster) -> Option<Vec<(u32, usize)>> {
     let groups = admin::json(cluster.nodes[0].admin(), "/api/v1/groups")?;
     let home = |group: &serde_json::Value| {
         let mut nodes = cluster.nodes.iter();

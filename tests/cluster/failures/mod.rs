@@ -4,7 +4,7 @@ mod clocks;
 mod damaged_replica;
 mod full_disk;
 mod interruptions;
-mod lost_group;
+pub mod lost_group;
 mod minority;
 pub mod partitions;
 mod restarts;

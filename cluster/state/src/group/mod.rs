@@ -2,6 +2,7 @@
 
 mod clients;
 mod commands;
+mod ended_shares;
 mod frozen;
 mod machine;
 mod outbox;

@@ -109,6 +109,7 @@ impl GroupState {
             })
         }));
         records.extend(self.keys.records().map(R::Keys));
+        records.extend(self.ended_shares.records().map(R::EndedShare));
         records.extend(self.retained_keys.records().map(R::RetainedKeys));
         records.extend(self.sessions.counts_record().map(R::Counts));
         records.extend(self.sessions.shares().moves_record().map(R::Moves));
@@ -144,6 +145,7 @@ impl GroupState {
             R::Retained(record) => self.restore_retained(record, apart)?,
             R::RetainedKeys(record) => self.retained_keys.restore(record),
             R::Keys(record) => self.keys.restore(record),
+            R::EndedShare(record) => self.ended_shares.push(record),
             R::Fence(record) => self.fences.restore(&record),
             R::Counts(record) => self.sessions.restore_counts(&record),
             R::Message(mut record) => {

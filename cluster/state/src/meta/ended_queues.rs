@@ -15,6 +15,8 @@ use super::state::MetaState;
 
 /// Room for a few thousand queues. Their lanes end within seconds.
 const BYTES_MAX: usize = 256 << 10;
+/// The size of a record without its name. It must not depend on the CPU, because all replicas must forget the same records.
+const RECORD_BYTES: usize = 72;
 
 /// The ended queues, oldest first.
 #[derive(Debug, Default)]
@@ -85,7 +87,7 @@ impl EndedQueues {
         record.lanes.extend(count);
         record.ended_ms = route.map_or(record.ended_ms, |_| now_ms);
         self.all.push_back(record);
-        let size = |one: &EndedQueueRecord| size_of::<EndedQueueRecord>() + one.share.len();
+        let size = |one: &EndedQueueRecord| RECORD_BYTES + one.share.len();
         let mut bytes: usize = self.all.iter().map(size).sum();
         while bytes > BYTES_MAX {
             bytes -= self.all.pop_front().as_ref().map_or(bytes, size);

@@ -51,6 +51,25 @@ fn a_member_that_acknowledges_nothing_keeps_only_what_it_was_sent() {
     block_on(join_all(cases));
 }
 
+#[test]
+fn a_member_that_subscribes_again_and_again_gets_only_one_window_of_qos_2_messages() {
+    block_on(async {
+        let node = single(&[]);
+        backlog(&node, 2, 10).await;
+        let mut hung = worker(node.mqtt(), "hung", 16).await;
+        hung.subscribe(FILTER, 2).await;
+        for _ in 0..16 {
+            hung.recv_publish().await;
+        }
+        for _ in 0..5 {
+            part(&mut hung, FILTER).await;
+            hung.subscribe(FILTER, 2).await;
+        }
+        part(&mut hung, FILTER).await;
+        take(&mut come(node.mqtt(), "slow").await, 240 - 16).await;
+    });
+}
+
 /// The last lanes hear nothing of the member for more than ten seconds, while it works through the first ones.
 #[test]
 fn a_slow_member_keeps_its_topic() {

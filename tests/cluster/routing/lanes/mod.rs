@@ -1,6 +1,7 @@
 //! The queue of a shared subscription with a lane in each session group.
 
 mod members;
+mod silent;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

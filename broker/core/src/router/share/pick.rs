@@ -213,12 +213,12 @@ impl Router {
                 // The publisher has a newer connection, so the old connection gets no acknowledgement.
                 return;
             }
-            let Some(generation) = reply.unattended_generation else {
+            let has_others = |_: &_| pick.router.has_connected_member(&pick.share.filter);
+            let Some(mark) = reply.unattended.filter(has_others) else {
                 return pick.handle_enqueued(&reply);
             };
             let (router, share) = (Arc::clone(&pick.router), pick.share.text.clone());
-            (router.cluster()).ask_generation(share, generation, move |exists| {
-                let unmatched = !exists;
+            (router.cluster()).ask_unassigned(share, group, mark, move |unmatched| {
                 pick.handle_enqueued(&EnqueueReply { unmatched, ..reply });
             });
         };

@@ -101,8 +101,8 @@ impl Router {
         };
         let mut others = session.shares();
         others.retain(|other| other != consumer.member.filter());
-        // A returning client may still have the jobs of its previous connection.
-        let may_have_jobs = || joining == Joining::Continues && !stored.session().is_empty_from(0);
+        // The client may still have the jobs of its previous connection or subscription.
+        let may_have_jobs = || !stored.session().is_empty_from(0);
         if others.is_empty() && !has_more_lanes_than_room && !may_have_jobs() {
             return false;
         }

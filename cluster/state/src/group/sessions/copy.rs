@@ -15,6 +15,8 @@ pub(super) struct Copy {
     pub qos: u8,
     pub retain: bool,
     pub stage: Stage,
+    /// A shared queue has assigned the message to this session. The member's window bounds those, so the session's limits do not.
+    pub is_assigned: bool,
 }
 
 impl Copy {

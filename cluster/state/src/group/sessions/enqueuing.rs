@@ -22,7 +22,7 @@ pub enum To<'a> {
     },
     /// One session, with these subscription identifiers.
     One(SessionNo, &'a [u32]),
-    /// The same for a message that a shared queue has assigned. The member's window bounds those, so the session's limits do not.
+    /// The same for a message that a shared queue has assigned.
     Member(SessionNo, &'a [u32]),
 }
 
@@ -110,11 +110,11 @@ impl Sessions {
                     qos: message.qos.min(2) as u8,
                     retain: message.retain,
                     stage: Stage::Waiting,
+                    is_assigned: matches!(to, To::Member(..))
+                        && self.level >= FeatureLevel::FLOWING_QUEUES,
                 };
                 result.is_matched = true;
-                let is_exempt =
-                    matches!(to, To::Member(..)) && self.level >= FeatureLevel::FLOWING_QUEUES;
-                self.push(number.0, copy, is_exempt, now_ms, &mut result);
+                self.push(number.0, copy, now_ms, &mut result);
             }
             To::Subscribers { publisher, owner } => {
                 let topic = std::str::from_utf8(&message.topic).unwrap_or_default();
@@ -140,8 +140,9 @@ impl Sessions {
                             // [MQTT-3.3.1-12], [MQTT-3.3.1-13]
                             retain: message.retain && matched.retain_as_published,
                             stage: Stage::Waiting,
+                            is_assigned: false,
                         };
-                        self.push(matched.session, copy, false, now_ms, &mut result);
+                        self.push(matched.session, copy, now_ms, &mut result);
                     }
                 });
             }
@@ -187,21 +188,14 @@ impl Sessions {
         self.filters.has_match(topic)
     }
 
-    fn push(
-        &mut self,
-        number: u32,
-        copy: Copy,
-        is_exempt: bool,
-        now_ms: u64,
-        result: &mut Enqueued,
-    ) {
+    fn push(&mut self, number: u32, copy: Copy, now_ms: u64, result: &mut Enqueued) {
         let room = self.room(now_ms);
         let Some(session) = self.all.get_mut(number) else {
             return;
         };
         self.sums.subtract(Sums::of(session));
         let mut limits = room.narrow(session.limits, &session.queue, || session.is_connected);
-        if is_exempt {
+        if copy.is_assigned {
             (limits.messages, limits.bytes) = (u32::MAX, u64::MAX);
         }
         let is_in = session.queue.push(

@@ -143,6 +143,7 @@ fn append(
         qos: record.qos as u8,
         retain: record.retain,
         stage: Stage::Waiting,
+        is_assigned: false,
     };
     let last = queue.copies().back();
     match (message, last.map(|last| &last.message)) {

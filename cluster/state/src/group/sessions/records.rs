@@ -153,6 +153,7 @@ fn copy_record(copy: &Copy, message: u64) -> CopyRecord {
             Stage::Done => WireStage::Done,
         }
         .into(),
+        assigned: copy.is_assigned,
     }
 }
 
@@ -328,6 +329,7 @@ impl Sessions {
                         WireStage::Received => Stage::Received,
                         WireStage::Done => Stage::Done,
                     },
+                    is_assigned: copy.assigned,
                 },
                 &mut self.counts,
             );

@@ -355,10 +355,10 @@ impl Session {
     }
 
     fn candidate(&self) -> Candidate<'_> {
-        let has_unsent = self.protected_end().max(self.queue.first()) < self.queue.end();
+        let drops_old = self.limits.overflow() == Overflow::DropOld;
         Candidate {
             queue: &self.queue,
-            yields: has_unsent && self.limits.overflow() == Overflow::DropOld,
+            yields: drops_old && self.queue.can_drop_from(self.protected_end()),
             is_connected: self.is_connected,
         }
     }

@@ -38,6 +38,7 @@ use timers::{end_due, next_due};
 
 use super::clients::{Client, Clients};
 use super::commands::read_command;
+use super::ended_shares::EndedShares;
 use super::outbox::{Held, Outbox};
 use super::pending_kicks::{Ended, PendingKicks};
 use super::queue_rules::QueueRules;
@@ -98,6 +99,7 @@ pub struct GroupState {
     pub(super) assemblies: Assemblies,
     /// Deduplication keys of the wills and QoS 2 publishes that were enqueued.
     pub(super) keys: OutboxKeys,
+    pub(super) ended_shares: EndedShares,
     /// The retained messages of device topics.
     pub(super) retained: RetainedSet,
     /// Deduplication keys of the outbox messages that were retained.

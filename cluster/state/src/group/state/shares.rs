@@ -1,7 +1,7 @@
 //! Applies the commands that members, their nodes and publishers send for the group's shared subscriptions.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeRef};
+use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
     AskKey, AskKeyReply, EnqueueReply, JoinShare, JoinShareReply, LeaveShare, Moved, OutboxKey,
@@ -15,13 +15,6 @@ use crate::group::sessions::{News, Unwanted};
 /// would reach a member again after its share has ended and begun again. These messages are older than the new share, so it loses
 /// nothing by the keys of other shares.
 const ENDED: u32 = 1 << 30;
-
-/// The same keys once more, by a hash of the share's name. An older share must not take the keys of others for its own.
-const ENDED_BY_NAME: u32 = 1 << 29;
-
-fn ended_mark(share: &[u8]) -> u32 {
-    ENDED_BY_NAME | GroupId::of(share, 1_024).0 << 8
-}
 
 impl Effects {
     fn add(&mut self, news: News) {
@@ -112,26 +105,37 @@ impl GroupState {
         if is_new {
             self.inherit_keys(text);
         }
-        SetLaneReply { exists }
+        let has_ended = |mark| self.ended_shares.has_ended_at(&head.share, mark);
+        let unassigned = order.unattended.is_some_and(has_ended);
+        SetLaneReply { exists, unassigned }
     }
 
     pub(super) fn ask_key(&self, ask: &AskKey) -> AskKeyReply {
         let key = ask.key.unwrap_or_default();
-        let group = key.group | ended_mark(&ask.share);
         let taken = self.sessions.shares().has_key(&ask.share, &key)
-            || self.keys.contains(&OutboxKey { group, ..key });
+            || self.ended_shares.has_key(&ask.share, &key);
         AskKeyReply { taken }
     }
 
     fn end_lane_before(&mut self, text: &str, generation: u64, effects: &mut Effects) {
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         shares.end_lane_before(text, generation, &mut apply);
-        for record in apply.news.ended_keys.records() {
-            let marked = record.group | ended_mark(text.as_bytes());
-            self.keys.merge(marked, record.clone());
-            self.keys.merge(record.group | ENDED, record);
+        let news = apply.news;
+        self.remember_end(news, FeatureLevel::LANES, effects);
+    }
+
+    /// Keeps the keys of a share that has ended, and passes the news on.
+    fn remember_end(&mut self, mut news: News, level: FeatureLevel, effects: &mut Effects) {
+        let ended = news.ended.take();
+        if let Some(ended) = ended.filter(|_| level >= FeatureLevel::EXACT_QUEUES) {
+            for record in &ended.keys {
+                self.keys.merge(record.group | ENDED, record.clone());
+            }
+            if level >= FeatureLevel::LANES {
+                self.ended_shares.push(ended);
+            }
         }
-        effects.add(apply.news);
+        effects.add(news);
     }
 
     /// Gives a new share the keys that ended shares had accepted.
@@ -156,16 +160,8 @@ impl GroupState {
         }
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         let ended = shares.leave(leave, &mut apply);
-        if level >= FeatureLevel::EXACT_QUEUES {
-            for record in apply.news.ended_keys.records() {
-                if level >= FeatureLevel::LANES {
-                    let marked = record.group | ended_mark(&leave.share);
-                    self.keys.merge(marked, record.clone());
-                }
-                self.keys.merge(record.group | ENDED, record);
-            }
-        }
-        effects.add(apply.news);
+        let news = apply.news;
+        self.remember_end(news, level, effects);
         let unwanted = ended.map(|text| Unwanted::new(&text, self.index));
         effects.ended_shares.extend(unwanted);
     }
@@ -179,14 +175,14 @@ impl GroupState {
     ) -> EnqueueReply {
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         // A repeat must not go to another member.
-        let unattended = shares.unattended_generation(share);
+        let unattended = shares.unattended(share);
         let unattended = unattended.filter(|_| key.is_none_or(|key| !shares.has_key(share, key)));
         let enqueued = shares.enqueue(share, message, key, &mut apply);
         effects.add(apply.news);
         EnqueueReply {
             unmatched: enqueued.is_none(),
             refused: enqueued.is_some_and(|enqueued| enqueued.is_refused),
-            unattended_generation: unattended,
+            unattended,
             ..EnqueueReply::default()
         }
     }

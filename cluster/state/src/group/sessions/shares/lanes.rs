@@ -3,7 +3,7 @@
 //! their messages, with or without members, until the home group has said that their *generation* has ended.
 
 use bytes::Bytes;
-use flotte_proto::{BackupMember, BackupShare, SetLane, ShareLane};
+use flotte_proto::{BackupMember, BackupShare, LaneMark, SetLane, ShareLane};
 
 use super::share::Share;
 use super::{Apply, Shares};
@@ -48,6 +48,7 @@ impl Shares {
             share: Some(head),
             limits: share.map(|share| share.limits),
             generation: lane.map_or(index, |lane| lane.generation),
+            unattended: None,
         }
     }
 
@@ -85,11 +86,14 @@ impl Shares {
         })
     }
 
-    /// The generation of this group's lane of a share, if that lane has no members.
-    pub fn unattended_generation(&self, text: &[u8]) -> Option<u64> {
+    /// The mark of this group's lane of a share, if the lane may belong to an ended queue that live members have never joined. It
+    /// then has no members, or only offline members that it has given nothing.
+    pub fn unattended(&self, text: &[u8]) -> Option<LaneMark> {
         let share = self.all.get(str::from_utf8(text).ok()?)?;
-        let lane = share.other_lane().filter(|_| share.members.is_empty());
-        lane.map(|lane| lane.generation)
+        share.mark().filter(|mark| match mark.sent_end {
+            0 => share.members.iter().all(|one| one.node.is_none()),
+            _ => share.members.is_empty(),
+        })
     }
 
     /// Makes all lanes of a share agree after a recovery. Their groups may have been recovered from different moments.
@@ -103,6 +107,15 @@ impl Shares {
 impl Share {
     fn has_durable_member(&self) -> bool {
         self.members.iter().any(|one| one.terms.is_durable)
+    }
+
+    /// How far this lane has come, if its home is another group.
+    pub fn mark(&self) -> Option<LaneMark> {
+        self.other_lane().map(|lane| LaneMark {
+            generation: lane.generation,
+            version: self.version,
+            sent_end: self.queue.sent_end(),
+        })
     }
 
     /// The number of the share's lanes, or 0.

@@ -30,8 +30,8 @@ use bytes::Bytes;
 use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
-    GroupWants, JoinShare, JoinShareReply, LeaveShare, OutboxKey, Publication, SettledRun,
-    ShareLane, ShareStrategy, Wants,
+    EndedShareRecord, GroupWants, JoinShare, JoinShareReply, LeaveShare, OutboxKey, Publication,
+    SettledRun, ShareLane, ShareStrategy, Wants,
 };
 use member::{Member, Terms, watcher_key};
 pub use member::{WIDE_WINDOW_MIN, lane_window};
@@ -65,8 +65,8 @@ pub struct News {
     pub members: Vec<Arc<[u8]>>,
     /// There may be messages to move into sessions.
     pub moves: bool,
-    /// The keys that an ended share had accepted.
-    pub ended_keys: OutboxKeys,
+    /// Set if the share has ended.
+    pub ended: Option<EndedShareRecord>,
     /// Set if the share has ended with the session of an offline member, and still had messages.
     pub ended_backlog: Option<EndedBacklog>,
 }
@@ -240,7 +240,7 @@ impl Shares {
 
     /// Ends a share or a lane, and drops its messages. Returns its name.
     fn end(&mut self, text: &str, apply: &mut Apply<'_>) -> Option<Arc<str>> {
-        let (text, mut share) = self.all.remove_entry(text)?;
+        let (text, share) = self.all.remove_entry(text)?;
         self.bytes -= share.queue.bytes();
         self.moves.forget(&text);
         let is_lost = share.was_left_offline || share.members.iter().any(|one| one.node.is_none());
@@ -249,7 +249,11 @@ impl Shares {
             is_shared: true,
             messages: share.queue.len().into(),
         });
-        apply.news.ended_keys = std::mem::take(&mut share.keys);
+        apply.news.ended = Some(EndedShareRecord {
+            share: Bytes::copy_from_slice(text.as_bytes()),
+            lane: share.mark(),
+            keys: share.keys.records().collect(),
+        });
         share.end(apply.counts);
         Some(text)
     }

@@ -137,6 +137,7 @@ impl Share {
             qos: message.qos.min(2) as u8,
             retain: message.retain,
             stage: Stage::Waiting,
+            is_assigned: false,
         };
         let bytes = copy.message.as_ref().map_or(0, |one| one.held_bytes());
         let limits = self.limits_within(context.room);

@@ -200,11 +200,14 @@ fn a_lane_survives_a_recovery_that_has_lost_its_home_group() {
 fn a_lane_without_members_says_so_and_knows_its_keys_after_its_end() {
     let (mut home, mut lane) = both();
     let generation = home.order().generation;
-    assert_eq!(lane.reported(Some(1)).unattended_generation, None);
+    assert_eq!(lane.reported(Some(1)).unattended, None);
     home.unsubscribe_member();
     lane.unsubscribe_member();
-    assert_eq!(lane.reported(Some(1)).unattended_generation, None);
-    assert_eq!(lane.reported(None).unattended_generation, Some(generation));
+    assert_eq!(lane.reported(Some(1)).unattended, None);
+    assert_eq!(
+        lane.reported(None).unattended.unwrap().generation,
+        generation
+    );
     let taken = |lane: &mut Rig| {
         [1, 2].map(|number| {
             let (share, key) = (SHARE.into(), Some(key(number)));
@@ -215,12 +218,39 @@ fn a_lane_without_members_says_so_and_knows_its_keys_after_its_end() {
     assert_eq!(taken(&mut lane), [true, false]);
     lane.obey(home.order());
     assert_eq!(taken(&mut lane), [true, false]);
-    let (share, key) = ("$share/other/a".into(), Some(key(1)));
-    assert!(
-        lane.run(A, Command::AskKey(AskKey { share, key }))
-            .0
-            .is_empty()
-    );
+    for other in 0..5_000 {
+        let (share, key) = (format!("$share/{other}/a").into(), Some(key(1)));
+        let reply = lane.run(A, Command::AskKey(AskKey { share, key })).0;
+        assert!(reply.is_empty(), "the key of another share");
+    }
+}
+
+/// The publisher's node gives such a message to a live member. The session of the durable member has expired.
+#[test]
+fn an_ended_lane_tells_whether_a_member_may_have_got_a_message() {
+    for returns in [false, true] {
+        let (mut home, mut lane) = both();
+        let leave = lane.state.sessions().shares().orphans(|_| true).next();
+        lane.run(A, Command::LeaveShare(leave.unwrap()));
+        let unattended = lane.reported(None).unattended;
+        let is_unassigned = |lane: &mut Rig, home: &Rig| {
+            let order = SetLane {
+                unattended,
+                ..home.order()
+            };
+            let reply = lane.run(A, Command::SetLane(order)).0;
+            SetLaneReply::decode(reply).unwrap().unassigned
+        };
+        assert!(!is_unassigned(&mut lane, &home), "the queue exists");
+        if returns {
+            lane.join_lane(home.join_with(joining("c")).lane);
+            lane.unsubscribe_member();
+        }
+        home.unsubscribe_member();
+        for _ in 0..2 {
+            assert_eq!(is_unassigned(&mut lane, &home), !returns);
+        }
+    }
 }
 
 #[test]

@@ -218,3 +218,38 @@ fn rules_reach_absent_sessions_and_shares() {
     let depths = ["own", "a-1", "b-1", "other"].map(|client| rig.depth(client).unwrap());
     assert_eq!((depths, rig.share_depth()), ([9, 1, 2, 4], 3));
 }
+
+#[test]
+fn a_full_session_drops_its_own_oldest_messages_but_none_from_a_shared_queue() {
+    let mut rig = Rig::default();
+    let epoch = rig.open(A, durable("c")).epoch;
+    rig.run(A, subscribe("c", epoch));
+    let to = Some(Addressee {
+        client: "c".into(),
+        epoch,
+        connected: true,
+        ..Addressee::default()
+    });
+    let own = || message("own");
+    let moved = Enqueue {
+        to,
+        ..message("moved")
+    };
+    for one in std::iter::repeat_with(own).take(5).chain([moved]) {
+        rig.enqueue(one);
+    }
+    let sizes = rig.state.sessions().sizes(Measure::Whole);
+    assert_eq!(sizes.connected.yielding, 0, "a cut would free nothing");
+    (0..20).for_each(|_| drop(rig.enqueue(message("new"))));
+    let records = rig.state.records().unwrap();
+    let payloads = records
+        .into_iter()
+        .filter_map(|record| match record.record {
+            Some(flotte_proto::group_record::Record::Message(stored)) => {
+                Some(stored.message?.payload)
+            }
+            _ => None,
+        });
+    let kept = [&["own"; 5][..], &["moved"], &["new"; 4]].concat();
+    assert_eq!(Vec::from_iter(payloads), kept);
+}

@@ -1,0 +1,84 @@
+//! What a group remembers of the shared queues and lanes that ended last, from feature level 9 on. Publishers ask for it, so that a
+//! message reaches exactly one member although its queue has ended.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use flotte_proto::{EndedShareRecord, LaneMark, OutboxKey};
+
+/// Room for a few thousand queues.
+const BYTES_MAX: usize = 2 << 20;
+
+/// The records, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct EndedShares {
+    all: VecDeque<EndedShareRecord>,
+    bytes: usize,
+}
+
+impl EndedShares {
+    /// Adds a record, unless it answers no question. Forgets the oldest ones.
+    pub fn push(&mut self, record: EndedShareRecord) {
+        if record.lane.is_none() && record.keys.is_empty() {
+            return;
+        }
+        while self.bytes + bytes_of(&record) > BYTES_MAX
+            && let Some(oldest) = self.all.pop_front()
+        {
+            self.bytes -= bytes_of(&oldest);
+        }
+        self.bytes += bytes_of(&record);
+        // A copy does not keep a piece of a snapshot in memory.
+        let share = Bytes::copy_from_slice(&record.share);
+        self.all.push_back(EndedShareRecord { share, ..record });
+    }
+
+    /// Tells whether an ended queue of this share had accepted a key.
+    pub fn has_key(&self, share: &[u8], key: &OutboxKey) -> bool {
+        let keys = self.of(share).flat_map(|one| &one.keys);
+        keys.filter(|keys| keys.group == key.group)
+            .any(|keys| key.key < keys.floor || keys.taken.contains(&key.key))
+    }
+
+    /// Tells whether a lane has ended without assigning a message after `mark`.
+    pub fn has_ended_at(&self, share: &[u8], mark: LaneMark) -> bool {
+        self.of(share).any(|one| one.lane == Some(mark))
+    }
+
+    pub fn records(&self) -> impl Iterator<Item = EndedShareRecord> {
+        self.all.iter().cloned()
+    }
+
+    fn of(&self, share: &[u8]) -> impl Iterator<Item = &EndedShareRecord> {
+        self.all.iter().filter(move |one| one.share == share)
+    }
+}
+
+/// About the memory of a record. It must not depend on the CPU, because all replicas must forget the same records.
+fn bytes_of(record: &EndedShareRecord) -> usize {
+    let keys = record.keys.iter().map(|keys| 40 + 8 * keys.taken.len());
+    96 + record.share.len() + keys.sum::<usize>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_records_are_forgotten() {
+        let (mut ended, share) = (EndedShares::default(), Bytes::from(vec![b'a'; 1 << 10]));
+        let mark = |version| LaneMark {
+            version,
+            ..LaneMark::default()
+        };
+        for version in 0..2_048 {
+            ended.push(EndedShareRecord {
+                share: share.clone(),
+                lane: Some(mark(version)),
+                keys: Vec::new(),
+            });
+        }
+        let known = [0, 1_000, 2_047].map(|version| ended.has_ended_at(&share, mark(version)));
+        assert_eq!(known, [false, true, true]);
+    }
+}

@@ -1,0 +1,186 @@
+//! Which copies a queue takes and drops, by its limits and by their expiry.
+
+use flotte_cluster_base::level::FeatureLevel;
+use flotte_proto::{Overflow, QueueLimits};
+
+use super::{Copy, Queue};
+use crate::group::sessions::counts::{Counts, Dropped};
+use crate::group::sessions::room::Cut;
+
+/// Minimum state time between two scans for expired copies.
+const EXPIRY_PAUSE_MS: u64 = 1_000;
+/// A scan takes linear time, so a queue that is not full delays it by this much per copy.
+const EXPIRY_SLACK_MS: u64 = 5;
+/// The delay stops there. Otherwise it would outrun the time in a queue that grows quickly, and no scan would come.
+const EXPIRY_SLACK_MAX_MS: u64 = 60_000;
+
+impl Queue {
+    /// Adds a copy. The limits may drop this copy or older copies. Returns `true` if the copy was added.
+    pub fn push(
+        &mut self,
+        copy: Copy,
+        limits: &QueueLimits,
+        is_connected: bool,
+        level: FeatureLevel,
+        now_ms: u64,
+        counts: &mut Counts,
+    ) -> bool {
+        counts.accepted += 1;
+        let Some(message) = &copy.message else {
+            return false;
+        };
+        let protected_end = self.protected_end(limits, is_connected);
+        let bytes = message.held_bytes();
+        let fits = self.free_capacity(bytes, limits, protected_end, now_ms, counts)
+            || level >= FeatureLevel::FLOWING_QUEUES
+                && self.keeps_newest(bytes, limits, protected_end);
+        if !fits {
+            self.count_overflow(counts);
+            return false;
+        }
+        if self.copies.is_empty() {
+            self.expires_from_ms = u64::MAX;
+        }
+        if message.expires_at_ms() != 0 {
+            self.expires_from_ms = self.expires_from_ms.min(message.expires_at_ms());
+        }
+        self.append(copy, counts);
+        true
+    }
+
+    /// An empty queue accepts any message. A message above the byte limit also fits if the others use at most half of the limit.
+    fn free_capacity(
+        &mut self,
+        bytes: u64,
+        limits: &QueueLimits,
+        protected_end: u64,
+        now_ms: u64,
+        counts: &mut Counts,
+    ) -> bool {
+        if !self.is_full_for(bytes, limits) {
+            return true;
+        }
+        self.drop_expired(now_ms, protected_end, counts);
+        if limits.overflow() == Overflow::DropOld && bytes <= limits.bytes {
+            self.drop_oldest(protected_end, counts, |queue| {
+                queue.is_full_for(bytes, limits)
+            });
+        }
+        self.undone == 0 || !self.is_full_for(bytes, limits)
+    }
+
+    /// Tells whether a queue that is full of sent copies takes one more. With "drop-old", the next message replaces that copy.
+    fn keeps_newest(&self, bytes: u64, limits: &QueueLimits, protected_end: u64) -> bool {
+        limits.overflow() == Overflow::DropOld
+            && self.end() >= protected_end
+            && self.bytes.max(bytes) <= limits.bytes
+    }
+
+    pub fn count_overflow(&mut self, counts: &mut Counts) {
+        counts.drop(Dropped::QueueFull, 1);
+        self.overflowed = self.overflowed.saturating_add(1);
+    }
+
+    /// Tells whether a message of this size fits without dropping a copy, and leaves half of the slots for other messages.
+    pub fn has_capacity(&self, bytes: u64, limits: &QueueLimits) -> bool {
+        let is_short = self.undone < limits.messages.div_ceil(2);
+        self.undone == 0 || is_short && !self.is_full_for(bytes, limits)
+    }
+
+    pub fn is_half_full(&self, limits: &QueueLimits) -> bool {
+        self.undone >= limits.messages.div_ceil(2) || self.bytes >= limits.bytes.div_ceil(2)
+    }
+
+    pub fn is_full_for(&self, bytes: u64, limits: &QueueLimits) -> bool {
+        let counted = match bytes > limits.bytes {
+            true => limits.bytes.div_ceil(2),
+            false => bytes,
+        };
+        self.undone >= limits.messages || self.bytes + counted > limits.bytes
+    }
+
+    /// Tells whether "drop-old" finds a copy at or after `protected_end`.
+    pub fn can_drop_from(&self, protected_end: u64) -> bool {
+        let at = self.place_of(protected_end);
+        self.copies.iter_from(at).any(|copy| !copy.is_assigned)
+    }
+
+    /// Drops the oldest unsent copies while `is_wanted` says so, except those from a shared queue. That renumbers the later copies.
+    fn drop_oldest(
+        &mut self,
+        protected_end: u64,
+        counts: &mut Counts,
+        mut is_wanted: impl FnMut(&Self) -> bool,
+    ) {
+        let mut at = self.place_of(protected_end);
+        let mut end = at;
+        while end < self.copies.len() && is_wanted(self) {
+            let copy = self.copies[end].clone();
+            if copy.is_assigned {
+                self.copies[at] = copy;
+                at += 1;
+            } else {
+                self.forget(&copy, counts);
+                self.count_overflow(counts);
+            }
+            end += 1;
+        }
+        self.copies.drain(at..end).for_each(drop);
+        self.shrink();
+    }
+
+    /// Takes an unsent copy that has left the queue out of the sums.
+    fn forget(&mut self, copy: &Copy, counts: &mut Counts) {
+        self.undone -= 1;
+        self.unreceived -= u32::from(copy.is_unreceived());
+        self.release(copy.message.as_deref(), counts);
+    }
+
+    /// Drops the unsent copies that have expired, and then the oldest, as far as `cut` wants.
+    pub fn trim(&mut self, cut: &mut Cut, protected_end: u64, counts: &mut Counts) {
+        self.drop_expired(cut.now_ms, protected_end, counts);
+        self.drop_oldest(protected_end, counts, |queue| cut.takes_one(queue));
+    }
+
+    /// Tells whether an expiry scan is due even though the queue is not full.
+    pub fn may_hold_expired(&self, now_ms: u64) -> bool {
+        let slack_ms = (EXPIRY_SLACK_MS * u64::from(self.undone)).min(EXPIRY_SLACK_MAX_MS);
+        let has_unsent = self.sent_end.max(self.first) < self.end();
+        has_unsent && self.expires_from_ms.saturating_add(slack_ms) <= now_ms
+    }
+
+    /// Removes expired copies that were never sent. The scan takes linear time, so it runs only if a copy may have expired and
+    /// the last scan is old enough.
+    pub fn drop_expired(&mut self, now_ms: u64, protected_end: u64, counts: &mut Counts) {
+        if now_ms < self.expires_from_ms {
+            return;
+        }
+        let at = self.place_of(protected_end);
+        let unsent = self.copies.split_off(at);
+        // Copies within the window may turn out to be unsent when the connection ends, so their expiry counts too.
+        let reached = self.copies.iter_from(self.sent_places());
+        let ends = reached.filter_map(|copy| Some(copy.message.as_ref()?.expires_at_ms()));
+        let mut next = ends.filter(|end| *end != 0).min().unwrap_or(u64::MAX);
+        for copy in unsent {
+            match &copy.message {
+                Some(message) if message.is_expired(now_ms) => {
+                    counts.expired += 1;
+                    self.forget(&copy, counts);
+                    continue;
+                }
+                Some(message) if message.expires_at_ms() != 0 => {
+                    next = next.min(message.expires_at_ms());
+                }
+                _ => {}
+            }
+            self.copies.push_back(copy);
+        }
+        self.shrink();
+        self.expires_from_ms = next.max(now_ms + EXPIRY_PAUSE_MS);
+    }
+
+    /// The number of copies before this sequence number.
+    fn place_of(&self, sequence: u64) -> usize {
+        (sequence.saturating_sub(self.first) as usize).min(self.copies.len())
+    }
+}
