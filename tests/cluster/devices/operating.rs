@@ -76,6 +76,24 @@ fn a_bad_pattern_is_refused_with_the_reason_and_changes_nothing() {
 }
 
 #[test]
+fn a_pattern_that_fits_the_sparkplug_certificates_of_a_mountpoint_is_refused() {
+    const WORDS: &str = "below the mountpoint `site/a/`";
+    let mounted = |name| {
+        Launch::new(name)
+            .env("FLOTTE_SPARKPLUG__AWARE", true)
+            .env("FLOTTE_LISTENER__TENANT__BIND", "127.0.0.1:0")
+            .env("FLOTTE_LISTENER__TENANT__MOUNTPOINT", "site/a")
+    };
+    let founder = mounted("founder").device_topics("site/{client}/#");
+    let (code, said) = founder.run_to_end(super::PATIENCE);
+    assert!(code == Some(64) && said.contains(WORDS), "{said}");
+    let node = mounted("n1").start();
+    let (status, said) = add(node.admin(), "site/{client}/#");
+    assert!(status == 409 && said.contains(WORDS), "{said}");
+    assert_eq!(add(node.admin(), "site/a/{client}/#").0, 201);
+}
+
+#[test]
 fn a_pattern_is_added_under_load_and_the_routes_go() {
     let cluster = super::unpatterned();
     let node = cluster.nodes[2].admin();

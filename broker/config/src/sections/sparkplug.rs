@@ -1,6 +1,6 @@
 //! `[sparkplug]`: what the broker does for Sparkplug B beyond plain MQTT.
 
-use flotte_mqtt::topic::{Mountpoint, TopicName};
+use flotte_mqtt::topic::{DevicePattern, Mountpoint, TopicName};
 
 use crate::load::section::section;
 
@@ -33,6 +33,19 @@ impl crate::Config {
             .iter()
             .filter_map(|one| one.mountpoint.as_ref());
         std::iter::once("").chain(mountpoints.map(Mountpoint::as_str))
+    }
+
+    /// Refuses a pattern that would put the Sparkplug certificates of a mountpoint into one device's group. Every node needs them.
+    pub fn check_device_pattern(&self, pattern: &DevicePattern) -> Result<(), String> {
+        let is_owned = |root: &&str| {
+            let certificate = format!("{root}$sparkplug/certificates/spBv1.0/group/NBIRTH/node");
+            self.sparkplug.aware && pattern.owner_of(&certificate).is_some()
+        };
+        self.sparkplug_roots().find(is_owned).map_or(Ok(()), |root| {
+            Err(format!(
+                "the Sparkplug certificates below the mountpoint `{root}` fit `{pattern}`: use a narrower pattern"
+            ))
+        })
     }
 
     /// Whether a client's own publish or will to this topic is refused (0x87).

@@ -66,8 +66,10 @@ impl Checked<'_> {
     }
 
     fn device_topics(&mut self) {
-        let patterns = &self.config.cluster.device_topics;
-        if let Err(why) = flotte_mqtt::topic::DeviceTopics::parse(patterns) {
+        let all = flotte_mqtt::topic::DeviceTopics::parse(&self.config.cluster.device_topics);
+        let check = |pattern| self.config.check_device_pattern(pattern);
+        let checked = all.as_ref().map_err(String::clone);
+        if let Err(why) = checked.and_then(|all| all.patterns().iter().try_for_each(check)) {
             self.refuse("cluster.device_topics", &why);
         }
     }

@@ -151,6 +151,10 @@ async fn add_patterns(context: &Context, patterns: Vec<String>) -> Result<Vec<St
         let Ok(pattern) = DevicePattern::parse(&text) else {
             continue;
         };
+        if let Err(why) = context.shared.config.check_device_pattern(&pattern) {
+            refused.push(why);
+            continue;
+        }
         match context.shared.cluster().add_device_topic(pattern).await {
             Ok(_) => {}
             Err(AddPatternError::Conflict(why)) => refused.push(format!("`{text}`: {why}")),

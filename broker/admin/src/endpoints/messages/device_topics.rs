@@ -31,6 +31,9 @@ pub(crate) async fn add(State(context): State<Context>, Json(new): Json<DeviceTo
         Ok(pattern) => pattern,
         Err(why) => return problem(StatusCode::BAD_REQUEST, "Invalid pattern", &why.to_string()),
     };
+    if let Err(why) = context.shared.config.check_device_pattern(&pattern) {
+        return problem(StatusCode::CONFLICT, "Not added", &why);
+    }
     let cluster = context.shared.cluster().clone();
     if !cluster.lease().held() {
         let detail =
