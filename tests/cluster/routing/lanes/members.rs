@@ -26,7 +26,10 @@ async fn backlog(node: &Broker, qos: u8, rounds: u64) {
 #[test]
 fn the_limits_of_a_members_session_drop_no_qos_2_message() {
     block_on(async {
-        let node = single(&[("FLOTTE_SESSION__QUEUE", "client=slow;max_messages=10")]);
+        let node = single(&[(
+            "FLOTTE_SESSION__QUEUE",
+            "client=slow;max_messages=10;overflow=drop-new",
+        )]);
         backlog(&node, 2, 10).await;
         let mut member = worker(node.mqtt(), "slow", 32).await;
         assert_rounds(&numbers(&take(&mut member, 240).await), 0..10);
