@@ -148,6 +148,9 @@ pub trait Handler: Send + Sync + 'static {
         Ok(())
     }
 
+    /// The control stream to an incarnation has just been closed or reset. Not called for a timeout.
+    fn stream_broke(&self, _id: NodeId, _incarnation: u64) {}
+
     /// Tells whether a node is a known member of this cluster. The connections of members are never evicted.
     fn is_member(&self, _id: NodeId) -> bool {
         true

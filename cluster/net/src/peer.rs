@@ -389,19 +389,21 @@ impl Peer {
         self.set_state(shared, State::Down);
         // A deliberate reconnect is no loss.
         if matches!(retry, Retry::AfterBackoff) {
-            self.note_lost(&session, &why);
+            self.note_lost(shared, &session, &why);
         }
         retry
     }
 
     /// Records when a stream broke, and logs why.
-    fn note_lost(&self, session: &Session, why: &str) {
-        // The sockets of a process close when it dies. A timeout says nothing about the time since the last response.
-        let at = match why.contains("timed out") {
-            true => *session.heard_at.lock(),
-            false => Instant::now(),
-        };
+    fn note_lost(&self, shared: &Shared, session: &Session, why: &str) {
         let incarnation = session.peer.incarnation;
+        // The sockets of a process close when it dies. A timeout says nothing about the time since the last response.
+        let at = if why.contains("timed out") {
+            *session.heard_at.lock()
+        } else {
+            shared.handler.stream_broke(self.id, incarnation);
+            Instant::now()
+        };
         *self.lost.lock() = Some((incarnation, at));
         if self.should_log(&format!("{incarnation} is gone")) {
             tracing::info!(peer = self.name(), reason = why, "connection to peer ended");

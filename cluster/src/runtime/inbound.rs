@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_net::{Handler, InboundLink, PeerIdentity, Priority};
 use flotte_cluster_steps::barrier::GATHER_TIMEOUT;
 use flotte_cluster_steps::clients::kicks::target;
@@ -51,6 +51,13 @@ impl Handler for Inbound {
             return Err("starting".into());
         };
         accept(&runtime.node, &runtime.membership, hello)
+    }
+
+    fn stream_broke(&self, id: NodeId, incarnation: u64) {
+        if let Some(runtime) = self.runtime.get() {
+            let (node, of) = (&runtime.node, NodeRef::new(id.0, incarnation));
+            node.devices.ends.note_break(of, node.meta.time().now_ms());
+        }
     }
 
     fn check_incarnation(&self, hello: &flotte_proto::Hello) -> Result<(), String> {

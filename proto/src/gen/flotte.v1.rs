@@ -3571,6 +3571,9 @@ pub struct AliveRequest {
 pub struct AliveResponse {
     #[prost(uint64, optional, tag = "1")]
     pub ago_ms: ::core::option::Option<u64>,
+    /// The callee's view of the meta group's state time at the moment when its stream to that incarnation broke.
+    #[prost(uint64, optional, tag = "2")]
+    pub broke_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeRequest {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use flotte_cluster_base::id::{NodeId, NodeRef};
@@ -25,6 +26,10 @@ const ENDS_MAX: usize = 1_024;
 pub struct Ends {
     /// The signs of life that the network does not keep, with their incarnations: renewals, and the last streams of removed nodes.
     signs: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
+    /// The last broken stream to each node: its incarnation, and this node's state time at that moment.
+    breaks: Mutex<BTreeMap<NodeId, (u64, u64)>>,
+    /// The latest of those times.
+    last_break_ms: AtomicU64,
     /// The ends in the state time of the meta group. `None` while the question is open.
     dated: Mutex<BTreeMap<NodeRef, Option<u64>>>,
 }
@@ -34,6 +39,16 @@ impl Ends {
         let (mut signs, sign) = (self.signs.lock(), (of.incarnation, at));
         let known = signs.entry(of.node).or_insert(sign);
         *known = sign.max(*known);
+    }
+
+    pub fn note_break(&self, of: NodeRef, now_ms: u64) {
+        self.breaks.lock().insert(of.node, (of.incarnation, now_ms));
+        self.last_break_ms.fetch_max(now_ms, Ordering::Relaxed);
+    }
+
+    /// The time of a new retained message. It follows all broken streams, although a late entry can set the state time back.
+    pub fn after_breaks(&self, now_ms: u64) -> u64 {
+        now_ms.max(self.last_break_ms.load(Ordering::Relaxed) + 1)
     }
 }
 
@@ -70,7 +85,9 @@ pub fn answer(node: &Node, asked: AliveRequest) -> AliveResponse {
     ];
     let ago = signs.into_iter().flatten().min();
     let ago_ms = ago.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX));
-    AliveResponse { ago_ms }
+    let broke = node.devices.ends.breaks.lock().get(&id).copied();
+    let broke_ms = broke.and_then(|(of, at_ms)| (of == asked.incarnation).then_some(at_ms));
+    AliveResponse { ago_ms, broke_ms }
 }
 
 async fn date(node: &Node, gone: NodeRef) -> u64 {
@@ -78,20 +95,17 @@ async fn date(node: &Node, gone: NodeRef) -> u64 {
         node_id: gone.node.0,
         incarnation: gone.incarnation,
     };
-    let (now_ms, own) = (node.meta.time().now_ms(), answer(node, asked).ago_ms);
+    let (now_ms, own) = (node.meta.time().now_ms(), answer(node, asked));
     let mut others = Vec::from_iter(node.meta.read().up_members().map(|(one, _)| one.node));
     others.retain(|id| *id != node.id && *id != gone.node);
     let ask = async |id| match (node.network.call(id, Body::AliveRequest(asked), ANSWER_MAX)).await
     {
-        Ok(Body::AliveResponse(response)) => response.ago_ms,
-        _ => None,
+        Ok(Body::AliveResponse(response)) => response,
+        _ => AliveResponse::default(),
     };
-    let answers = join_all(others.into_iter().map(ask)).await;
-    let ago_ms = answers.into_iter().chain([own]).flatten().min();
-    let (alive_ms, meta) = (
-        ago_ms.map(|ago| now_ms.saturating_sub(ago)),
-        node.meta.read(),
-    );
+    let mut answers = join_all(others.into_iter().map(ask)).await;
+    answers.push(own);
+    let (alive_ms, meta) = (steps::alive_ms(now_ms, &answers), node.meta.read());
     let member = meta.members().get(&gone.node);
     member.map_or(alive_ms.unwrap_or(now_ms), |one| {
         steps::ended_ms(one, alive_ms, meta.open_since_ms())

@@ -176,7 +176,8 @@ impl Retaining {
             message.payload.clear();
             message.properties.clear();
         }
-        let (size, time_ms) = (size_of(&self.retain), node.meta.time().now_ms());
+        let time_ms = node.devices.ends.after_breaks(node.meta.time().now_ms());
+        let size = size_of(&self.retain);
         let meta = node.meta.read();
         let mut usages = node.devices.usages.lock();
         let command = DeviceRetain {

@@ -1,7 +1,22 @@
 //! Dates the end of an incarnation in the state time of the meta group. A will on a device topic yields to a later retained
 //! message.
 
-use flotte_proto::Member;
+use flotte_proto::{AliveResponse, Member};
+
+/// A stream that broke longer than this before the last sign of life had another cause than the death.
+const BREAKS_WITHIN_MS: u64 = 500;
+
+/// The last sign of life of an incarnation, from what the nodes answer at `now_ms`.
+///
+/// A busy node notices a death late, or its state time lags. So the earliest broken stream counts, in the time of the node that
+/// saw it. Whatever a node retains after its own stream broke is then later than the death.
+pub fn alive_ms(now_ms: u64, answers: &[AliveResponse]) -> Option<u64> {
+    let ago_ms = answers.iter().filter_map(|one| one.ago_ms).min()?;
+    let latest_ms = now_ms.saturating_sub(ago_ms);
+    let breaks = answers.iter().filter_map(|one| one.broke_ms);
+    let near = breaks.filter(|at_ms| latest_ms.saturating_sub(*at_ms) <= BREAKS_WITHIN_MS);
+    Some(near.fold(latest_ms, u64::min))
+}
 
 /// When the connections of a gone incarnation of `member` ended.
 ///

@@ -8,7 +8,7 @@ mod suggestions;
 mod tests;
 mod usages;
 
-pub use ends::ended_ms;
+pub use ends::{alive_ms, ended_ms};
 pub use pages::{Found, Page, piece};
 pub use suggestions::suggest;
 pub use usages::{Reserved, Usages};

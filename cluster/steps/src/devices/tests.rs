@@ -5,7 +5,7 @@ use flotte_cluster_state::meta::{Retained, RetainedSet, a_founded_machine};
 use flotte_mqtt::topic::{DeviceTopics, TopicFilter};
 use flotte_proto::{BranchesAsked, Member, RetainedMessage, RetainedUsage};
 
-use super::{Page, Usages, branches, ended_ms, suggest};
+use super::{Page, Usages, alive_ms, branches, ended_ms, suggest};
 
 /// One set with all topics, and three among which they are spread unevenly. `a/1-` sorts after `a/1/x` only by levels.
 fn sets() -> (RetainedSet, Vec<RetainedSet>) {
@@ -145,6 +145,22 @@ fn a_message_in_flight_counts_once() {
     // The third only replaces a message.
     usages.release(third, Some(usage(4, 12)));
     assert_eq!(counted(&usages), 12);
+}
+
+#[test]
+fn a_death_precedes_what_a_node_with_a_lagging_time_retains_after_it() {
+    let answer = |ago_ms, broke_ms| flotte_proto::AliveResponse {
+        ago_ms: Some(ago_ms),
+        broke_ms,
+    };
+    let (exact, lagging) = (answer(2_000, Some(8_000)), answer(2_000, Some(7_880)));
+    assert_eq!(alive_ms(10_000, &[exact, lagging]), Some(7_880));
+    let (noticed_late, cut_before) = (answer(1_800, Some(8_200)), answer(5_000, Some(5_000)));
+    assert_eq!(alive_ms(10_000, &[exact, noticed_late]), Some(8_000));
+    assert_eq!(
+        alive_ms(10_000, &[answer(2_000, None), cut_before]),
+        Some(8_000)
+    );
 }
 
 #[test]
