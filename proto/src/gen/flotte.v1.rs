@@ -2714,6 +2714,11 @@ pub struct EndedShareRecord {
     /// The keys that it had accepted.
     #[prost(message, repeated, tag = "3")]
     pub keys: ::prost::alloc::vec::Vec<OutboxKeysRecord>,
+    /// The log indexes of its beginning and of its end.
+    #[prost(uint64, tag = "4")]
+    pub began: u64,
+    #[prost(uint64, tag = "5")]
+    pub ended: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupHead {

@@ -1,12 +1,12 @@
 //! What a group remembers of the shared queues and lanes that ended last, from feature level 9 on. Publishers ask for it, so that a
 //! message reaches exactly one member although its queue has ended.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use flotte_proto::{EndedShareRecord, LaneMark, OutboxKey};
 
-/// Room for a few thousand queues.
+/// Room for a few thousand queues, or 250,000 keys.
 const BYTES_MAX: usize = 2 << 20;
 
 /// The records, oldest first.
@@ -17,6 +17,23 @@ pub(super) struct EndedShares {
 }
 
 impl EndedShares {
+    /// Adds a queue that ends at `index`, without the keys that it has inherited from earlier queues. One stuck will can keep
+    /// thousands of keys alive, and a copy of them for each queue would soon displace the older records.
+    pub fn add(&mut self, mut record: EndedShareRecord, index: u64) {
+        for keys in record.keys.iter_mut().filter(|keys| !keys.taken.is_empty()) {
+            let earlier = self.all.iter().filter(|one| one.ended < record.began);
+            let earlier = earlier.flat_map(|one| &one.keys);
+            let inherited = earlier.filter(|one| one.group == keys.group);
+            let mut own = BTreeSet::from_iter(keys.taken.iter().copied());
+            for key in inherited.flat_map(|one| &one.taken) {
+                own.remove(key);
+            }
+            keys.taken = own.into_iter().collect();
+        }
+        record.ended = index;
+        self.push(record);
+    }
+
     /// Adds a record, unless it answers no question. Forgets the oldest ones.
     pub fn push(&mut self, record: EndedShareRecord) {
         if record.lane.is_none() && record.keys.is_empty() {
@@ -57,7 +74,7 @@ impl EndedShares {
 /// About the memory of a record. It must not depend on the CPU, because all replicas must forget the same records.
 fn bytes_of(record: &EndedShareRecord) -> usize {
     let keys = record.keys.iter().map(|keys| 40 + 8 * keys.taken.len());
-    96 + record.share.len() + keys.sum::<usize>()
+    112 + record.share.len() + keys.sum::<usize>()
 }
 
 #[cfg(test)]
@@ -75,7 +92,7 @@ mod tests {
             ended.push(EndedShareRecord {
                 share: share.clone(),
                 lane: Some(mark(version)),
-                keys: Vec::new(),
+                ..EndedShareRecord::default()
             });
         }
         let known = [0, 1_000, 2_047].map(|version| ended.has_ended_at(&share, mark(version)));

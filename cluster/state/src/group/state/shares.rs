@@ -132,7 +132,7 @@ impl GroupState {
                 self.keys.merge(record.group | ENDED, record.clone());
             }
             if level >= FeatureLevel::LANES {
-                self.ended_shares.push(ended);
+                self.ended_shares.add(ended, self.index);
             }
         }
         effects.add(news);

@@ -253,6 +253,8 @@ impl Shares {
             share: Bytes::copy_from_slice(text.as_bytes()),
             lane: share.mark(),
             keys: share.keys.records().collect(),
+            began: share.version,
+            ended: 0,
         });
         share.end(apply.counts);
         Some(text)

@@ -225,6 +225,46 @@ fn a_lane_without_members_says_so_and_knows_its_keys_after_its_end() {
     }
 }
 
+/// The floor stays, as it does while a will is stuck. Each new share inherits all keys.
+#[test]
+fn a_group_keeps_only_the_own_keys_of_each_ended_queue() {
+    let mut rig = Rig::default();
+    let join = |share: &'static str| JoinShare {
+        share: share.into(),
+        ..joining("c")
+    };
+    let end = |rig: &mut Rig, share: &'static str| {
+        let leave = LeaveShare {
+            share: share.into(),
+            client: "c".into(),
+            epoch: 1,
+            ended: true,
+            ..LeaveShare::default()
+        };
+        rig.run(A, Command::LeaveShare(leave));
+    };
+    let (beside, later) = ("$share/beside/a/#", "$share/later/a/#");
+    rig.join_with(join(SHARE));
+    rig.join_with(join(beside));
+    rig.enqueue(Enqueue {
+        key: Some(key(1)),
+        share: beside.into(),
+        ..message("m")
+    });
+    (1..=3).for_each(|number| assert!(rig.report(Some(number))));
+    end(&mut rig, beside);
+    end(&mut rig, SHARE);
+    rig.join_with(join(later));
+    end(&mut rig, later);
+    let keys = rig.state.ended_shares.records().flat_map(|one| one.keys);
+    assert!(keys.flat_map(|keys| keys.taken).eq([1, 1, 2, 3]));
+    for (share, number) in [(beside, 1), (SHARE, 1), (SHARE, 3)] {
+        let (share, key) = (share.into(), Some(key(number)));
+        let reply = rig.run(A, Command::AskKey(AskKey { share, key })).0;
+        assert!(AskKeyReply::decode(reply).unwrap().taken);
+    }
+}
+
 /// The publisher's node gives such a message to a live member. The session of the durable member has expired.
 #[test]
 fn an_ended_lane_tells_whether_a_member_may_have_got_a_message() {
