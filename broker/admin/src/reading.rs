@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use flotte_api::clients::{Client, MqttVersion, WaitsFor};
-use flotte_core::session::Session;
+use flotte_core::session::{Counters, Session};
 use flotte_core::state::Shared;
 
 use crate::time::rfc3339;
@@ -20,14 +20,6 @@ pub(crate) struct Reading {
     pub(crate) waits_for: Option<WaitsFor>,
     /// The figures lack the part that the session group has. See `stored_queues::complete`.
     pub(crate) is_partial: bool,
-}
-
-/// Messages since the session came to this node.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Counters {
-    pub(crate) received: u64,
-    pub(crate) sent: u64,
-    pub(crate) dropped: u64,
 }
 
 impl Reading {

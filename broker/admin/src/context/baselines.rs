@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use foldhash::fast::RandomState;
-use hashbrown::HashMap;
+use flotte_core::session::{Counters, EarlierCounters};
 use parking_lot::Mutex;
 
 use crate::erased;
-use crate::reading::{Counters, Reading};
+use crate::reading::Reading;
 
 /// The shortest time over which a rate is measured. A request without a baseline waits this long.
 pub(crate) const SPAN_MIN: Duration = Duration::from_millis(500);
@@ -50,44 +49,22 @@ impl Baselines {
     }
 }
 
-/// The counters of the sessions at one moment. Sessions whose counters are known to be 0 are left out.
+/// The counters of the sessions at one moment.
 pub(crate) struct Baseline {
     pub(crate) at: Instant,
-    /// Each with [`Reading::is_partial`].
-    counters: HashMap<(usize, u64), (Counters, bool), RandomState>,
+    counters: EarlierCounters,
 }
 
 impl Baseline {
     pub(crate) fn of(at: Instant, readings: &[Reading]) -> Self {
-        let used = readings
-            .iter()
-            .filter(|one| one.is_partial || one.counters != Counters::default());
-        let counters = used
-            .map(|one| (Self::key(one), (one.counters, one.is_partial)))
-            .collect();
+        let mut counters = EarlierCounters::default();
+        for one in readings {
+            counters.insert(&one.session, one.counters, one.is_partial);
+        }
         Self { at, counters }
     }
 
-    pub(crate) fn change_of(&self, reading: &Reading) -> Counters {
-        let before = self.counters.get(&Self::key(reading));
-        let (mut before, was_partial) = before.copied().unwrap_or_default();
-        let now = reading.counters;
-        // Only the new reading has the drops of the session group, which may be old.
-        if was_partial && !reading.is_partial {
-            before.dropped = now.dropped;
-        }
-        Counters {
-            received: now.received.saturating_sub(before.received),
-            sent: now.sent.saturating_sub(before.sent),
-            dropped: now.dropped.saturating_sub(before.dropped),
-        }
-    }
-
-    /// Identifies a session without keeping it alive. A later session may get the same address, so the epoch is added.
-    fn key(reading: &Reading) -> (usize, u64) {
-        (
-            Arc::as_ptr(&reading.session).addr(),
-            reading.session.epoch(),
-        )
+    pub(crate) fn change_of(&self, one: &Reading) -> Counters {
+        (self.counters).change_of(&one.session, one.counters, one.is_partial)
     }
 }

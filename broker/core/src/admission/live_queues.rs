@@ -117,7 +117,7 @@ fn line(memory: Memory, sixteenths: u64) -> u64 {
 
 fn long_queues(shared: &Shared) -> Vec<([usize; 2], Arc<Session>)> {
     let mut long = Vec::new();
-    shared.registry.visit("", |session| {
+    shared.registry.visit("", &mut |session| {
         let bytes = session.output().lock().shortage_bytes();
         if bytes.iter().any(|bytes| *bytes > SHORT_QUEUE_BYTES) {
             long.push((bytes, Arc::clone(session)));

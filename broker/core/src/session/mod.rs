@@ -3,6 +3,7 @@
 
 mod access;
 mod acks;
+mod counters;
 mod durable;
 mod flush;
 mod limits;
@@ -14,6 +15,7 @@ mod signal;
 mod subscriptions;
 
 pub use acks::ack_packet;
+pub use counters::{Counters, EarlierCounters};
 pub use durable::{Durable, Job};
 pub use flush::{flush_dirty, mark_dirty};
 pub use limits::{Limits, backlog_config};

@@ -20,6 +20,8 @@ const SHARDS: usize = 16;
 /// How many sessions a visit takes from a shard under one lock.
 const BATCH: usize = 64;
 
+type Visit<'a> = dyn FnMut(&Arc<Session>) -> ControlFlow<()> + 'a;
+
 /// The result of claiming a session after the Open has returned.
 #[derive(Debug)]
 pub enum Claim {
@@ -156,11 +158,11 @@ impl Registry {
     }
 
     /// Visits the sessions from the client id `from` on, in several runs that are each sorted by client id. `Break` ends only the
-    /// current run. No lock is held during a visit.
-    pub fn visit(&self, from: &str, mut visit: impl FnMut(&Arc<Session>) -> ControlFlow<()>) {
+    /// current run. No lock is held during a visit. It is not generic, so it is optimised even if the caller's crate is not.
+    pub fn visit(&self, from: &str, visit: &mut Visit<'_>) {
         for shard in &self.shards {
             let mut batch = shard.lock().batch(Bound::Included(from));
-            while batch.iter().try_for_each(&mut visit).is_continue()
+            while batch.iter().try_for_each(&mut *visit).is_continue()
                 && let Some(last) = batch.get(BATCH - 1)
             {
                 let next = shard.lock().batch(Bound::Excluded(last.client.as_str()));
@@ -169,10 +171,22 @@ impl Registry {
         }
     }
 
+    /// Like [`Self::visit`], for the client ids that start with `prefix` and contain `text`.
+    pub fn search(&self, from: &str, prefix: &str, text: &str, visit: &mut Visit<'_>) {
+        self.visit(
+            from.max(prefix),
+            &mut |session| match session.client.as_str() {
+                id if !id.starts_with(prefix) => ControlFlow::Break(()),
+                id if id.contains(text) => visit(session),
+                _ => ControlFlow::Continue(()),
+            },
+        );
+    }
+
     /// Counts the sessions whose clients are connected.
     pub fn connected(&self) -> usize {
         let mut count = 0;
-        self.visit("", |session| {
+        self.visit("", &mut |session| {
             count += usize::from(session.is_connected());
             ControlFlow::Continue(())
         });
@@ -430,7 +444,7 @@ mod tests {
             registry.opened(&client, 1, false, fresh, info(), Arc::default());
         }
         let (mut seen, mut beyond) = (Vec::new(), 0);
-        registry.visit(&names[10], |session| {
+        registry.visit(&names[10], &mut |session| {
             if session.client.as_str() >= names[3_000].as_str() {
                 beyond += 1;
                 return ControlFlow::Break(());

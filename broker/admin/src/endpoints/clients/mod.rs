@@ -178,7 +178,7 @@ impl FindClients {
         let network = self.address.as_deref().and_then(|text| text.parse().ok());
         let from = self.window.from.as_str().max(&self.prefix);
         let mut first = First::new(&self.window);
-        shared.registry.visit(from, |session| {
+        (shared.registry).search(from, &self.prefix, &self.contains, &mut |session| {
             let read = || self.read(session, network).map(Candidate::Here);
             self.offer(&mut first, &session.client, read)
         });

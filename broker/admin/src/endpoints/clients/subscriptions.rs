@@ -177,7 +177,7 @@ impl<'a> Search<'a> {
         };
         shared
             .registry
-            .visit(from, |session| self.add_local(session));
+            .visit(from, &mut |session| self.add_local(session));
         if !query.skips_stored {
             shared
                 .cluster()

@@ -10,6 +10,7 @@ use axum::Json;
 use axum::extract::{Query, State};
 use flotte_api::backlogs::Backlog;
 use flotte_api::clients::{NodeTotals, Rates, Top, TopClient, TopOrder, TopQuery};
+use flotte_core::session::Counters;
 use flotte_core::state::Shared;
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,7 @@ use super::{stored_queues, unattended};
 use crate::context::Context;
 use crate::context::baselines::{Baseline, SPAN_MIN};
 use crate::queries::paging::{LIMIT, LIMIT_MAX, fitting};
-use crate::reading::{Counters, Reading};
+use crate::reading::Reading;
 use crate::{erased, queries};
 
 pub(crate) async fn top(
@@ -186,7 +187,7 @@ async fn read_all(shared: &Arc<Shared>) -> (Instant, Vec<Reading>) {
     let (at, here) = (Instant::now(), Arc::clone(shared));
     let read = move || {
         let mut all = Vec::with_capacity(here.registry.len());
-        here.registry.visit("", |session| {
+        here.registry.visit("", &mut |session| {
             all.extend(session.is_connected().then(|| Reading::of(session)));
             ControlFlow::Continue(())
         });
