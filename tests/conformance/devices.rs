@@ -85,5 +85,9 @@ bodies! {
         message_expires_behind_a_full_window, every_property_of_a_message_is_forwarded;
     publishing: qos0_is_never_a_duplicate, delivered_topic_matches_the_filter, qos0_is_sent_at_qos0,
         qos2_sender_runs_the_handshake, repeated_qos2_publish_is_delivered_once, ack_reports_no_matching_subscribers;
-    shared: retained_messages_are_not_replayed_to_shares;
+    shared: retained_messages_are_not_replayed_to_shares, delivery_is_at_the_members_qos, each_message_goes_to_one_member,
+        half_delivered_message_is_finished_with_its_member, half_delivered_message_goes_to_no_other_member,
+        rejected_message_is_not_tried_on_others;
+    matching: multi_level_wildcard_is_last_and_alone, single_level_wildcard_fills_its_level, wildcards_belong_in_filters_only,
+        nothing_is_normalised;
 }

@@ -13,6 +13,7 @@ mod checker;
 mod durable;
 mod history;
 mod load;
+mod power;
 mod schedule;
 
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ use arena::{Arena, Disks};
 use checker::Violation;
 use durable::Setting;
 use flotte_tests::release::Release;
-use flotte_tests::{Verify, Volume, block_on, faults::netns, skip};
+use flotte_tests::{Verify, block_on, faults::netns, skip};
 use history::{Ack, Event, NOBODY, Phase, Recorder, What};
 use load::{Crowd, HUGE_TOPIC, Load, Mode, World};
 use schedule::{Length, Schedule, Step};
@@ -390,30 +391,4 @@ fn links_can_be_cut_and_slowed_here() {
     if let Err(reason) = netns::Netns::new(1).throttle(1, 1_000) {
         skip!(format!("no slow links between nodes: {reason}"));
     }
-}
-
-/// Where this is skipped, the power cuts of the runs above are only kills.
-#[test]
-fn a_power_cut_drops_what_was_not_synced() {
-    use std::io::Write as _;
-    let volume = match Volume::mount_ext4(16) {
-        Ok(volume) => volume,
-        Err(reason) => skip!(format!("no power cuts: {reason}")),
-    };
-    let mut file = std::fs::File::create(volume.data()).expect("a file");
-    file.write_all(b"synced").expect("written");
-    file.sync_all().expect("synced");
-    drop(file);
-    // Any process may sync all file systems at any time, so one try may not be enough.
-    let is_dropped = |_| {
-        let before = std::fs::read(volume.data()).expect("it was synced");
-        assert!(before.starts_with(b"synced"));
-        let file = std::fs::File::options().append(true).open(volume.data());
-        file.and_then(|mut file| file.write_all(b"more"))
-            .expect("written");
-        volume.power_off().expect("it worked before");
-        volume.power_on().expect("it worked before");
-        std::fs::read(volume.data()).expect("it was synced") == before
-    };
-    assert!((0..3).any(is_dropped));
 }
