@@ -4,10 +4,11 @@ import contextlib
 import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 from brokers import fresh, three
 from client import Client
-from load import SETTLE_S, TOPIC, Figure, Side, cpu_ratio
+from load import SETTLE_S, TOPIC, Bench, Figure, Side, cpu_ratio
 
 GROUPS = range(1, 9)
 LEADER = 3
@@ -50,12 +51,12 @@ def puback(bench):
             Figure("  one sync, mean", "ms", sync_ms)]
 
 
-def steady(bench):
+def steady(bench: Bench, burst: int = 1, most: float = 14.5) -> list[Figure]:
     """The peer is one node that keeps the queues in memory. It only gives the CPU time a scale that fits other machines."""
     with three(bench.broker) as members, fresh(bench.peer) as peer:
-        options = f"durable --payload 256 --rate 1000 --turn 1 -d {bench.seconds}"
+        options = f"durable --payload 256 --rate 1000 --burst {burst} --turn 1 -d {bench.seconds}"
         reports = bench.load(options, Side(members, [members[-1]], [members[0]]), peer)
-    return [bench.against_peer(cpu_ratio("durable across nodes, 1k/s", reports, most=14.5))]
+    return [bench.against_peer(cpu_ratio("durable across nodes, 1k/s" + " in bursts" * (burst > 1), reports, most=most))]
 
 
 def offline(bench):
@@ -203,7 +204,7 @@ def kill(bench):
             Figure("  another node killed", "s", max(waits[False]), 1.5)]
 
 
-MEASUREMENTS = {"durable": one_node} | {
+MEASUREMENTS = {"durable": one_node, "durable-steady-bursts": partial(steady, burst=10, most=18)} | {
     f"durable-{measure.__name__}": measure
     for measure in (across, steady, puback, offline, connect, disk, written, backlog, sessions, restart, filters, replay, kill)
 }

@@ -24,7 +24,9 @@ def write(directory, name, text):
 
 
 def mosquitto(program, directory, port):
-    config = (f"listener {port()} 127.0.0.1\nallow_anonymous true\npersistence false\n"
+    config = (f"listener {port()} 127.0.0.1\nallow_anonymous true\n"
+              # Started as root, it would become a user who cannot write to the directory.
+              f"persistence true\npersistence_location {directory}/\nuser root\n"
               "set_tcp_nodelay true\nmax_inflight_messages 1000\nlog_type error\n")
     return [program, "-c", write(directory, "mosquitto.conf", config)], {}
 

@@ -5,7 +5,7 @@ import time
 from functools import partial
 
 from brokers import CannotMeasure, fresh
-from load import SETTLE_S, Figure, cpu_ratio, ratio
+from load import SETTLE_S, Bench, Figure, cpu_ratio, ratio
 
 # name: (title, arguments of `flotte bench`, limit and goal for the CPU time per delivery, divided by the peer's).
 LOADS = {
@@ -18,8 +18,8 @@ LOADS = {
     "qos1-bursts": ("100 pairs, QoS 1, 10k/s in bursts", "pairs -q 1 --rate 10000 --burst 10", 1.2, 1.0),
     # Not every peer has MQTT 5.
     "shared": ("shared 100 -> 10, QoS 1, 10k/s", "shared -V 311 --rate 10000", 1.2, 0.70),
-    "closed0": ("100 pairs, QoS 0, closed loop", "pairs -q 0 --window 64", None, 0.05),
-    "closed1": ("100 pairs, QoS 1, closed loop", "pairs -q 1 --window 64", None, 0.04),
+    "closed0": ("100 pairs, QoS 0, closed loop", "pairs -q 0 --window 64", 0.09, 0.05),
+    "closed1": ("100 pairs, QoS 1, closed loop", "pairs -q 1 --window 64", 0.06, 0.04),
 }
 # name: (title, listener, more arguments of `flotte bench`). These figures have no limit.
 CONNECTS = {
@@ -69,29 +69,30 @@ def retained(bench):
     return [bench.against_peer(cpu_ratio(f"retained replay of {count:,}", reports, goal=0.12))]
 
 
-def retained_stream(bench):
-    """Devices retain their state at QoS 0. Mosquitto saves such messages every 30 minutes, so its persistence costs nothing here."""
+def retained_stream(bench: Bench, burst: int, most: float) -> list[Figure]:
+    """Devices retain their state at QoS 0. Mosquitto saves such messages every 30 minutes."""
     with fresh(bench.broker) as broker, fresh(bench.peer) as peer:
-        reports, written = retain_steadily(bench, 2_000, bench.seconds, broker, peer)
+        reports, written = retain_steadily(bench, f"--rate 2000 --burst {burst}", bench.seconds, broker, peer)
     latency_us = reports[0]["steps"]["deliver"]["latency_us"]
-    return [bench.against_peer(cpu_ratio("50 pairs, retained QoS 0, 2k/s", reports, most=2.2, goal=1.5)),
+    title = "50 pairs, retained QoS 0, 2k/s" + " in bursts" * (burst > 1)
+    return [bench.against_peer(cpu_ratio(title, reports, most=most, goal=1.5)),
             Figure("  written for a message", "bytes", written, most=1_000),
             Figure("  latency, median", "ms", latency_us["p50"] / 1000, most=5),
-            Figure("  latency, p99", "ms", latency_us["p99"] / 1000, goal=5)]
+            Figure("  latency, p99", "ms", latency_us["p99"] / 1000, most=10, goal=5)]
 
 
 def retained_home(bench):
     """The same at the rate of a home. The run is long, so that the connects hardly count."""
     rate = 20
     with fresh(bench.broker) as broker:
-        _, written = retain_steadily(bench, rate, 6 * bench.seconds, broker)
+        _, written = retain_steadily(bench, f"--rate {rate}", 6 * bench.seconds, broker)
     return [Figure("retained QoS 0, 20/s: written in a day", "GB", written * rate * 86_400 / 1e9, most=1.2, goal=1)]
 
 
-def retain_steadily(bench, rate, seconds, broker, *peers):
+def retain_steadily(bench, pace, seconds, broker, *peers):
     """Returns the reports, and the bytes that the broker wrote for a message, from the start of the load to its last sync."""
     time.sleep(SETTLE_S)
-    with bench.start(f"pairs --pairs 50 --retain -q 0 --payload 100 --rate {rate} -d {seconds}", broker, *peers) as running:
+    with bench.start(f"pairs --pairs 50 --retain -q 0 --payload 100 {pace} -d {seconds}", broker, *peers) as running:
         running.wait_for("warming up")
         before = broker.written_bytes()
         reports = running.reports()
@@ -147,7 +148,8 @@ MEASUREMENTS = {
     "filters-growth": partial(many_filters, title="filters", count=200_000, options="", most=1.3),
     "filters-wildcards": partial(many_filters, title="filters, + and #", count=1_000_000, options="--wildcards", most=None),
     "retained": retained,
-    "retained-stream": retained_stream,
+    "retained-stream": partial(retained_stream, burst=1, most=2.2),
+    "retained-stream-bursts": partial(retained_stream, burst=20, most=2.2),
     "retained-home": retained_home,
     "connect": partial(connect, window=CHURN_WINDOW, most=4.2, goal=2.0),
     "connect-crowd": partial(connect, window=CROWD_WINDOW, most=2.1, goal=1.3),

@@ -23,10 +23,10 @@ fn in_one_group(launch: Launch) -> Launch {
 }
 
 /// A directory in memory, if there is enough. Three nodes that write to one virtual disk wait over 100 ms for some syncs, and
-/// a latency would then measure that disk instead of the order in the log. Long runs use the disk.
+/// a latency would then measure that disk instead of the order in the log.
 fn dir_in_memory() -> tempfile::TempDir {
     let free = rustix::fs::statvfs("/dev/shm").map_or(0, |fs| fs.f_bavail * fs.f_frsize);
-    let dir = if !is_long() && free > 2 << 30 {
+    let dir = if free > (2 + 2 * u64::from(is_long())) << 30 {
         tempfile::tempdir_in("/dev/shm")
     } else {
         tempfile::tempdir()
