@@ -3,6 +3,7 @@
 # The number of nodes. Three tolerate the loss of one; one and two tolerate none.
 replicas: 3
 # The size that the cluster may grow to. It is founded with a session group for each of these nodes, and keeps that number.
+# "Scaling" in README.md says what else to set before the install.
 growsTo: 12
 
 zones:

@@ -46,6 +46,7 @@ VARIANTS = {
     "http": HTTP_ONLY,
     "gateway": example("snService"),
     "bridge": example("[[bridge]]"),
+    "fleet": example("device_topics"),
 }
 RENDERED = {name: render(values) for name, values in VARIANTS.items()}
 
