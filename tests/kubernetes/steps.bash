@@ -194,6 +194,8 @@ collect_pod_logs() {
     local log pod
     for log in "$workdir"/m*/log/pods/*/*/*.log; do
         pod="${log#*/pods/flotte_}"
-        collect_log "${pod%%_*}" "$log"
+        # A kubelet may delete the log at any moment.
+        cp "$log" "$workdir/pod.log" 2>/dev/null || continue
+        collect_log "${pod%%_*}" "$workdir/pod.log"
     done
 }
