@@ -46,6 +46,7 @@ fn run_as_owner(nodes: &[Broker], body: &dyn Fn(Target)) {
         version: Version::V5,
         is_ours: true,
         owner: Arc::new(Mutex::new(Some(owner))),
+        reads_late: true,
     };
     body(target);
 }
@@ -61,7 +62,7 @@ macro_rules! bodies {
     };
 }
 
-// A body must not expect a message before a PINGRESP: a node without a replica reads the durable queue a moment later.
+// A body must not expect a message before a PINGRESP: see `Target::reads_late`.
 bodies! {
     retaining: retained_message_is_kept_with_its_qos, new_subscription_gets_the_latest_of_each_topic,
         qos0_evicts_the_older_message, replay_carries_retain, live_delivery_carries_no_retain,

@@ -3,11 +3,12 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use flotte_tests::cluster::{launches, steady};
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Client, Cluster, Connect, Launch, Shared, Version, connect, fresh, props, publish,
+    Client, Cluster, Connect, Launch, Received, Shared, Version, connect, fresh, props, publish,
 };
 
 /// The broker a test runs against.
@@ -82,6 +83,8 @@ pub struct Target {
     pub is_ours: bool,
     /// The client id that the next call of [`Target::client`] takes, with a durable session.
     pub owner: Arc<Mutex<Option<String>>>,
+    /// Whether a message may come after a later PINGRESP. A node without a replica reads a durable queue a moment later.
+    pub reads_late: bool,
 }
 
 impl Target {
@@ -110,6 +113,26 @@ impl Target {
             None => connect(fresh("c")),
         };
         self.connect(packet).await
+    }
+
+    /// What each client has got. Together they must have `count` messages.
+    pub async fn collect<const N: usize>(
+        &self,
+        mut clients: [&mut Client; N],
+        count: usize,
+    ) -> [Vec<Received>; N] {
+        let deadline = Instant::now() + clients[0].patience;
+        let mut got = [const { Vec::new() }; N];
+        loop {
+            for (client, got) in clients.iter_mut().zip(&mut got) {
+                got.extend(client.collect_to_fence().await);
+            }
+            let total: usize = got.iter().map(Vec::len).sum();
+            if total >= count || !self.reads_late || Instant::now() > deadline {
+                assert_eq!(total, count, "{got:?}");
+                return got;
+            }
+        }
     }
 
     /// An accepted connection.
@@ -193,6 +216,7 @@ fn run_boxed(place: Place, setting: Setting, version: Version, body: Box<dyn FnO
         version,
         is_ours: false,
         owner: Arc::default(),
+        reads_late: false,
     });
 }
 
@@ -213,6 +237,7 @@ fn own_target(cluster: &Cluster, place: Place, setting: Setting, version: Versio
         version,
         is_ours: true,
         owner: Arc::default(),
+        reads_late: false,
     }
 }
 

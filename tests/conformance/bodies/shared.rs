@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use flotte_tests::{
-    Client, connect, fresh, option, puback, pubcomp, publish, pubrec, pubrel, suback, subscribe,
+    Client, Received, connect, fresh, option, puback, pubcomp, publish, pubrec, pubrel, suback,
+    subscribe,
 };
 
 use super::matching::filter_is_refused;
@@ -60,9 +61,7 @@ pub async fn delivery_is_at_the_members_qos(t: Target) {
             .publish(publish(&topic).qos2(id).payload(id.to_string()))
             .await;
     }
-    let to_low = low.collect_to_fence().await;
-    let to_high = high.collect_to_fence().await;
-    assert_eq!(to_low.len() + to_high.len(), 10, "{to_low:?} {to_high:?}");
+    let [to_low, to_high] = t.collect([&mut low, &mut high], 10).await;
     assert!(
         to_low.iter().all(|message| message.qos() == 0),
         "{to_low:?}"
@@ -126,10 +125,9 @@ pub async fn rejected_message_is_not_tried_on_others(t: Target) {
             )
             .await;
     }
-    let mut seen = 0;
-    for member in [&mut one, &mut other] {
-        for message in member.collect_to_fence().await {
-            seen += 1;
+    let got = t.collect([&mut one, &mut other], 4).await;
+    for (member, messages) in [&mut one, &mut other].into_iter().zip(got) {
+        for message in messages {
             let id = message.packet_id();
             let refusal = if message.qos() == 1 {
                 puback(id)
@@ -139,7 +137,6 @@ pub async fn rejected_message_is_not_tried_on_others(t: Target) {
             member.send(refusal.reason(0x97)).await;
         }
     }
-    assert_eq!(seen, 4);
     one.fence().await;
     other.fence().await;
     one.expect_silence(Duration::from_millis(200)).await;
@@ -159,17 +156,9 @@ pub async fn each_message_goes_to_one_member(t: Target) {
         publisher.send(publish(&topic).payload([number])).await;
     }
     t.settle(&mut publisher).await;
-    assert_eq!(plain.collect_to_fence().await.len(), 20);
-    let mut got = Vec::new();
-    for member in &mut members {
-        got.extend(
-            member
-                .collect_to_fence()
-                .await
-                .iter()
-                .map(|message| message.payload()),
-        );
-    }
+    t.collect([&mut plain], 20).await;
+    let got = t.collect(members.each_mut(), 20).await;
+    let mut got: Vec<_> = got.iter().flatten().map(Received::payload).collect();
     got.sort();
     let wanted: Vec<_> = (0..20u8).map(|number| vec![number]).collect();
     assert_eq!(got, wanted);
