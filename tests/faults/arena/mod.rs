@@ -194,10 +194,31 @@ impl Arena {
         status.unwrap_or_default()
     }
 
-    /// The metrics page of each node; `None` if any node does not answer.
-    pub fn metrics(&self) -> Option<Vec<String>> {
-        let page = |node| Some(self.ask(node, |address| admin::get(address, "/metrics"))?.1);
+    /// The metrics page of each node, or the first node that does not answer.
+    pub fn metrics(&self) -> Result<Vec<String>, u8> {
+        let page = |node| self.get(node, "/metrics").ok_or(node);
         self.numbers().into_iter().map(page).collect()
+    }
+
+    /// Describes where copies wait, for the record of a failed run: each node's counters, and all queues as n1 sees them.
+    pub fn queues(&self) -> String {
+        let mut lines = Vec::new();
+        for node in self.numbers() {
+            let page = self.get(node, "/metrics").unwrap_or_default();
+            let counters = page
+                .lines()
+                .filter(|line| line.starts_with("flotte_copies_") && !line.ends_with(" 0"));
+            lines.extend(counters.map(|line| format!("n{node}: {line}\n")));
+        }
+        for path in ["/api/v1/groups", "/api/v1/sessions", "/api/v1/shares"] {
+            let answer = self.get(1, path).unwrap_or_default();
+            lines.push(format!("{path}: {answer}\n"));
+        }
+        lines.concat()
+    }
+
+    fn get(&self, node: u8, path: &'static str) -> Option<String> {
+        Some(self.ask(node, move |address| admin::get(address, path))?.1)
     }
 
     /// How many messages each node retains; 0 where it does not answer.

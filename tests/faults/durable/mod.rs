@@ -376,12 +376,13 @@ impl<'a> Run<'a> {
                 (moved, arrived) = (Instant::now(), record.deliveries.len());
             }
             let is_over = moved.elapsed() > STANDSTILL_MAX || began.elapsed() > WAIT_MAX;
-            if is_over || judge::check(&record).is_empty() {
+            let mut violations = judge::check(&record);
+            if violations.is_empty() {
                 self.world.order(|orders| orders.is_closing = true);
-                let violations = self.judge_with_nodes().await;
-                if is_over || violations.is_empty() {
-                    return violations;
-                }
+                violations = self.judge_with_nodes().await;
+            }
+            if is_over || violations.is_empty() {
+                return violations;
             }
         }
     }
@@ -389,8 +390,10 @@ impl<'a> Run<'a> {
     /// Reads the counters and retained messages of the nodes, and checks them together with the record.
     async fn judge_with_nodes(&self) -> Vec<String> {
         let copies = copies(&self.world.record());
-        let mut violations =
-            judge::accounts::check(&self.arena.metrics().unwrap_or_default(), copies);
+        let mut violations = match self.arena.metrics() {
+            Ok(pages) => judge::accounts::check(&pages, copies),
+            Err(node) => vec![format!("P8: n{node} does not answer with its metrics")],
+        };
         let mut retained = Vec::new();
         let counts = self.arena.retained_counts();
         for (address, count) in self.arena.addresses().into_iter().zip(counts) {
@@ -419,7 +422,8 @@ impl Drop for Run<'_> {
         self.turns.iter().for_each(|turn| eprintln!("{turn:?}"));
         let name = format!("flotte-faults-{}-{}.txt", self.seed, fresh(""));
         let path = std::env::temp_dir().join(name);
-        let text = format!("began at {:?}\n{}", self.began, self.world.record().text());
+        let (record, queues) = (self.world.record().text(), self.arena.queues());
+        let text = format!("began at {:?}\n{record}{queues}", self.began);
         match std::fs::write(&path, text) {
             Ok(()) => eprintln!("--- record: {}", path.display()),
             Err(why) => eprintln!("--- cannot save the record: {why}"),

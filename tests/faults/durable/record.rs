@@ -230,6 +230,7 @@ impl Record {
             lines("connection", &self.connections),
             lines("message", &self.messages),
             lines("delivery", &self.deliveries),
+            lines("waiting", &Vec::from_iter(&self.waiting)),
         ]
         .concat()
     }

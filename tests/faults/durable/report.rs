@@ -40,7 +40,8 @@ pub fn summary(record: &Record) -> String {
     )
 }
 
-/// The first violations of each promise, and how many there are of each.
+/// The first violations of each promise, and how many there are of each. The summary of a test run shows only the first line, so
+/// that line is a violation.
 pub fn explain(violations: &[String]) -> String {
     let mut found = BTreeMap::<&str, Vec<&str>>::new();
     for line in violations {
@@ -49,7 +50,7 @@ pub fn explain(violations: &[String]) -> String {
     }
     let part = |(promise, lines): (&str, Vec<&str>)| {
         let shown = lines[..lines.len().min(SHOWN_OF_EACH)].join("\n");
-        format!("--- {promise}: {} violations\n{shown}\n", lines.len())
+        format!("{shown}\n--- {promise}: {} violations\n", lines.len())
     };
     found.into_iter().map(part).collect()
 }
