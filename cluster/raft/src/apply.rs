@@ -14,6 +14,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::snapshot::{GroupSnapshots, SnapshotError, SnapshotFile, Stored};
 use super::types::{CommittedLeaderId, LogId, NodeInfo, SnapshotMeta, StoredMembership, Types};
@@ -102,6 +103,8 @@ pub struct Applier {
     machine: Arc<dyn Machine>,
     snapshots: Arc<GroupSnapshots>,
     progress: Arc<Progress>,
+    /// Cancelled when the group has stopped.
+    stopped: CancellationToken,
     last: Option<LogId>,
     membership: StoredMembership,
     /// How many more entries are applied on a thread of their own.
@@ -114,11 +117,13 @@ impl Applier {
         machine: Arc<dyn Machine>,
         snapshots: Arc<GroupSnapshots>,
         progress: Arc<Progress>,
+        stopped: CancellationToken,
     ) -> Self {
         Self {
             machine,
             snapshots,
             progress,
+            stopped,
             last: None,
             membership: StoredMembership::default(),
             heavy: 0,
@@ -143,6 +148,15 @@ impl Applier {
             self.heavy.saturating_sub(1)
         };
         Ok(reply)
+    }
+
+    /// The library's shutdown does not stop the task that applies entries, but an error does. Call this after each read, because
+    /// the log of a stopped group may have been removed, or filled again by the next replica.
+    fn ensure_running(&self) -> io::Result<()> {
+        match self.stopped.is_cancelled() {
+            true => Err(io::Error::other("the group has stopped")),
+            false => Ok(()),
+        }
     }
 
     async fn apply_one(&mut self, item: EntryResponder<Types>) -> io::Result<()> {
@@ -190,6 +204,7 @@ impl RaftStateMachine<Types> for Applier {
     {
         let (mut unreported, mut began) = (0, Instant::now());
         while let Some(item) = entries.next().await {
+            self.ensure_running()?;
             self.apply_one(item?).await?;
             unreported += 1;
             if unreported == REPORT_EVERY || began.elapsed() > REPORT_AFTER {
@@ -201,7 +216,7 @@ impl RaftStateMachine<Types> for Applier {
             }
         }
         self.progress.notify();
-        Ok(())
+        self.ensure_running()
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {

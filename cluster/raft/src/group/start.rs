@@ -33,10 +33,12 @@ impl Inner {
     ) -> Result<Self, StartError> {
         let snapshots = Arc::new(host.snapshots.group(id)?);
         let progress = Arc::new(Progress::new());
+        let stopped = CancellationToken::new();
         let applier = Applier::new(
             Arc::clone(&machine),
             Arc::clone(&snapshots),
             Arc::clone(&progress),
+            stopped.clone(),
         );
         let urgent = Arc::new(AtomicUsize::new(0));
         let holds = Holds::default();
@@ -83,7 +85,7 @@ impl Inner {
             urgent,
             rounds: Rounds::default(),
             last_log_at_start,
-            stopped: CancellationToken::new(),
+            stopped,
         };
         spawn(inner.watcher(behind, status_sender).run());
         Ok(inner)

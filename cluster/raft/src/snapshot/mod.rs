@@ -65,6 +65,8 @@ struct Dir {
     turn: tokio::sync::Mutex<()>,
     /// The groups that have a snapshot.
     groups: Mutex<BTreeSet<GroupId>>,
+    /// Numbers the temporary files. A stopped replica may still write one, so the next replica of its group must not start at 0.
+    staged: AtomicU64,
 }
 
 impl SnapshotStore {
@@ -89,6 +91,7 @@ impl SnapshotStore {
             handle: retry_on_shortage(|| File::open(dir)).map_err(failed)?,
             turn: tokio::sync::Mutex::default(),
             groups: Mutex::new(groups),
+            staged: AtomicU64::new(0),
         };
         Ok(Self { dir: Arc::new(dir) })
     }
@@ -173,8 +176,6 @@ pub struct GroupSnapshots {
     former: Mutex<Vec<(Weak<File>, u64)>>,
     /// When a snapshot last did not fit on the disk.
     refused: Mutex<Option<Instant>>,
-    /// Numbers the temporary files, so that their names are unique.
-    staged: AtomicU64,
     /// Bytes of user data in the machine at the time of the newest snapshot.
     live: AtomicU64,
 }
@@ -188,7 +189,6 @@ impl GroupSnapshots {
             bytes: AtomicU64::new(0),
             former: Mutex::default(),
             refused: Mutex::default(),
-            staged: AtomicU64::new(0),
             live: AtomicU64::new(0),
         }
     }
@@ -286,7 +286,7 @@ impl GroupSnapshots {
 
     /// A new temporary file, removed when it is dropped without becoming a snapshot.
     pub fn stage(&self) -> Result<Staged, SnapshotError> {
-        let count = self.staged.fetch_add(1, Ordering::Relaxed);
+        let count = self.dir.staged.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.path.join(format!("{}-{count}.tmp", self.group.0));
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
@@ -521,6 +521,15 @@ mod tests {
         assert_eq!(group.former_bytes(), older.file.size);
         drop(older);
         assert_eq!(group.former_bytes(), 0);
+    }
+
+    #[test]
+    fn two_replicas_of_a_group_never_share_a_temporary_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = SnapshotStore::open(dir.path()).unwrap();
+        let stage = || store.group(GroupId(3)).unwrap().stage().unwrap();
+        let (former, present) = (stage(), stage());
+        assert_ne!(former.path, present.path);
     }
 
     /// `commit` must not wait for a file descriptor, because it blocks all readers of the newest snapshot.

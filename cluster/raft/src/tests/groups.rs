@@ -604,3 +604,31 @@ async fn a_busy_group_leaves_the_thread_to_other_tasks() {
     other.abort();
     cluster.stop().await;
 }
+
+/// The log of a stopped replica may be removed at once. Applying what is left of it would skip entries.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopped_replica_leaves_its_backlog_unapplied() {
+    const ENTRIES: usize = 1_000;
+    let cluster = Cluster::start(1, steady()).await;
+    cluster.found(&[1]).await;
+    let node = cluster.leader().await;
+    let last = node.group.status().committed + ENTRIES as u64;
+    for _ in 0..ENTRIES {
+        drop(node.group.submit(Bytes::from_static(HEAVY)).await.unwrap());
+    }
+    until(node, "all is committed", |status| status.committed >= last).await;
+
+    node.group.shutdown().await;
+    let machine = Arc::clone(&node.machine);
+    let at_stop = machine.len();
+    assert!(at_stop < ENTRIES - 1, "there is no backlog");
+    node.host.erase(GROUP).await.unwrap();
+    cluster.stop().await;
+    let start = Instant::now();
+    while Arc::strong_count(&machine) > 1 {
+        assert!(start.elapsed() < LIMIT, "a task still has the machine");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    // One entry may have been under way.
+    assert!(machine.len() <= at_stop + 1, "{} applied", machine.len());
+}

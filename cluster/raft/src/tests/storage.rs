@@ -59,7 +59,7 @@ impl StoreBuilder<Types, LogStore, Applier, TempDir> for OnDisk {
         let snapshots = SnapshotStore::open(&dir.path().join("snapshots")).unwrap();
         let snapshots = Arc::new(snapshots.group(group).unwrap());
         let progress = Arc::new(Progress::new());
-        let applier = Applier::new(Arc::new(Nothing), snapshots, progress);
+        let applier = Applier::new(Arc::new(Nothing), snapshots, progress, Default::default());
         Ok((dir, LogStore::new(group, journal), applier))
     }
 }
