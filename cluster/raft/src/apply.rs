@@ -251,6 +251,7 @@ impl RaftStateMachine<Types> for Applier {
         meta: &SnapshotMeta,
         snapshot: Box<SnapshotFile>,
     ) -> io::Result<()> {
+        self.ensure_running()?;
         let index = meta.last_log_id.map_or(0, |id| id.index);
         let machine = Arc::clone(&self.machine);
         let snapshots = Arc::clone(&self.snapshots);

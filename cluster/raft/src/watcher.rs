@@ -97,7 +97,8 @@ impl Watcher {
                 metrics.changed().await
             };
             tokio::select! {
-                changed = changed => if changed.is_err() { break },
+                // Only a panic ends the library without last metrics.
+                changed = changed => if changed.is_err() { break self.ended(&Fatal::Panicked) },
                 Ok(()) = connections.changed() => self.resume(&mut connected).await,
                 _ = heartbeat.tick(), if leads && self.has_others() => self.beat(between).await,
                 _ = look.tick(), if !leads && !needs_ticks => {}

@@ -128,3 +128,23 @@ fn unstored(group: GroupId, error: impl ToString) -> StartError {
         cause: error.to_string(),
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use flotte_cluster_base::fatal::FatalError;
+
+    use crate::tests::nodes::{Cluster, LIMIT, steady};
+
+    /// Otherwise the node would go on with a replica that serves nobody.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_panic_of_the_library_stops_the_node() {
+        let cluster = Cluster::start(1, steady()).await;
+        cluster.found(&[1]).await;
+        let node = cluster.leader().await;
+        let raft = &node.group.inner.raft;
+        raft.external_request(|_| panic!("a bug")).await.unwrap();
+        let reason = tokio::time::timeout(LIMIT, node.fatal.raised()).await;
+        assert!(matches!(reason, Ok(FatalError::State(_))), "{reason:?}");
+    }
+}
