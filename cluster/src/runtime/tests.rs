@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_journal::{Journal, JournalConfig};
+use flotte_cluster_journal::{Journal, JournalConfig, Record};
 use flotte_cluster_raft::NodeInfo;
 use flotte_proto::{
     ClientsRequest, ClientsResponse, Forward, OutboxKey, Retain, RetainedMessage, retain_reply,
@@ -120,7 +120,11 @@ fn config(dir: &std::path::Path) -> Config {
 }
 
 async fn node(dir: &std::path::Path, shutdown: &CancellationToken) -> Cluster {
-    let node = Cluster::start(config(dir), Arc::new(Nobody), shutdown.clone());
+    node_with(config(dir), shutdown).await
+}
+
+async fn node_with(config: Config, shutdown: &CancellationToken) -> Cluster {
+    let node = Cluster::start(config, Arc::new(Nobody), shutdown.clone());
     let node = node.await.unwrap();
     tokio::time::timeout(LIMIT, node.up()).await.unwrap();
     node
@@ -189,6 +193,57 @@ async fn a_placement_of_long_ago_removes_no_log() {
     );
     node.groups.write().insert(id, not_started);
     alone.shutdown().await;
+}
+
+/// A node may be Up while its meta replica lags. The group may have come back meanwhile, so only the leader's word counts.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_placement_that_cannot_be_confirmed_removes_no_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = async |name: &str, join: Vec<String>| {
+        let config = Config {
+            node_name: name.to_owned(),
+            join,
+            replication_factor: 1,
+            node_down_after: Duration::from_secs(2),
+            ..config(&dir.path().join(name))
+        };
+        node_with(config, &CancellationToken::new()).await
+    };
+    let first = start("first", Vec::new()).await;
+    let second = start("second", vec![first.advertise()]).await;
+    let (node, begin) = (first.node(), Instant::now());
+    let has_log = |id: GroupId| node.host.journal.first_index(id).is_some();
+    let (moved, placement) = loop {
+        let placement = node.meta.read().placement().clone();
+        let moved = placement.keys().copied().find(|id| !has_log(*id));
+        let is_settled = placement.values().all(|one| !one.moving);
+        let is_away = |id: &GroupId| !placement[id].members.contains(&node.id);
+        if let Some(moved) = moved.filter(|id| is_settled && is_away(id) && node.lease.held()) {
+            break (moved, placement);
+        }
+        assert!(begin.elapsed() < LIMIT, "no group has moved away");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    };
+
+    // The replica that applies the placement lags from now on, and the other node no longer answers.
+    node.meta_group.shutdown().await;
+    second.shutdown().await;
+    let entry = Record {
+        index: 0,
+        term: 1,
+        data: "acknowledged".into(),
+    };
+    let journal = &node.host.journal;
+    let (done, appended) = tokio::sync::oneshot::channel();
+    journal.append(
+        moved,
+        vec![entry],
+        Box::new(|result| drop(done.send(result))),
+    );
+    appended.await.unwrap().unwrap();
+    clear_leftovers(node, &placement).await;
+    assert!(has_log(moved), "the log is gone");
+    first.shutdown().await;
 }
 
 /// The test uses one thread, so that no task marks the replica as caught up again.

@@ -256,8 +256,8 @@ pub fn log_ends(replicas: &Replicas, meta: &MetaState, me: NodeId) -> LogEnds {
 
 /// Deletes the logs and snapshots of replicas that have moved away. Nothing else would ever purge them.
 pub async fn clear_leftovers(node: &Node, placement: &BTreeMap<GroupId, ReplicaSet>) {
-    // Before this node is Up, its meta replica may be far out of date.
-    if node.life().is_none() {
+    // Without a lease, the check of the placement would probably wait in vain.
+    if !node.lease.held() {
         return;
     }
     let erases = node.meta.read().feature_level() >= FeatureLevel::ERASED_REPLICAS;
@@ -270,9 +270,9 @@ pub async fn clear_leftovers(node: &Node, placement: &BTreeMap<GroupId, ReplicaS
         if is_here || !has_files {
             continue;
         }
-        // The caller may have read the placement before this node was Up, from a time before the replica came here.
-        if node.meta.read().placement().get(id) != Some(assigned) {
-            continue;
+        // The group may have come back, and this log may hold entries that the replica has acknowledged since.
+        if !is_still_assigned(node, *id, assigned, LOOK_EVERY).await {
+            return;
         }
         let removed = if erases {
             node.host.erase(*id).await
@@ -302,10 +302,7 @@ async fn follow(
     let Some(goal) = Goal::of_sessions(assigned, &status).filter(|_| leads) else {
         return false;
     };
-    let limit = node.config.barrier_max();
-    // A newer placement may be committed already. After a restart, the local placement may be very old.
-    let is_current = tokio::time::timeout(limit, is_still_assigned(node, id, assigned));
-    if is_current.await != Ok(true) {
+    if !is_still_assigned(node, id, assigned, node.config.barrier_max()).await {
         return false;
     }
     let status = replica.group.status();
@@ -331,16 +328,20 @@ async fn follow(
     is_done.is_some()
 }
 
-/// Checks with a ReadIndex that `assigned` is still the group's committed placement.
-async fn is_still_assigned(node: &Node, id: GroupId, assigned: &ReplicaSet) -> bool {
-    let Some(life) = node.life() else {
-        return false;
+/// Checks with a ReadIndex that `assigned` is still the group's committed placement. After a restart, the local placement may be
+/// very old, also when this node is Up.
+async fn is_still_assigned(
+    node: &Node,
+    id: GroupId,
+    assigned: &ReplicaSet,
+    limit: Duration,
+) -> bool {
+    let checked = async {
+        let index = node.life()?.reads.read_index().await.ok()?;
+        node.meta_applied(index).await;
+        Some(node.meta.read().placement().get(&id) == Some(assigned))
     };
-    let Ok(index) = life.reads.read_index().await else {
-        return false;
-    };
-    node.meta_applied(index).await;
-    node.meta.read().placement().get(&id) == Some(assigned)
+    tokio::time::timeout(limit, checked).await == Ok(Some(true))
 }
 
 /// Commits to the meta group what this node knows as the leader of a group in `term`. It first confirms that it still leads,
