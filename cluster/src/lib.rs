@@ -13,6 +13,7 @@ mod leader;
 pub mod link;
 mod local;
 mod proposer;
+mod repeats;
 mod routings;
 mod runtime;
 

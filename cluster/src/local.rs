@@ -1,5 +1,7 @@
 //! The traits that the broker implements for the cluster, and the types of their calls. `runtime` and `handle` both build on them.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_state::group::OutboxEntry;
@@ -9,6 +11,8 @@ use flotte_proto::{
     ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, OutboxKey,
 };
 use futures::future::BoxFuture;
+
+use crate::repeats::Repeatable;
 
 /// How the cluster acts on the clients of this node. Calls must not block.
 pub trait Local: Send + Sync + 'static {
@@ -42,8 +46,14 @@ pub trait Local: Send + Sync + 'static {
 
 /// Tells whether an operation is still needed.
 pub type Wanted = Box<dyn Fn() -> bool + Send>;
-/// Resolves to true once a message is enqueued everywhere, or to false if this incarnation ends before that is known.
-pub type AllEnqueued = BoxFuture<'static, bool>;
+
+/// An outbox message that was routed.
+pub struct AllEnqueued {
+    /// Resolves to true once the message is enqueued everywhere, or to false if this incarnation ends before that is known.
+    pub is_done: BoxFuture<'static, bool>,
+    /// Held until the message has left the outbox.
+    pub attempt: Option<Arc<Repeatable>>,
+}
 
 /// An order to close a client's connection on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -75,7 +75,10 @@ fn note(shared: &Shared, will: &Outgoing, reason: &'static str, what: &str) {
 
 /// A result that needs no further waiting.
 fn done() -> AllEnqueued {
-    futures::future::ready(true).boxed()
+    AllEnqueued {
+        is_done: futures::future::ready(true).boxed(),
+        attempt: None,
+    }
 }
 
 fn subject_of(author: MessageAuthor, client: ClientId) -> Subject {
@@ -133,12 +136,14 @@ async fn route(
     matched
         .shares
         .retain(|one| !served.contains(&one.share.filter));
+    let attempt = shared.router.begin_attempt(&message, &matched);
     shared.router.route(&message, &matched, Some(&completion));
     flush_dirty(shared.cluster().lease());
     completion.done();
     // When an incarnation ends, its links close and the wait ends although the message may not be enqueued.
     let is_same_start = move || start.is_some() && shared.cluster().me() == start;
-    Some(async move { enqueued.await.is_ok() && is_same_start() }.boxed())
+    let is_done = async move { enqueued.await.is_ok() && is_same_start() }.boxed();
+    Some(AllEnqueued { is_done, attempt })
 }
 
 /// The shared subscriptions that have got this message before, in a queue with another number of lanes.

@@ -70,6 +70,7 @@ pub use crate::config::Config;
 pub use crate::disk_space::Usage as DiskUsage;
 pub use crate::link::ForwardWaiter;
 pub use crate::local::{AllEnqueued, Kick, Load, Local, Progress, Shed, Unanswered, Wanted};
+pub use crate::repeats::{Repeatable, Repeats};
 pub use crate::routings::Routing;
 use crate::runtime::devices::retaining::Retaining;
 pub use crate::runtime::{

@@ -13,7 +13,7 @@ use flotte_proto::{
 use futures::future::BoxFuture;
 use prost::Message as _;
 
-use super::{DurableSession, PublishAttempt, StoredPublish};
+use super::{DurableSession, PublishAttempt, Repeatable, StoredPublish};
 use crate::local::Progress;
 
 impl DurableSession {
@@ -63,10 +63,11 @@ impl DurableSession {
         Some(Box::pin(async move { full.capacity().await }))
     }
 
-    /// Reports that the QoS 2 publish with this key is enqueued.
-    pub fn publish_done(&self, key: u64) {
+    /// Reports that the QoS 2 publish with this key is enqueued. Holds `attempt` until that is committed.
+    pub fn publish_done(&self, key: u64, attempt: Option<Arc<Repeatable>>) {
         let done = Command::OutboxDone(flotte_proto::OutboxDone { key });
-        drop(self.life.proposers.session(self.group, done));
+        let proposers = &self.life.proposers;
+        proposers.session_then(self.group, done, |_| drop(attempt));
     }
 
     /// Cancels a rejected QoS 2 publish, so that it goes to no more subscribers. Calls `done` after the commit, because only then
@@ -81,7 +82,7 @@ impl DurableSession {
     ) {
         let (client, epoch, proposers) = (self.client.clone(), self.epoch, &self.life.proposers);
         if self.node.meta.read().feature_level() < FeatureLevel::EXACT_QUEUES {
-            self.publish_done(key);
+            self.publish_done(key, None);
             let release = Release {
                 client,
                 epoch,

@@ -1,9 +1,12 @@
-//! A publisher whose node hangs continues at another node. When the first node resumes, it still holds a stale message.
-//! That message must not be the last one that any subscriber receives.
+//! While a node hangs, a message may be routed late, or be repeated. It must not arrive after a newer one of its publisher.
 
 use std::time::Duration;
 
-use flotte_tests::{Client, Cluster, Version, block_on, connect, fresh, publish};
+use flotte_tests::broker::START_LIMIT;
+use flotte_tests::{
+    Client, Cluster, Version, admin, block_on, connect, fresh, publish, subscribe, until,
+};
+use serde_json::Value;
 
 use crate::common::{durable, reconnect};
 
@@ -19,6 +22,7 @@ async fn last_word(client: &mut Client) -> String {
     last
 }
 
+/// A publisher whose node hangs continues at another node. When the first node resumes, it still holds a stale message.
 #[test]
 fn a_stale_message_from_a_hung_node_never_arrives_last() {
     block_on(async {
@@ -67,4 +71,115 @@ fn a_stale_message_from_a_hung_node_never_arrives_last() {
             assert_eq!(last_word(&mut late).await, "2", "retained");
         }
     });
+}
+
+/// What the publisher does while its first message is not enqueued everywhere.
+#[derive(Clone, Copy, PartialEq)]
+enum Publisher {
+    Stays,
+    Reconnects,
+    Leaves,
+}
+
+#[test]
+fn a_repeated_qos_2_message_does_not_follow_a_newer_one_at_a_new_subscriber() {
+    block_on(subscribe_between_two_messages(Publisher::Reconnects));
+}
+
+#[test]
+fn a_qos_2_message_that_waits_for_an_earlier_one_is_delivered_and_acknowledged() {
+    block_on(subscribe_between_two_messages(Publisher::Stays));
+}
+
+#[test]
+fn a_qos_2_message_that_waits_for_an_earlier_one_outlives_its_connection() {
+    block_on(subscribe_between_two_messages(Publisher::Leaves));
+}
+
+/// A durable client publishes "1" and "2" at QoS 2. A hung node keeps both in the outbox. A new node and a new session group get
+/// subscribers between the two.
+async fn subscribe_between_two_messages(then: Publisher) {
+    /// QoS 1, without a replay of retained messages.
+    const ONLY_LIVE: u8 = 0x21;
+    let cluster = Cluster::start_steady();
+    let hung = cluster.follower();
+    let (home, other) = ((hung + 1) % 3, (hung + 2) % 3);
+    let open = async |node, packet| reconnect(cluster.mqtt(node), Version::V5, packet).await;
+    let mut early = open(hung, connect("early")).await;
+    early.subscribe("t", ONLY_LIVE).await;
+    let mut newcomers = [
+        open(other, connect("live")).await,
+        open(home, durable(Version::V5, "durable")).await,
+    ];
+    let mut publisher = open(home, durable(Version::V5, "publisher")).await;
+    let message = |id: u16| {
+        publish("t")
+            .qos_bits(2, id)
+            .retain()
+            .payload(id.to_string())
+    };
+    // The home routes a message as soon as it has retained it.
+    let shows = async |path: &str, is_wanted: &dyn Fn(&Value) -> bool| {
+        let answer = || admin::json(cluster.nodes[home].admin(), path).filter(is_wanted);
+        until(START_LIMIT, path, || async { answer() }).await;
+    };
+    let retains = async |base64: &str| {
+        let is_wanted = |message: &Value| message["payload_base64"] == base64;
+        shows("/api/v1/retained?topic=t", &is_wanted).await;
+    };
+
+    cluster.nodes[hung].pause();
+    publisher.send(message(1)).await;
+    retains("MQ==").await;
+    for newcomer in &mut newcomers {
+        // The SUBACK waits for the hung node.
+        newcomer.send(subscribe(1).to("t", ONLY_LIVE)).await;
+    }
+    shows("/api/v1/routes?topic=t", &|routes| {
+        let mut nodes = routes["nodes"].as_array().into_iter().flatten();
+        nodes.any(|name| name == cluster.nodes[other].name()) && routes["groups"][0].is_number()
+    })
+    .await;
+    publisher.send(message(2)).await;
+    retains("Mg==").await;
+    // Dropping a client closes its socket.
+    let mut publisher = (then == Publisher::Stays).then_some(publisher);
+    if then == Publisher::Reconnects {
+        let mut back = open(home, durable(Version::V5, "publisher")).await;
+        // The answer comes after the node has published both messages again.
+        back.send(message(1).dup()).await;
+        back.recv_ack(5, 1).await;
+    }
+    cluster.nodes[hung].resume();
+
+    if let Some(publisher) = &mut publisher {
+        publisher.recv_ack(5, 1).await;
+        publisher.recv_ack(5, 2).await;
+    }
+    assert_eq!(payloads_up_to(&mut early, "2").await, "12");
+    for newcomer in &mut newcomers {
+        let first = payloads_up_to(newcomer, "2").await;
+        assert!(first == "12" || first == "2", "{}: {first}", newcomer.name);
+    }
+    let mut last = open(home, connect("last")).await;
+    last.publish(publish("t").qos1(1).payload("3")).await;
+    for subscriber in newcomers.iter_mut().chain([&mut early]) {
+        let rest = payloads_up_to(subscriber, "3").await;
+        assert_eq!(rest, "3", "{} after 2", subscriber.name);
+    }
+}
+
+/// The payloads that arrive until `last` has, joined.
+async fn payloads_up_to(client: &mut Client, last: &str) -> String {
+    // The leader may take ten seconds to begin with the outbox of a client that has left.
+    client.patience = START_LIMIT;
+    let mut payloads = String::new();
+    while !payloads.ends_with(last) {
+        let packet = client.next().await;
+        if packet.is_publish() {
+            client.acknowledge(&packet).await;
+            payloads += str::from_utf8(&packet.payload()).expect("text");
+        }
+    }
+    payloads
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use flotte_cluster::handle::{ForwardWaiter, Progress, Routing};
+use flotte_cluster::handle::{ForwardWaiter, Progress, Repeatable, Routing};
 use flotte_cluster::id::NodeRef;
 use flotte_cluster::lease::Lease;
 use flotte_cluster::link::Forwarded;
@@ -40,6 +40,8 @@ pub struct Completion {
     unmatched: AtomicBool,
     /// The cluster stores the message under this key until it is enqueued.
     key: Option<OutboxKey>,
+    /// Set together with `key`.
+    attempt: Option<Arc<Repeatable>>,
     /// Ends when the publish is enqueued.
     span: Span,
 }
@@ -47,13 +49,19 @@ pub struct Completion {
 impl Completion {
     /// Starts with a count of one for the caller, who must call [`Completion::done`].
     pub fn new(notify: AckTarget) -> Arc<Completion> {
-        Self::of(notify, None, Span::default())
+        Self::of(notify, None, None, Span::default())
     }
 
     /// Like `new`, for a client's publish. The cluster may store it under `key` until it is enqueued.
-    pub fn of(notify: AckTarget, key: Option<OutboxKey>, span: Span) -> Arc<Completion> {
+    pub fn of(
+        notify: AckTarget,
+        key: Option<OutboxKey>,
+        attempt: Option<Arc<Repeatable>>,
+        span: Span,
+    ) -> Arc<Completion> {
         Arc::new(Completion {
             key,
+            attempt,
             span,
             left: AtomicU32::new(1),
             notify,
@@ -128,7 +136,8 @@ impl Completion {
                 session.acknowledge(*ticket, self.reason(session), lease);
             }
             (AckTarget::Session(session, ticket) | AckTarget::Sampled(session, ticket), _) => {
-                session.complete_stored(self.key.as_ref(), *ticket, self.reason(session));
+                let (key, attempt) = (self.key.as_ref(), self.attempt.clone());
+                session.complete_stored(key, attempt, *ticket, self.reason(session));
             }
             (AckTarget::Task(task), _) => {
                 if let Some(task) = task.lock().take() {

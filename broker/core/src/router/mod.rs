@@ -12,6 +12,7 @@ mod matched;
 mod outgoing;
 mod pending_routes;
 mod publish;
+mod repeats;
 mod replay;
 mod retain;
 mod share;
@@ -43,7 +44,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use flotte_auth::acl::Acl;
 use flotte_cluster::fences::Fences;
-use flotte_cluster::handle::{Cluster, Refused};
+use flotte_cluster::handle::{Cluster, Refused, Repeats};
 use flotte_cluster::meta::BranchEpochs;
 use flotte_cluster::wire::{OutboxKeys, QueueLimits};
 use flotte_config::shared::Strategy;
@@ -95,6 +96,8 @@ pub struct Router {
     queue: QueueLimits,
     /// The deduplication keys of messages that were delivered here and may be published again.
     keys: Mutex<OutboxKeys>,
+    /// The messages with such a key that were routed from here.
+    repeats: Repeats,
     /// Publishers that reconnected with messages still in flight. `has_fences` avoids the lock while there are none.
     fences: Mutex<Fences>,
     has_fences: AtomicBool,
@@ -142,6 +145,7 @@ impl Router {
             fetched: share::FetchedBytes::default(),
             queue,
             keys: Mutex::default(),
+            repeats: Repeats::default(),
             fences: Mutex::default(),
             has_fences: AtomicBool::new(false),
             shared_keys: Mutex::default(),

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use flotte_cluster::handle::{
-    DurableSession, LaneId, QueueWatcher, QueuedCopy, Refused, ShareMembership,
+    DurableSession, LaneId, QueueWatcher, QueuedCopy, Refused, Repeatable, ShareMembership,
 };
 use flotte_cluster::lease::expires_at_ms;
 use flotte_cluster::wire::{Fate, OutboxKey};
@@ -260,10 +260,11 @@ impl Session {
         }
     }
 
-    /// Like [`Session::complete`], for a publish that the cluster may store under a key.
+    /// Like [`Session::complete`], for a publish that the cluster may store under a key. Holds `attempt` until it no longer does.
     pub fn complete_stored(
         self: &Arc<Self>,
         key: Option<&OutboxKey>,
+        attempt: Option<Arc<Repeatable>>,
         ticket: Ticket,
         reason: ReasonCode,
     ) {
@@ -274,6 +275,7 @@ impl Session {
             // [MQTT-4.3.3-4]: free the packet id first, because no PUBREL follows and the client may reuse the id.
             let session = Arc::clone(self);
             let done = move |is_refused: bool| {
+                drop(attempt);
                 session.complete(
                     ticket,
                     if is_refused {
@@ -287,7 +289,7 @@ impl Session {
             let id = ticket.packet_id().value();
             stored.session().refuse(key.key, id, window, done);
         } else {
-            stored.session().publish_done(key.key);
+            stored.session().publish_done(key.key, attempt);
             self.complete(ticket, reason);
         }
     }

@@ -79,8 +79,9 @@ pub async fn finish_message(
     key: u64,
     enqueued: AllEnqueued,
 ) {
-    if enqueued.await {
+    if enqueued.is_done.await {
         let done = Command::OutboxDone(OutboxDone { key });
         let _ = life.proposers.session(group, done).await;
     }
+    drop(enqueued.attempt);
 }

@@ -248,6 +248,9 @@ impl Connection {
     /// Hands the waiting publishes of a closing connection to a background task.
     pub(super) fn leave_waiting(&mut self, end: &End) -> Option<JoinHandle<Unflushed>> {
         let mut queue = std::mem::take(&mut self.waiting);
+        if queue.is_held_back() {
+            queue.leave_to_outbox();
+        }
         let resumed = matches!(end, End::TakenOver) || self.session.is_resumable();
         if resumed {
             // Drop QoS 2 publishes that the cluster cannot deduplicate, because the client will resend them.
@@ -271,7 +274,7 @@ impl Connection {
                     if let Some(ticket) = waiting.ticket {
                         let key = waiting.message.dedup_key.as_ref();
                         let reason = ReasonCode::QuotaExceeded;
-                        self.session.complete_stored(key, ticket, reason);
+                        self.session.complete_stored(key, None, ticket, reason);
                     }
                 }
                 // The publish is not acknowledged, so the client resends it, perhaps to another node.
@@ -285,12 +288,17 @@ impl Connection {
         Ok(())
     }
 
-    /// Routes a message. Returns whether it matched any subscription.
+    /// Routes a message, or makes it the first waiting one. Returns whether it was routed, and matched any subscription.
     fn route(&mut self, mut message: Outgoing, ticket: Option<Ticket>) -> bool {
-        let mut span = Span::detach(&mut message.content);
-        self.worker.count_routed(&message);
         let router = &self.worker.shared.router;
         let matched = router.matched_cached(&mut self.matches, &message.topic, &message.publisher);
+        if let Some(obstacle) = router.obstacle(&message, &matched) {
+            self.waiting.hold_back(message, ticket, obstacle);
+            return false;
+        }
+        let attempt = router.begin_attempt(&message, &matched);
+        let mut span = Span::detach(&mut message.content);
+        self.worker.count_routed(&message);
         let storing = Unflushed::of(&matched, message.qos);
         if !storing.is_empty() {
             self.rare.get_or_insert_default().unflushed.add(storing);
@@ -305,7 +313,8 @@ impl Connection {
                 true => AckTarget::Sampled(session, ticket),
                 false => AckTarget::Session(session, ticket),
             };
-            Completion::of(publisher, message.dedup_key, std::mem::take(&mut span))
+            let span = std::mem::take(&mut span);
+            Completion::of(publisher, message.dedup_key, attempt.clone(), span)
         });
         let outcome = router.route(&message, &matched, completion.as_ref());
         if let Some(full) = outcome.full {
@@ -326,7 +335,7 @@ impl Connection {
             None => {
                 span.end(Outcome::of_routing(outcome.matched));
                 if let (Some(key), Some(stored)) = (message.dedup_key, self.session.stored()) {
-                    stored.session().publish_done(key.key);
+                    stored.session().publish_done(key.key, attempt);
                 }
                 let nobody = self.version == Version::V5 && !outcome.matched && !matched.is_own;
                 let reason = nobody.then_some(ReasonCode::NoMatchingSubscribers);

@@ -134,6 +134,9 @@ impl Worker {
                 let span = Span::detach(&mut waiting.message.content);
                 let (router, message) = (&self.shared.router, &waiting.message);
                 let matched = router.matched(&message.topic, &message.publisher);
+                if router.obstacle(message, &matched).is_some() {
+                    return queue.leave_to_outbox();
+                }
                 groups.add(Unflushed::of(&matched, message.qos));
                 let outcome = router.route(message, &matched, None);
                 span.end(Outcome::of_routing(outcome.matched));

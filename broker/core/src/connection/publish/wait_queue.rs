@@ -1,4 +1,5 @@
-//! Publishes that cannot be routed yet. They wait for the outbox messages of previous connections, or for a retain or QoS 2 commit.
+//! Publishes that cannot be routed yet. They wait for the outbox messages of previous connections, for a retain or QoS 2 commit, or
+//! for an earlier message that may be repeated.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, ready};
@@ -6,9 +7,9 @@ use std::task::{Context, Poll, ready};
 use ::metrics::counter;
 use flotte_cluster::handle::{PART_BYTES, Refused, StoredPublish};
 use flotte_cluster::wire::RetainResult;
-use flotte_mqtt::Version;
 use flotte_mqtt::session::Ticket;
 use flotte_mqtt::topic::TopicName;
+use flotte_mqtt::{QoS, Version};
 use flotte_otlp::{Outcome, Span};
 use flotte_sparkplug::topic::Kind;
 use futures::future::{BoxFuture, FutureExt};
@@ -37,6 +38,8 @@ pub struct Waiting {
     pub(super) stored: Option<StoredPublish>,
     /// Set if this is the broker's own record of a Sparkplug birth or death. The client's publish follows it.
     pub(super) record: Option<Kind>,
+    /// Set by [`WaitQueue::hold_back`].
+    pub(super) obstacle: Option<BoxFuture<'static, ()>>,
 }
 
 /// The outcome for a publish whose wait is over.
@@ -63,6 +66,7 @@ impl Waiting {
             qos2_commit: None,
             stored: None,
             record: None,
+            obstacle: None,
         }
     }
 
@@ -76,9 +80,9 @@ impl Waiting {
             || matches!(self.record, Some(Kind::NodeBirth | Kind::NodeDeath))
     }
 
-    /// Tells whether a commit is still pending.
+    /// Tells whether a commit or an obstacle is still pending.
     pub(super) fn waits(&self) -> bool {
-        self.retain.is_some() || self.qos2_commit.is_some()
+        self.retain.is_some() || self.qos2_commit.is_some() || self.obstacle.is_some()
     }
 
     /// Stores the result of the QoS 2 commit.
@@ -222,6 +226,31 @@ impl WaitQueue {
         self.0.get_or_insert_default().publishes.push_back(waiting);
     }
 
+    /// Puts a publish back at the front, where it waits until `obstacle` resolves. Its commits are complete.
+    pub(super) fn hold_back(
+        &mut self,
+        message: Outgoing,
+        ticket: Option<Ticket>,
+        obstacle: BoxFuture<'static, ()>,
+    ) {
+        let waiting = Waiting {
+            obstacle: Some(obstacle),
+            ..Waiting::new(message, ticket)
+        };
+        self.0.get_or_insert_default().publishes.push_front(waiting);
+    }
+
+    pub(super) fn is_held_back(&self) -> bool {
+        let first = self.publishes().next();
+        first.is_some_and(|first| first.obstacle.is_some())
+    }
+
+    /// Drops the QoS 2 publishes of a durable session whose connection has ended. Its outbox publishes them in order. Waiting for
+    /// an obstacle is not enough then: the repeat of the earlier message may still be on its way when the obstacle resolves.
+    pub(super) fn leave_to_outbox(&mut self) {
+        self.retain(|one| one.message.qos < QoS::ExactlyOnce);
+    }
+
     /// Ready when the first publish can be routed.
     pub(in crate::connection) fn poll_routable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let queue = self.0.as_mut();
@@ -236,6 +265,10 @@ impl WaitQueue {
             let committed = ready!(qos2_commit.poll_unpin(cx));
             first.qos2_commit = None;
             first.handle_committed(committed);
+        }
+        if let Some(obstacle) = &mut first.obstacle {
+            ready!(obstacle.poll_unpin(cx));
+            first.obstacle = None;
         }
         Poll::Ready(())
     }
