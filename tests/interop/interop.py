@@ -23,6 +23,8 @@ from table import Table
 # Rows that run in parallel. They wait for about half of their time.
 ROWS = 6
 KEEP_ALIVE = "keepalive"
+# That step leaves a client 1.5 s for a ping, so it needs the machine for itself. Only `tests/run --long` gives it that.
+IS_LONG = os.environ.get("FLOTTE_LONG") == "1"
 
 
 def main():
@@ -30,7 +32,7 @@ def main():
     only = more[1] if more else ""
     # The timeout sends SIGTERM. Clean up in that case, too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    table = Table([*(name for name, _, _ in STEPS), KEEP_ALIVE, failover.STEP])
+    table = Table([*(name for name, _, _ in STEPS), *([KEEP_ALIVE] if IS_LONG else []), failover.STEP])
     try:
         with Cluster(flotte, TRANSPORTS) as cluster, Families(table, cluster) as families:
             rows = [client for client in families.rows() if only in client.title]
@@ -65,17 +67,24 @@ def run(table, cluster, rows, only):
 
 
 def take_row(table, scene):
+    if not IS_LONG:
+        take_steps(table, scene)
+        return
     alive = KeepAlive(scene)
     alive.begin()
     try:
-        for name, needs, step in STEPS:
-            if reason := scene.client.why_not((*needs, name)):
-                table.cannot(scene.client.title, name, scene.client.family, reason)
-            else:
-                table.take(scene.client.title, name, step, scene)
+        take_steps(table, scene)
         table.take(scene.client.title, KEEP_ALIVE, alive.step, scene)
     finally:
         alive.end()
+
+
+def take_steps(table: Table, scene: Scene) -> None:
+    for name, needs, step in STEPS:
+        if reason := scene.client.why_not((*needs, name)):
+            table.cannot(scene.client.title, name, scene.client.family, reason)
+        else:
+            table.take(scene.client.title, name, step, scene)
 
 
 if __name__ == "__main__":
