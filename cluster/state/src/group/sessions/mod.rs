@@ -413,11 +413,7 @@ impl Sessions {
 
     /// Approximate size of all sessions in a snapshot.
     pub fn bytes(&self) -> u64 {
-        let copies = 8 * self.counts.queued();
-        self.files.held_bytes()
-            + copies
-            + self.shares.bytes()
-            + 64 * (self.len() + self.subscriptions) as u64
+        self.backlog(false).disk_bytes + 64 * (self.len() + self.subscriptions) as u64
     }
 
     /// From now on, payloads of long queues go into files in `dir`.

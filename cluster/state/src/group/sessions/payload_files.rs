@@ -82,7 +82,7 @@ pub struct PayloadFiles {
     /// The file being written, and its end offset.
     current: Option<(Arc<PayloadFile>, u64)>,
     failed_at: Option<Instant>,
-    /// Bytes of all messages, in memory or in files. Each counts once, however many queues hold it.
+    /// Bytes of all messages in memory or in files, also of those that only a snapshot or a sender still holds. Each counts once.
     held: Tally,
     /// The lanes of the queue that is being filled. Together they keep as much in memory as one queue in one group.
     pub(super) lanes: u32,
@@ -165,11 +165,6 @@ impl PayloadFiles {
     /// Counts the bytes of a message until the returned guard is dropped.
     pub(super) fn count(&self, bytes: u64) -> Counted {
         self.held.count(bytes)
-    }
-
-    /// Bytes of all stored messages. The value may differ between replicas.
-    pub(super) fn held_bytes(&self) -> u64 {
-        self.held.bytes()
     }
 
     /// Writes a payload to a file if the memory limit is reached. Returns `None` if the payload stays in memory.

@@ -308,7 +308,6 @@ impl Sessions {
             }
         };
         let queue = queue.ok_or("copies without a session")?;
-        let before = queue.bytes();
         for copy in record.copies {
             let message = match copy.message {
                 0 => None,
@@ -334,10 +333,9 @@ impl Sessions {
                 &mut self.counts,
             );
         }
-        let added = queue.bytes() - before;
-        if read.share.is_some() {
-            self.shares.add_bytes(added);
-        } else if let Some(session) = read.session.and_then(|number| self.get(number)) {
+        if read.share.is_none()
+            && let Some(session) = read.session.and_then(|number| self.get(number))
+        {
             self.sums.add(Sums::of(session));
         }
         Ok(())

@@ -88,21 +88,14 @@ impl Shares {
         text: &[u8],
         change: impl FnOnce(&mut Queue),
     ) -> bool {
-        let Some(queue) = self.queue_mut(str::from_utf8(text).unwrap_or_default()) else {
-            return false;
-        };
-        let before = queue.bytes();
-        change(queue);
-        let after = queue.bytes();
-        self.bytes = self.bytes - before + after;
-        true
+        let queue = self.queue_mut(str::from_utf8(text).unwrap_or_default());
+        queue.map(change).is_some()
     }
 
     /// Ends all shares. None may have a connected member.
     pub(in crate::group) fn clear(&mut self, counts: &mut Counts) {
         let all = std::mem::take(&mut self.all);
         all.into_values().for_each(|share| share.end(counts));
-        self.bytes = 0;
     }
 
     pub(in crate::group::sessions) fn len(&self) -> usize {

@@ -53,12 +53,10 @@ impl Shares {
         let Some(share) = self.all.get_mut(text) else {
             return;
         };
-        self.bytes -= share.queue.bytes();
         while share.first_passed().is_some() && cut.takes_one(&share.queue) {
             share.drop_passed(counts);
         }
         share.queue.trim(cut, share.queue.sent_end(), counts);
         share.close_gaps(&mut self.moves);
-        self.bytes += share.queue.bytes();
     }
 }

@@ -53,7 +53,6 @@ pub const MOVES: u32 = 1 << 31;
 pub struct Shares {
     all: BTreeMap<Arc<str>, Share>,
     moves: Moves,
-    bytes: u64,
     /// Files for the payloads of long queues.
     files: PayloadFiles,
 }
@@ -121,7 +120,7 @@ impl Shares {
         change: impl FnOnce(&mut Share, &mut ShareContext<'_>) -> R,
     ) -> Option<R> {
         let share = self.all.get_mut(text)?;
-        let (before, last_key) = (share.queue.bytes(), self.moves.last_key);
+        let last_key = self.moves.last_key;
         self.files.lanes = share.lanes();
         let mut context = ShareContext {
             files: &mut self.files,
@@ -136,7 +135,6 @@ impl Shares {
         share.deal(&mut context);
         share.close_gaps(&mut self.moves);
         apply.news.moves |= self.moves.last_key > last_key;
-        self.bytes = self.bytes - before + share.queue.bytes();
         Some(result)
     }
 
@@ -241,7 +239,6 @@ impl Shares {
     /// Ends a share or a lane, and drops its messages. Returns its name.
     fn end(&mut self, text: &str, apply: &mut Apply<'_>) -> Option<Arc<str>> {
         let (text, share) = self.all.remove_entry(text)?;
-        self.bytes -= share.queue.bytes();
         self.moves.forget(&text);
         let is_lost = share.was_left_offline || share.members.iter().any(|one| one.node.is_none());
         apply.news.ended_backlog = (is_lost && share.queue.len() > 0).then(|| EndedBacklog {
@@ -420,10 +417,6 @@ impl Shares {
         })
     }
 
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
     /// Panics if an invariant is broken. Returns the number of queued messages. For tests.
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn check_invariants(&self) -> u64 {
@@ -435,11 +428,9 @@ impl Shares {
                 "a share without members"
             );
             share.check_invariants(&self.moves);
-            (share.queue.bytes(), u64::from(share.queue.len()))
+            u64::from(share.queue.len())
         });
-        let (bytes, queued) = queues.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
-        assert_eq!(bytes, self.bytes);
-        queued
+        queues.sum()
     }
 }
 

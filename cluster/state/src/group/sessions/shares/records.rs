@@ -122,11 +122,6 @@ impl Shares {
     pub(in crate::group::sessions) fn queue_mut(&mut self, text: &str) -> Option<&mut Queue> {
         self.all.get_mut(text).map(|share| &mut share.queue)
     }
-
-    /// Counts the bytes of restored copies.
-    pub(in crate::group::sessions) fn add_bytes(&mut self, bytes: u64) {
-        self.bytes += bytes;
-    }
 }
 
 impl Share {

@@ -1,8 +1,10 @@
 //! Tests of the rules for queues, and of queues that give way.
 
+use flotte_cluster_base::machine::FrozenState;
 use flotte_proto::{ApplyQueueRules, GiveWay, JoinShare, LeaveShare, Measure, QueueRule};
 
 use super::*;
+use crate::group::frozen::Frozen;
 
 /// The bytes that each message of these tests counts.
 const BYTES: u64 = 132;
@@ -252,4 +254,34 @@ fn a_full_session_drops_its_own_oldest_messages_but_none_from_a_shared_queue() {
         });
     let kept = [&["own"; 5][..], &["moved"], &["new"; 4]].concat();
     assert_eq!(Vec::from_iter(payloads), kept);
+}
+
+/// A node keeps this much disk space free for the next snapshot. If the figure is too high, the node refuses messages too early.
+#[test]
+fn dropped_messages_that_a_snapshot_still_holds_do_not_count_for_the_next_one() {
+    let mut rig = Rig::default();
+    rig.absent("absent", Overflow::DropOld);
+    rig.absent_member();
+    rig.fill(20);
+    let (before, _being_written) = (rig.state.bytes(), Frozen::of(&rig.state, None));
+    rig.fill(20);
+    rig.give_way(A, Some(20), None);
+    assert_eq!((rig.depth("absent"), rig.share_depth()), (Some(20), 20));
+    assert_eq!(rig.state.bytes(), before);
+}
+
+#[test]
+fn the_estimated_size_of_small_messages_is_near_their_size_in_a_snapshot() {
+    let mut rig = Rig::default();
+    rig.absent("absent", Overflow::DropOld);
+    rig.absent_member();
+    rig.fill(100);
+    let mut snapshot = Vec::new();
+    let frozen = Box::new(Frozen::of(&rig.state, None));
+    frozen.write(&mut snapshot).unwrap();
+    let (estimated, written) = (rig.state.bytes(), snapshot.len() as u64);
+    assert!(
+        (written..2 * written).contains(&estimated),
+        "{estimated} bytes estimated, {written} written"
+    );
 }

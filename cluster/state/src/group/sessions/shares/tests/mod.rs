@@ -145,7 +145,6 @@ impl Bench {
                     .unwrap()
                     .append(copy.clone(), &mut Counts::default());
             }
-            restored.add_bytes(queue.bytes());
         }
         if let Some(moves) = self.shares.moves_record() {
             restored.restore_moves(moves).unwrap();
