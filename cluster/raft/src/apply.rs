@@ -242,6 +242,7 @@ impl RaftStateMachine<Types> for Applier {
                 last_membership: self.membership.clone(),
             },
             live,
+            _begun: self.snapshots.begin(live),
             snapshots: Arc::clone(&self.snapshots),
         }
     }
@@ -291,6 +292,8 @@ pub struct Builder {
     meta: SnapshotMeta,
     /// Bytes of user data in the state.
     live: u64,
+    /// Keeps the disk space for this snapshot reserved.
+    _begun: Arc<u64>,
     snapshots: Arc<GroupSnapshots>,
 }
 
@@ -305,12 +308,9 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let (meta, live) = (self.meta.clone(), self.live);
         let snapshots = Arc::clone(&self.snapshots);
         let _turn = self.snapshots.turn().await;
-        let written = in_background("snapshot", move || match snapshots.write(&meta, state) {
-            Ok(stored) => {
-                snapshots.set_live(live);
-                Ok(stored)
-            }
-            Err(error) => older_one(&snapshots, error),
+        let written = in_background("snapshot", move || {
+            let written = snapshots.write(&meta, state, live);
+            written.or_else(|error| older_one(&snapshots, error))
         });
         Ok(library_snapshot(written.await?))
     }

@@ -107,7 +107,7 @@ impl Replicas {
             last_membership: StoredMembership::new(last, membership.map_err(io::Error::other)?),
         };
         let snapshots = self.snapshots.group(group)?;
-        snapshots.write(&meta, machine.freeze())?;
+        snapshots.write(&meta, machine.freeze(), machine.live_bytes())?;
         // The first election takes its term from the vote, not from the log.
         let vote = codec::encode_vote(&Vote::new(start.term, voter), None);
         let saved = self.journal.save_vote_durably(group, vote).await;

@@ -83,6 +83,7 @@ async fn wait_for_check(node: &Node, busy_until: Instant) {
 async fn check_disk(node: &Node, disk: &mut DiskState) {
     let groups = node.all_groups();
     let snapshots = groups.iter().map(Group::snapshot_bytes);
+    let next_snapshots = groups.iter().map(Group::needed_snapshot_bytes);
     let is_here = |id| groups.iter().any(|group| group.id() == id);
     let files = node.host.snapshots.bytes_of(is_here);
     let former: u64 = groups.iter().map(Group::former_snapshot_bytes).sum();
@@ -98,7 +99,7 @@ async fn check_disk(node: &Node, disk: &mut DiskState) {
         journal: node.host.journal.stats().bytes,
         snapshots: snapshots.sum(),
         live: groups.iter().map(Group::live_bytes).sum(),
-        largest: groups.iter().map(Group::live_bytes).max().unwrap_or(0),
+        largest: next_snapshots.max().unwrap_or(0),
     };
     *node.disk.usage.lock() = usage;
     let limits = &node.config.disk;

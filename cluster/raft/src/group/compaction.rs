@@ -31,7 +31,7 @@ impl Group {
         self.inner.snapshots.current_bytes()
     }
 
-    /// Bytes of replaced snapshots that are still being read.
+    /// Bytes of replaced snapshots that are still being read or closed.
     pub fn former_snapshot_bytes(&self) -> u64 {
         self.inner.snapshots.former_bytes()
     }
@@ -40,6 +40,12 @@ impl Group {
     pub fn live_bytes(&self) -> u64 {
         let live = self.inner.machine.live_bytes();
         self.inner.snapshots.next_bytes(live)
+    }
+
+    /// The disk space for the next snapshot, or for the one that is being written if that is larger.
+    pub fn needed_snapshot_bytes(&self) -> u64 {
+        let live = self.inner.machine.live_bytes();
+        self.inner.snapshots.needed_bytes(live)
     }
 }
 

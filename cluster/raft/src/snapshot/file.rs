@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
@@ -41,10 +41,30 @@ impl Drop for Staged {
     }
 }
 
+/// A file that its readers share.
+#[derive(Debug)]
+pub(super) struct SharedFile {
+    file: File,
+    /// Must come after `file`, so that it is dropped later. Closing a removed file frees its space, which takes a while.
+    open: Arc<()>,
+}
+
+impl SharedFile {
+    pub fn new(file: File) -> Arc<Self> {
+        let open = Arc::default();
+        Arc::new(Self { file, open })
+    }
+
+    /// Returns a pointer that stays alive until the file is fully closed.
+    pub fn watch(&self) -> Weak<()> {
+        Arc::downgrade(&self.open)
+    }
+}
+
 /// An open snapshot file. It can be read even after a newer one has replaced it.
 #[derive(Clone, Debug)]
 pub struct SnapshotFile {
-    pub(super) file: Arc<File>,
+    pub(super) shared: Arc<SharedFile>,
     /// Length of the whole file.
     pub size: u64,
     /// Where the state begins.
@@ -102,7 +122,7 @@ impl SnapshotFile {
         }
         let meta = codec::meta_in(meta).map_err(|_| corrupt("its header is invalid"))?;
         let file = Self {
-            file: Arc::new(file),
+            shared: SharedFile::new(file),
             size,
             state_at,
             staged: None,
@@ -115,14 +135,14 @@ impl SnapshotFile {
         let left = self.size.saturating_sub(offset);
         let length = usize::try_from(left).unwrap_or(usize::MAX).min(max);
         let mut piece = vec![0; length];
-        self.file.read_exact_at(&mut piece, offset)?;
+        self.shared.file.read_exact_at(&mut piece, offset)?;
         Ok(piece.into())
     }
 
     /// A blocking reader for the state.
     pub fn state(&self) -> impl Read + use<> {
         let state = State {
-            file: Arc::clone(&self.file),
+            shared: Arc::clone(&self.shared),
             at: self.state_at,
             end: self.size - CRC_LEN,
         };
@@ -132,7 +152,7 @@ impl SnapshotFile {
 
 /// Uses positional reads, so that several readers can share one file.
 struct State {
-    file: Arc<File>,
+    shared: Arc<SharedFile>,
     at: u64,
     end: u64,
 }
@@ -141,7 +161,7 @@ impl Read for State {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let left = usize::try_from(self.end - self.at).unwrap_or(usize::MAX);
         let length = buffer.len().min(left);
-        let read = self.file.read_at(&mut buffer[..length], self.at)?;
+        let read = self.shared.file.read_at(&mut buffer[..length], self.at)?;
         self.at += read as u64;
         Ok(read)
     }

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use file::{COPY_BYTES, HEAD_LEN, MAGIC, META_LEN_MAX};
+use file::{COPY_BYTES, HEAD_LEN, MAGIC, META_LEN_MAX, SharedFile};
 pub use file::{SnapshotFile, Staged};
 use flotte_cluster_base::descriptors::retry_on_shortage;
 use flotte_cluster_base::dirs;
@@ -118,7 +118,7 @@ impl SnapshotStore {
                     source,
                 })?;
             let (meta, file) = SnapshotFile::check(file, &path, group)?;
-            snapshots.bytes.store(file.size, Ordering::Relaxed);
+            snapshots.sizes.lock().file = file.size;
             *snapshots.current.lock() = Some(Stored { meta, file });
             for older in indices {
                 snapshots.remove(older);
@@ -154,7 +154,7 @@ impl Stored {
     /// Covers no entry and holds no state.
     pub fn nothing() -> io::Result<Self> {
         let file = SnapshotFile {
-            file: Arc::new(retry_on_shortage(|| File::open("/dev/null"))?),
+            shared: SharedFile::new(retry_on_shortage(|| File::open("/dev/null"))?),
             size: 0,
             state_at: 0,
             staged: None,
@@ -170,14 +170,22 @@ pub struct GroupSnapshots {
     group: GroupId,
     /// The newest snapshot. It changes together with the directory, under this lock.
     current: Mutex<Option<Stored>>,
-    /// The size of `current`, for readers that must not wait for the disk.
-    bytes: AtomicU64,
-    /// Replaced snapshots and their sizes. They use disk space until the last reader closes them.
-    former: Mutex<Vec<(Weak<File>, u64)>>,
+    /// The sizes of `current`, for readers that must not wait for the disk.
+    sizes: Mutex<Sizes>,
+    /// The estimated size of the snapshot that is being written, or that waits for its turn.
+    begun: Mutex<Weak<u64>>,
+    /// Replaced snapshots and their sizes. They use disk space until the last reader has closed them.
+    former: Mutex<Vec<(Weak<()>, u64)>>,
     /// When a snapshot last did not fit on the disk.
     refused: Mutex<Option<Instant>>,
-    /// Bytes of user data in the machine at the time of the newest snapshot.
-    live: AtomicU64,
+}
+
+/// The sizes of a snapshot. A write changes both at once, or an estimate would count the growth of the state twice.
+#[derive(Debug, Clone, Copy, Default)]
+struct Sizes {
+    file: u64,
+    /// Bytes of user data in the machine at the time of the snapshot.
+    live: u64,
 }
 
 impl GroupSnapshots {
@@ -186,10 +194,10 @@ impl GroupSnapshots {
             dir: Arc::clone(dir),
             group,
             current: Mutex::default(),
-            bytes: AtomicU64::new(0),
+            sizes: Mutex::default(),
+            begun: Mutex::default(),
             former: Mutex::default(),
             refused: Mutex::default(),
-            live: AtomicU64::new(0),
         }
     }
 
@@ -204,25 +212,38 @@ impl GroupSnapshots {
 
     /// Bytes of the newest snapshot; 0 without one.
     pub fn current_bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
+        self.sizes.lock().file
     }
 
-    /// Bytes of replaced snapshots that are still being read.
+    /// Bytes of replaced snapshots that are still being read or closed.
     pub fn former_bytes(&self) -> u64 {
         let mut former = self.former.lock();
-        former.retain(|(file, _)| file.strong_count() > 0);
+        former.retain(|(open, _)| open.strong_count() > 0);
         former.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// Records the bytes of user data in the newest snapshot.
+    /// Records the bytes of user data in the newest snapshot, after it was restored.
     pub fn set_live(&self, bytes: u64) {
-        self.live.store(bytes, Ordering::Relaxed);
+        self.sizes.lock().live = bytes;
     }
 
     /// Estimates the size of the next snapshot from `live`, the current bytes of user data.
     pub fn next_bytes(&self, live: u64) -> u64 {
-        let was = self.live.load(Ordering::Relaxed);
-        (self.current_bytes() + live).saturating_sub(was)
+        let last = *self.sizes.lock();
+        (last.file + live).saturating_sub(last.live)
+    }
+
+    /// Notes that a state with `live` bytes of user data will be written. Its snapshot counts until the result is dropped.
+    pub fn begin(&self, live: u64) -> Arc<u64> {
+        let bytes = Arc::new(self.next_bytes(live));
+        *self.begun.lock() = Arc::downgrade(&bytes);
+        bytes
+    }
+
+    /// Like `next_bytes`, but not less than a snapshot that has begun. That one does not shrink with the state.
+    pub fn needed_bytes(&self, live: u64) -> u64 {
+        let begun = self.begun.lock().upgrade().map_or(0, |bytes| *bytes);
+        self.next_bytes(live).max(begun)
     }
 
     /// Tells whether the disk has capacity for another snapshot of this size. Always false for a while after `note_refused`.
@@ -243,11 +264,13 @@ impl GroupSnapshots {
         }
     }
 
-    /// Writes a state as the newest snapshot. If a newer snapshot exists, keeps and returns that one instead. Blocks.
+    /// Writes a state with `live` bytes of user data as the newest snapshot. If a newer snapshot exists, keeps and returns that
+    /// one instead. Blocks.
     pub fn write(
         &self,
         meta: &SnapshotMeta,
         state: Box<dyn FrozenState>,
+        live: u64,
     ) -> Result<Stored, SnapshotError> {
         let staged = self.stage()?;
         let failed = |source| SnapshotError::Io {
@@ -276,12 +299,12 @@ impl GroupSnapshots {
         staged.file.sync_all().map_err(failed)?;
         let file = SnapshotFile {
             size: staged.file.metadata().map_err(failed)?.len(),
-            file: Arc::new(retry_on_shortage(|| staged.file.try_clone()).map_err(failed)?),
+            shared: SharedFile::new(retry_on_shortage(|| staged.file.try_clone()).map_err(failed)?),
             state_at: HEAD_LEN + u64::from(length),
             staged: None,
         };
         let meta = meta.clone();
-        self.commit(&staged.path, Stored { meta, file })
+        self.commit(&staged.path, Stored { meta, file }, Some(live))
     }
 
     /// A new temporary file, removed when it is dropped without becoming a snapshot.
@@ -326,7 +349,7 @@ impl GroupSnapshots {
                 &staged.path,
                 self.group,
             )?;
-            return self.commit(&staged.path, Stored { meta, file });
+            return self.commit(&staged.path, Stored { meta, file }, None);
         }
         let staged = self.stage()?;
         let failed = |source| SnapshotError::Io {
@@ -343,8 +366,13 @@ impl GroupSnapshots {
         self.adopt(&stored.file)
     }
 
-    /// Gives a synced file its final name, and removes the previous snapshot.
-    fn commit(&self, temporary: &Path, stored: Stored) -> Result<Stored, SnapshotError> {
+    /// Gives a synced file its final name, and removes the previous snapshot. `live` is unknown for a received file.
+    fn commit(
+        &self,
+        temporary: &Path,
+        stored: Stored,
+        live: Option<u64>,
+    ) -> Result<Stored, SnapshotError> {
         let mut current = self.current.lock();
         let index = index_of(&stored.meta);
         if let Some(newer) = current
@@ -357,12 +385,15 @@ impl GroupSnapshots {
         fs::rename(temporary, &path).map_err(|source| SnapshotError::Io { path, source })?;
         self.dir.groups.lock().insert(self.group);
         self.sync_dir()?;
-        self.bytes.store(stored.file.size, Ordering::Relaxed);
+        {
+            let mut sizes = self.sizes.lock();
+            (sizes.file, sizes.live) = (stored.file.size, live.unwrap_or(sizes.live));
+        }
         if let Some(older) = current.replace(stored.clone())
             && index_of(&older.meta) != index
         {
-            let file = Arc::downgrade(&older.file.file);
-            self.former.lock().push((file, older.file.size));
+            let open = older.file.shared.watch();
+            self.former.lock().push((open, older.file.size));
             self.remove(index_of(&older.meta));
         }
         Ok(stored)
@@ -463,12 +494,12 @@ mod tests {
         let store = SnapshotStore::open(dir.path()).unwrap();
         let group = store.group(GroupId(3)).unwrap();
         assert!(group.current().is_none());
-        group.write(&meta(5), Box::new(Text("five"))).unwrap();
+        group.write(&meta(5), Box::new(Text("five")), 0).unwrap();
         let older = group.current().unwrap();
-        group.write(&meta(9), Box::new(Text("nine"))).unwrap();
+        group.write(&meta(9), Box::new(Text("nine")), 0).unwrap();
         assert_eq!(names(dir.path()), ["3-9.snap"]);
         assert_eq!(text(&older), "five", "an open one can still be read");
-        let late = group.write(&meta(7), Box::new(Text("seven"))).unwrap();
+        let late = group.write(&meta(7), Box::new(Text("seven")), 0).unwrap();
         assert_eq!(text(&late), "nine");
         let again = SnapshotStore::open(dir.path()).unwrap();
         let found = again.group(GroupId(3)).unwrap().current().unwrap();
@@ -485,15 +516,25 @@ mod tests {
         let group = group.group(GroupId(3)).unwrap();
         assert_eq!(group.next_bytes(700), 700, "the first");
         let size = group
-            .write(&meta(5), Box::new(Text("five")))
+            .write(&meta(5), Box::new(Text("five")), 1_000)
             .unwrap()
             .file
             .size;
-        group.set_live(1_000);
         assert_eq!(group.next_bytes(1_000), size);
         assert_eq!(group.next_bytes(5_000), size + 4_000);
         assert_eq!(group.next_bytes(999), size - 1);
         assert_eq!(group.next_bytes(0), 0);
+    }
+
+    #[test]
+    fn a_snapshot_that_has_begun_keeps_its_space_when_the_state_shrinks() {
+        let dir = tempfile::tempdir().unwrap();
+        let group = SnapshotStore::open(dir.path()).unwrap();
+        let group = group.group(GroupId(3)).unwrap();
+        let begun = group.begin(700);
+        assert_eq!([10, 900].map(|live| group.needed_bytes(live)), [700, 900]);
+        drop(begun);
+        assert_eq!(group.needed_bytes(10), 10);
     }
 
     #[test]
@@ -516,8 +557,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let group = SnapshotStore::open(dir.path()).unwrap();
         let group = group.group(GroupId(3)).unwrap();
-        let older = group.write(&meta(5), Box::new(Text("five"))).unwrap();
-        group.write(&meta(9), Box::new(Text("nine"))).unwrap();
+        let older = group.write(&meta(5), Box::new(Text("five")), 0).unwrap();
+        group.write(&meta(9), Box::new(Text("nine")), 0).unwrap();
         assert_eq!(group.former_bytes(), older.file.size);
         drop(older);
         assert_eq!(group.former_bytes(), 0);
@@ -540,7 +581,7 @@ mod tests {
         let group = Arc::new(store.group(GroupId(3)).unwrap());
         let staged = group.stage().unwrap();
         let file = SnapshotFile {
-            file: Arc::new(staged.file.try_clone().unwrap()),
+            shared: SharedFile::new(staged.file.try_clone().unwrap()),
             size: 0,
             state_at: 0,
             staged: None,
@@ -550,7 +591,7 @@ mod tests {
             file,
         };
         flotte_cluster_base::descriptors::without_any(move || {
-            group.commit(&staged.path, stored).unwrap()
+            group.commit(&staged.path, stored, None).unwrap()
         });
     }
 
@@ -567,7 +608,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(dir.path()).unwrap();
         let group = store.group(GroupId(3)).unwrap();
-        group.write(&meta(5), Box::new(Text("five"))).unwrap();
+        group.write(&meta(5), Box::new(Text("five")), 0).unwrap();
         let path = dir.path().join("3-5.snap");
         let good = fs::read(&path).unwrap();
         for at in 0..good.len() {
@@ -588,7 +629,7 @@ mod tests {
         let theirs = source
             .group(GroupId(3))
             .unwrap()
-            .write(&meta(5), Box::new(Text("five")))
+            .write(&meta(5), Box::new(Text("five")), 0)
             .unwrap();
         let store = SnapshotStore::open(here.path()).unwrap();
         let group = store.group(GroupId(3)).unwrap();
