@@ -1,7 +1,7 @@
 //! A derived limit drops messages only in a real shortage, the largest user pays for it, and a change of the cluster deletes nothing.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use flotte_tests::broker::fresh_dir;
@@ -189,7 +189,14 @@ fn a_node_at_its_limit_of_connections_is_not_ready() {
     });
 }
 
+fn is_writing_snapshot(data: &Path) -> bool {
+    let files = std::fs::read_dir(data.join("snapshots")).expect("the node has started");
+    let mut paths = files.flatten().map(|file| file.path());
+    paths.any(|path| path.extension().is_some_and(|one| one == "tmp"))
+}
+
 #[test]
+#[ignore = "needs snapshots that keep up with the publisher: tests/run --long runs it"]
 fn a_forgotten_session_does_not_fill_a_disk_that_other_files_share() {
     let Some(volume) = Volume::mount(900) else {
         skip!("nothing may be mounted here");
@@ -205,16 +212,12 @@ fn a_forgotten_session_does_not_fill_a_disk_that_other_files_share() {
         for _ in 0..40 {
             publish_large(&mut publisher, "t", 32, 128).await;
             // The pace of a fleet: the node has the time to cut the queue, and to shorten its journal.
-            let series = [
-                "flotte_backlog_disk_bytes",
-                "flotte_backlog_disk_max_bytes",
-                "flotte_disk_free_bytes",
-            ];
+            let series = ["flotte_backlog_disk_bytes", "flotte_backlog_disk_max_bytes"];
             let has_room = async || {
-                let [used, max, free] = admin::metrics(node.admin(), series)?;
-                (used <= max && free > used + 4e7).then_some(())
+                let [used, max] = admin::metrics(node.admin(), series)?;
+                (used <= max && !is_writing_snapshot(&volume.data())).then_some(())
             };
-            until(PATIENCE, "room on the disk", has_room).await;
+            until(PATIENCE, "the cut and the snapshot", has_room).await;
         }
         assert_eq!(answer(&node, connect("new")).await, 0);
         node.wait_logged("the queue of client `forgotten` is full");
