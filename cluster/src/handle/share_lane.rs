@@ -71,15 +71,15 @@ impl MemberLane {
         self.joined.load(Ordering::Acquire)
     }
 
-    /// Registers `watcher` to be notified of new messages.
-    pub fn watch(self: &Arc<Self>, watcher: Weak<dyn QueueWatcher>) {
+    /// Registers `watcher` to be notified of new messages. Returns `false` if a newer connection of the client watches.
+    pub fn watch(self: &Arc<Self>, watcher: Weak<dyn QueueWatcher>) -> bool {
         let _ = self.watcher.set(watcher);
         let watchers = self.node.remote.watchers(self.group);
         watchers.insert(
             &self.watcher_key(),
             self.key.epoch,
             Arc::<Self>::downgrade(self),
-        );
+        )
     }
 
     /// Proposes a join. `done` gets its reply, before the lane can be read.

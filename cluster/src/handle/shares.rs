@@ -91,9 +91,11 @@ impl ShareMembership {
         keeper.is_some_and(|keeper| keeper.version <= self.lanes.home.joined())
     }
 
-    /// Registers `watcher` to be notified of new messages for this member. Call it before the first join.
-    pub fn watch(&self, watcher: Weak<dyn QueueWatcher>) {
-        self.lanes.home.watch(watcher);
+    /// Registers `watcher` to be notified of new messages for this member. Call it before the first join. Returns `false` if a
+    /// newer connection of the client is a member at this node.
+    #[must_use]
+    pub fn watch(&self, watcher: Weak<dyn QueueWatcher>) -> bool {
+        self.lanes.home.watch(watcher)
     }
 
     /// Tells whether all replicas know [`Fate::Refused`] and [`Fate::Accepted`].

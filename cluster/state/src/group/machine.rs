@@ -321,6 +321,18 @@ mod tests {
         assert_eq!(watchers.notifications(b"a"), 1);
     }
 
+    #[test]
+    fn a_stalled_connection_does_not_displace_the_watcher_of_its_successor() {
+        let watchers = QueueWatchers::default();
+        let [stalled, successor] = [(); 2].map(|()| Arc::new(Connection) as Arc<dyn QueueWatcher>);
+        assert!(watchers.insert(b"a", 2, Arc::downgrade(&successor)));
+        let is_accepted = watchers.insert(b"a", 1, Arc::downgrade(&stalled));
+        watchers.remove(b"a", 1);
+        watchers.note(vec![b"a".as_slice().into()]);
+        assert!(matches!(&watchers.take()[..], [one] if Arc::ptr_eq(one, &successor)));
+        assert!(!is_accepted);
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_reader_of_a_busy_group_holds_up_no_other_task() {
         let machine = Arc::new(GroupMachine::new(GroupId(1)));

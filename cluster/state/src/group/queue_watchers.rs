@@ -47,15 +47,22 @@ impl std::fmt::Debug for QueueWatchers {
 }
 
 impl QueueWatchers {
-    /// Registers the watcher of a client. It replaces the watcher of an older connection.
-    pub fn insert(&self, client: &[u8], epoch: u64, watcher: Weak<dyn QueueWatcher>) {
+    /// Registers the watcher of a client. It replaces the watcher of an older connection. Returns `false` and changes nothing if
+    /// a newer connection watches: the caller's thread has stalled through a takeover.
+    pub fn insert(&self, client: &[u8], epoch: u64, watcher: Weak<dyn QueueWatcher>) -> bool {
+        let mut state = self.state.lock();
+        let is_newer = |known: &Following| known.epoch > epoch && known.watcher.strong_count() > 0;
+        if state.all.get(client).is_some_and(is_newer) {
+            return false;
+        }
         let following = Following {
             epoch,
             watcher,
             waits: false,
             notifications: 0,
         };
-        self.state.lock().all.insert(client.into(), following);
+        state.all.insert(client.into(), following);
+        true
     }
 
     /// Removes the watcher of a closed connection, if the epoch matches.

@@ -55,13 +55,13 @@ impl std::fmt::Debug for ShareConsumer {
 }
 
 impl ShareConsumer {
-    /// Creates a consumer that is notified of the member's messages.
+    /// Creates a consumer that is notified of the member's messages. Returns `None` if a newer connection of the client has one.
     pub(super) fn watching(
         router: &Arc<Router>,
         session: &Arc<Session>,
         member: ShareMembership,
         ids: Option<IdBlock>,
-    ) -> Arc<Self> {
+    ) -> Option<Arc<Self>> {
         let consumer = Arc::new_cyclic(|me| ShareConsumer {
             me: Weak::clone(me),
             router: Arc::clone(router),
@@ -75,8 +75,8 @@ impl ShareConsumer {
             holding: Holding::default(),
         });
         let watcher: Arc<dyn QueueWatcher> = Arc::clone(&consumer) as _;
-        consumer.member.watch(Arc::downgrade(&watcher));
-        consumer
+        let is_newest = consumer.member.watch(Arc::downgrade(&watcher));
+        is_newest.then_some(consumer)
     }
 
     /// Reads the messages assigned to the member, and writes as many as the client accepts.

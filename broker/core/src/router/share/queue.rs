@@ -201,7 +201,7 @@ impl Router {
         }
         let client = session.client.as_bytes();
         let member = self.cluster().share_part(filter, client, session.epoch())?;
-        let consumer = ShareConsumer::watching(self, session, member, ids);
+        let consumer = ShareConsumer::watching(self, session, member, ids)?;
         let all = consumers.entry(filter.clone()).or_default();
         let previous = all.insert(session.client.clone(), Arc::clone(&consumer));
         drop(consumers);
