@@ -179,6 +179,15 @@ impl Pick {
     }
 }
 
+impl Drop for Pick {
+    /// When an incarnation ends, its links and proposers drop their picks without an answer.
+    fn drop(&mut self) {
+        if *self.moved.get_mut() {
+            metrics::count(&Tally::of_dropped(DropReason::SessionEnd, 1));
+        }
+    }
+}
+
 impl Router {
     /// Puts a message into the durable queue of a shared subscription. Returns the lane to the group if it is full.
     pub(in crate::router) fn enqueue_shared(
