@@ -10,7 +10,7 @@ use flotte_cluster_steps::clients::outbox::{Order, OutboxFirst};
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::session_command::Command;
 use flotte_proto::{OutboxDone, ReturnedMessages};
-use futures::future::{OptionFuture, join_all};
+use futures::future::OptionFuture;
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -30,7 +30,7 @@ pub fn publish_returned(
 ) -> oneshot::Receiver<Result<(), Refused>> {
     let (group, (routed, all_routed)) = (life.group_of(&client), oneshot::channel());
     let mut core = OutboxFirst::new(group, client, epoch, Instant::now());
-    let (mut order, mut enqueued) = (core.handle_page(page, Instant::now()), Vec::new());
+    let mut order = core.handle_page(page, Instant::now());
     life.tasks.clone().spawn(async move {
         let result = loop {
             order = match order {
@@ -54,7 +54,9 @@ pub fn publish_returned(
                     let began = Instant::now();
                     let wanted = Box::new(move || began.elapsed() < limit);
                     if let Some(one) = local.publish_outbox(*message, key, wanted).await {
-                        enqueued.push(finish_message(Arc::clone(&life), group, key.key, one));
+                        // A message that has left the outbox is not repeated, even if a later one fails.
+                        let finished = finish_message(Arc::clone(&life), group, key.key, one);
+                        life.tasks.spawn(finished);
                         core.handle_routed(Instant::now())
                     } else {
                         core.handle_failed()
@@ -65,9 +67,6 @@ pub fn publish_returned(
         };
         // The connection may have closed by now.
         let _ = routed.send(result);
-        if result.is_ok() {
-            join_all(enqueued).await;
-        }
     });
     all_routed
 }
