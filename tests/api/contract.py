@@ -25,6 +25,15 @@ GENERATED_CHECKS = [check.__name__ for check in ANSWER_CHECKS] + ["unsupported_m
 # These change the membership, stop a node or flood its log. Only the walk sends them.
 DANGEROUS = "^(join|leave|recover|drain|setLogLevel)$"
 EXAMPLES = 100 if os.environ.get("FLOTTE_LONG") == "1" else 5
+CONFIG = """
+[admin]
+tokens_file = "tokens"
+[sparkplug]
+aware = true
+[cluster]
+# Above the default: the load of other tests must not make a node lose its lease.
+node_down_after_ms = 8000
+"""
 
 
 class Api:
@@ -70,7 +79,7 @@ class Contract:
         self.processes, self.flotte, self.succeeded = processes, flotte, set()
         self.token = processes.run(flotte, "token", "new", "tokens", "test", "--role=operator").strip()
         tls = processes.run(flotte, "config", "dev-certs", ".").replace("127.0.0.1:8883", "127.0.0.1:0")
-        config, text = processes.directory / "flotte.toml", f'{tls}\n[admin]\ntokens_file = "tokens"\n[sparkplug]\naware = true\n'
+        config, text = processes.directory / "flotte.toml", f"{tls}\n{CONFIG}"
         # The bridge stays down. Later nodes get none, because a restore needs an empty cluster.
         config.write_text(f'{text}[[bridge]]\nname = "up"\naddress = "127.0.0.1:1"\ntopics = ["plant/#"]\n')
         self.nodes = self.start("node", 3)

@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 import threading
+import time
 
 from clients.base import Filter, Session
 from clients.paho_client import PahoClient
@@ -207,8 +208,18 @@ def ctl_json(node, *arguments):
     return json.loads(ctl(node, "--json", *arguments))
 
 
+def settled_status(node):
+    """The status at a moment without a problem. On a busy machine, a group may be between two leaders."""
+    deadline = time.monotonic() + WAIT_SECONDS
+    while True:
+        status = ctl_json(node, "status")
+        is_settled = status["lease_ms_left"] and not status["problems"] and all(group["leader"] for group in status["groups"])
+        if is_settled or time.monotonic() > deadline:
+            return status
+
+
 def ctl_status(cluster):
-    statuses = [ctl_json(node, "status") for node in cluster.nodes]
+    statuses = [settled_status(node) for node in cluster.nodes]
     expect(len({status["cluster_id"] for status in statuses}) == 1, "more than one cluster")
     for node, status in zip(cluster.nodes, statuses):
         expect(status["node"]["name"] == node.name, f"{node.name} says it is {status['node']['name']}")

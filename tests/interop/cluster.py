@@ -15,14 +15,14 @@ import urllib.request
 
 import node_logs
 from certificates import Certificates
-from harness import Failure, eventually, expect
+from harness import WAIT_SECONDS, Failure, eventually, expect
 
 NODES = 3
 # Debug builds on busy machines are slow.
 START_SECONDS = 60
 STOP_SECONDS = 30
 # Above the default: the clients' own load must not make a node lose its lease.
-DOWN_AFTER_MS = 4_000
+DOWN_AFTER_MS = 8_000
 # Below the ephemeral range, so that no client takes the port of a node that is restarting.
 PORTS = range(28_000, 30_000)
 # The listener's protocol for each transport of a client.
@@ -45,7 +45,7 @@ class Address:
             made = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             made.connect(self.path)
             return made
-        return socket.create_connection((self.host, self.port), timeout=5)
+        return socket.create_connection((self.host, self.port), timeout=WAIT_SECONDS)
 
 
 class Node:
@@ -69,7 +69,7 @@ class Node:
     def get(self, path):
         """The response of the admin API, or None if the resource is not found."""
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.admin}{path}", timeout=5) as answer:
+            with urllib.request.urlopen(f"http://127.0.0.1:{self.admin}{path}", timeout=WAIT_SECONDS) as answer:
                 return json.load(answer)
         except urllib.error.HTTPError as error:
             # 504: none of the responding nodes knows the resource.

@@ -12,7 +12,7 @@ import urllib.request
 
 import node_logs
 from cluster import DOWN_AFTER_MS, Address
-from harness import eventually, expect
+from harness import WAIT_SECONDS, eventually, expect
 
 NODES = 3
 # The port offset between consecutive nodes of `flotte dev`.
@@ -50,7 +50,7 @@ class Node:
         return True
 
     def status(self):
-        with urllib.request.urlopen(f"{self.url}/api/v1/status", timeout=5) as answer:
+        with urllib.request.urlopen(f"{self.url}/api/v1/status", timeout=WAIT_SECONDS) as answer:
             return json.load(answer)
 
 

@@ -166,7 +166,9 @@ def keeps_alive(gateway):
     with left, alive, silent, gateway.paho(will) as paho:
         # The wills of the first two would be due before that of the third.
         for device in (left, alive, silent):
-            device.connect(keep_alive_s=2, will=will)
+            device.connect(keep_alive_s=6, will=will)
+            # The gateway would probe a client that says nothing after its CONNACK.
+            device.ping()
             if device is left:
                 device.disconnect()
         eventually("a will", lambda: alive.ping() or paho.messages.items())

@@ -108,6 +108,9 @@ def will(scene):
     topic = topic_of("will")
     with scene.open_other(2, Filter(topic, 1)) as watcher:
         scene.open(0, Filter(topic_of("x")), will=Will(topic, b"closed", 1)).close()
+        if scene.client.closes_with_will:
+            # The wills of two clients have no order.
+            watcher.messages.wait(1, "the will of the closed connection")
         with Relay(scene.nodes[1], scene.client.transport) as relay:
             with open_at(scene.client, relay, Filter(topic_of("x")), will=Will(topic, b"gone", 1, True)):
                 relay.cut()

@@ -127,7 +127,7 @@ export async function startCluster() {
             bootstrap_expect = 3
             session_groups = 4
             # Above the default: the browser's load must not make a node lose its lease.
-            node_down_after_ms = 4000
+            node_down_after_ms = 8000
             [admin]
             bind = "127.0.0.1:${node.admin}"
             ${node.name === "n3" ? 'tokens_file = "tokens"' : ""}

@@ -25,8 +25,8 @@ TIMEOUT_S = 60
 # The ports of the first node on the page. `flotte dev` adds 10,000 for each further node.
 PORT_FLAGS = {"--mqtt-port": 1883, "--cluster-port": 7883, "--admin-port": 8080}
 NODE_OFFSETS = (0, 10_000, 20_000)
-# The exit code of `flotte sub -W`.
-TIMED_OUT = 27
+# Above the default: the load of other tests must not make a node lose its lease.
+DOWN_AFTER_MS = 6_000
 
 
 class Reader:
@@ -40,11 +40,12 @@ class Reader:
         self.killed: list[str] = []
         self.environment = node_logs.environment()
         self.environment |= {"PATH": f"{folder / 'bin'}:{os.environ['PATH']}", "TMPDIR": str(folder)}
+        self.environment["FLOTTE_CLUSTER__NODE_DOWN_AFTER_MS"] = str(DOWN_AFTER_MS)
 
     def problem(self, command: str, shown: str) -> str | None:
         """Runs a command of the page. Returns how its result differs from the page, if it does."""
         code, output = self.start_cluster() if command == "flotte dev" else self.run(command)
-        if code != (TIMED_OUT if " -W " in command else 0):
+        if code != 0:
             return f"exit code {code}: {output}"
         if command == "kill -9 PID":
             self.killed.append("dev-1")

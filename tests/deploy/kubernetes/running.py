@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import unittest
+from functools import partial
 
 import kubelet
 import node_logs
@@ -76,7 +77,7 @@ class Case(unittest.TestCase):
         self.assertEqual(len({self.release.ctl("status", pod=name)["cluster_id"] for name in names(count)}), 1)
 
     def transports(self):
-        metrics = "".join(pod.get("admin", "/metrics") for pod in self.release.nodes())
+        metrics = "".join(until("metrics", partial(pod.get, "admin", "/metrics")) for pod in self.release.nodes())
         return set(re.findall(r'^flotte_cluster_connections\{.*transport="(\w+)".*\} [1-9]', metrics, re.M))
 
 
