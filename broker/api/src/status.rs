@@ -180,7 +180,7 @@ pub struct SessionGroup {
     pub sessions: Option<u64>,
     /// The number of messages in all queues of the group.
     pub messages: Option<u64>,
-    /// The approximate size of the group's data. A message counts once for each queue that holds it.
+    /// The approximate size of the group's data. A message counts once, however many queues hold it.
     pub bytes: Option<u64>,
 }
 

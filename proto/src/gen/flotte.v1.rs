@@ -3826,7 +3826,7 @@ pub struct LedGroup {
     /// Copies in all its queues.
     #[prost(uint64, tag = "3")]
     pub messages: u64,
-    /// Approximate stored size. A message counts in each queue that holds it.
+    /// Approximate stored size. A message counts once, however many queues hold it.
     #[prost(uint64, tag = "4")]
     pub bytes: u64,
     /// Entries that the slowest replica lacks.

@@ -26,7 +26,7 @@ pub struct LedSessions {
     /// The number and bytes of partly received large messages.
     pub coming: (usize, u64),
     pub sessions: usize,
-    /// The approximate size of the group's state. A message counts once for each queue that holds it.
+    /// The approximate size of the group's state. A message counts once, however many queues hold it.
     pub bytes: u64,
     /// Entries that the slowest replica lacks.
     pub lag: u64,
