@@ -205,3 +205,37 @@ fn a_copy_that_rules_lower_to_qos_0_comes_once() {
         ann.fence().await;
     });
 }
+
+/// A reload joins each member to its queue again, on another thread than that of its connection.
+#[test]
+fn a_reload_undoes_no_subscribe_or_unsubscribe_of_a_member() {
+    let files = Files::new("flotte", &format!("{ROOT}{RULES}"), "");
+    let node = files.start();
+    let (version, filter) = (Version::V5, "$share/group/ann/#");
+    let come_and_go = async {
+        // The queue lasts as long as it has a durable member.
+        let mut away = Client::connect(node.mqtt(), version, of(version, "ann", "away")).await;
+        away.subscribe(filter, 1).await;
+        away.leave().await;
+        let mut ann = Client::connect(node.mqtt(), version, of(version, "ann", "d")).await;
+        let mut root = Client::connect(node.mqtt(), version, connect(fresh("root"))).await;
+        for round in 0..30 {
+            let [waits, live] = ["waits", "live"].map(|text| format!("{text} {round}"));
+            root.publish(publish("ann/x").qos1(1).payload(&waits)).await;
+            ann.fence().await;
+            ann.subscribe(filter, 1).await;
+            ann.take(waits).await;
+            root.publish(publish("ann/x").qos1(1).payload(&live)).await;
+            ann.take(live).await;
+            let id = ann.fresh_id();
+            ann.send(unsubscribe(id).from(filter)).await;
+            ann.recv_kind(11).await;
+        }
+    };
+    std::thread::scope(|scope| {
+        let member = scope.spawn(|| block_on(come_and_go));
+        while !member.is_finished() {
+            reload(&node);
+        }
+    });
+}

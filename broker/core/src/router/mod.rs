@@ -202,6 +202,7 @@ impl Router {
         id: u32,
         routing: &mut PendingRoutes,
     ) {
+        let _memberships = session.memberships().lock();
         let mut subscriptions = self.subscriptions.write();
         let change = subscriptions.insert(session, filter, options, id);
         self.epochs.touch(&filter.filter);
@@ -222,6 +223,7 @@ impl Router {
         options: SubscribeOptions,
         id: u32,
     ) {
+        let _memberships = session.memberships().lock();
         let mut subscriptions = self.subscriptions.write();
         let change = subscriptions.insert(session, filter, options, id);
         self.epochs.touch(&filter.filter);
@@ -257,6 +259,7 @@ impl Router {
         session: &Arc<Session>,
         filter: &SubscriptionFilter,
     ) -> bool {
+        let _memberships = session.memberships().lock();
         let mut subscriptions = self.subscriptions.write();
         let Some(change) = subscriptions.remove(session, filter) else {
             return false;

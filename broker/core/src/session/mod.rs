@@ -69,6 +69,7 @@ pub struct Session {
     output: Mutex<Output>,
     inbound: Mutex<Inbound>,
     subscriptions: Mutex<SubscriptionSet>,
+    memberships: Mutex<()>,
     /// The session ends with its connection despite its expiry, because the cluster ended it or gave it to another node.
     doomed: AtomicBool,
     attachment: Mutex<Attachment>,
@@ -167,6 +168,7 @@ impl Session {
             output: Mutex::new(Output::new(Outbound::new(Arc::clone(&limits.outbound)))),
             inbound: Mutex::new(Inbound::new(limits.inbound)),
             subscriptions: Mutex::default(),
+            memberships: Mutex::default(),
             doomed: AtomicBool::new(false),
             attachment: Mutex::default(),
             granted: AtomicU32::new(0),
@@ -251,6 +253,12 @@ impl Session {
 
     pub fn subscriptions(&self) -> &Mutex<SubscriptionSet> {
         &self.subscriptions
+    }
+
+    /// Held from a change or read of the session's subscriptions in the router until it has joined or left their queues. Other
+    /// threads than the connection's join too, and must not undo a SUBSCRIBE or UNSUBSCRIBE. Take it before all other locks.
+    pub fn memberships(&self) -> &Mutex<()> {
+        &self.memberships
     }
 
     /// Attaches a connection and tells the previous connection to close. Returns the callbacks that wait for that close. They may

@@ -184,13 +184,6 @@ impl Members {
         Some(&self.connected[at].subscriber)
     }
 
-    /// Tells whether a session is a member, connected or not.
-    pub fn has(&self, session: &Arc<Session>) -> bool {
-        position_of(&self.connected, session)
-            .or_else(|| position_of(&self.away, session))
-            .is_some()
-    }
-
     pub fn connected(&self) -> impl Iterator<Item = &Subscriber> {
         self.connected.iter().map(|member| &member.subscriber)
     }

@@ -38,7 +38,8 @@ pub(in crate::router) enum Joining {
 
 impl Router {
     /// Joins a member to the durable queue of its shared subscription, if the queue exists or this member needs one. Resolves to
-    /// the meta index that all nodes must apply before SUBACK. The caller need not await the result.
+    /// the meta index that all nodes must apply before SUBACK. The caller holds [`Session::memberships`], and need not await
+    /// the result.
     pub(in crate::router) fn join_share(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -112,7 +113,9 @@ impl Router {
             // An earlier subscription may have joined as the only one.
             let is_unaware = |one: Arc<ShareConsumer>| !one.awaits_room.load(Ordering::Acquire);
             others.retain(|other| self.known_consumer(session, other).is_some_and(is_unaware));
-            self.join_shares(session, &others);
+            for other in &others {
+                self.join_again(session, other);
+            }
         }
         true
     }
@@ -151,22 +154,21 @@ impl Router {
         filters: &[SubscriptionFilter],
     ) {
         for filter in filters {
-            let known = {
-                let subscriptions = self.subscriptions.read();
-                let members = subscriptions.members(filter);
-                let member = members.and_then(|members| members.find(session));
-                member.map(|one| (one.options, one.id))
-            };
-            let Some((options, id)) = known else { continue };
-            drop(self.join_share(session, filter, options, id, Joining::Continues));
-            // The client's own thread may have unsubscribed just before the join.
+            let _memberships = session.memberships().lock();
+            self.join_again(session, filter);
+        }
+    }
+
+    /// Joins with the current terms, if the session still has the subscription. The caller holds [`Session::memberships`].
+    fn join_again(self: &Arc<Self>, session: &Arc<Session>, filter: &SubscriptionFilter) {
+        let known = {
             let subscriptions = self.subscriptions.read();
             let members = subscriptions.members(filter);
-            let is_member = members.is_some_and(|members| members.has(session));
-            drop(subscriptions);
-            if !is_member {
-                self.stop_consuming(session, filter);
-            }
+            let member = members.and_then(|members| members.find(session));
+            member.map(|one| (one.options, one.id))
+        };
+        if let Some((options, id)) = known {
+            drop(self.join_share(session, filter, options, id, Joining::Continues));
         }
     }
 
