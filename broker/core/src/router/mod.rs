@@ -224,6 +224,10 @@ impl Router {
         id: u32,
     ) {
         let _memberships = session.memberships().lock();
+        // The handshake may have stalled through a takeover. Nobody would remove the subscription then.
+        if session.is_ended() {
+            return;
+        }
         let mut subscriptions = self.subscriptions.write();
         let change = subscriptions.insert(session, filter, options, id);
         self.epochs.touch(&filter.filter);
@@ -261,16 +265,17 @@ impl Router {
     ) -> bool {
         let _memberships = session.memberships().lock();
         let mut subscriptions = self.subscriptions.write();
-        let Some(change) = subscriptions.remove(session, filter) else {
-            return false;
-        };
-        self.epochs.touch(&filter.filter);
-        self.announce_later(filter, change);
+        let change = subscriptions.remove(session, filter);
+        if let Some(change) = change {
+            self.epochs.touch(&filter.filter);
+            self.announce_later(filter, change);
+        }
         drop(subscriptions);
+        // Also without a subscription: a stalled join may have outlasted `reset`.
         if filter.share.is_some() {
             self.stop_consuming(session, filter);
         }
-        true
+        change.is_some()
     }
 
     /// Removes all subscriptions of a session that ended.
