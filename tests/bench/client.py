@@ -1,8 +1,9 @@
 """A blocking MQTT 3.1.1 client, for measurements whose load is light for the client."""
 
+import contextlib
 import socket
 
-CONNECT, PUBLISH_QOS1, SUBSCRIBE = 0x10, 0x32, 0x82
+CONNECT, PUBLISH_QOS1, PUBACK, SUBSCRIBE = 0x10, 0x32, 0x40, 0x82
 CLEAN_SESSION, USER_AND_PASSWORD = 0x02, 0xC0
 PATIENCE_S = 120
 # Not every peer allows 0.
@@ -37,6 +38,10 @@ class Client:
         self.input.close()
         self.socket.close()
 
+    def hang_up(self) -> None:
+        with contextlib.suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
+
     def subscribe(self, lists):
         """Sends one SUBSCRIBE for each list of filters, all at once, and waits for the answers."""
         for number, filters in enumerate(lists, 1):
@@ -52,6 +57,13 @@ class Client:
         """Waits for the PUBACK."""
         self.socket.sendall(packet(PUBLISH_QOS1 | retain, text(topic) + b"\0\1" + payload))
         self.receive()
+
+    def take(self) -> bytes:
+        """Acknowledges the next message, which must have QoS 1, and returns its payload."""
+        body = self.receive()
+        after_topic = body[2 + int.from_bytes(body[:2], "big"):]
+        self.socket.sendall(packet(PUBACK, after_topic[:2]))
+        return after_topic[2:]
 
     def receive(self):
         """The body of the next packet."""

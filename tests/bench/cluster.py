@@ -16,6 +16,7 @@ BURSTS = {
     "across0-bursts": ("across nodes, QoS 0, 20k/s in bursts", "pairs -q 0 --rate 20000 --burst 20", 2.2, 2.0),
     "across1-bursts": ("across nodes, QoS 1, 10k/s in bursts", "pairs -q 1 --rate 10000 --burst 10", 2.5, 2.0),
 }
+SUBSCRIBING = "subscribe --rate 500"
 IDLE_S = 20
 
 
@@ -66,7 +67,7 @@ def idle_alone(bench):
 def subscribe(bench):
     with three(bench.broker) as members:
         time.sleep(SETTLE_S)
-        step = bench.load(f"subscribe --rate 500 -d {bench.seconds}", Side(members))[0]["steps"]["subscribe"]
+        step = bench.load(f"{SUBSCRIBING} -d {bench.seconds}", Side(members))[0]["steps"]["subscribe"]
     return [Figure("SUBSCRIBE, new filters at 500/s, p99", "ms", step["latency_us"]["p99"] / 1000, 50)]
 
 

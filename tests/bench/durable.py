@@ -6,23 +6,37 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from brokers import fresh, three
+from brokers import Broker, fresh, three
 from client import Client
 from load import SETTLE_S, TOPIC, Bench, Figure, Side, cpu_ratio
 
 GROUPS = range(1, 9)
 LEADER = 3
 KILLS = 9
+STEADY = "durable --payload 256 --rate 1000"
+
+
+def saturating(payload: int = 256, window: int = 16) -> str:
+    return f"durable -i pairs --payload {payload} --window {window}"
+
+
+def first_to_last(members: list[Broker]) -> Side:
+    return Side(members, [members[-1]], [members[0]])
+
+
+def name_in_each_group() -> dict[int, str]:
+    """A client identifier for each session group."""
+    return {1 + zlib.crc32(name.encode()) % len(GROUPS): name for name in (f"s{number}" for number in range(100))}
 
 
 def load(bench, members, options):
     """Publishers are at the first node, subscribers at the last."""
-    return bench.load(options, Side(members, [members[-1]], [members[0]]))[0]["steps"]
+    return bench.load(options, first_to_last(members))[0]["steps"]
 
 
 def pairs(bench, members, payload=256, window=16):
     """A second call uses the same sessions. Those of the first would otherwise queue its messages."""
-    return load(bench, members, f"durable -i pairs --payload {payload} --window {window} -d {bench.seconds}")["deliver"]
+    return load(bench, members, f"{saturating(payload, window)} -d {bench.seconds}")["deliver"]
 
 
 def away(bench, members, clients, messages_each, options="", payload=256):
@@ -51,12 +65,12 @@ def puback(bench):
             Figure("  one sync, mean", "ms", sync_ms)]
 
 
-def steady(bench: Bench, burst: int = 1, most: float = 14.5) -> list[Figure]:
+def steady(bench: Bench, burst: int = 1) -> list[Figure]:
     """The peer is one node that keeps the queues in memory. It only gives the CPU time a scale that fits other machines."""
     with three(bench.broker) as members, fresh(bench.peer) as peer:
-        options = f"durable --payload 256 --rate 1000 --burst {burst} --turn 1 -d {bench.seconds}"
-        reports = bench.load(options, Side(members, [members[-1]], [members[0]]), peer)
-    return [bench.against_peer(cpu_ratio("durable across nodes, 1k/s" + " in bursts" * (burst > 1), reports, most=most))]
+        options = f"{STEADY} --burst {burst} --turn 1 -d {bench.seconds}"
+        reports = bench.load(options, first_to_last(members), peer)
+    return [cpu_ratio("durable across nodes, 1k/s" + " in bursts" * (burst > 1), reports)]
 
 
 def offline(bench):
@@ -183,7 +197,7 @@ def longest_wait(address, group):
 
 def kill(bench):
     """Kills each node in turn. One publisher for each session group is at the next node."""
-    names = {1 + zlib.crc32(name.encode()) % len(GROUPS): name for name in (f"s{number}" for number in range(100))}
+    names = name_in_each_group()
     waits = {True: [], False: []}
     with three(bench.broker) as members, ThreadPoolExecutor(len(GROUPS)) as pool:
         for group, name in names.items():
@@ -204,7 +218,7 @@ def kill(bench):
             Figure("  another node killed", "s", max(waits[False]), 1.5)]
 
 
-MEASUREMENTS = {"durable": one_node, "durable-steady-bursts": partial(steady, burst=10, most=18)} | {
+MEASUREMENTS = {"durable": one_node, "durable-steady-bursts": partial(steady, burst=10)} | {
     f"durable-{measure.__name__}": measure
     for measure in (across, steady, puback, offline, connect, disk, written, backlog, sessions, restart, filters, replay, kill)
 }

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import resource
 import signal
 import subprocess
 import sys
@@ -30,6 +31,22 @@ class Figure(NamedTuple):
     # The two values that a ratio or a difference was made of, or only the peer's value.
     own: Optional[float] = None
     other: Optional[float] = None
+
+
+class Timing(NamedTuple):
+    """The CPU time, the latency and the rate of an operation."""
+
+    cpu_us: float
+    median_ms: float
+    p99_ms: float
+    per_s: float
+
+    @classmethod
+    def of(cls, step: dict) -> "Timing":
+        """Reads a step of a report."""
+        if not step["cpu_us_each"] or not step["latency_us"]:
+            raise CannotMeasure("the load was too small to be measured")
+        return cls(step["cpu_us_each"], step["latency_us"]["p50"] / 1000, step["latency_us"]["p99"] / 1000, step["per_s"])
 
 
 class Side(NamedTuple):
@@ -111,7 +128,7 @@ class Running(NamedTuple):
         for side, report in zip(self.sides, result.get("brokers", [])):
             who, counts = Path(side.members[0].program).name, report["messages"] or {}
             found = [what for what in FAULTS if counts.get(what) and (what, result["qos"]) != ("duplicates", 1)]
-            faults += [f"{who}: {counts[what]} {what}" for what in found]
+            faults += [f"{side.members[0].program}: {counts[what]} {what}" for what in found]
             for name, step in list(report["steps"].items())[-1:]:
                 progress(f"  {who} {result['scenario']}, {name}: {step['per_s']:.0f}/s, {step['cpu_us_each']} us of CPU each")
         if self.process.returncode and not (self.process.returncode == 1 and faults):
@@ -131,6 +148,19 @@ def ratio(title, unit, values, most=None, goal=None):
 def cpu_ratio(title, reports, step="deliver", most=None, goal=None):
     """The CPU time for an operation at the first broker, divided by that at the second."""
     return ratio(title, "CPU ratio", [report["steps"][step]["cpu_us_each"] for report in reports], most, goal)
+
+
+def require_disk() -> None:
+    found = subprocess.check_output(["df", "--output=source,fstype", tempfile.gettempdir()], text=True)
+    disk, kind = found.split()[-2:]
+    if kind == "tmpfs":
+        raise CannotMeasure(f"{tempfile.gettempdir()} is a tmpfs: set TMPDIR to a directory on a disk")
+    progress(f"data directories: {kind} on {disk}")
+
+
+def allow_open_files() -> None:
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def progress(line):

@@ -29,6 +29,7 @@ CONNECTS = {
     "connect-tls12": ("TLS 1.2", "mqtts", "--tls12"),
     "connect-tls12-resumed": ("TLS 1.2, resumed", "mqtts", "--tls12 --resume"),
 }
+RETAINING = "pairs --pairs 50 --retain -q 0 --payload 100"
 CHURN_WINDOW = 8
 # With this many at once, connects share their commits.
 CROWD_WINDOW = 64
@@ -92,7 +93,7 @@ def retained_home(bench):
 def retain_steadily(bench, pace, seconds, broker, *peers):
     """Returns the reports, and the bytes that the broker wrote for a message, from the start of the load to its last sync."""
     time.sleep(SETTLE_S)
-    with bench.start(f"pairs --pairs 50 --retain -q 0 --payload 100 {pace} -d {seconds}", broker, *peers) as running:
+    with bench.start(f"{RETAINING} {pace} -d {seconds}", broker, *peers) as running:
         running.wait_for("warming up")
         before = broker.written_bytes()
         reports = running.reports()
