@@ -227,11 +227,11 @@ podDisruptionBudget:
   maxUnavailable: 1
 
 # How the nodes are kept apart. `affinity.podAntiAffinity` replaces it.
-#   spread     a machine gets a second node only if every machine has one, so one machine is enough for a trial
-#   required   never two nodes on a machine
+#   spread     a machine gets a second node only if every machine that admits the pods has one, so one is enough for a trial
+#   required   never two nodes on a machine; for production
 #   preferred  apart if the scheduler finds room
 #   none
-# Empty: spread, but `helm upgrade` leaves a release with required as it is.
+# Empty: spread, with a warning. `helm upgrade` leaves a release with required as it is. Argo CD cannot, so set a value there.
 antiAffinity: ""
 affinity: {}
 # A constraint without labelSelector gets the one of the nodes.

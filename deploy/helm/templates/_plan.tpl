@@ -8,6 +8,7 @@ What follows from the values, as JSON. Every template reads it, so each one also
   zoneSource podLabel, endpoints or none
   hasZones   the chart or the user names zones
   antiAffinity  that value, with its default
+  placementWarning  a text if the nodes may share a machine, and no value asks for that
   secrets    the Secrets that the nodes mount, by the name of their volume
   hooks      the Secrets that hooks create
 */}}
@@ -126,8 +127,11 @@ What follows from the values, as JSON. Every template reads it, so each one also
     {{- $antiAffinity = "none" }}
   {{- end }}
 {{- end }}
+{{- $placementWarning := "" }}
 {{- if hasKey $values.affinity "podAntiAffinity" }}
   {{- $antiAffinity = "none" }}
+{{- else if not (or $values.antiAffinity $isApart) }}
+  {{- $placementWarning = "antiAffinity is not set, so nodes may share a machine, also after a drain. In production, set it to required." }}
 {{- end }}
 
 {{- $zoneSource := ($values.zones | default dict).source }}
@@ -154,6 +158,7 @@ What follows from the values, as JSON. Every template reads it, so each one also
 {{- /* A zone that the user names must not be overridden. */}}
 {{- $_ := set $plan "zoneSource" (ternary "none" $zoneSource $namesZone) }}
 {{- $_ = set $plan "antiAffinity" $antiAffinity }}
+{{- $_ = set $plan "placementWarning" $placementWarning }}
 {{- $_ = set $plan "hasZones" (or $namesZone (ne $zoneSource "none")) }}
 {{- $_ = include "flotte.check" (list . $plan) }}
 {{- toJson $plan }}

@@ -6,6 +6,11 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "flotte.metadata" (list . "") | nindent 2 }}
+  {{- /* Argo CD shows no notes, but it shows this in its diff. */}}
+  {{- with $plan.placementWarning }}
+  annotations:
+    flotte/warning: {{ quote . }}
+  {{- end }}
 spec:
   serviceName: {{ include "flotte.headless" . }}
   replicas: {{ int .Values.replicas }}
@@ -59,7 +64,9 @@ spec:
       {{- end }}
       {{- $spread := .Values.topologySpreadConstraints }}
       {{- if eq $plan.antiAffinity "spread" }}
-      {{- $spread = append $spread (dict "topologyKey" "kubernetes.io/hostname" "maxSkew" 1 "whenUnsatisfiable" "DoNotSchedule") }}
+      {{- $even := dict "topologyKey" "kubernetes.io/hostname" "maxSkew" 1 "whenUnsatisfiable" "DoNotSchedule" }}
+      {{- /* Without this policy, a tainted or cordoned machine counts as empty, and no other one may get a second pod. */}}
+      {{- $spread = append $spread (set $even "nodeTaintsPolicy" "Honor") }}
       {{- end }}
       {{- with $spread }}
       topologySpreadConstraints:

@@ -231,7 +231,7 @@ class Chart(unittest.TestCase):
         flotte_config(objects, "check", "--no-files")
 
     def test_the_notes_name_the_gateway_and_warn_of_what_is_open_or_blocked(self):
-        text = notes(VARIANTS["gateway"] | {"extraConfig": VARIANTS["bridge"]["extraConfig"]})
+        text = notes(VARIANTS["gateway"] | {"extraConfig": VARIANTS["bridge"]["extraConfig"], "antiAffinity": "required"})
         self.assertRegex(text, r"(?s)flotte-sn.fleet.svc:1884 \(MQTT-SN over UDP\).*get service flotte-sn")
         self.assertNotIn("Warning", text)
         risky = {"snService": {"type": "NodePort", "externalTrafficPolicy": "Cluster"}}
@@ -315,6 +315,33 @@ class Chart(unittest.TestCase):
         ):
             with running(render(before), has_set=True) as flags:
                 self.assertEqual(apart(parse(template(values, "--is-upgrade", *flags))), expected, (before, values))
+
+    def test_the_spread_counts_only_machines_that_admit_the_pods(self) -> None:
+        own = {"topologyKey": "rack", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": {"a": "b"}}}
+        for version in (KUBERNETES[0], KUBERNETES[-1]):
+            pod = workload(render({"topologySpreadConstraints": [own]}, kubernetes=f"{version}.0"))["template"]["spec"]
+            racks, machines = pod["topologySpreadConstraints"]
+            self.assertEqual(racks, own)
+            self.assertEqual((machines.get("nodeTaintsPolicy"), machines.get("nodeAffinityPolicy", "Honor")), ("Honor", "Honor"))
+
+    def test_notes_and_manifest_warn_if_nodes_may_share_a_machine_and_nobody_chose_that(self) -> None:
+        def warns(objects: dict) -> bool:
+            return "flotte/warning" in objects["StatefulSet", "flotte"]["metadata"].get("annotations", {})
+
+        own = {"topologyKey": "kubernetes.io/hostname", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
+        for values, expected in (
+            ({}, True),
+            ({"topologySpreadConstraints": [own]}, True),
+            ({"replicas": 1}, True),
+            ({"antiAffinity": "spread"}, False),
+            ({"antiAffinity": "required"}, False),
+            ({"affinity": {"podAntiAffinity": {}}}, False),
+        ):
+            self.assertEqual((warns(render(values)), "may share a machine" in notes(values)), (expected, expected), values)
+        with running(render({"antiAffinity": "required"}), has_set=True) as flags:
+            self.assertFalse(warns(parse(template({}, "--is-upgrade", *flags))))
+        # The choice restarts no pod.
+        self.assertEqual(workload(render({"antiAffinity": "spread"})), workload(RENDERED["default"]))
 
     def test_an_upgrade_that_forgets_the_image_is_refused(self):
         own = {"image": {"repository": "registry.example/flotte"}}
