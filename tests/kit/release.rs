@@ -19,7 +19,9 @@ impl Release {
     pub const V0_2_0: Self = Self("0.2.0");
     /// Has feature level 8.
     pub const V0_3_0: Self = Self("0.3.0");
-    pub const ALL: [Self; 3] = [Self::V0_1_0, Self::V0_2_0, Self::V0_3_0];
+    /// Has feature level 9.
+    pub const V0_4_0: Self = Self("0.4.0");
+    pub const ALL: [Self; 4] = [Self::V0_1_0, Self::V0_2_0, Self::V0_3_0, Self::V0_4_0];
 
     /// The binary that a variable such as `FLOTTE_RELEASE_0_2_0` names, or a cached build from the git history. If the commit is
     /// missing, as in a shallow clone, this records a skip and returns `None`.

@@ -79,12 +79,18 @@ impl FeatureLevel {
     /// The filters and retained messages of a device's own topics live in its session group.
     pub const DEVICE_TOPICS: FeatureLevel = FeatureLevel(9);
 
+    /// A group judges its room once for all copies of a message.
+    pub const EQUAL_ROOM: FeatureLevel = FeatureLevel(10);
+
+    /// A ban from a backup keeps its dates.
+    pub const DATED_BANS: FeatureLevel = FeatureLevel(10);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 
     /// The highest level that this version can apply. A new command, field that changes the effect of a command, or kind of
     /// snapshot record needs a level that no release has offered.
-    pub const KNOWN: FeatureLevel = FeatureLevel(9);
+    pub const KNOWN: FeatureLevel = FeatureLevel(10);
 
     /// Converts the number from a message. 0 (not set) means the first level.
     pub fn from_wire(number: u32) -> FeatureLevel {

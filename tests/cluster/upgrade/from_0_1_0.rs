@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;
 
-use flotte_tests::broker::{START_LIMIT, binary};
+use flotte_tests::broker::START_LIMIT;
 use flotte_tests::cluster::{launches, steady};
 use flotte_tests::release::Release;
 use flotte_tests::run::until_blocking;
@@ -41,7 +41,7 @@ fn data_directories_open_whole() {
     let Some(dir) = unpacked(DIRECTORIES) else {
         skip!("there is no xz");
     };
-    let cluster = start_in(&dir, &binary());
+    let cluster = start_in(&dir, |launch| launch);
     for node in &cluster.nodes {
         let status = status(node);
         assert_eq!(status["cluster_id"], CLUSTER_ID, "{status:#}");

@@ -1,6 +1,6 @@
 //! Upgrades from 0.2.0 and later releases, which store durable sessions, wills, retained messages, shared queues and bans.
 //!
-//! The fixtures hold what [`fill`] stores. This command wrote them:
+//! The fixtures hold what [`fill`] stores, and from 0.4.0 on what [`spread::fill`] stores. This command wrote them:
 //!
 //! ```text
 //! FLOTTE_FIXTURES=$PWD/tests/cluster/upgrade cargo test -p flotte-tests --test cluster -- --ignored what_the_releases_write
@@ -9,7 +9,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use flotte_tests::broker::{START_LIMIT, binary, fresh_dir};
+use flotte_tests::broker::{START_LIMIT, fresh_dir};
 use flotte_tests::cluster::steady;
 use flotte_tests::release::Release;
 use flotte_tests::run::until_blocking;
@@ -19,7 +19,7 @@ use flotte_tests::{
 };
 use serde_json::json;
 
-use super::{feature_level, fixture, start_in, unpack};
+use super::{feature_level, fixture, spread, start_in, unpack};
 use crate::backup::{come, come_back, guest, lasting, leave_session, restore, until_offline};
 use crate::common::{numbers, publish_numbers, take, wait_replicas_agree};
 use crate::operations::rolling_restart::{restart_all, under_load};
@@ -27,26 +27,37 @@ use crate::operations::rolling_restart::{restart_all, under_load};
 /// The releases, each with its feature level.
 const V0_2_0: (Release, u64) = (Release::V0_2_0, 7);
 const V0_3_0: (Release, u64) = (Release::V0_3_0, 8);
+const V0_4_0: (Release, u64) = (Release::V0_4_0, 9);
 const QUEUED: u64 = 5;
 
 #[test]
 fn data_directories_of_0_2_0_open_whole() {
-    directories_open_whole(&fixture("0.2.0.tar.gz"));
+    directories_open_whole(&fixture("0.2.0.tar.gz"), V0_2_0.1);
 }
 
 #[test]
 fn data_directories_of_0_3_0_open_whole() {
-    directories_open_whole(&fixture("0.3.0.tar.gz"));
+    directories_open_whole(&fixture("0.3.0.tar.gz"), V0_3_0.1);
+}
+
+#[test]
+fn data_directories_of_0_4_0_open_whole() {
+    directories_open_whole(&fixture("0.4.0.tar.gz"), V0_4_0.1);
 }
 
 #[test]
 fn a_backup_of_0_2_0_is_restored_whole() {
-    backup_is_restored_whole(&fixture("0.2.0.backup"));
+    backup_is_restored_whole(&fixture("0.2.0.backup"), V0_2_0.1);
 }
 
 #[test]
 fn a_backup_of_0_3_0_is_restored_whole() {
-    backup_is_restored_whole(&fixture("0.3.0.backup"));
+    backup_is_restored_whole(&fixture("0.3.0.backup"), V0_3_0.1);
+}
+
+#[test]
+fn a_backup_of_0_4_0_is_restored_whole() {
+    backup_is_restored_whole(&fixture("0.4.0.backup"), V0_4_0.1);
 }
 
 #[test]
@@ -62,6 +73,12 @@ fn what_the_releases_write_opens_whole_0_3_0() {
 }
 
 #[test]
+#[ignore = "builds 0.4.0: tests/run --long runs it"]
+fn what_the_releases_write_opens_whole_0_4_0() {
+    write_and_open(V0_4_0);
+}
+
+#[test]
 #[ignore = "builds 0.2.0: tests/run --long runs it"]
 fn a_rolling_upgrade_from_0_2_0_loses_nothing_and_nobody() {
     upgrade_under_load(V0_2_0);
@@ -71,6 +88,12 @@ fn a_rolling_upgrade_from_0_2_0_loses_nothing_and_nobody() {
 #[ignore = "builds 0.3.0: tests/run --long runs it"]
 fn a_rolling_upgrade_from_0_3_0_loses_nothing_and_nobody() {
     upgrade_under_load(V0_3_0);
+}
+
+#[test]
+#[ignore = "builds 0.4.0: tests/run --long runs it"]
+fn a_rolling_upgrade_from_0_4_0_loses_nothing_and_nobody() {
+    upgrade_under_load(V0_4_0);
 }
 
 /// Writes the fixtures anew, into the folder that `FLOTTE_FIXTURES` names or a temporary one, and opens them. The archive holds the
@@ -84,7 +107,9 @@ fn write_and_open((release, level): (Release, u64)) {
     let [directories, backup] =
         ["tar.gz", "backup"].map(|kind| output.join(format!("{}.{kind}", release.0)));
     let dir = fresh_dir("written");
-    let mut cluster = start_in(&dir, &old);
+    let mut cluster = start_in(&dir, |launch| {
+        spread::configure(launch, level).program(&old)
+    });
     assert_eq!(feature_level(&cluster.nodes[0]), level);
     block_on(async {
         let _connected = fill(&cluster).await;
@@ -100,8 +125,8 @@ fn write_and_open((release, level): (Release, u64)) {
     tar.args(["--sparse", "--exclude=*.sock", "n1", "n2", "n3"]);
     let packed = tar.current_dir(&dir).status();
     assert!(packed.is_ok_and(|status| status.success()));
-    directories_open_whole(&directories);
-    backup_is_restored_whole(&backup);
+    directories_open_whole(&directories, level);
+    backup_is_restored_whole(&backup, level);
 }
 
 fn upgrade_under_load((release, level): (Release, u64)) {
@@ -109,7 +134,11 @@ fn upgrade_under_load((release, level): (Release, u64)) {
         return;
     };
     block_on(async {
-        let cluster = Cluster::start_with(|launch| steady(launch).comparing().program(&old));
+        let cluster = Cluster::start_with(|launch| {
+            spread::configure(steady(launch), level)
+                .comparing()
+                .program(&old)
+        });
         drop(fill(&cluster).await);
         let upgrade = async |cluster| restart_all(cluster, Broker::take_binary_under_test).await;
         let cluster = under_load(cluster, upgrade).await;
@@ -117,30 +146,33 @@ fn upgrade_under_load((release, level): (Release, u64)) {
             (feature_level(&cluster.nodes[0]) > level).then_some(())
         });
         wait_replicas_agree(&cluster);
-        holds_messages(&cluster).await;
+        holds_messages(&cluster, level).await;
         holds_bans_and_wills(&cluster).await;
     });
 }
 
-fn directories_open_whole(archive: &Path) {
-    let cluster = start_in(&unpack(archive), &binary());
+fn directories_open_whole(archive: &Path, level: u64) {
+    let cluster = start_in(&unpack(archive), |launch| launch);
     wait_replicas_agree(&cluster);
     block_on(async {
-        holds_messages(&cluster).await;
+        holds_messages(&cluster, level).await;
         holds_bans_and_wills(&cluster).await;
     });
 }
 
-/// A backup holds no bans and no wills.
-fn backup_is_restored_whole(file: &Path) {
+/// The backups of these releases hold no bans and no wills.
+fn backup_is_restored_whole(file: &Path, level: u64) {
     let cluster = Cluster::start_steady();
     restore(&cluster.nodes[0], file);
-    block_on(holds_messages(&cluster));
+    block_on(holds_messages(&cluster, level));
 }
 
 /// Stores one of everything. Returns the clients that stay connected.
 async fn fill(cluster: &Cluster) -> [Client; 2] {
     let node = &cluster.nodes[0];
+    if feature_level(node) >= spread::LEVEL {
+        spread::fill(cluster).await;
+    }
     leave_session(node, "away1", "old/1", 1).await;
     leave_session(node, "away2", "old/2", 2).await;
     leave_session(node, "member", "$share/g/old/1", 1).await;
@@ -171,8 +203,11 @@ async fn fill(cluster: &Cluster) -> [Client; 2] {
     [sender, mortal]
 }
 
-/// Asserts that the cluster serves what [`fill`] stored, and nothing twice.
-async fn holds_messages(cluster: &Cluster) {
+/// Asserts that the cluster serves what [`fill`] stored at this feature level, and nothing twice.
+async fn holds_messages(cluster: &Cluster, level: u64) {
+    if level >= spread::LEVEL {
+        spread::holds_all(cluster).await;
+    }
     for node in &cluster.nodes {
         assert!(feature_level(node) >= V0_2_0.1);
         let mut reader = guest(node).await;

@@ -2,13 +2,14 @@
 
 mod from_0_1_0;
 mod from_0_2_0_on;
+mod spread;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use flotte_tests::broker::fresh_dir;
 use flotte_tests::cluster::{launches, steady};
-use flotte_tests::{Broker, Cluster, admin};
+use flotte_tests::{Broker, Cluster, Launch, admin};
 use serde_json::Value;
 
 /// The path of a file in this folder.
@@ -26,11 +27,11 @@ fn unpack(archive: &Path) -> PathBuf {
     dir
 }
 
-/// Starts three nodes on the data directories n1 to n3 in `dir`. They run `program`.
-fn start_in(dir: &Path, program: &Path) -> Cluster {
+/// Starts three nodes on the data directories n1 to n3 in `dir`.
+fn start_in(dir: &Path, adjust: impl Fn(Launch) -> Launch) -> Cluster {
     let nodes = launches(3).into_iter().zip(1..).map(|(launch, number)| {
         let launch = steady(launch).data_dir(&dir.join(format!("n{number}")));
-        launch.comparing().program(program).spawn()
+        adjust(launch.comparing()).spawn()
     });
     let nodes = nodes.collect();
     let mut cluster = Cluster { nodes };
