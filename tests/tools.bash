@@ -68,8 +68,9 @@ need() {
     done
 }
 
-# Daemons are in folders that the PATH of some users leaves out.
+# Daemons are in folders that the PATH of some users leaves out. A library is named by one of its headers.
 has() {
+    [[ "$1" != *.h || ! -f "/usr/include/$1" ]] || return 0
     PATH="$PATH:/usr/sbin:/sbin" command -v "$1" >/dev/null
 }
 
@@ -80,11 +81,13 @@ package_of() {
         cc | c++) echo g++ ;;
         certutil | pk12util) echo libnss3-tools ;;
         ip | tc) echo iproute2 ;;
+        mbedtls/*) echo libmbedtls-dev ;;
         mkfs.ext4) echo e2fsprogs ;;
         mosquitto_*) echo mosquitto-clients ;;
         nft) echo nftables ;;
         node) echo nodejs ;;
         readelf) echo binutils ;;
+        script) echo bsdutils ;;
         systemd-analyze) echo systemd ;;
         xfs_io) echo xfsprogs ;;
         xz) echo xz-utils ;;

@@ -19,7 +19,7 @@ stage_build() {
 # Installs and compiles what later stages need, so that nothing is compiled while their nodes run. They report what is missing.
 stage_tools() {
     local stage
-    provide "${fault_tools[@]}" openssl xz
+    provide "${fault_tools[@]}" openssl xz mbedtls/ssl.h
     for stage in page api tutorial interop; do
         FLOTTE_BIN=none FLOTTE_SKIPS=/dev/null "tests/$stage/run" --prepare || true
     done
@@ -69,7 +69,7 @@ timing_tests() {
 # cluster_tests FILTER THREADS
 cluster_tests() {
     local more=()
-    provide ip nft openssl xz git python3
+    provide ip nft openssl xz git python3 script mbedtls/ssl.h
     ((!FLOTTE_LONG)) || more=(--include-ignored)
     run_suite cluster "$1" --test-threads "$2" "${more[@]}"
 }

@@ -174,6 +174,11 @@ impl Layered<'_> {
         self.layers.lock().tls.as_ref()?.peer()
     }
 
+    /// When the client's certificate expires, since 1970.
+    pub fn peer_expiry(&self) -> Option<std::time::Duration> {
+        self.layers.lock().tls.as_ref()?.peer_expiry()
+    }
+
     /// Whether the client's certificate passes the current CAs and revocation lists. It is verified for the time `since`, so a
     /// later revocation counts but a later expiry does not.
     pub fn is_still_trusted(&self, since: UnixTime) -> bool {

@@ -193,6 +193,11 @@ impl Socket {
         self.layered()?.peer()
     }
 
+    /// When the client's certificate expires, since 1970.
+    pub fn peer_expiry(&self) -> Option<Duration> {
+        self.layered()?.peer_expiry()
+    }
+
     /// Whether the certificate of a client that connected at Unix time `since` is still trusted. Only the first call after a
     /// change of the listener's files verifies it. Later calls return `true`.
     pub fn is_still_trusted(&self, since: Duration) -> bool {

@@ -1,163 +1,14 @@
-//! TLS for devices and brokers that cannot be changed. The `openssl` command makes their certificates, and plays the device.
+//! TLS for devices and brokers that cannot be changed.
 
-use std::io::{Read as _, Write as _};
-use std::process::{Command, Stdio};
+use std::io::Write as _;
+use std::process::Command;
 
 use flotte_tests::bridge::{wait_down, wait_up};
 use flotte_tests::{
-    Authority, Broker, Launch, Packet as _, Version, admin, block_on, connect, publish, skip,
-    subscribe,
+    Broker, Launch, Packet as _, Version, admin, block_on, connect, publish, skip, subscribe,
 };
 
-const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
-const CA_CONFIG: &str = "[ca]\ndefault_ca = own\n[own]\ndatabase = index\ncrlnumber = number\ndefault_md = sha256\ndefault_crl_days = 9\n";
-
-/// A directory with the CA `root`. Each certificate has the files NAME.pem and NAME.key.
-struct Files(Authority);
-
-impl Files {
-    /// Returns `None` without an OpenSSL that makes X.509 v1. Versions from 3.2 on make v3.
-    fn new() -> Option<Files> {
-        Command::new("openssl").arg("version").output().ok()?;
-        let files = Files(Authority::new());
-        for (name, text) in [
-            ("ca.cnf", CA_CONFIG),
-            ("index", ""),
-            ("number", "01\n"),
-            ("ca.ext", "basicConstraints=critical,CA:true\n"),
-        ] {
-            files.0.write(name, text);
-        }
-        files.self_signed("root", "/CN=root");
-        files.issue("localhost", "/CN=localhost", "root", "-days 9");
-        files
-            .run("x509 -in localhost.pem -text")
-            .contains("Version: 1")
-            .then_some(files)
-    }
-
-    fn run(&self, words: &str) -> String {
-        let output = Command::new("openssl")
-            .args(words.split(' '))
-            .current_dir(self.0.dir())
-            .output()
-            .unwrap();
-        assert!(
-            output.status.success(),
-            "{words}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        String::from_utf8_lossy(&output.stdout).into_owned()
-    }
-
-    fn self_signed(&self, name: &str, subject: &str) {
-        self.run(&format!(
-            "req -x509 {NEW_KEY} -days 9 -subj {subject} -keyout {name}.key -out {name}.pem"
-        ));
-    }
-
-    fn issue(&self, name: &str, subject: &str, ca: &str, more: &str) {
-        self.run(&format!(
-            "req {NEW_KEY} -utf8 -subj {subject} -keyout {name}.key -out csr"
-        ));
-        self.run(&format!(
-            "x509 -req -in csr -CA {ca}.pem -CAkey {ca}.key -CAcreateserial {more} -out {name}.pem"
-        ));
-    }
-
-    /// Writes `lists.pem`, with a list of each of these CAs.
-    fn revoke(&self, name: &str, cas: &[&str]) {
-        let of = |ca: &str| format!("ca -config ca.cnf -cert {ca}.pem -keyfile {ca}.key");
-        self.run(&format!("{} -revoke {name}.pem", of(cas[0])));
-        let lists = cas
-            .iter()
-            .map(|ca| self.run(&format!("{} -gencrl", of(ca))));
-        self.0.write("lists.pem", &String::from_iter(lists));
-    }
-
-    fn path(&self, name: &str) -> String {
-        self.0.path(name).display().to_string()
-    }
-
-    /// Adds a TLS listener that shows this certificate. Values that end in `.pem` are files.
-    fn listener(&self, launch: Launch, name: &str, cert: &str, keys: &[(&str, &str)]) -> Launch {
-        let variable = |key: &str| format!("FLOTTE_LISTENER__{name}__{key}").to_uppercase();
-        let launch = launch
-            .env(&variable("protocol"), "mqtts")
-            .env(&variable("bind"), "127.0.0.1:0")
-            .env(&variable("tls__cert"), self.path(&format!("{cert}.pem")))
-            .env(&variable("tls__key"), self.path(&format!("{cert}.key")));
-        keys.iter().fold(launch, |launch, (key, value)| {
-            let value = if value.ends_with(".pem") {
-                self.path(value)
-            } else {
-                (*value).to_owned()
-            };
-            launch.env(&variable(&format!("tls__{key}")), value)
-        })
-    }
-
-    /// Connects as a device that trusts `root`, and sends these bytes. Returns the device if `expected` bytes come back.
-    fn device(
-        &self,
-        node: &Broker,
-        listener: &str,
-        options: &str,
-        sent: &[u8],
-        expected: usize,
-    ) -> Option<Device> {
-        let words = format!(
-            "s_client -quiet -verify_return_error -CAfile root.pem -connect {} {options}",
-            node.listener(listener)
-        );
-        let mut command = Command::new("timeout");
-        command
-            .args(["60", "openssl"])
-            .args(words.split_whitespace())
-            .current_dir(self.0.dir());
-        let mut device = Device(
-            command
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped())
-                .stderr(Stdio::null())
-                .spawn()
-                .unwrap(),
-        );
-        device.0.stdin.as_mut()?.write_all(sent).ok()?;
-        device
-            .0
-            .stdout
-            .as_mut()?
-            .read_exact(&mut vec![0; expected])
-            .ok()?;
-        Some(device)
-    }
-
-    fn connected(&self, node: &Broker, listener: &str, options: &str) -> Option<Device> {
-        self.device(
-            node,
-            listener,
-            options,
-            &connect("device").encode(Version::V311),
-            4,
-        )
-    }
-}
-
-struct Device(std::process::Child);
-
-impl Drop for Device {
-    fn drop(&mut self) {
-        // `timeout` passes the signal on.
-        if let Ok(None) = self.0.try_wait() {
-            Command::new("kill")
-                .arg(self.0.id().to_string())
-                .status()
-                .ok();
-        }
-        self.0.wait().ok();
-    }
-}
+use super::openssl::Files;
 
 #[test]
 fn x509_v1_is_accepted_on_request_with_its_chain_its_dates_and_its_revocation() {
@@ -270,6 +121,8 @@ fn the_server_name_selects_the_certificate_and_its_chain_is_sent() {
         for (asked, shown) in [
             ("a.plant.example", "a.plant.example"),
             ("a.plant.example:8883", "a.plant.example"),
+            ("a.plant.example.", "a.plant.example"),
+            ("a.plant.example.:8883", "a.plant.example"),
             ("b.example", "localhost"),
             ("127.0.0.1:8883", "localhost"),
         ] {
@@ -344,7 +197,62 @@ fn records_are_as_small_as_the_client_or_the_listener_asks() {
     // Encryption adds up to 24 bytes.
     assert!(largest("usual", "") > PAYLOAD_BYTES);
     assert!(largest("usual", "-maxfraglen 1024") <= 1_024 + 24);
+    assert!(largest("usual", "-tls1_2 -maxfraglen 512") <= 512 + 24);
     assert!(largest("small", "-tls1_2") <= 512 + 24);
+}
+
+#[test]
+fn mbed_tls_gets_whole_handshake_messages_and_small_records_of_data() {
+    let Some(files) = Files::new() else {
+        skip!("there is no openssl here that makes X.509 v1");
+    };
+    if !std::path::Path::new("/usr/include/mbedtls/ssl.h").exists() {
+        skip!("the headers of Mbed TLS are not installed");
+    }
+    let (source, device) = (
+        concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/listeners/mbedtls.c"),
+        files.path("device"),
+    );
+    let mut cc = Command::new("cc");
+    cc.args([
+        "-Wall",
+        "-Wextra",
+        "-Werror",
+        "-o",
+        &device,
+        source,
+        "-lmbedtls",
+        "-lmbedx509",
+        "-lmbedcrypto",
+    ]);
+    assert!(cc.status().unwrap().success());
+    files.run("req -x509 -newkey rsa:4096 -nodes -subj /CN=localhost -keyout rsa.key -out rsa.pem");
+    let launch = files.listener(Launch::new("mbed"), "p256", "localhost", &[]);
+    let node = files.listener(launch, "rsa", "rsa", &[]).start();
+    let sent = [
+        connect("device").encode(Version::V311),
+        subscribe(1).to("echo", 0).encode(Version::V311),
+        publish("echo")
+            .payload("x".repeat(12_000))
+            .encode(Version::V311),
+    ];
+    std::fs::write(files.path("sent"), sent.concat()).unwrap();
+    for (listener, ca) in [("p256", "root.pem"), ("rsa", "rsa.pem")] {
+        for (code, bytes) in [("1", "512"), ("2", "1024"), ("3", "2048"), ("4", "4096")] {
+            let port = node.listener(listener).port().to_string();
+            let mut run = Command::new(&device);
+            run.args([&port, &files.path(ca), code, "12000"]);
+            let ended = run
+                .stdin(std::fs::File::open(files.path("sent")).unwrap())
+                .output()
+                .unwrap();
+            assert_eq!(
+                String::from_utf8_lossy(&ended.stdout),
+                bytes,
+                "{listener}: {ended:?}"
+            );
+        }
+    }
 }
 
 #[test]

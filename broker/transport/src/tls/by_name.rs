@@ -39,6 +39,7 @@ impl ResolvesServerCert for ByName {
         } else {
             port_in_name::host(asked)
         };
+        let asked = asked.strip_suffix('.').unwrap_or(asked);
         let rank = |(names, one): &&(Vec<String>, Arc<CertifiedKey>)| {
             let is_exact = names.iter().any(|name| name.eq_ignore_ascii_case(asked));
             let is_named = names.iter().any(|name| certificate::is_match(name, asked));

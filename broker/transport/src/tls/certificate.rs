@@ -6,7 +6,6 @@ use std::time::SystemTime;
 
 use flotte_config::listener::CertIdentity;
 use flotte_mqtt::ByteStr;
-use x509_cert::crl::CertificateList;
 use x509_cert::der::oid::AssociatedOid as _;
 use x509_cert::der::{Decode as _, Encode as _, asn1};
 use x509_cert::ext::pkix::SubjectAltName;
@@ -67,12 +66,6 @@ pub fn holds(der: &[u8]) -> Option<(SystemTime, SystemTime)> {
     Some((begin.to_system_time(), end.to_system_time()))
 }
 
-/// The `nextUpdate` time of a revocation list, if present.
-pub fn list_ends_at(der: &[u8]) -> Option<SystemTime> {
-    let list: CertificateList = CertificateList::from_der(der).ok()?;
-    Some(list.tbs_cert_list.next_update?.to_system_time())
-}
-
 /// Whether a certificate is X.509 v1, which has no extensions.
 pub fn is_version_1(der: &[u8]) -> bool {
     Certificate::from_der(der)
@@ -111,8 +104,9 @@ pub fn server_names(der: &[u8]) -> Vec<String> {
     names.into_iter().chain(common.map(String::from)).collect()
 }
 
-/// A `*` at the start of `pattern` stands for one label of a host name.
+/// A `*` at the start of `pattern` stands for one label of a host name. The final dot of `host` does not count.
 pub fn is_match(pattern: &str, host: &str) -> bool {
+    let host = host.strip_suffix('.').unwrap_or(host);
     let is_name = host.parse::<IpAddr>().is_err();
     match (pattern.strip_prefix("*."), host.split_once('.')) {
         (Some(domain), Some((_, rest))) => {

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use flotte_config::listener::CrlExpired;
 use flotte_config::{SetupError, bridge};
 use flotte_text::text_file;
-use rustls::client::VerifierBuilderError;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -17,18 +17,19 @@ use rustls::{
 };
 
 use super::pem;
-use super::server_verifier::{ServerRules, Servers};
+use super::server_verifier::Servers;
 use super::signatures::Signatures;
+use super::trust::{Lists, Trust};
 
 /// A builder of client settings. Unless told otherwise, it offers TLS 1.2 and 1.3, no certificate and no ALPN.
 pub struct ClientTls {
-    trust: Trust,
+    verification: Verification,
     identity: Option<Arc<SingleCertAndKey>>,
     versions: Vec<&'static SupportedProtocolVersion>,
     alpn: Vec<Vec<u8>>,
 }
 
-enum Trust {
+enum Verification {
     Roots(RootCertStore),
     Verifier(Arc<dyn ServerCertVerifier>),
 }
@@ -36,50 +37,30 @@ enum Trust {
 impl ClientTls {
     /// Trusts the CAs in the file `ca`, or else those of the system.
     pub fn trusting(key: &'static str, ca: Option<&Path>) -> Result<Self, SetupError> {
-        Self::verifying(key, ca, None, ServerRules::default())
+        Ok(Self::with_verifier(Arc::new(servers(key, ca, None)?)))
     }
 
     /// The settings of a bridge, without its own certificate.
     pub fn of_bridge(config: &bridge::Config) -> Result<Self, SetupError> {
-        let crl = config
+        let parse = |text: &[u8]| {
+            Lists::new(pem::items(text, "revocation list")?, CrlExpired::Accept)
+                .map_err(|error| error.to_string())
+        };
+        let lists = config
             .tls_crl
             .as_deref()
-            .map(|path| ("bridge.tls.crl", path));
-        let lists =
-            crl.map(|(key, path)| read(key, path, |text| pem::items(text, "revocation list")));
-        let rules = ServerRules {
-            lists: lists.transpose()?,
-            takes_old: config.tls_old_certificates,
-        };
-        Self::verifying("bridge.tls.ca", config.tls_ca.as_deref(), crl, rules)
-    }
-
-    fn verifying(
-        key: &'static str,
-        ca: Option<&Path>,
-        crl: Option<(&'static str, &Path)>,
-        rules: ServerRules,
-    ) -> Result<Self, SetupError> {
-        let (mut roots, certificates) = (RootCertStore::empty(), authorities(key, ca)?);
-        if let Some(path) = ca {
-            let mut all = certificates.iter().cloned();
-            all.try_for_each(|certificate| roots.add(certificate))
-                .map_err(|error| SetupError::file(key, path, error))?;
-        } else {
-            roots.add_parsable_certificates(certificates.iter().cloned());
-        }
-        let verifier =
-            Servers::new(roots, certificates, rules).map_err(|error| match (error, crl) {
-                (VerifierBuilderError::InvalidCrl(error), Some((key, path))) => {
-                    SetupError::file(key, path, Error::from(error))
-                }
-                _ => SetupError::NoAuthorities { key },
-            })?;
+            .map(|path| read("bridge.tls.crl", path, parse));
+        let mut verifier = servers(
+            "bridge.tls.ca",
+            config.tls_ca.as_deref(),
+            lists.transpose()?,
+        )?;
+        verifier.takes_old = config.tls_old_certificates;
         Ok(Self::with_verifier(Arc::new(verifier)))
     }
 
     pub fn with_roots(roots: RootCertStore) -> Self {
-        Self::new(Trust::Roots(roots))
+        Self::new(Verification::Roots(roots))
     }
 
     /// Accepts every certificate.
@@ -88,12 +69,12 @@ impl ClientTls {
     }
 
     pub(super) fn with_verifier(verifier: Arc<dyn ServerCertVerifier>) -> Self {
-        Self::new(Trust::Verifier(verifier))
+        Self::new(Verification::Verifier(verifier))
     }
 
-    fn new(trust: Trust) -> Self {
+    fn new(verification: Verification) -> Self {
         ClientTls {
-            trust,
+            verification,
             identity: None,
             versions: rustls::DEFAULT_VERSIONS.to_vec(),
             alpn: Vec::new(),
@@ -136,9 +117,9 @@ impl ClientTls {
         let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
             .with_protocol_versions(&self.versions)
             .expect("the default provider supports every version");
-        let builder = match self.trust {
-            Trust::Roots(roots) => builder.with_root_certificates(roots),
-            Trust::Verifier(verifier) => builder
+        let builder = match self.verification {
+            Verification::Roots(roots) => builder.with_root_certificates(roots),
+            Verification::Verifier(verifier) => builder
                 .dangerous()
                 .with_custom_certificate_verifier(verifier),
         };
@@ -161,6 +142,21 @@ pub fn authorities(
         None => Some(rustls_native_certs::load_native_certs().certs)
             .filter(|certificates| !certificates.is_empty())
             .ok_or(SetupError::NoAuthorities { key }),
+    }
+}
+
+fn servers(
+    key: &'static str,
+    ca: Option<&Path>,
+    lists: Option<Lists>,
+) -> Result<Servers, SetupError> {
+    let mut all = authorities(key, ca)?;
+    // One bad certificate of the system must not hide the others.
+    all.retain(|der| ca.is_some() || webpki::anchor_from_trusted_cert(der).is_ok());
+    match (Trust::new(&all, lists), ca) {
+        (Ok(trust), _) if !all.is_empty() => Ok(Servers::new(trust)),
+        (Err(error), Some(path)) => Err(SetupError::file(key, path, error)),
+        _ => Err(SetupError::NoAuthorities { key }),
     }
 }
 

@@ -10,23 +10,20 @@ use flotte_config::listener::{self, CertFiles, CertIdentity, ClientCert, CrlExpi
 use metrics::{describe_gauge, gauge};
 use parking_lot::RwLock;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
-use rustls::server::VerifierBuilderError;
+use rustls::pki_types::CertificateDer;
 use rustls::{CipherSuite, ServerConfig};
 use tracing::warn;
 
 use super::by_name::ByName;
 use super::certificate::{self, Identity, Summary};
-use super::old_certificates::OldCertificates;
 use super::pem::{PemReader, TlsError};
 use super::session::Session;
 use super::settings::{CurrentSettings, TlsSettings};
-use super::verifier::{Clients, Trust};
+use super::trust::Lists;
+use super::verifier::{ClientRules, Clients};
 
 /// Gauges, in seconds since 1970.
 const CERTIFICATE_END: &str = "flotte_tls_certificate_expiry_timestamp_seconds";
-/// A hint about the most common defect of a revocation list that can be decoded.
-const LIST_ADVICE: &str = ": the list must be version 2 and name its next update; use `openssl ca -gencrl` with `crlnumber` set";
 const CRL_END: &str = "flotte_tls_crl_expiry_timestamp_seconds";
 
 /// TLS of one listener, or of the admin port.
@@ -171,6 +168,12 @@ impl Tls {
         all.min_by_key(|own| own.not_after).cloned()
     }
 
+    /// The CAs of client certificates. Empty if the listener requests none.
+    pub fn authorities(&self) -> Vec<Summary> {
+        let clients = self.current.read().terms.clients.clone();
+        clients.map_or(Vec::new(), |one| one.trust.summaries())
+    }
+
     /// When the next update of the revocation lists in force is due.
     pub fn crl_end(&self) -> Option<SystemTime> {
         self.current.read().crl_end
@@ -254,7 +257,8 @@ impl Files {
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(|e| files.unusable("cert", cert, e.to_string()))?;
-        let (clients, crl_end) = self.clients(&provider, &mut files)?;
+        let clients = self.clients(&mut files)?;
+        let crl_end = clients.as_ref().and_then(|one| one.trust.next_update());
         let builder = match &clients {
             Some(clients) => builder.with_client_cert_verifier(Arc::clone(clients) as _),
             None => builder.with_no_client_auth(),
@@ -276,43 +280,22 @@ impl Files {
         }))
     }
 
-    /// Builds the verifier if client certificates are requested. Also returns when the first revocation list expires.
-    fn clients(
-        &self,
-        provider: &Arc<CryptoProvider>,
-        files: &mut PemReader,
-    ) -> Result<(Option<Arc<Clients>>, Option<SystemTime>), TlsError> {
+    /// Builds the verifier if client certificates are requested.
+    fn clients(&self, files: &mut PemReader) -> Result<Option<Arc<Clients>>, TlsError> {
         if self.client_cert == ClientCert::None {
-            return Ok((None, None));
+            return Ok(None);
         }
         let file = files.required("client_ca", &self.client_ca)?;
-        let authorities = files.authorities("client_ca", file)?;
-        let lists: Option<Vec<CertificateRevocationListDer<'_>>> = match &self.crl {
-            Some(crl) => Some(files.pem("crl", crl, "revocation list")?),
-            None => None,
+        let lists = self.crl.as_deref().map(|crl| {
+            Lists::new(files.pem("crl", crl, "revocation list")?, self.crl_expired)
+                .map_err(|error| files.unusable("crl", crl, error.to_string()))
+        });
+        let trust = files.trust("client_ca", file, lists.transpose()?)?;
+        let rules = ClientRules {
+            is_optional: self.client_cert == ClientCert::Optional,
+            takes_old: self.takes_old,
         };
-        let ends = lists.iter().flatten();
-        let crl_end = ends
-            .filter_map(|list| certificate::list_ends_at(list))
-            .min();
-        let roots: Vec<CertificateDer<'_>> = files.pem("client_ca", file, "certificate")?;
-        let trust = Trust {
-            old: self
-                .takes_old
-                .then(|| OldCertificates::new(&roots, lists.as_deref(), self.crl_expired)),
-            authorities,
-            client_cert: self.client_cert,
-            lists,
-            crl_expired: self.crl_expired,
-        };
-        let clients = Clients::new(trust, provider).map_err(|e| match (&self.crl, e) {
-            (Some(crl), VerifierBuilderError::InvalidCrl(e)) => {
-                let error = rustls::Error::from(e);
-                files.unusable("crl", crl, format!("{error}{LIST_ADVICE}"))
-            }
-            (_, e) => files.unusable("client_ca", file, e.to_string()),
-        })?;
-        Ok((Some(Arc::new(clients)), crl_end))
+        Ok(Some(Arc::new(Clients::new(trust, rules))))
     }
 }
 
@@ -690,6 +673,40 @@ mod tests {
         fixture.config.tls_crl_expired = CrlExpired::Refuse;
         let refused = verify(&fixture, &[&good]).unwrap_err();
         assert!(refused.contains("past its next update"), "{refused}");
+    }
+
+    #[test]
+    fn a_list_that_a_newer_one_replaces_is_not_overdue() {
+        let fixture = fixture();
+        let newer = CertificateRevocationListParams {
+            this_update: rcgen::date_time_ymd(2021, 1, 1),
+            next_update: rcgen::date_time_ymd(2120, 1, 1),
+            crl_number: SerialNumber::from(2),
+            issuing_distribution_point: None,
+            revoked_certs: Vec::new(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        for (signer, warnings) in [(&fixture.authority, 0), (&authority(), 1)] {
+            let newer = newer.signed_by(signer).unwrap().pem().unwrap();
+            fixture.write("crl.pem", &(crl(&fixture.authority, 7, 2021) + &newer));
+            let tls = Tls::new(&fixture.config).unwrap();
+            assert_eq!(tls.warnings(SystemTime::now()).len(), warnings);
+        }
+    }
+
+    #[test]
+    fn a_client_stays_trusted_if_its_ca_is_renewed_after_its_connect() {
+        let fixture = fixture();
+        let mut renewed = authority_params("root", 2);
+        renewed.not_before = rcgen::date_time_ymd(2021, 1, 1);
+        fixture.write(
+            "ca.pem",
+            &renewed.self_signed(fixture.authority.key()).unwrap().pem(),
+        );
+        let tls = Tls::new(&fixture.config).unwrap();
+        let clients = tls.in_force.terms().1.clients.clone().unwrap();
+        let in_2020 = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_600_000_000));
+        assert!(clients.still_take(&[device(&fixture.authority, 8)], in_2020));
     }
 
     #[test]

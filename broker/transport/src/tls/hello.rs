@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+/// The type of the records with which every handshake begins.
+pub const HANDSHAKE: u8 = 0x16;
 const CLIENT_HELLO: u8 = 1;
 /// The extensions of RFC 6066 and of RFC 8449.
 const SERVER_NAME: usize = 0;
@@ -24,32 +26,31 @@ pub fn has_record(bytes: &[u8]) -> bool {
     }
 }
 
-/// The most content that the client takes in one record, if that is less than usual.
-pub fn record_bytes_max(hello: &[u8]) -> Option<usize> {
-    let limit = |(kind, mut data): (usize, &[u8])| match kind {
-        MAX_FRAGMENT_LENGTH => number(&mut data, 1)
-            .filter(|code| (1..=4).contains(code))
-            .map(|code| 256 << code),
-        RECORD_SIZE_LIMIT => number(&mut data, 2),
-        _ => None,
-    };
-    let limits = extensions(hello)?.filter_map(limit);
-    limits
-        .filter(|bytes| (RECORD_BYTES_MIN..RECORD_BYTES_MAX).contains(bytes))
-        .min()
+/// The most content that the client wants in one record, by RFC 6066.
+pub fn max_fragment_length(hello: &[u8]) -> Option<u16> {
+    let code = number(&mut extension(hello, MAX_FRAGMENT_LENGTH)?, 1)?;
+    (1..=4).contains(&code).then(|| 256 << code)
+}
+
+/// The same by RFC 8449, if it is less than usual.
+pub fn record_size_limit(hello: &[u8]) -> Option<usize> {
+    let bytes = number(&mut extension(hello, RECORD_SIZE_LIMIT)?, 2)?;
+    (RECORD_BYTES_MIN..RECORD_BYTES_MAX)
+        .contains(&bytes)
+        .then_some(bytes)
 }
 
 /// Where the server name is.
 pub fn server_name(hello: &[u8]) -> Option<Range<usize>> {
-    let (_, list) = extensions(hello)?.find(|(kind, _)| *kind == SERVER_NAME)?;
+    let list = extension(hello, SERVER_NAME)?;
     // The length of the list and the type of the name come first.
     let name = vector(&mut list.get(3..)?, 2)?;
     let start = name.as_ptr().addr() - hello.as_ptr().addr();
     Some(start..start + name.len())
 }
 
-/// The kinds and the data of the extensions in a ClientHello, as far as they are there.
-fn extensions(hello: &[u8]) -> Option<impl Iterator<Item = (usize, &[u8])>> {
+/// The data of an extension in a ClientHello, which may be incomplete.
+fn extension(hello: &[u8], wanted: usize) -> Option<&[u8]> {
     // Type, length, version and random; then the session id, the cipher suites and the compression methods.
     let mut rest = hello.strip_prefix(&[CLIENT_HELLO])?.get(3 + 2 + 32..)?;
     for length_bytes in [1, 2, 1] {
@@ -57,9 +58,8 @@ fn extensions(hello: &[u8]) -> Option<impl Iterator<Item = (usize, &[u8])>> {
     }
     let length = number(&mut rest, 2)?;
     rest = rest.get(..length).unwrap_or(rest);
-    Some(std::iter::from_fn(move || {
-        Some((number(&mut rest, 2)?, vector(&mut rest, 2)?))
-    }))
+    let mut all = std::iter::from_fn(|| Some((number(&mut rest, 2)?, vector(&mut rest, 2)?)));
+    all.find_map(|(kind, data)| (kind == wanted).then_some(data))
 }
 
 fn number(rest: &mut &[u8], bytes: usize) -> Option<usize> {
@@ -71,7 +71,8 @@ fn number(rest: &mut &[u8], bytes: usize) -> Option<usize> {
     )
 }
 
-fn vector<'a>(rest: &mut &'a [u8], length_bytes: usize) -> Option<&'a [u8]> {
+/// Takes a length, and that many bytes.
+pub fn vector<'a>(rest: &mut &'a [u8], length_bytes: usize) -> Option<&'a [u8]> {
     let length = number(rest, length_bytes)?;
     rest.split_off(..length)
 }
@@ -86,21 +87,24 @@ mod tests {
     }
 
     #[test]
-    fn the_lower_of_both_limits_counts() {
+    fn valid_limits_are_read() {
         let (fragments, other) = ([0, 1, 0, 1, 2], [0, 9, 0, 1, 1]);
         let size = |bytes: u16| [&[0, 28, 0, 2][..], &bytes.to_be_bytes()].concat();
         for (extensions, expected) in [
-            ([other, fragments].concat(), Some(1_024)),
-            ([&fragments[..], &size(700)].concat(), Some(700)),
-            (size(16_385), None),
-            (size(1), None),
-            (vec![0, 1, 0, 1, 200], None),
-            (other.to_vec(), None),
+            ([other, fragments].concat(), (Some(1_024), None)),
+            (
+                [&fragments[..], &size(700)].concat(),
+                (Some(1_024), Some(700)),
+            ),
+            (size(16_385), (None, None)),
+            (size(1), (None, None)),
+            (vec![0, 1, 0, 1, 200], (None, None)),
+            (other.to_vec(), (None, None)),
         ] {
             let hello = hello(&extensions);
-            assert_eq!(record_bytes_max(&hello), expected, "{extensions:?}");
-            (0..hello.len())
-                .for_each(|end| assert!(record_bytes_max(&hello[..end]) <= Some(1_024)));
+            let limits = |hello| (max_fragment_length(hello), record_size_limit(hello));
+            assert_eq!(limits(&hello), expected, "{extensions:?}");
+            (0..hello.len()).for_each(|end| assert!(limits(&hello[..end]) <= expected));
         }
     }
 }

@@ -4,17 +4,15 @@
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
-    SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
 };
 
 use super::certificate;
+use super::signatures::Signatures;
+use super::trust::{Purpose, Trust};
 
 /// Why a certificate is not a node's. The text continues "the certificate".
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +21,7 @@ pub(super) enum NotANode {
     Authority,
     #[error("must allow both server and client authentication (extendedKeyUsage)")]
     Usage,
-    #[error("has expired: renew it")]
+    #[error("has expired: renew it, or its CA if that has expired")]
     Expired,
     #[error("is not valid yet: check the clocks")]
     Early,
@@ -57,30 +55,18 @@ impl From<NotANode> for Error {
 
 #[derive(Debug)]
 pub(super) struct NodeVerifier {
-    authorities: Arc<RootCertStore>,
-    /// Checks chains for client authentication, and the signatures of handshakes.
-    standard: Arc<dyn ClientCertVerifier>,
-    provider: Arc<CryptoProvider>,
+    pub trust: Trust,
     names: Vec<String>,
+    signatures: Signatures,
 }
 
 impl NodeVerifier {
-    pub fn new(
-        authorities: RootCertStore,
-        names: Vec<String>,
-        provider: Arc<CryptoProvider>,
-    ) -> Result<Self, VerifierBuilderError> {
-        let authorities = Arc::new(authorities);
-        let builder = WebPkiClientVerifier::builder_with_provider(
-            Arc::clone(&authorities),
-            Arc::clone(&provider),
-        );
-        Ok(NodeVerifier {
-            standard: builder.build()?,
-            authorities,
-            provider,
+    pub fn new(trust: Trust, names: Vec<String>) -> Self {
+        NodeVerifier {
+            trust,
             names,
-        })
+            signatures: Signatures::default(),
+        }
     }
 
     pub fn check(
@@ -89,10 +75,8 @@ impl NodeVerifier {
         issuers: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), NotANode> {
-        self.standard.verify_client_cert(own, issuers, now)?;
-        let (parsed, roots) = (ParsedCertificate::try_from(own)?, &self.authorities);
-        let algorithms = self.provider.signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&parsed, roots, issuers, now, algorithms)?;
+        self.trust.verify(own, issuers, Purpose::Client, now)?;
+        self.trust.verify(own, issuers, Purpose::Server, now)?;
         let names = certificate::host_names(own);
         let is_listed = |name: &String| self.names.iter().any(|pattern| matches(pattern, name));
         match names.iter().any(is_listed) {
@@ -122,11 +106,11 @@ macro_rules! signature_checks {
     ($($method:ident),*) => {
         $(fn $method(&self, message: &[u8], own: &CertificateDer<'_>, signed: &DigitallySignedStruct)
             -> Result<HandshakeSignatureValid, Error> {
-            self.standard.$method(message, own, signed)
+            rustls::crypto::$method(message, own, signed, &self.signatures.0)
         })*
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.standard.supported_verify_schemes()
+            self.signatures.0.supported_schemes()
         }
     };
 }

@@ -25,31 +25,41 @@ use super::pem::{PemReader, TlsError};
 pub struct NodeTls {
     config: Config,
     current: watch::Sender<Credentials>,
-    /// Describes the certificate in `current`.
-    certificate: Arc<Mutex<Option<Summary>>>,
+    /// Describes the certificates in `current`.
+    summaries: Arc<Mutex<Summaries>>,
+}
+
+struct Summaries {
+    own: Option<Summary>,
+    authorities: Vec<Summary>,
 }
 
 impl NodeTls {
     /// Reads the files; blocks.
     pub fn new(config: &Config) -> Result<NodeTls, TlsError> {
-        let (credentials, certificate) = load(config)?;
+        let (credentials, summaries) = load(config)?;
         Ok(NodeTls {
             current: watch::Sender::new(credentials),
-            certificate: Arc::new(Mutex::new(certificate)),
+            summaries: Arc::new(Mutex::new(summaries)),
             config: config.clone(),
         })
     }
 
     /// Reads the files again; blocks. After an error, the previous credentials stay in use.
     pub fn reload(&self) -> Result<(), TlsError> {
-        let (credentials, certificate) = load(&self.config)?;
+        let (credentials, summaries) = load(&self.config)?;
         self.current.send_replace(credentials);
-        *self.certificate.lock() = certificate;
+        *self.summaries.lock() = summaries;
         Ok(())
     }
 
     pub fn certificate(&self) -> Option<Summary> {
-        self.certificate.lock().clone()
+        self.summaries.lock().own.clone()
+    }
+
+    /// The CAs of the nodes.
+    pub fn authorities(&self) -> Vec<Summary> {
+        self.summaries.lock().authorities.clone()
     }
 
     pub fn for_cluster(&self) -> Tls {
@@ -60,7 +70,7 @@ impl NodeTls {
     }
 }
 
-fn load(config: &Config) -> Result<(Credentials, Option<Summary>), TlsError> {
+fn load(config: &Config) -> Result<(Credentials, Summaries), TlsError> {
     let mut files = PemReader::new("cluster.tls".into());
     let [cert, key, ca] = config
         .tls_files()
@@ -68,21 +78,22 @@ fn load(config: &Config) -> Result<(Credentials, Option<Summary>), TlsError> {
     let (cert, key, ca) = (cert?, key?, ca?);
     let provider = Arc::new(aws_lc_rs::default_provider());
     let certified = files.certified(cert, key, &provider)?;
-    let (authorities, names) = (files.authorities("ca", ca)?, config.tls_names.clone());
-    let verifier = NodeVerifier::new(authorities, names, Arc::clone(&provider))
-        .map_err(|error| files.unusable("ca", ca, error.to_string()))?;
+    let verifier = NodeVerifier::new(files.trust("ca", ca, None)?, config.tls_names.clone());
     let (own, issuers) = certified.cert.split_first().expect("the reader found one");
     let checked = verifier.check(own, issuers, UnixTime::now());
     checked.map_err(|why| files.unusable("cert", cert, format!("the certificate {why}")))?;
-    let certificate = Summary::of(own);
-    let end = certificate.as_ref().map(|own| own.not_after);
+    let summaries = Summaries {
+        own: Summary::of(own),
+        authorities: verifier.trust.summaries(),
+    };
+    let end = summaries.own.as_ref().map(|own| own.not_after);
     let end = end.and_then(|end| end.duration_since(SystemTime::UNIX_EPOCH).ok());
     let credentials = credentials(certified, Arc::new(verifier), provider)
         .map_err(|error| files.unusable("cert", cert, error.to_string()))?;
     if let Some(end) = end {
         gauge!("flotte_tls_node_certificate_expiry_timestamp_seconds").set(end);
     }
-    Ok((credentials, certificate))
+    Ok((credentials, summaries))
 }
 
 /// Only TLS 1.3, which renews the keys of a long connection. Sessions are not resumed, so every connection checks the certificate.

@@ -3,14 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use flotte_text::text_file::{self, TextError};
+use rustls::InconsistentKeys;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
-use rustls::{InconsistentKeys, RootCertStore};
 use sha2::{Digest as _, Sha256};
 
 use super::certificate;
+use super::trust::{Lists, Trust};
 
 /// Why a TLS file cannot be used; the message names key and file.
 #[derive(Debug, thiserror::Error)]
@@ -77,13 +78,15 @@ impl PemReader {
         })
     }
 
-    pub fn authorities(&mut self, key: &str, path: &Path) -> Result<RootCertStore, TlsError> {
-        let mut authorities = RootCertStore::empty();
-        for certificate in self.pem(key, path, "certificate")? {
-            let added = authorities.add(certificate);
-            added.map_err(|e| self.unusable(key, path, e.to_string()))?;
-        }
-        Ok(authorities)
+    /// Reads a file of CAs.
+    pub fn trust(
+        &mut self,
+        key: &str,
+        path: &Path,
+        lists: Option<Lists>,
+    ) -> Result<Trust, TlsError> {
+        let all = self.pem(key, path, "certificate")?;
+        Trust::new(&all, lists).map_err(|e| self.unusable(key, path, e.to_string()))
     }
 
     /// Reads all items of one type from a PEM file. Fails if there is none.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use rustls::ClientConfig;
@@ -11,11 +12,13 @@ use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::EncryptError;
 
 use super::certificate::Identity;
+use super::fields::Fields;
+use super::hello::HANDSHAKE;
 use super::resumption::Opening;
 use super::settings::{CurrentSettings, TlsSettings};
 use super::steps::{Step, Traffic, fill, step, write_step};
 use super::verifier::{Clients, advice};
-use super::{hello, port_in_name};
+use super::{flight, hello, port_in_name};
 
 /// Maximum bytes buffered for an incomplete record or handshake message. A record is at most slightly over 16 KiB, and no
 /// legitimate ClientHello or certificate chain reaches this limit.
@@ -24,8 +27,6 @@ const INCOMING_BYTES_MAX: usize = 32 << 10;
 const TRANSCRIPT_BYTES_MAX: usize = 2 * INCOMING_BYTES_MAX;
 /// An upper bound on the bytes that a record adds to its payload.
 const RECORD_OVERHEAD: usize = 64;
-/// The first byte of every handshake.
-const HANDSHAKE: u8 = 0x16;
 
 /// Why a session failed. Any alert for the peer is already in the output buffer.
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +62,8 @@ pub struct Session {
     in_force: Option<Arc<CurrentSettings>>,
     /// The generation of the settings that the client was last verified against.
     verified_by: u32,
+    /// The most application data in one record, if the client has asked for less than usual.
+    fragment_bytes: Option<u16>,
 }
 
 enum Side {
@@ -130,6 +133,7 @@ impl Session {
             opening: None,
             in_force: None,
             verified_by: 0,
+            fragment_bytes: None,
         }
     }
 
@@ -153,13 +157,19 @@ impl Session {
 
     /// The identity in the client's certificate, if the client presented a certificate.
     pub fn peer(&self) -> Option<Box<str>> {
-        let chain = match &self.connection {
-            Side::Server(connection) => connection.peer_certificates(),
+        self.identity.of(self.client_certificate()?)
+    }
+
+    /// When that certificate expires, since 1970.
+    pub fn peer_expiry(&self) -> Option<Duration> {
+        Fields::of(self.client_certificate()?)?.not_after()
+    }
+
+    fn client_certificate(&self) -> Option<&CertificateDer<'static>> {
+        match &self.connection {
+            Side::Server(connection) => connection.peer_certificates()?.first(),
             Side::Client(_) => None,
-        };
-        chain
-            .and_then(|chain| chain.first())
-            .and_then(|first| self.identity.of(first))
+        }
     }
 
     /// Returns the client's certificate chain and the current verifier, if the settings have changed since the last verification.
@@ -233,7 +243,9 @@ impl Session {
         let mut adapted = port_in_name::hide(hello)
             .then(|| terms.with_port_in_name())
             .transpose()?;
-        if let Some(bytes) = hello::record_bytes_max(hello) {
+        // Mbed TLS asks for small fragments, but cannot join a handshake message that was cut. rustls would cut those, too.
+        self.fragment_bytes = hello::max_fragment_length(hello);
+        if let Some(bytes) = hello::record_size_limit(hello) {
             adapted = Some(adapted.as_ref().unwrap_or(&terms).with_records_up_to(bytes));
         }
         if let Some(terms) = adapted.map(Arc::new) {
@@ -241,7 +253,12 @@ impl Session {
                 Side::Server(UnbufferedServerConnection::new(Arc::clone(&terms.config))?);
             self.opening = self.opening.as_ref().map(|_| Box::new(Opening::new(terms)));
         }
-        self.open(&mut first, out, data)
+        let start = out.len();
+        self.open(&mut first, out, data)?;
+        if self.fragment_bytes.is_some() {
+            flight::separate_messages(&out.split_off(start), out);
+        }
+        Ok(())
     }
 
     /// Replays the handshake without resumption. Output that was already sent is skipped, so the client notices nothing.
@@ -292,10 +309,13 @@ impl Session {
 
     /// Encrypts all of `plain` and appends the records to `out`.
     pub fn seal(&mut self, plain: &[u8], out: &mut BytesMut) -> Result<(), SessionError> {
+        let part_bytes = self.fragment_bytes.map_or(usize::MAX, usize::from);
         self.when_writable(out, &mut |traffic, out| {
-            let records = plain.len() / (16 << 10) + 1;
-            fill(out, plain.len() + records * RECORD_OVERHEAD, |out| {
-                traffic.encrypt(plain, out)
+            plain.chunks(part_bytes).try_for_each(|part| {
+                let records = part.len() / (16 << 10) + 1;
+                fill(out, part.len() + records * RECORD_OVERHEAD, |out| {
+                    traffic.encrypt(part, out)
+                })
             })
         })
     }
@@ -397,7 +417,7 @@ impl Session {
 
 #[cfg(test)]
 mod tests {
-    use flotte_config::listener::{CertIdentity, ClientCert, CrlExpired};
+    use flotte_config::listener::CertIdentity;
     use parking_lot::Mutex;
     use proptest::prelude::*;
     use rcgen::{CertificateParams, DnType, KeyPair};
@@ -414,7 +434,8 @@ mod tests {
 
     use super::*;
     use crate::tls::settings::TlsSettings;
-    use crate::tls::verifier::Trust;
+    use crate::tls::trust::Trust;
+    use crate::tls::verifier::ClientRules;
 
     struct Pair {
         server: Session,
@@ -520,15 +541,8 @@ mod tests {
 
     /// A verifier that trusts only this certificate.
     fn trusting(cert: &CertificateDer<'static>) -> Arc<Clients> {
-        let trust = Trust {
-            old: None,
-            authorities: roots(cert),
-            client_cert: ClientCert::Required,
-            lists: None,
-            crl_expired: CrlExpired::Accept,
-        };
-        let provider = Arc::new(aws_lc_rs::default_provider());
-        Arc::new(Clients::new(trust, &provider).unwrap())
+        let trust = Trust::new(std::slice::from_ref(cert), None).unwrap();
+        Arc::new(Clients::new(trust, ClientRules::default()))
     }
 
     /// Builds server settings that share their ticket keys and each trust one client.

@@ -55,8 +55,9 @@ impl Signatures {
     }
 
     /// Tells whether `key` has signed a certificate or a revocation list.
-    pub fn is_signed_by(&self, der: &[u8], key: &SubjectPublicKeyInfo) -> bool {
+    pub fn is_signed_by(&self, der: &[u8], key: &[u8]) -> bool {
         let check = || {
+            let key = SubjectPublicKeyInfo::from_der(key).ok()?;
             let mut parts = SliceReader::new(AnyRef::from_der(der).ok()?.value()).ok()?;
             let content = parts.tlv_bytes().ok()?;
             let named = AnyRef::decode(&mut parts).ok()?;
@@ -66,7 +67,7 @@ impl Signatures {
                 .all
                 .iter()
                 .filter(|one| *one.signature_alg_id() == *named.value());
-            Some(is_valid(algorithms, key, content, signature.as_bytes()?))
+            Some(is_valid(algorithms, &key, content, signature.as_bytes()?))
         };
         check().unwrap_or(false)
     }

@@ -2,41 +2,33 @@
 
 use std::sync::Arc;
 
-use flotte_config::listener::{ClientCert, CrlExpired};
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
-    SignatureScheme,
+    CertRevocationListError, CertificateError, DigitallySignedStruct, DistinguishedName, Error,
+    OtherError, SignatureScheme,
 };
 
-use super::certificate;
-use super::old_certificates::{CLIENT, OldCertificates};
-use super::port_in_name;
 use super::signatures::Signatures;
+use super::trust::{Purpose, Trust};
+use super::{certificate, port_in_name};
 
-/// The settings for verifying client certificates.
-pub struct Trust {
-    pub authorities: RootCertStore,
-    pub client_cert: ClientCert,
-    /// `None` disables revocation checks.
-    pub lists: Option<Vec<CertificateRevocationListDer<'static>>>,
-    pub crl_expired: CrlExpired,
-    /// The same CAs and lists, if X.509 v1 is accepted.
-    pub old: Option<OldCertificates>,
+/// What a listener asks of its clients, beyond a chain to its CAs.
+#[derive(Debug, Default)]
+pub struct ClientRules {
+    /// A client may come without a certificate.
+    pub is_optional: bool,
+    /// X.509 v1 is accepted.
+    pub takes_old: bool,
 }
 
 /// Verifies client certificates.
 #[derive(Debug)]
 pub struct Clients {
-    /// Verifies the client's own certificate. If revocation lists are configured, its issuer must have a list.
-    issuer: Arc<dyn ClientCertVerifier>,
-    /// Also checks intermediate CAs for revocation, where a list covers them. `None` without revocation lists.
-    above: Option<Arc<dyn ClientCertVerifier>>,
-    old: Option<OldCertificates>,
+    pub trust: Trust,
+    rules: ClientRules,
+    subjects: Vec<DistinguishedName>,
     signatures: Signatures,
 }
 
@@ -56,44 +48,13 @@ impl From<OldKind> for Error {
 }
 
 impl Clients {
-    pub fn new(
-        trust: Trust,
-        provider: &Arc<CryptoProvider>,
-    ) -> Result<Clients, VerifierBuilderError> {
-        let authorities = Arc::new(trust.authorities);
-        let builder = || {
-            let provider = Arc::clone(provider);
-            let builder =
-                WebPkiClientVerifier::builder_with_provider(Arc::clone(&authorities), provider);
-            let builder = match trust.client_cert {
-                ClientCert::Optional => builder.allow_unauthenticated(),
-                ClientCert::None | ClientCert::Required => builder,
-            };
-            match trust.crl_expired {
-                CrlExpired::Refuse => builder.enforce_revocation_expiration(),
-                CrlExpired::Accept => builder,
-            }
-        };
-        let (issuer, above) = match trust.lists {
-            None => (builder(), None),
-            Some(lists) => (
-                builder()
-                    .with_crls(lists.clone())
-                    .only_check_end_entity_revocation(),
-                Some(
-                    builder()
-                        .with_crls(lists)
-                        .allow_unknown_revocation_status()
-                        .build()?,
-                ),
-            ),
-        };
-        Ok(Clients {
-            issuer: issuer.build()?,
-            above,
-            old: trust.old,
+    pub fn new(trust: Trust, rules: ClientRules) -> Clients {
+        Clients {
+            subjects: trust.subjects(),
+            trust,
+            rules,
             signatures: Signatures::default(),
-        })
+        }
     }
 
     /// Whether a previously accepted chain is valid at time `at`. An empty chain passes: it cannot expire or be revoked.
@@ -106,16 +67,12 @@ impl Clients {
 }
 
 impl ClientCertVerifier for Clients {
-    fn offer_client_auth(&self) -> bool {
-        self.issuer.offer_client_auth()
-    }
-
     fn client_auth_mandatory(&self) -> bool {
-        self.issuer.client_auth_mandatory()
+        !self.rules.is_optional
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.issuer.root_hint_subjects()
+        &self.subjects
     }
 
     fn verify_client_cert(
@@ -124,20 +81,16 @@ impl ClientCertVerifier for Clients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if certificate::is_version_1(end_entity) {
-            let old = self.old.as_ref().ok_or(OldKind::Version1)?;
-            old.verify(end_entity, intermediates, CLIENT, now)?;
-            return Ok(ClientCertVerified::assertion());
+        if !certificate::is_version_1(end_entity) {
+            self.trust
+                .verify(end_entity, intermediates, Purpose::Client, now)?;
+        } else if self.rules.takes_old {
+            self.trust
+                .verify_old(end_entity, intermediates, Purpose::Client, now)?;
+        } else {
+            return Err(OldKind::Version1.into());
         }
-        let verified = self
-            .issuer
-            .verify_client_cert(end_entity, intermediates, now)?;
-        match &self.above {
-            Some(above) if !intermediates.is_empty() => {
-                above.verify_client_cert(end_entity, intermediates, now)
-            }
-            _ => Ok(verified),
-        }
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -160,18 +113,23 @@ impl ClientCertVerifier for Clients {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.issuer.supported_verify_schemes()
+        self.signatures.0.supported_schemes()
     }
 }
 
 /// A hint to append to a rustls error. rustls knows neither our configuration keys nor the certificate tools.
 pub fn advice(error: &Error) -> &'static str {
-    let Error::InvalidCertificate(error) = error else {
-        return "";
+    let error = match error {
+        Error::InvalidCertificate(error) => error,
+        Error::InvalidCertRevocationList(CertRevocationListError::IssuerInvalidForCrl) => {
+            return ": a CA has a list in `tls.crl`, but its certificate lacks the key usage cRLSign";
+        }
+        _ => return "",
     };
     match error {
         CertificateError::UnknownRevocationStatus => {
-            ": `tls.crl` has no revocation list of the authority that issued the certificate"
+            ": `tls.crl` has no revocation list of the authority that issued the certificate, or only one for a distribution point \
+             that the certificate does not name"
         }
         CertificateError::ExpiredRevocationList
         | CertificateError::ExpiredRevocationListContext { .. } => {
