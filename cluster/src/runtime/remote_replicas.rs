@@ -12,6 +12,7 @@ use flotte_cluster_net::Network;
 use flotte_cluster_state::group::{QueueWatchers, Usage};
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::clients::additions::Additions;
+use flotte_cluster_steps::clients::payloads::Payloads;
 use flotte_cluster_steps::clients::remote::{ANSWER_WITHIN, APPLIED_WITHIN, NEWS_EVERY, Source};
 use flotte_proto::envelope::Body;
 use flotte_proto::sessions_request::Ask;
@@ -39,6 +40,8 @@ pub struct RemoteReads {
     tasks: Tasks,
     /// Limits the large payloads that are being fetched in pieces.
     pub large: Semaphore,
+    /// The fetched payloads that connections still hold.
+    pub payloads: Arc<Payloads>,
 }
 
 /// The read state of one group.
@@ -107,6 +110,7 @@ impl RemoteReads {
             groups: Mutex::default(),
             tasks,
             large: Semaphore::new(LARGE_MAX),
+            payloads: Arc::default(),
         }
     }
 

@@ -386,3 +386,42 @@ fn the_clients_of_a_dead_node_are_back_without_a_refusal() {
         futures::future::join_all(back).await;
     });
 }
+
+#[test]
+fn a_broadcast_for_slow_readers_is_in_memory_once() {
+    const DEVICES: usize = 200;
+    let cluster = start(3, |_, launch| sparse(launch, 1));
+    let (near, [far, _]) = near_and_far(&cluster);
+    let (near, far) = (cluster.mqtt(near), &cluster.nodes[far]);
+    block_on(async {
+        let ids = Vec::from_iter((0..DEVICES).map(|number| format!("d{number}")));
+        for id in &ids {
+            let mut device = come(near, id).await;
+            device.subscribe("firmware", 1).await;
+            device.leave().await;
+        }
+        let firmware = Vec::from_iter((0..900_000).map(|at| (at % 251) as u8));
+        let mut backend = come(near, "backend").await;
+        backend
+            .publish(publish("firmware").qos1(1).payload(&firmware))
+            .await;
+        let before_kib = far.resident_kib();
+        let devices = stream::iter(&ids)
+            .map(|id| come(far.mqtt(), id))
+            .buffered(50);
+        let mut devices: Vec<Client> = devices.collect().await;
+        until_blocking(PATIENCE, "each device is being sent its copy", || {
+            let clients = admin::json(far.admin(), "/api/v1/clients?limit=1000")?;
+            let busy = clients["items"]
+                .as_array()?
+                .iter()
+                .filter(|one| one["inflight"] == 1);
+            (busy.count() == DEVICES).then_some(())
+        });
+        let grown_mib = far.resident_kib().saturating_sub(before_kib) >> 10;
+        assert!(grown_mib < 50, "the node has grown by {grown_mib} MiB");
+        for device in devices.iter_mut().step_by(20) {
+            assert!(device.recv_publish().await.payload() == firmware);
+        }
+    });
+}

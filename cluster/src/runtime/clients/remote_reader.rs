@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use bytes::BytesMut;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{QueuedCopy, Shares};
 use flotte_cluster_steps::clients::acks::QueueKey;
@@ -168,14 +167,11 @@ impl RemoteReader {
     async fn copies(&self, from: u64) -> Option<(Vec<QueuedCopy>, Rest)> {
         let response = self.ask(self.copies_from(from, 0)).await?;
         let (rest, mut copies) = (Rest::of(&response), response.copies);
-        if let [only] = &mut copies[..]
-            && only.payload_bytes > 0
-        {
-            // This cannot fail: the semaphore is never closed.
-            let _place = self.node.remote.large.acquire().await.ok()?;
-            self.complete(only).await?;
+        if let Some(only) = copies.pop_if(|copy| copy.payload_bytes > 0) {
+            copies.push(self.complete(only).await?);
         }
-        Some((copies.into_iter().map(decode_copy).collect(), rest))
+        let decode = |copy| decode_copy(copy, &self.node.remote.payloads);
+        Some((copies.into_iter().map(decode).collect(), rest))
     }
 
     fn copies_from(&self, from: u64, offset: u64) -> Ask {
@@ -188,21 +184,31 @@ impl RemoteReader {
         })
     }
 
-    /// Gets the rest of a large payload.
-    async fn complete(&self, copy: &mut ReadCopy) -> Option<()> {
-        let message = copy.message.as_mut()?;
-        let mut payload = BytesMut::from(&*message.payload);
-        while (payload.len() as u64) < copy.payload_bytes {
-            let ask = self.copies_from(copy.sequence, payload.len() as u64);
-            let more = self.ask(ask).await?.copies.into_iter().next()?;
-            let piece = more.message.filter(|_| more.sequence == copy.sequence)?;
-            if piece.payload.is_empty() {
-                return None;
+    /// Gets the rest of a large payload. No part of a response is kept during a wait, because it would keep the whole response.
+    async fn complete(&self, first: ReadCopy) -> Option<ReadCopy> {
+        let payloads = Arc::clone(&self.node.remote.payloads);
+        let mut pieces = vec![payloads.share(&[first.message?.payload])];
+        let mut offset = pieces[0].len() as u64;
+        // This cannot fail: the semaphore is never closed.
+        let _place = self.node.remote.large.acquire().await.ok()?;
+        while !self.is_over.load(Ordering::Acquire) {
+            let ask = self.copies_from(first.sequence, offset);
+            let mut copy = self.ask(ask).await?.copies.into_iter().next()?;
+            let payload = &mut copy.message.as_mut()?.payload;
+            if copy.sequence != first.sequence || payload.is_empty() {
+                break;
             }
-            payload.extend_from_slice(&piece.payload);
+            offset += payload.len() as u64;
+            pieces.push(payloads.share(std::slice::from_ref(payload)));
+            if offset >= first.payload_bytes {
+                // A payload may have 256 MiB, and consensus shares this thread.
+                *payload = tokio::task::spawn_blocking(move || payloads.share(&pieces))
+                    .await
+                    .ok()?;
+                return Some(copy);
+            }
         }
-        message.payload = payload.freeze();
-        Some(())
+        None
     }
 
     async fn ask(&self, ask: Ask) -> Option<SessionsResponse> {

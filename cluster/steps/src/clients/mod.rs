@@ -12,6 +12,7 @@ pub mod kicks;
 pub mod member;
 pub mod open;
 pub mod outbox;
+pub mod payloads;
 pub mod remote;
 #[cfg(test)]
 mod tests;

@@ -9,6 +9,7 @@ use flotte_cluster_base::id::NodeId;
 use flotte_cluster_state::group::{QueuedCopy, Stored};
 use flotte_proto::{NewsAsked, ReadCopy, SessionsResponse};
 
+use super::payloads::Payloads;
 use crate::lease::expires_at_ms;
 
 /// A long poll for news gets an empty response after this time, so the caller knows that this node is alive.
@@ -19,6 +20,8 @@ pub const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Pause before another node is asked.
 pub const AGAIN: Duration = Duration::from_millis(50);
+/// A smaller payload is not worth an entry in [`Payloads`].
+const SHARED_BYTES_MIN: usize = 256;
 
 /// The replica that node `me` reads one group from. Each `replicas` are the nodes of the placement that it is connected to.
 #[derive(Debug, Default)]
@@ -174,11 +177,18 @@ pub fn encode_copy(copy: QueuedCopy, now_ms: u64) -> io::Result<ReadCopy> {
     })
 }
 
-/// A copy that a replica has sent.
-pub fn decode_copy(copy: ReadCopy) -> QueuedCopy {
-    let message = copy.message.map(|message| {
+/// A copy that a replica has sent. If its payload came in pieces, the caller has joined them with `payloads`.
+pub fn decode_copy(copy: ReadCopy, payloads: &Arc<Payloads>) -> QueuedCopy {
+    let message = copy.message.map(|mut message| {
         // The remaining lifetime counts from now, on this node's clock.
-        let stored = Stored::new(&message, 0);
+        let stored = if message.payload.len() < SHARED_BYTES_MIN {
+            Stored::new(&message, 0)
+        } else {
+            if copy.payload_bytes == 0 {
+                message.payload = payloads.share(&[message.payload]);
+            }
+            Stored::sharing(message, 0)
+        };
         // This cannot fail: the message is in memory.
         let _ = stored.message(expires_at_ms);
         Arc::new(stored)
@@ -202,7 +212,7 @@ mod tests {
         let fetches_again = |rest, notifications| {
             let mut reading = Reading::default();
             assert!(reading.poll_fetch(0, 1));
-            let page = vec![decode_copy(ReadCopy::default())];
+            let page = vec![decode_copy(ReadCopy::default(), &Arc::default())];
             assert_eq!(
                 reading.handle_page(page, rest, 1, notifications),
                 Fetched::Copies

@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 
 use super::counts::Dropped;
 use super::queue::{Copy, Ids, Stage};
+use super::room::Room;
 use super::{PayloadFiles, Session, SessionNo, Sessions, Stored, Sums};
 
 /// The recipients of a message.
@@ -95,6 +96,8 @@ impl Sessions {
     /// Adds a message to the queues of its recipients.
     pub fn enqueue(&mut self, message: &Publication, to: To<'_>, now_ms: u64) -> Enqueued {
         let mut result = Enqueued::default();
+        // Slots differ between replicas. So the copies for earlier slots must not change the room for later ones.
+        let mut room = self.room(now_ms);
         // All queues share one stored message.
         let mut stored = None;
         let mut stored = |files: &mut PayloadFiles| {
@@ -114,22 +117,24 @@ impl Sessions {
                         && self.level >= FeatureLevel::FLOWING_QUEUES,
                 };
                 result.is_matched = true;
-                self.push(number.0, copy, now_ms, &mut result);
+                self.push(number.0, copy, room, now_ms, &mut result);
             }
             To::Subscribers { publisher, owner } => {
                 let topic = std::str::from_utf8(&message.topic).unwrap_or_default();
                 let matches = self.matches(topic, publisher);
                 step_over(matches.len(), || {
                     for matched in matches {
+                        if self.level < FeatureLevel::EQUAL_ROOM {
+                            room = self.room(now_ms);
+                        }
                         result.is_matched = true;
                         let qos = matched.qos.min(message.qos.min(2) as u8);
                         // QoS 0 goes directly to the client's node, through that node's route. The owner of a device topic has none.
                         let number = SessionNo(matched.session);
                         if qos == 0
                             && !matched.queues_qos0
-                            && !owner.is_some_and(|owner| {
-                                self.passes_qos0(number, owner, message, now_ms)
-                            })
+                            && !owner
+                                .is_some_and(|owner| self.passes_qos0(number, owner, message, room))
                         {
                             continue;
                         }
@@ -142,7 +147,7 @@ impl Sessions {
                             stage: Stage::Waiting,
                             is_assigned: false,
                         };
-                        self.push(matched.session, copy, now_ms, &mut result);
+                        self.push(matched.session, copy, room, now_ms, &mut result);
                     }
                 });
             }
@@ -157,7 +162,7 @@ impl Sessions {
         number: SessionNo,
         owner: DeviceOwner,
         message: &Publication,
-        now_ms: u64,
+        room: Room,
     ) -> bool {
         let client = message
             .topic
@@ -174,7 +179,7 @@ impl Sessions {
         let (queue, bytes) = (&session.queue, Stored::bytes_of(message));
         let mut half = session.limits;
         (half.messages, half.bytes) = (half.messages / 2, half.bytes / 2);
-        let limits = self.room(now_ms).narrow(half, queue, || true);
+        let limits = room.narrow(half, queue, || true);
         let has_room = queue.len() == 0 || !queue.is_full_for(bytes, &limits);
         if !has_room {
             self.counts.accepted += 1;
@@ -188,8 +193,7 @@ impl Sessions {
         self.filters.has_match(topic)
     }
 
-    fn push(&mut self, number: u32, copy: Copy, now_ms: u64, result: &mut Enqueued) {
-        let room = self.room(now_ms);
+    fn push(&mut self, number: u32, copy: Copy, room: Room, now_ms: u64, result: &mut Enqueued) {
         let Some(session) = self.all.get_mut(number) else {
             return;
         };

@@ -55,7 +55,7 @@ pub struct Stored {
 /// A payload that is stored separately from its topic.
 #[derive(Debug)]
 enum Apart {
-    /// A large payload, in the buffer where its parts were assembled.
+    /// A payload in the buffer where its parts were assembled, or in one that it shares with equal payloads.
     Held(Bytes),
     /// A payload of a long queue, in a file. The weak pointer caches the decoded message while it is being sent.
     Filed(Mutex<FiledPayload>, Mutex<Weak<Message>>),
@@ -102,6 +102,17 @@ impl Stored {
     /// Stores a proposed message at state time `now_ms`.
     pub fn new(publication: &Publication, now_ms: u64) -> Self {
         Self::with_files(publication, now_ms, &mut PayloadFiles::default())
+    }
+
+    /// Like `new`, but the payload stays in its buffer.
+    pub fn sharing(mut publication: Publication, now_ms: u64) -> Self {
+        let size = PayloadFiles::default().count(Self::bytes_of(&publication));
+        let payload = std::mem::take(&mut publication.payload);
+        Self {
+            apart: Some(Box::new(Apart::Held(payload))),
+            size,
+            ..Self::new(&publication, now_ms)
+        }
     }
 
     /// Like `new`, but the payload may go into one of `files`.

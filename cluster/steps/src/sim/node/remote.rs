@@ -148,7 +148,11 @@ impl Process {
                     return this.later(ctx, AGAIN, again);
                 };
                 let rest = Rest::of(&response);
-                let copies = response.copies.into_iter().map(decode_copy).collect();
+                let copies = response
+                    .copies
+                    .into_iter()
+                    .map(|copy| decode_copy(copy, &Default::default()))
+                    .collect();
                 match reader
                     .core
                     .handle_page(copies, rest, before, reader.notifications)

@@ -193,6 +193,34 @@ fn a_group_with_too_many_copies_stops_its_longer_queues() {
     assert_eq!((rig.depth("long"), rig.depth("short")), (Some(12), Some(6)));
 }
 
+/// A snapshot gives the sessions their slots in the order of their ids.
+#[test]
+fn a_replica_from_a_snapshot_drops_the_same_copies_of_a_broadcast() {
+    const CLIENTS: [&str; 4] = ["d", "c", "b", "a"];
+    for (copies_max, overflow) in
+        (8..12).flat_map(|max| [(max, Overflow::DropOld), (max, Overflow::Refuse)])
+    {
+        let [mut original, mut restored] = [(); 2].map(|()| {
+            let mut rig = Rig {
+                copies_max,
+                ..Rig::default()
+            };
+            CLIENTS
+                .iter()
+                .for_each(|client| rig.absent(client, overflow));
+            rig
+        });
+        let mut restoring = Restoring::default();
+        for record in original.state.records().unwrap() {
+            restoring.restore(record).unwrap();
+        }
+        restored.state = restoring.done().unwrap();
+        let [original, restored] = [&mut original, &mut restored]
+            .map(|rig| (rig.fill(5), CLIENTS.map(|client| rig.depth(client))));
+        assert_eq!(original, restored, "{copies_max}");
+    }
+}
+
 #[test]
 fn rules_reach_absent_sessions_and_shares() {
     let mut rig = Rig::default();
