@@ -14,13 +14,10 @@ use futures::future::{BoxFuture, Fuse, FusedFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until};
 
 use crate::routings::Routings;
 
 const QUEUE: usize = 4_096;
-/// The least time between two rounds of a shared barrier. The waits of that time share the next round.
-const ROUND_EVERY: Duration = Duration::from_millis(5);
 
 /// A meta index and its waiter.
 #[derive(Debug)]
@@ -72,7 +69,6 @@ impl Barriers {
             waiting,
             asks: FuturesUnordered::new(),
             gathering: Fuse::terminated(),
-            next_round: Instant::now(),
         };
         tasks.spawn(service.run());
         Barriers { waits, lowest }
@@ -117,7 +113,6 @@ struct Service {
     asks: FuturesUnordered<BoxFuture<'static, (NodeRef, Option<u64>)>>,
     /// The request to the node that gathers the answers.
     gathering: Fuse<BoxFuture<'static, Option<u64>>>,
-    next_round: Instant,
 }
 
 impl Service {
@@ -127,12 +122,8 @@ impl Service {
             for ticket in self.core.poll_passed() {
                 let _ = ticket.send(());
             }
-            let is_early = Instant::now() < self.next_round;
-            if !is_early {
-                self.begin_round();
-            }
+            self.begin_round();
             tokio::select! {
-                () = sleep_until(self.next_round), if is_early => {}
                 answer = &mut self.gathering, if !self.gathering.is_terminated() => self.core.handle_gathered(answer),
                 wait = self.waiting.recv() => {
                     let Some(wait) = wait else { return };
@@ -152,15 +143,10 @@ impl Service {
     }
 
     fn begin_round(&mut self) {
-        let gatherer = self.core.poll_gatherer();
-        let asks = self.core.poll_asks();
-        if self.core.is_shared() && (gatherer.is_some() || !asks.is_empty()) {
-            self.next_round = Instant::now() + ROUND_EVERY;
-        }
-        if let Some((node, index)) = gatherer {
+        if let Some((node, index)) = self.core.poll_gatherer() {
             self.gathering = self.delegate(node, index).fuse();
         }
-        for (node, index) in asks {
+        for (node, index) in self.core.poll_asks() {
             self.asks.push(self.ask(node, index));
         }
     }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotte_cluster_base::clock::{boot_instant, wall_ms};
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::replica::{ProposeError, Role};
 use flotte_cluster_base::task::spawn_until;
 use flotte_cluster_raft::{Group, SubmitError};
@@ -17,7 +16,6 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use metrics::{Counter, Histogram, counter, histogram};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::sleep_until;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -30,9 +28,6 @@ const ENTRIES_MAX: usize = 16;
 const PACED_FROM: usize = 6;
 /// The longest time that it waits.
 const PACE_MAX: Duration = Duration::from_millis(50);
-
-/// After an entry of several batches, a session group then also rests for up to this many times the time of that commit.
-const RESTS_MAX: u32 = 2;
 
 /// Tells how many copies the group may hold now; 0 for no limit.
 pub type CopiesMax = Box<dyn Fn() -> u64 + Send + Sync>;
@@ -73,7 +68,6 @@ impl Leader {
             clock: LeaderClock::default(),
             waiting,
             entries: FuturesUnordered::new(),
-            rests_until: Instant::now(),
         };
         spawn_until(&shutdown, service.run());
         Leader { queue }
@@ -107,9 +101,7 @@ struct Service {
     copies_max: CopiesMax,
     clock: LeaderClock,
     waiting: mpsc::Receiver<Wanted>,
-    /// Each resolves to the end of the rest that follows its commit.
-    entries: FuturesUnordered<BoxFuture<'static, Instant>>,
-    rests_until: Instant,
+    entries: FuturesUnordered<BoxFuture<'static, ()>>,
     counters: Arc<Counters>,
 }
 
@@ -145,25 +137,23 @@ impl Service {
                     let Some(first) = next else { return };
                     let (mut draft, mut answers) = (Draft::default(), Vec::new());
                     self.gather(first, &mut draft, &mut answers);
-                    let is_busy = !self.entries.is_empty() || Instant::now() < self.rests_until;
-                    if is_busy && self.meta.read().members().len() >= PACED_FROM {
+                    if !self.entries.is_empty() && self.meta.read().members().len() >= PACED_FROM {
                         let _ = tokio::time::timeout(PACE_MAX, self.fill(&mut draft, &mut answers)).await;
                     }
                     self.submit(draft, answers).await;
                 }
-                Some(end) = self.entries.next() => self.rests_until = end,
+                Some(()) = self.entries.next() => {}
             }
         }
     }
 
-    /// Adds batches until the entries in flight are committed and the rest is over, or the draft is worth an entry of its own. Cancel safe.
+    /// Adds batches until the entries in flight are committed, or the draft is worth an entry of its own. Cancel safe.
     async fn fill(&mut self, draft: &mut Draft, answers: &mut Vec<Answer>) {
-        while draft.is_small() && (!self.entries.is_empty() || Instant::now() < self.rests_until) {
+        while draft.is_small() && !self.entries.is_empty() {
             tokio::select! {
                 biased;
                 Some(next) = self.waiting.recv() => self.gather(next, draft, answers),
-                Some(end) = self.entries.next() => self.rests_until = end,
-                () = sleep_until(self.rests_until.into()), if self.entries.is_empty() => {}
+                Some(()) = self.entries.next() => {}
             }
         }
     }
@@ -198,17 +188,10 @@ impl Service {
             Ok(pending) => {
                 let counters = Arc::clone(&self.counters);
                 counters.batch_commands.record(commands as f64);
-                // A single batch may come from a client that waits for each answer. Leases and SUBACKs wait for the meta group.
-                let rests = match self.group.id() {
-                    GroupId::META => 0,
-                    _ => RESTS_MAX.min(answers.len().saturating_sub(1) as u32),
-                };
                 self.entries.push(Box::pin(async move {
                     let reply = pending.await;
-                    let took = began.elapsed();
-                    counters.commit_seconds.record(took);
+                    counters.commit_seconds.record(began.elapsed());
                     settle(reply, answers, &counters);
-                    Instant::now() + PACE_MAX.min(took * rests)
                 }));
             }
             Err(SubmitError::NotLeader(leader)) => {

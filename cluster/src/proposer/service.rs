@@ -77,13 +77,8 @@ impl Proposer {
 
     /// Proposes a command with a callback. `done` gets the reply, and is never called if no reply comes. Returns whether callers
     /// should wait for [`Proposer::capacity`] before proposing more.
-    pub fn propose_then(
-        &self,
-        command: Bytes,
-        patience: Option<Patience>,
-        done: impl FnOnce(Reply) + Send + 'static,
-    ) -> bool {
-        self.push(command, Ticket::Call(Box::new(done)), patience);
+    pub fn propose_then(&self, command: Bytes, done: impl FnOnce(Reply) + Send + 'static) -> bool {
+        self.push(command, Ticket::Call(Box::new(done)), None);
         self.queue.is_full()
     }
 
@@ -92,7 +87,7 @@ impl Proposer {
         let waiting = Waiting {
             command,
             ticket,
-            is_lazy: patience == Some(Patience::Brief),
+            is_lazy: patience == Some(Patience::Lazy),
         };
         let Some(patience) = patience else {
             return self.queue.push(waiting);
@@ -361,12 +356,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn patient_commands_gather_only_under_load_and_delay_no_other_command() {
         let proposer = start(Arc::new(Describing), &CancellationToken::new());
-        let (brief, window) = (Some(Patience::Brief), Duration::from_millis(3));
+        let (lazy, window) = (Some(Patience::Lazy), Duration::from_millis(3));
         // Returns the first batch of the commands, and how long it took.
         let run = async |patient: usize, urgent: usize| {
             let (began, mut replies) = (tokio::time::Instant::now(), Vec::new());
             for number in 0..patient + urgent {
-                replies.push(proposer.propose(Bytes::new(), brief.filter(|_| number < patient)));
+                replies.push(proposer.propose(Bytes::new(), lazy.filter(|_| number < patient)));
                 tokio::task::yield_now().await;
             }
             (replies.remove(0).await.unwrap().1, began.elapsed())

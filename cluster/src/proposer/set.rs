@@ -23,14 +23,12 @@ impl Proposers {
 
     /// Proposes to the meta group, like [`Proposer::propose`].
     pub fn meta(&self, command: meta_command::Command) -> Proposed {
-        use meta_command::Command::{SetRoute, SetShare};
-        let is_frequent = matches!(command, SetRoute(_) | SetShare(_));
-        self.meta_with(command, is_frequent.then_some(Patience::Awaited))
+        self.meta_with(command, None)
     }
 
     /// Proposes to the meta group, without telling a client that the command is stored. Its sync may be late.
     pub fn meta_lazily(&self, command: meta_command::Command) -> Proposed {
-        self.meta_with(command, Some(Patience::Brief))
+        self.meta_with(command, Some(Patience::Lazy))
     }
 
     /// See [`Proposer::hurry`].
@@ -51,11 +49,10 @@ impl Proposers {
 
     /// Proposes to a session group, like [`Proposer::propose`].
     pub fn session(&self, group: GroupId, command: Command) -> Proposed {
-        let patience = patience_of(&command);
-        self.session_with(group, command, patience)
+        self.session_with(group, command, None)
     }
 
-    /// Like [`Proposers::session`], for a caller that knows better how long the command may wait.
+    /// Like [`Proposers::session`], for a command that may wait for others.
     pub fn session_with(
         &self,
         group: GroupId,
@@ -78,7 +75,7 @@ impl Proposers {
         done: impl FnOnce(Reply) + Send + 'static,
     ) -> bool {
         let proposer = self.0.get(&(group, BatchStream::of_command(&command)));
-        proposer.is_some_and(|proposer| proposer.propose_then(command.into_bytes(), None, done))
+        proposer.is_some_and(|proposer| proposer.propose_then(command.into_bytes(), done))
     }
 
     fn propose(
@@ -134,17 +131,5 @@ impl Proposers {
             sum.bytes += pending.bytes;
         }
         sums.into_iter().collect()
-    }
-}
-
-/// Only the commands that a fleet sends all day may wait for others.
-fn patience_of(command: &Command) -> Option<Patience> {
-    match command {
-        Command::StorePublish(_)
-        | Command::Open(_)
-        | Command::Subscribe(_)
-        | Command::DeviceSubscribe(_)
-        | Command::DeviceRetain(_) => Some(Patience::Awaited),
-        _ => None,
     }
 }

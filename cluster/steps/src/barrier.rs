@@ -83,7 +83,7 @@ impl<T> Barrier<T> {
     }
 
     /// Tells whether one node gathers for all.
-    pub fn is_shared(&self) -> bool {
+    fn is_shared(&self) -> bool {
         !self.gatherers.is_empty()
     }
 

@@ -38,7 +38,7 @@ pub async fn group_index(node: &Node, group: GroupId) -> u64 {
         }
     };
     let rounds = node.devices.rounds.of(group);
-    rounds.join(Duration::ZERO, round).await
+    rounds.join(round).await
 }
 
 async fn ask_leader(node: &Node, group: GroupId) -> Option<u64> {

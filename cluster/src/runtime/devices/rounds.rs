@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use flotte_cluster_base::id::{GroupId, NodeRef};
 use flotte_cluster_steps::barrier::{ASK_TIMEOUT, RETRY};
@@ -11,13 +10,10 @@ use flotte_proto::AppliedRequest;
 use flotte_proto::envelope::Body;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::Node;
-
-/// The rounds of [`routed`] are this far apart for each node that they ask. So the calls of a node do not grow with the cluster.
-const GAP_PER_NODE: Duration = Duration::from_millis(4);
 
 /// The rounds of one node.
 #[derive(Default)]
@@ -37,23 +33,22 @@ impl AllRounds {
 #[derive(Default)]
 pub struct Rounds<T> {
     begun: AtomicU64,
-    /// The last finished round: its number, its start and its result. Held during a round.
-    last: tokio::sync::Mutex<Option<(u64, Instant, T)>>,
+    /// The last finished round: its number and its result. Held during a round.
+    last: tokio::sync::Mutex<Option<(u64, T)>>,
 }
 
 impl<T: Copy> Rounds<T> {
-    /// Returns the result of a round that began after this call. Runs `round` if no other caller does, `gap` after the start of
-    /// the previous one. Cancel safe.
-    pub async fn join(&self, gap: Duration, round: impl Future<Output = T>) -> T {
+    /// Returns the result of a round that began after this call. Runs `round` if no other caller does. Cancel safe.
+    pub async fn join(&self, round: impl Future<Output = T>) -> T {
         let earlier = self.begun.load(Ordering::SeqCst);
         let mut last = self.last.lock().await;
-        match *last {
-            Some((number, _, result)) if number > earlier => return result,
-            Some((_, began, _)) if began.elapsed() < gap => sleep_until(began + gap).await,
-            _ => {}
+        if let Some((number, result)) = *last
+            && number > earlier
+        {
+            return result;
         }
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        last.insert((number, Instant::now(), round.await)).2
+        last.insert((number, round.await)).1
     }
 }
 
@@ -61,11 +56,10 @@ impl<T: Copy> Rounds<T> {
 /// device topics: it goes by the meta index, which stands still while only devices publish. The caller limits the wait.
 pub async fn routed(node: &Node, life: &Incarnation) {
     let up = || Vec::from_iter(node.meta.read().up_members().map(|(one, _)| one));
-    let gap = GAP_PER_NODE * up().len() as u32;
     let round = async {
         join_all(up().into_iter().map(|one| ask_routed(node, life, one))).await;
     };
-    node.devices.rounds.routed.join(gap, round).await;
+    node.devices.rounds.routed.join(round).await;
 }
 
 async fn ask_routed(node: &Node, life: &Incarnation, asked: NodeRef) {
@@ -96,8 +90,8 @@ mod tests {
     #[tokio::test]
     async fn callers_that_come_during_a_round_share_the_next_one() {
         let (rounds, (finish, finished)) = (Rounds::default(), oneshot::channel());
-        let join = |result| rounds.join(Duration::ZERO, async move { result });
-        let mut first = pin!(rounds.join(Duration::ZERO, async { finished.await.unwrap_or(0) }));
+        let join = |result| rounds.join(async move { result });
+        let mut first = pin!(rounds.join(async { finished.await.unwrap_or(0) }));
         let (mut second, mut third) = (pin!(join(2)), pin!(join(3)));
         assert!(futures::poll!(&mut first).is_pending());
         assert!(futures::poll!(&mut second).is_pending());

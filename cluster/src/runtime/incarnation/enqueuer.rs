@@ -12,7 +12,7 @@ use flotte_cluster_state::assemblies::PART_BYTES;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::clients::commands::split;
 use flotte_cluster_steps::link::Lane;
-use flotte_cluster_steps::proposer::{Patience, Reply};
+use flotte_cluster_steps::proposer::Reply;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::message_part_reply::Result as Answer;
 use flotte_proto::session_command::Command;
@@ -308,12 +308,10 @@ impl Enqueuer {
 
     /// Proposes the message. Returns true if the backlog for the group is full and publishers should wait.
     fn enqueue_now(&self, group: GroupId, message: Message) -> bool {
-        // A publisher that waits for no answer may go on at another node at once. Its message must not wait here meanwhile.
-        let patience = message.progress.is_some().then_some(Patience::Awaited);
         let Message { enqueue, done, .. } = message;
         let done = move |(_, reply): Reply| done(EnqueueReply::decode(reply).unwrap_or_default());
         let (proposer, command) = (self.proposers.messages(group), Command::Enqueue(enqueue));
-        proposer.is_some_and(|proposer| proposer.propose_then(command.into_bytes(), patience, done))
+        proposer.is_some_and(|proposer| proposer.propose_then(command.into_bytes(), done))
     }
 
     /// Sends the messages of one queue until it is empty.
@@ -425,7 +423,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn under_load_a_message_waits_only_if_its_acknowledgement_does() {
+    async fn under_load_no_message_waits_for_a_timer() {
         let (end, group, stream) = (CancellationToken::new(), GroupId(1), BatchStream::Messages);
         let (me, gatherer, mut proposers) = (
             NodeRef::new(1, 1),
@@ -454,11 +452,10 @@ mod tests {
             committed.await.unwrap();
             !began.elapsed().is_zero()
         };
-        for _ in 0..41 {
+        for _ in 0..200 {
             assert!(!has_waited(Some(Arc::new(AtOnce))).await);
             tokio::time::advance(Duration::from_millis(1)).await;
         }
         assert!(!has_waited(None).await);
-        assert!(has_waited(Some(Arc::new(AtOnce))).await);
     }
 }
