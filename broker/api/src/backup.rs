@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use flotte_cluster_backup::{self as backup, Contents, FORMAT};
+use flotte_cluster_backup::{self as backup, Contents};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +26,9 @@ pub struct Backup {
     pub subscriptions: u64,
     /// Shared subscriptions that have a queue.
     pub shares: u64,
+    /// Bans of client ids, users and addresses.
+    #[serde(default)]
+    pub bans: u64,
     /// The patterns of device topics that its cluster had.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub device_topics: Vec<String>,
@@ -89,13 +92,14 @@ impl From<&Contents> for Backup {
         let taken_at = UNIX_EPOCH + Duration::from_millis(contents.time_ms.min(TIME_MS_MAX));
         Self {
             id: format!("{:016x}", contents.id),
-            format: FORMAT,
+            format: contents.format,
             cluster_id: format!("{:016x}", contents.cluster_id),
             taken_at: humantime::format_rfc3339_seconds(taken_at).to_string(),
             bytes: contents.bytes,
             items: contents.items.into(),
             subscriptions: contents.subscriptions,
             shares: contents.shares,
+            bans: contents.bans,
             device_topics: contents.device_topics.clone(),
         }
     }

@@ -30,6 +30,12 @@ pub fn record(record: &Record) -> Checked {
         Record::Session(one) => session(one),
         Record::Share(one) => share(one),
         Record::Queued(one) => queued(one),
+        Record::Ban(ban) => require(
+            ban.target
+                .as_ref()
+                .is_some_and(|target| target.kind.is_some()),
+            "the target of a ban",
+        ),
         Record::Part(part) => require(!part.is_empty(), "a part of a message"),
         Record::End(_) | Record::Failed(_) => Ok(()),
     }

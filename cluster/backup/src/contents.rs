@@ -15,6 +15,8 @@ use super::file::{Decoder, FileError};
 pub struct Contents {
     /// The random id of the backup.
     pub id: u64,
+    /// The format version of the file.
+    pub format: u32,
     /// The cluster that it was taken from.
     pub cluster_id: u64,
     /// When it began, in ms since the Unix epoch.
@@ -28,6 +30,7 @@ pub struct Contents {
     pub subscriptions: u64,
     /// The shared subscriptions that have a queue.
     pub shares: u64,
+    pub bans: u64,
     /// The topics, properties and payloads of all retained messages.
     pub retained_bytes: u64,
     /// The number and the bytes of the retained messages that each group would store: see [`Verifier::for_groups`].
@@ -99,6 +102,7 @@ impl Verifier {
         let bytes = self.decoder.finish()?;
         Ok(Contents {
             bytes,
+            format: self.decoder.format,
             ..self.contents.clone()
         })
     }
@@ -147,6 +151,7 @@ impl Verifier {
             Record::Queued(one) => {
                 all.items.queued += one.copies.iter().filter(|copy| !copy.done).count() as u64;
             }
+            Record::Ban(_) => all.bans += 1,
             Record::Part(_) | Record::End(_) | Record::Failed(_) => {}
         }
     }

@@ -55,6 +55,9 @@ pub enum Error {
     /// Another restore, or an undo, began later.
     #[error("another `flotte ctl restore` has taken over: see its result")]
     Superseded,
+    /// The cluster does not take a ban of the backup.
+    #[error("a ban cannot be restored: {0}")]
+    Ban(String),
     /// This node's disk is full, or a group has no majority with room.
     #[error("the disk of this node is full, or those of a group are: make room, then try again")]
     DiskFull,

@@ -14,8 +14,8 @@ use prost::Message;
 
 use super::check;
 
-/// The format version that this version writes, and the highest that it reads.
-pub const FORMAT: u32 = 1;
+/// The highest format version. It adds bans, which an older reader must not ignore.
+const FORMAT: u32 = 2;
 const MAGIC: &[u8] = b"flotte backup\n";
 /// Records are far smaller. A record of this size still fits into a log entry.
 const RECORD_BYTES_MAX: usize = 4 << 20;
@@ -60,16 +60,15 @@ pub struct Encoder {
     out: BytesMut,
 }
 
-impl Default for Encoder {
-    fn default() -> Self {
+impl Encoder {
+    /// Begins a file that will hold this many bans. Without any, it has format version 1, which all releases read.
+    pub fn new(bans: usize) -> Self {
         let (mut sum, mut out) = (Hasher::new(), BytesMut::from(MAGIC));
-        out.put_u32_le(FORMAT);
+        out.put_u32_le(if bans == 0 { 1 } else { FORMAT });
         sum.update(&out);
         Self { sum, out }
     }
-}
 
-impl Encoder {
     /// Appends an encoded record.
     pub fn push(&mut self, record: &[u8]) {
         let start = self.out.len();
@@ -93,6 +92,8 @@ pub struct Decoder {
     at: u64,
     sum: Hasher,
     next: Next,
+    /// The format version of the file, once it is read.
+    pub(crate) format: u32,
 }
 
 /// What may come next.
@@ -152,7 +153,8 @@ impl Decoder {
         match self.input.get(MAGIC.len()..end).map(|mut n| n.get_u32_le()) {
             None => Ok(false),
             Some(0) => Err(FileError::Foreign),
-            Some(FORMAT) => {
+            Some(format @ ..=FORMAT) => {
+                self.format = format;
                 self.consume(end);
                 self.next = Next::Head;
                 Ok(true)
@@ -196,7 +198,7 @@ impl Next {
         let parts_bytes = match (self, record) {
             (Next::Record, Record::End(_)) => return Some(Next::Nothing),
             (Next::Head, Record::Head(_))
-            | (Next::Record, Record::Session(_) | Record::Share(_)) => 0,
+            | (Next::Record, Record::Session(_) | Record::Share(_) | Record::Ban(_)) => 0,
             (Next::Record, Record::Retained(message)) => message.parts_bytes,
             (Next::Record, Record::Queued(queued)) => {
                 let message = queued.message.as_ref();

@@ -9,7 +9,7 @@ mod tests;
 
 pub use contents::{Contents, Items, Verifier};
 pub use error::Error;
-pub use file::{Decoder, Encoder, FORMAT, FileError};
+pub use file::{Decoder, Encoder, FileError};
 
 /// What a restore has left out.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]

@@ -35,7 +35,7 @@ fn session(filter: &'static str) -> Record {
 }
 
 fn frames(records: Vec<Record>) -> Vec<Vec<u8>> {
-    let mut encoder = Encoder::default();
+    let mut encoder = Encoder::new(0);
     let frames = records.into_iter().map(|record| {
         encoder.push(&record.into_bytes());
         encoder.take().to_vec()

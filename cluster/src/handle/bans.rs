@@ -52,6 +52,7 @@ impl Cluster {
             target: Some(target.to_wire()),
             reason,
             duration_s,
+            ..Default::default()
         };
         self.change_bans(Command::AddBan(add)).await
     }

@@ -49,7 +49,7 @@ fn a_bad_file_is_named_and_changes_nothing() {
     for (bytes, why) in [
         (Vec::new(), "is empty"),
         (b"[node]\nname = 1\n".to_vec(), "not a Flotte backup"),
-        (changed(14, 2), "format version 2"),
+        (changed(14, 3), "format version 3"),
         (good[..last].to_vec(), "truncated"),
         (good[..last / 2].to_vec(), "truncated"),
         (changed(last, !good[last]), "damaged"),

@@ -1,5 +1,6 @@
 //! Backups and restores: what a backup holds, and that it fits into a cluster of another shape.
 
+mod bans;
 mod failures;
 mod lanes;
 mod load;

@@ -12,7 +12,7 @@ fuzz_target!(|input: &[u8]| {
     let Some((&piece, rest)) = input.split_first() else {
         return;
     };
-    let (start, framed) = (Encoder::default().take(), framed(rest));
+    let (start, framed) = (Encoder::new(1).take(), framed(rest));
     for file in [rest, &[&start[..], rest].concat()[..], &framed[..]] {
         let whole = verify(file, file.len() + 1);
         assert_eq!(verify(file, usize::from(piece) + 1), whole);
@@ -29,7 +29,7 @@ fuzz_target!(|input: &[u8]| {
 
 /// Makes a file of the records in `input`. Each begins with its length in one byte.
 fn framed(mut input: &[u8]) -> Vec<u8> {
-    let mut encoder = Encoder::default();
+    let mut encoder = Encoder::new(1);
     let head = BackupHead {
         id: 1,
         ..BackupHead::default()

@@ -89,6 +89,9 @@ fn dated(mut record: Record, time: &StateTime) -> Record {
         Record::Session(session) => {
             session.offline_since_ms = session.offline_since_ms.map(|ms| time.date_ms(ms));
         }
+        Record::Ban(ban) => {
+            (ban.since_ms, ban.until_ms) = (time.date_ms(ban.since_ms), time.date_ms(ban.until_ms))
+        }
         _ => {}
     }
     record

@@ -25,6 +25,7 @@ use flotte_proto::{
 use futures::future::{BoxFuture, try_join_all};
 use prost::Message as _;
 
+use super::bans;
 use super::lanes::RestoredLanes;
 use super::large::Large;
 use super::steps::{Attempt, Proposed, Survey, committed};
@@ -261,9 +262,17 @@ struct Loader<'a> {
 
 impl Loader<'_> {
     async fn run(mut self, mut reader: Reader<'_>) -> Result<LeftOut, Error> {
+        let mut bans = Vec::new();
         while let Some(record) = reader.next().await? {
             if self.node.disk.is_full() || self.node.disk.has_full_groups() {
                 return Err(Error::DiskFull);
+            }
+            if let Record::Ban(ban) = record {
+                bans.push(bans::restore(self.node, &self.attempt.life, ban));
+                if bans.len() >= WINDOW / 2 {
+                    try_join_all(bans.drain(..)).await?;
+                }
+                continue;
             }
             let (commands, message, kind) = self.commands(record);
             let mut assembly = 0;
@@ -288,6 +297,7 @@ impl Loader<'_> {
             }
             self.wait_for(WINDOW, WINDOW_BYTES).await?;
         }
+        try_join_all(bans).await?;
         self.wait_for(0, 0).await?;
         Ok(self.left_out)
     }
@@ -335,9 +345,11 @@ impl Loader<'_> {
                 });
                 (commands.collect(), message, |items| &mut items.queued)
             }
-            Record::Head(_) | Record::Part(_) | Record::End(_) | Record::Failed(_) => {
-                (Vec::new(), None, |items| &mut items.queued)
-            }
+            Record::Head(_)
+            | Record::Ban(_)
+            | Record::Part(_)
+            | Record::End(_)
+            | Record::Failed(_) => (Vec::new(), None, |items| &mut items.queued),
         }
     }
 

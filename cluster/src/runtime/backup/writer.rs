@@ -3,7 +3,7 @@
 //! 1. One replica of each session group starts a watch, and waits until its outbox has enqueued what it holds.
 //! 2. Each copies its sessions, and reports which moves from shared subscriptions they hold.
 //! 3. Each copies its shared subscriptions, with the messages that those moves do not cover, and its retained messages.
-//!    Then those of the meta group are copied.
+//!    Then those of the meta group are copied, and the bans.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +26,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
+use super::bans;
 use super::replica::{page, retained_records, serve_backup};
 use crate::runtime::captures::IDLE_MAX;
 use crate::runtime::incarnation::Incarnation;
@@ -56,11 +57,13 @@ pub async fn write_backup(
         head,
         sources: Mutex::default(),
     };
-    let retained = writer.keeping(writer.capture()).await?;
+    let (bans, retained) = writer.keeping(writer.capture()).await?;
     let (out, pieces) = mpsc::channel(PIECES);
     spawn(async move {
-        let mut encoder = Encoder::default();
-        let written = writer.keeping(writer.write(retained, &mut encoder, &out));
+        let mut encoder = Encoder::new(bans.len());
+        let retained = retained.into_iter().flat_map(retained_records);
+        let of_meta = Box::new(bans.into_iter().map(Ok).chain(retained));
+        let written = writer.keeping(writer.write(of_meta, &mut encoder, &out));
         let written = tokio::select! {
             biased;
             () = out.closed() => return warn!(id, "the reader of a backup went away"),
@@ -108,8 +111,8 @@ impl Writer {
         }
     }
 
-    /// Runs the three rounds. Returns the retained messages.
-    async fn capture(&self) -> Result<Vec<Retained>, Error> {
+    /// Runs the three rounds. Returns the bans and the retained messages.
+    async fn capture(&self) -> Result<(Vec<Record>, Vec<Retained>), Error> {
         let groups = || self.life.groups();
         self.check_no_restore().await?;
         try_join_all(groups().map(|group| self.watch(group))).await?;
@@ -128,10 +131,10 @@ impl Writer {
         });
         try_join_all(shares).await?;
         self.check_no_restore().await?;
-        let meta = Arc::clone(&self.node.meta);
+        let node = Arc::clone(&self.node);
         let copy = move || {
-            let retained = meta.read().retained().tree().clone();
-            retained.iter().cloned().collect()
+            let retained = node.meta.read().retained().tree().clone();
+            (bans::records(&node), retained.iter().cloned().collect())
         };
         spawn_blocking(copy).await.map_err(|_| Error::NotServing)
     }
@@ -173,7 +176,7 @@ impl Writer {
     /// Sends all records except the last.
     async fn write(
         &self,
-        retained: Vec<Retained>,
+        mut of_meta: Records,
         encoder: &mut Encoder,
         out: &mpsc::Sender<Result<Bytes, Error>>,
     ) -> Result<(), Error> {
@@ -193,12 +196,11 @@ impl Writer {
             ..self.head
         };
         send(&[Record::Head(head).into_bytes()]).await?;
-        let mut retained: Records = Box::new(retained.into_iter().flat_map(retained_records));
         loop {
             let time = Arc::clone(self.node.meta.time());
-            let next = spawn_blocking(move || (page(&mut retained, &time), retained)).await;
+            let next = spawn_blocking(move || (page(&mut of_meta, &time), of_meta)).await;
             let (records, rest) = next.map_err(|_| Error::NotServing)?;
-            retained = rest;
+            of_meta = rest;
             match records? {
                 records if records.is_empty() => break,
                 records => send(&records).await?,

@@ -46,14 +46,18 @@ impl Ban {
 
     /// The ban that a command adds at the state time `now_ms`.
     pub(super) fn starting(add: AddBan, now_ms: u64) -> Result<Ban, String> {
-        let until_ms = match u64::from(add.duration_s) {
-            0 => 0,
-            seconds => now_ms.saturating_add(seconds * 1_000),
+        let until_ms = match (add.until_ms, u64::from(add.duration_s)) {
+            (0, seconds @ 1..) => now_ms.saturating_add(seconds * 1_000),
+            (until_ms, _) => until_ms,
         };
         Ban::from_wire(BanRecord {
             target: add.target,
             reason: add.reason,
-            since_ms: now_ms,
+            since_ms: if add.since_ms == 0 {
+                now_ms
+            } else {
+                add.since_ms
+            },
             until_ms,
         })
     }
@@ -70,7 +74,7 @@ impl Ban {
         })
     }
 
-    pub(super) fn to_wire(&self) -> BanRecord {
+    pub fn to_wire(&self) -> BanRecord {
         BanRecord {
             target: Some(self.target.to_wire()),
             reason: self.reason.clone().unwrap_or_default(),
@@ -218,6 +222,7 @@ mod tests {
                 target: Some(BanTarget::Client("c".repeat(name_bytes)).to_wire()),
                 reason: "r".repeat(reason_bytes),
                 duration_s: 0,
+                ..Default::default()
             };
             Ban::starting(add, 0).is_ok()
         };

@@ -39,6 +39,11 @@ impl Bans {
         self.all.len() - ended.count()
     }
 
+    /// The ban of exactly this target. It may have ended.
+    pub fn of(&self, target: &BanTarget) -> Option<&Ban> {
+        self.all.get(target)
+    }
+
     /// Finds a ban in force for this client id, user or address.
     pub fn find(
         &self,
@@ -164,6 +169,7 @@ mod tests {
             target: Some(target.to_wire()),
             reason: String::new(),
             duration_s,
+            ..Default::default()
         };
         !bans.handle_add(add, 1_000).unwrap().is_empty()
     }

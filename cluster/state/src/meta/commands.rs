@@ -48,6 +48,7 @@ fn required_level(command: &Command) -> FeatureLevel {
         Command::SetGroupRoute(_) => FeatureLevel::DURABLE_SESSIONS,
         Command::Restore(_) => FeatureLevel::BACKUPS,
         Command::ChangeDeviceTopics(_) => FeatureLevel::DEVICE_TOPICS,
+        Command::AddBan(add) if add.since_ms > 0 || add.until_ms > 0 => FeatureLevel::DATED_BANS,
         Command::AddBan(_) | Command::RemoveBan(_) => FeatureLevel::BANS,
         Command::SetZone(_) | Command::SetUnfitGroups(_) | Command::Reshape(_) => {
             FeatureLevel::ZONES

@@ -47,6 +47,7 @@ pub(crate) fn refusal(title: &str, error: &Error) -> Response {
         Error::Level(_)
         | Error::Unfinished
         | Error::NotEmpty { .. }
+        | Error::Ban(_)
         | Error::Repeated
         | Error::Sealed(_)
         | Error::Superseded => StatusCode::CONFLICT,

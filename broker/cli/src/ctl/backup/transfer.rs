@@ -81,7 +81,7 @@ pub(crate) fn summary(backup: &Backup) -> String {
     let patterns = backup.device_topics.iter();
     let patterns = patterns.map(|one| format!("device topics: {}\n", one.escape_debug()));
     format!(
-        "backup {} of cluster {}, taken {}, {}\n{}, {} subscriptions, {} shared queues\n{}",
+        "backup {} of cluster {}, taken {}, {}\n{}, {} subscriptions, {} shared queues, {} bans\n{}",
         backup.id,
         backup.cluster_id,
         backup.taken_at,
@@ -89,6 +89,7 @@ pub(crate) fn summary(backup: &Backup) -> String {
         items(backup.items),
         backup.subscriptions,
         backup.shares,
+        backup.bans,
         String::from_iter(patterns),
     )
 }

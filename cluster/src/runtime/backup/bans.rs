@@ -1,0 +1,47 @@
+//! Bans in a backup. A restore adds them to those of the cluster, while clients cannot connect.
+
+use flotte_cluster_backup::Error;
+use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_state::meta::Ban;
+use flotte_proto::backup_record::Record;
+use flotte_proto::meta_command::Command;
+use flotte_proto::{AddBan, BanRecord, BanReply};
+
+use super::steps::committed;
+use crate::runtime::incarnation::Incarnation;
+use crate::runtime::node::Node;
+
+/// The records of the bans that are in force.
+pub fn records(node: &Node) -> Vec<Record> {
+    let (now_ms, meta) = (node.meta.time().now_ms(), node.meta.read());
+    let all = meta.bans().after(None, now_ms);
+    all.map(|ban| Record::Ban(ban.to_wire())).collect()
+}
+
+/// Adds a ban, unless it has ended, or the cluster bans its target for as long.
+pub async fn restore(node: &Node, life: &Incarnation, record: BanRecord) -> Result<(), Error> {
+    let (ban, now_ms) = (
+        Ban::from_wire(record.clone()).map_err(Error::Ban)?,
+        node.meta.time().now_ms(),
+    );
+    let end_ms = |ban: &Ban| ban.until_ms.unwrap_or(u64::MAX);
+    let banned_until_ms = node.meta.read().bans().of(&ban.target).map_or(0, end_ms);
+    if end_ms(&ban) <= banned_until_ms.max(now_ms) {
+        return Ok(());
+    }
+    let mut add = AddBan {
+        target: record.target,
+        reason: record.reason,
+        ..AddBan::default()
+    };
+    if node.meta.read().feature_level() >= FeatureLevel::DATED_BANS {
+        (add.since_ms, add.until_ms) = (record.since_ms, record.until_ms);
+    } else if let Some(until_ms) = ban.until_ms {
+        add.duration_s = u32::try_from((until_ms - now_ms).div_ceil(1_000)).unwrap_or(u32::MAX);
+    }
+    let (_, reply) =
+        committed::<BanReply>(GroupId::META, life.proposers.meta(Command::AddBan(add))).await?;
+    let why = "the cluster has no room for more bans: remove some of its own with `flotte ctl bans remove`, then try again";
+    reply.ban.map(drop).ok_or_else(|| Error::Ban(why.into()))
+}
