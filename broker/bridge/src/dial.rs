@@ -16,11 +16,14 @@ use tokio::time::timeout;
 
 use super::error::Error;
 use super::keep_alive::KeepAlive;
+use super::lane::Refusals;
 use super::local::{state_will, text};
 use super::subscriptions;
 
 /// The time for one attempt, from the name lookup to the CONNACK.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
+/// The pause between a refusal and the next form, because a broker may limit how often a client connects.
+const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 /// How many messages may be in flight to a 3.x broker. It cannot say, and this is Mosquitto's default.
 const INFLIGHT_3X: u16 = 20;
 
@@ -33,21 +36,30 @@ pub struct RemoteConnection {
     pub keep_alive: KeepAlive,
     /// The name of the remote broker in the marks against loops.
     pub name: ByteStr,
+    pub refusals: Refusals,
 }
 
-/// The result of a CONNECT in one dialect.
+/// One way to write the CONNECT.
+#[derive(Clone, Copy)]
+struct Form {
+    dialect: Dialect,
+    /// It has the user property that a Flotte node answers with its cluster. Azure Event Grid refuses any user property.
+    asks_for_cluster: bool,
+}
+
+/// The result of a CONNECT in one form.
 enum Attempt {
     Accepted(Box<(Connection, ConnAck)>),
     /// The broker has said that it does not know the dialect.
     Unknown,
-    /// The broker has closed the connection, or its answer cannot be read.
-    HungUp(client::Error),
+    /// The form may be the cause: the broker has closed the connection, its answer cannot be read, or its reason is vague.
+    Doubtful(client::Error),
 }
 
-/// Connects to one address, in the newest dialect that the broker takes.
+/// Connects to one address, in the best form that the broker takes.
 ///
-/// A broker may hang up at a dialect that it does not know, but so does a load balancer while its broker starts. So when an older
-/// dialect has worked, the newer ones get a second try.
+/// A broker may hang up at a form that it does not know, but so does a load balancer while its broker starts. So when a plainer
+/// form has worked, the better ones get a second try.
 pub async fn dial(
     shared: &Shared,
     config: &Config,
@@ -58,20 +70,25 @@ pub async fn dial(
     let credentials = credentials
         .await
         .map_err(|error| client::Error::Io(error.into()))??;
-    let attempt = |dialect| attempt(shared, config, remote, &credentials, dialect);
+    let attempt = |form| attempt(shared, config, remote, &credentials, form);
     let unknown = Reason::new(ReasonCode::UnsupportedProtocolVersion, &Properties::new());
     let (mut failure, mut doubtful) = (client::Error::Refused(unknown), Vec::new());
-    for dialect in dialects(config) {
-        match attempt(dialect).await? {
-            Attempt::Unknown => {}
-            Attempt::HungUp(error) => {
+    let mut forms = forms(config).peekable();
+    while let Some(form) = forms.next() {
+        match attempt(form).await? {
+            // The next form has the same dialect.
+            Attempt::Unknown => _ = forms.next_if(|_| form.asks_for_cluster),
+            Attempt::Doubtful(error) => {
+                if matches!(error, client::Error::Refused(_)) {
+                    tokio::time::sleep(REFUSED_PAUSE).await;
+                }
                 failure = error;
-                doubtful.push(dialect);
+                doubtful.push(form);
             }
             Attempt::Accepted(mut accepted) => {
                 let mut is_present = accepted.0.is_session_present();
-                for dialect in doubtful {
-                    if let Attempt::Accepted(newer) = attempt(dialect).await? {
+                for form in doubtful {
+                    if let Ok(Attempt::Accepted(newer)) = attempt(form).await {
                         is_present &= newer.0.is_session_present();
                         accepted = newer;
                         break;
@@ -97,20 +114,25 @@ async fn attempt(
     config: &Config,
     remote: &Remote,
     credentials: &Credentials,
-    dialect: Dialect,
+    form: Form,
 ) -> Result<Attempt, client::Error> {
     let attempt = async {
         let socket = open(config, remote, credentials).await?;
-        let connect = connect(shared, config, dialect, credentials);
-        match Connection::negotiate(socket, connect, dialect).await {
+        let connect = connect(shared, config, form, credentials);
+        match Connection::negotiate(socket, connect, form.dialect).await {
             Ok(accepted) => Ok(Attempt::Accepted(Box::new(accepted))),
             Err(client::Error::Refused(reason))
                 if reason.code == ReasonCode::UnsupportedProtocolVersion =>
             {
                 Ok(Attempt::Unknown)
             }
+            Err(client::Error::Refused(reason))
+                if form.asks_for_cluster && may_blame_properties(reason.code) =>
+            {
+                Ok(Attempt::Doubtful(client::Error::Refused(reason)))
+            }
             Err(error) if error.is_hang_up() || matches!(error, client::Error::Decode(_)) => {
-                Ok(Attempt::HungUp(error))
+                Ok(Attempt::Doubtful(error))
             }
             Err(error) => Err(error),
         }
@@ -160,22 +182,32 @@ impl RemoteConnection {
             limits,
             keep_alive: KeepAlive::new(config.keep_alive_s, answer),
             name,
+            refusals: announced.map_or(Refusals::Temporary, |_| Refusals::Partial),
         }
     }
 }
 
-fn dialects(config: &Config) -> impl Iterator<Item = Dialect> {
+/// Each version is first tried with what marks a bridge in it: the user property or the bridge flag.
+fn forms(config: &Config) -> impl Iterator<Item = Form> {
     let versions = config
         .version
         .map_or(vec![Version::V5, Version::V4], |one| vec![one]);
     let may_flag = config.bridge_flag;
     let all = versions.into_iter().flat_map(|version| {
-        [true, false].map(|has_bridge_flag| Dialect {
-            version,
-            has_bridge_flag,
+        [true, false].map(|is_marked| Form {
+            dialect: Dialect {
+                version,
+                has_bridge_flag: is_marked && version != Version::V5,
+            },
+            asks_for_cluster: is_marked && version == Version::V5,
         })
     });
-    all.filter(move |one| !one.has_bridge_flag || may_flag && one.version != Version::V5)
+    all.filter(move |one| may_flag || !one.dialect.has_bridge_flag)
+}
+
+/// Unspecified, malformed, protocol error, implementation specific, not authorized.
+fn may_blame_properties(reason: ReasonCode) -> bool {
+    matches!(reason as u8, 0x80..=0x83 | 0x87)
 }
 
 async fn open(config: &Config, remote: &Remote, credentials: &Credentials) -> io::Result<Socket> {
@@ -195,7 +227,10 @@ async fn open(config: &Config, remote: &Remote, credentials: &Credentials) -> io
 fn connect(
     shared: &Shared,
     config: &Config,
-    dialect: Dialect,
+    Form {
+        dialect,
+        asks_for_cluster,
+    }: Form,
     credentials: &Credentials,
 ) -> Connect {
     let mut properties = Properties::new();
@@ -204,6 +239,8 @@ fn connect(
             properties.push(Property::SessionExpiry(config.session_expiry_s));
         }
         properties.push(Property::ReceiveMaximum(shared.config.mqtt.receive_maximum));
+    }
+    if asks_for_cluster {
         properties.push(Property::user(text(ASKS_FOR_CLUSTER), text(config.name())));
     }
     Connect {

@@ -16,8 +16,14 @@ pub enum Error {
     Subscription(String, ReasonCode),
     #[error("{0} at the CONNECT; check `version`, `bridge_flag` and the login")]
     AtConnect(flotte_client::Error),
-    #[error("a message was not acknowledged, although later ones were")]
+    #[error(
+        "a message was not acknowledged, although later packets were; if the remote broker limits the rate, set `publish_rate`"
+    )]
     Unacknowledged,
+    #[error(
+        "the remote broker keeps refusing or ignoring messages, so they wait; check its quotas and rules"
+    )]
+    Stalled,
     #[error("this node has no lease")]
     NoLease,
     /// The error concerns the bridge's session in this cluster.

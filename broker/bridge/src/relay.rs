@@ -2,6 +2,7 @@
 //! end together, so that both brokers repeat what is unfinished.
 
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use flotte_client::Connection;
 use flotte_core::state::{BridgeStatus, Shared, Way, queue_id};
 use flotte_mqtt::Version;
 use flotte_mqtt::packet::{Packet, Publish};
-use tokio::time::{Instant, Interval, MissedTickBehavior};
+use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep};
 use tracing::warn;
 
 use super::backlog::Backlog;
@@ -63,6 +64,11 @@ pub struct Relay<'a> {
     /// Watches the remote side.
     keep_alive: KeepAlive,
     ticks: Interval,
+    /// Wakes the relay for the next paced message.
+    pacer: Pin<Box<Sleep>>,
+    has_logged_quota: bool,
+    /// The status shows [`Error::Stalled`].
+    shows_stall: bool,
     /// When the node began to drain.
     finishing_since: Option<Instant>,
     /// The reasons for drops that this relay has logged.
@@ -91,6 +97,9 @@ impl<'a> Relay<'a> {
             echoes,
             keep_alive,
             ticks,
+            pacer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+            has_logged_quota: false,
+            shows_stall: false,
             finishing_since: None,
             logged: Vec::new(),
             crossed: 0,
@@ -106,13 +115,12 @@ impl<'a> Relay<'a> {
             self.asks_from = Some(Instant::now() + PROBE_FIRST);
         }
         self.ask_if_due()?;
-        poll_fn(|cx| {
+        let ended = poll_fn(|cx| {
             let has_moved = self.turn(cx)?;
             let in_flight = self.local.lane.in_flight() + self.remote.lane.in_flight();
-            if self
-                .finishing_since
-                .is_some_and(|since| in_flight == 0 || since.elapsed() > FINISH_MAX)
-            {
+            if self.finishing_since.is_some_and(|since| {
+                in_flight + self.local.lane.held() == 0 || since.elapsed() > FINISH_MAX
+            }) {
                 return Poll::Ready(Ok(()));
             }
             if has_moved {
@@ -127,7 +135,11 @@ impl<'a> Relay<'a> {
             }
             Poll::Pending
         })
-        .await
+        .await;
+        for _ in 0..self.local.lane.held() {
+            self.status.count_dropped(Way::Out, Dropped::Rate.label());
+        }
+        ended
     }
 
     /// Passes the error that has ended the relay to the outward lane, which may blame a message for it. Returns whether that
@@ -157,6 +169,7 @@ impl<'a> Relay<'a> {
     fn turn(&mut self, cx: &mut Context<'_>) -> Result<bool, Error> {
         // A side is read only while the other takes what it gets.
         let (local, remote) = (&mut self.local, &mut self.remote);
+        local.lane.handle_time(Instant::now());
         // The local session keeps to its window, so its lane needs no limit in bytes.
         let reads_local = !remote.connection.is_congested();
         let reads_remote = !local.connection.is_congested() && !remote.lane.is_full();
@@ -174,6 +187,10 @@ impl<'a> Relay<'a> {
             self.tick()?;
             has_moved = true;
         }
+        if let Some(due) = self.local.lane.wakes_at() {
+            self.pacer.as_mut().reset(due);
+            has_moved |= self.pacer.as_mut().poll(cx).is_ready();
+        }
         has_moved |= self.local.connection.write(cx).map_err(Error::local)?;
         Ok(self.remote.connection.write(cx)? || has_moved)
     }
@@ -184,14 +201,35 @@ impl<'a> Relay<'a> {
             self.local.lane.stop();
             self.remote.lane.stop();
         }
-        let is_stuck = self.local.lane.handle_tick(Instant::now());
+        let is_stuck = self.local.lane.handle_tick();
+        // Without a queue, a new connection would send nothing again.
+        if is_stuck && !self.asking.has_queue {
+            self.local.lane.drop_ignored();
+        }
         self.pass_on(Way::Out)?;
-        // Without a queue, a new connection would send nothing again. The next check drops the message.
         if is_stuck && self.asking.has_queue {
             return Err(Error::Unacknowledged);
         }
+        self.report_refusals();
         self.ask_if_due()?;
         Ok(self.keep_alive.check(&mut self.remote.connection)?)
+    }
+
+    /// Tells the operator if the remote broker does not take messages, although the connection works.
+    fn report_refusals(&mut self) {
+        if self.local.lane.is_over_quota() && !std::mem::replace(&mut self.has_logged_quota, true) {
+            warn!(
+                "the remote broker reports an exceeded quota, so the bridge slows down; set its `publish_rate` to avoid that"
+            );
+        }
+        let is_stalled = self.local.lane.is_stalled();
+        if std::mem::replace(&mut self.shows_stall, is_stalled) != is_stalled {
+            let stall = Error::Stalled.to_string();
+            self.status.update(|status| {
+                let other = status.error.take().filter(|error| *error != stall);
+                status.error = other.or(is_stalled.then_some(stall));
+            });
+        }
     }
 
     /// Begins the remote requests, unless they must wait.

@@ -27,7 +27,7 @@ use super::backlog::Backlog;
 use super::dial::{RemoteConnection, dial};
 use super::echoes::Echoes;
 use super::error::Error;
-use super::lane::{Lane, Suspects};
+use super::lane::{Lane, Refusals, Suspects};
 use super::local::{Local, state_message, text};
 use super::relay::{Asking, Relay, Side};
 use super::remote_requests::Wanted;
@@ -260,6 +260,7 @@ impl Supervisor {
         }
         let began = Instant::now();
         relay.local.lane.suspects = std::mem::take(&mut last.suspects);
+        relay.local.lane.suspects.pace.limit = self.config.publish_rate;
         let ended = relay.run().await;
         last.was_good = relay.crossed > 0 || began.elapsed() >= GOOD_AFTER;
         last.was_connected = true;
@@ -325,10 +326,17 @@ impl Supervisor {
             remote: self.routes.for_remote(&stored, version),
             backlog: self.routes.go_both_ways.then(Backlog::default),
         };
-        let inward = Lane::new(inward, connection.version(), connection.limits());
+        let now = Instant::now();
+        let inward = Lane::new(
+            inward,
+            connection.version(),
+            connection.limits(),
+            Refusals::Final,
+            now,
+        );
         let sides = [
             Side {
-                lane: Lane::new(outward, version, remote.limits),
+                lane: Lane::new(outward, version, remote.limits, remote.refusals, now),
                 connection,
             },
             Side {

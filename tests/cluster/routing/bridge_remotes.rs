@@ -1,7 +1,9 @@
 //! Bridges to brokers that differ from Flotte. A filter in front of a real node plays their habits.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use flotte_tests::bridge::{wait_down, wait_for, wait_up};
 use flotte_tests::broker::START_LIMIT;
@@ -17,9 +19,12 @@ const CONNECT: u8 = 1;
 const SUBSCRIBE: u8 = 8;
 
 /// What the remote broker does with a packet of the bridge.
+#[derive(Clone, Copy)]
 enum Habit {
     Takes,
     Ignores,
+    /// It answers with "quota exceeded".
+    Refuses,
     /// It sends these bytes, and closes the connection.
     Closes(&'static [u8]),
 }
@@ -53,6 +58,10 @@ async fn filtered(
                     match habit(&packet) {
                         Habit::Takes => far.write_all(&packet.bytes).await?,
                         Habit::Ignores => {}
+                        Habit::Refuses => {
+                            let [high, low] = packet.packet_id().to_be_bytes();
+                            near.write_all(&[0x40, 3, high, low, 0x97]).await?;
+                        }
                         Habit::Closes(last) => return near.write_all(last).await,
                     }
                 }
@@ -264,4 +273,86 @@ async fn a_bridge_without_a_queue_drops_the_messages_of_an_outage() {
     is_subscribed(true).await;
     send(&mut sender, "a", "fresh").await;
     there.take("fresh").await;
+}
+
+/// Sends a backlog to a broker that takes 100 messages a second. Returns how long it took.
+async fn cross_limited(with_the_rest: Habit, keys: &[(&str, &str)]) -> Duration {
+    const BACKLOG: u64 = 300;
+    let (remote, taken) = (
+        Launch::new("remote").start(),
+        Mutex::new(Vec::<Instant>::new()),
+    );
+    let address = filtered(&remote, Version::V5, move |packet| {
+        let mut taken = taken.lock().unwrap();
+        taken.retain(|at| at.elapsed() < Duration::from_secs(1));
+        if packet.is_publish() && taken.len() >= 100 {
+            return with_the_rest;
+        }
+        taken.extend(packet.is_publish().then(Instant::now));
+        Habit::Takes
+    });
+    let line = Relay::to(address.await);
+    line.cut();
+    let local = Launch::new("local")
+        .bridge(
+            "up",
+            line.address(),
+            &[&[("topics", "a"), ("version", "5")], keys].concat(),
+        )
+        .start();
+    wait_down(local.admin(), "up");
+    publish_numbers(&mut client(local.mqtt()).await, "a", 0..BACKLOG).await;
+    let (mut there, mut missing) = (
+        reader(remote.mqtt(), "a").await,
+        BTreeSet::from_iter(0..BACKLOG),
+    );
+    there.patience = Duration::from_secs(60);
+    let began = Instant::now();
+    line.heal();
+    while !missing.is_empty() {
+        missing.remove(&numbers(&take(&mut there, 1).await)[0]);
+    }
+    assert_eq!(wait_up(local.admin(), "up")["dropped"], 0);
+    began.elapsed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_crosses_a_broker_that_refuses_messages_above_its_rate() {
+    cross_limited(Habit::Refuses, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_crosses_a_broker_that_ignores_messages_above_its_rate() {
+    cross_limited(Habit::Ignores, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bridge_keeps_to_its_publish_rate() {
+    let took = cross_limited(Habit::Takes, &[("publish_rate", "100")]).await;
+    assert!(took >= Duration::from_secs(3), "{took:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_that_refuses_user_properties_in_connect_is_served_with_5_0() {
+    for last in [&[0x20, 3, 0, 0x83, 0][..], &[]] {
+        let remote = Launch::new("remote").start();
+        let address = filtered(&remote, Version::V5, move |packet| {
+            let has_property = packet
+                .bytes
+                .windows(13)
+                .any(|text| text == b"flotte-bridge");
+            if packet.kind() == CONNECT && has_property {
+                Habit::Closes(last)
+            } else {
+                Habit::Takes
+            }
+        });
+        let local = Launch::new("local")
+            .bridge("up", address.await, &[("topics", "a")])
+            .start();
+        assert_eq!(wait_up(local.admin(), "up")["version"], "5.0");
+        let mut there = reader(remote.mqtt(), "a").await;
+        send(&mut client(local.mqtt()).await, "a", "x").await;
+        there.take("x").await;
+    }
 }

@@ -5,9 +5,13 @@
 //! reconnect the source repeats what is unfinished, and the target recognises a repeated QoS 2 message.
 
 mod ignored;
+mod pace;
+mod quota;
 mod search;
+mod sending;
+mod waiting;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use flotte_client::Limits;
@@ -19,17 +23,23 @@ use tokio::time::Instant;
 
 use super::translation::Translation;
 use ignored::Ignored;
+use pace::Pace;
+use quota::Quota;
+pub use quota::Refusals;
 pub use search::End;
 use search::{Search, Unanswered};
+use sending::Held;
+use waiting::{Pending, Waiting};
 
-/// With this much waiting for the target's window, the remote broker is not read. A 3.x broker knows no limit.
+/// With this much waiting for the target's window, the remote broker is not read. A 3.x broker knows no limit. As much again
+/// may wait at QoS 0.
 const WAITING_BYTES_MAX: usize = 16 << 20;
 /// What a waiting message costs beyond its packet.
 const WAITING_OVERHEAD: usize = 256;
 /// How long a probe waits for PINGRESP.
 const PONG_MAX: Duration = Duration::from_secs(2);
-/// How many QoS 0 messages wait for the end of a probe.
-const HELD_MAX: usize = 1_024;
+/// How long the rate stays low after the target has ignored messages. Each further try costs a connection.
+const IGNORED_HOLD: Duration = Duration::from_secs(60);
 
 /// Why a message did not cross. The source gets its acknowledgement anyway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +48,8 @@ pub enum Dropped {
     NoTopic,
     InvalidTopic,
     TooLarge,
+    /// A message of QoS 0 has waited for the pace, until too many waited or the connection ended.
+    Rate,
     Refused(ReasonCode),
 }
 
@@ -48,6 +60,7 @@ impl Dropped {
             Dropped::NoTopic => "no_topic",
             Dropped::InvalidTopic => "invalid_topic",
             Dropped::TooLarge => "too_large",
+            Dropped::Rate => "rate",
             Dropped::Refused(_) => "refused",
         }
     }
@@ -68,6 +81,9 @@ pub struct Outputs {
 pub struct Suspects {
     pub search: Search,
     ignored: Ignored,
+    pub pace: Pace,
+    /// Retained messages that a newer one of their topic has overtaken. They go again without the flag, so the newer one stays.
+    outdated: BTreeSet<PacketId>,
 }
 
 /// The test of one message during a search. A ping goes first, to show that the connection works.
@@ -86,12 +102,12 @@ enum Probe {
 }
 
 /// A message that the target has got and not finished.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct Sent {
     /// The QoS that the source used.
     qos: QoS,
-    /// Its place among the messages of this relay. `None` once the target has answered the PUBLISH.
-    number: Option<u64>,
+    /// Its number among the PUBLISH packets of this relay, and the message. `None` once the target has answered the PUBLISH.
+    unanswered: Option<(u64, Pending)>,
 }
 
 type Ids<T> = HashMap<PacketId, T, foldhash::fast::RandomState>;
@@ -101,44 +117,57 @@ pub struct Lane {
     translation: Translation,
     target: (Version, Limits),
     in_flight: Ids<Sent>,
-    /// How many messages of QoS 1 and 2 were sent.
+    /// How many messages of QoS 1 and 2 have come, were sent, and were answered.
+    came: u64,
     sent: u64,
-    /// Messages of QoS 1 and 2 in their order, with their sizes.
-    waiting: VecDeque<(Publish, usize)>,
-    /// The QoS that the source used for each of them.
-    waiting_ids: Ids<QoS>,
-    waiting_bytes: usize,
+    answered: u64,
+    waiting: Waiting,
+    quota: Quota,
+    now: Instant,
     /// Places beyond the window, for messages that can overtake ignored ones. A 5.0 target allows none.
     spare: usize,
     is_stopping: bool,
     pub suspects: Suspects,
     probe: Probe,
-    /// QoS 0 messages that wait for the end of the probe, because the target might close the connection for one of them.
-    held: Vec<Publish>,
+    /// QoS 0 messages wait for the pace, and for the end of a probe: the target might close the connection for one of them.
+    held: VecDeque<Held>,
+    held_bytes: usize,
+    /// The last message had QoS 0. Both kinds take turns.
+    was_held_last: bool,
     pub outputs: Outputs,
 }
 
 impl Lane {
-    pub fn new(translation: Translation, version: Version, limits: Limits) -> Lane {
+    pub fn new(
+        translation: Translation,
+        version: Version,
+        limits: Limits,
+        refusals: Refusals,
+        now: Instant,
+    ) -> Lane {
         Lane {
             translation,
             target: (version, limits),
             in_flight: Ids::default(),
+            came: 0,
             sent: 0,
-            waiting: VecDeque::new(),
-            waiting_ids: Ids::default(),
-            waiting_bytes: 0,
+            answered: 0,
+            waiting: Waiting::default(),
+            quota: Quota::new(refusals),
+            now,
             spare: 0,
             is_stopping: false,
             suspects: Suspects::default(),
             probe: Probe::Off,
-            held: Vec::new(),
+            held: VecDeque::new(),
+            held_bytes: 0,
+            was_held_last: true,
             outputs: Outputs::default(),
         }
     }
 
     pub fn is_full(&self) -> bool {
-        self.waiting_bytes >= WAITING_BYTES_MAX
+        self.waiting.bytes() >= WAITING_BYTES_MAX
     }
 
     /// How many messages the target has got and not finished.
@@ -151,9 +180,22 @@ impl Lane {
         self.is_stopping = true;
     }
 
-    /// Whether a message waits for a place in the window. A suspect that waits for a witness does not count.
+    /// Whether a message waits for a place in the window, or for the pace. A suspect that waits for a witness does not count.
     pub fn is_blocked(&self) -> bool {
-        !self.waiting.is_empty() && (!self.in_flight.is_empty() || self.is_probing())
+        let is_paced = self.wakes_at().is_some() && !self.is_stalled();
+        !self.waiting.is_empty() && (!self.in_flight.is_empty() || self.is_probing() || is_paced)
+    }
+
+    /// Whether the target has refused a message for a quota, and has not taken it since.
+    pub fn is_over_quota(&self) -> bool {
+        self.quota.is_on()
+    }
+
+    /// Whether the target refuses or ignores messages, and a pause has not helped.
+    pub fn is_stalled(&self) -> bool {
+        let ignored = &self.suspects.ignored;
+        self.quota.has_failed()
+            || self.sent > 0 && !ignored.has_answers() && (self.spare > 0 || ignored.has_failed())
     }
 
     /// The target has ended the connection, maybe because of a message. Returns whether that has brought the search further.
@@ -170,7 +212,7 @@ impl Lane {
                 End::Blaming(reason) => reason,
                 End::HangUp => ReasonCode::UnspecifiedError,
             };
-            self.handle_received(id, reason);
+            self.handle_answer(id, reason);
             return true;
         }
         !unanswered.ids.is_empty() && self.suspects.search.is_advancing()
@@ -182,10 +224,10 @@ impl Lane {
 
     /// Ends the lane, and returns what the next one must know.
     pub fn take_suspects(&mut self) -> Suspects {
-        let Suspects { search, ignored } = std::mem::take(&mut self.suspects);
+        let all = std::mem::take(&mut self.suspects);
         Suspects {
-            search,
-            ignored: ignored.carried(),
+            ignored: all.ignored.carried(),
+            ..all
         }
     }
 
@@ -195,13 +237,7 @@ impl Lane {
             self.probe = Probe::Ready { is_clear: true };
             self.send_waiting();
         }
-        if self.suspects.ignored.handle_pong() {
-            // The target closes no connection for these messages, so they are no case for the search.
-            (self.suspects.search, self.probe) = (Search::default(), Probe::Off);
-            self.spare += usize::from(self.target.0 != Version::V5);
-            self.send_held();
-            self.send_waiting();
-        }
+        self.suspects.ignored.handle_pong(self.now);
     }
 
     /// The connection to the target carries something else than the message of the probe.
@@ -211,8 +247,18 @@ impl Lane {
         }
     }
 
-    /// Advances time. Returns `true` if only a new connection can make the target answer a message.
-    pub fn handle_tick(&mut self, now: Instant) -> bool {
+    /// Advances time. Call it before other inputs, and at [`Lane::wakes_at`].
+    pub fn handle_time(&mut self, now: Instant) {
+        let was_paced = self.wakes_at().is_some();
+        self.now = now;
+        if was_paced {
+            self.send_waiting();
+        }
+    }
+
+    /// Checks the timeouts. Returns `true` if only a new connection can make the target answer a message.
+    pub fn handle_tick(&mut self) -> bool {
+        let now = self.now;
         if let Probe::Pinged(since) = &mut self.probe
             && now >= *since.get_or_insert(now) + PONG_MAX
         {
@@ -223,27 +269,64 @@ impl Lane {
             self.suspects.search.handle_idle(now);
             self.send_waiting();
         }
-        let is_blocked = self.is_blocked();
-        let verdict =
-            self.suspects
-                .ignored
-                .check(Self::unanswered(&self.in_flight), is_blocked, now);
-        for id in verdict.to_drop {
-            self.handle_ack(id, ReasonCode::UnspecifiedError);
-        }
+        self.check_ignored()
+    }
+
+    fn check_ignored(&mut self) -> bool {
+        let verdict = self.suspects.ignored.check(
+            Self::unanswered(&self.in_flight),
+            self.sent,
+            !self.waiting.is_empty(),
+            self.now,
+        );
         self.outputs
             .to_target
             .extend(verdict.needs_ping.then_some(Packet::PingReq));
-        verdict.needs_new_connection
+        let mut is_stuck = verdict.has_overtaken;
+        if verdict.is_silent {
+            // The target closes no connection for these messages, so they are no case for the search.
+            let was_searching = std::mem::take(&mut self.suspects.search).is_on();
+            self.probe = Probe::Off;
+            // A new connection would fill its window with the same messages.
+            if self.target.0 != Version::V5
+                && !self.waiting.is_empty()
+                && !self.suspects.ignored.has_answers()
+            {
+                self.spare += 1;
+            } else {
+                is_stuck |= !was_searching;
+            }
+        }
+        let Suspects { ignored, pace, .. } = &mut self.suspects;
+        if is_stuck {
+            ignored.handle_reconnect();
+            pace.slow_down(IGNORED_HOLD, self.now);
+        }
+        if (is_stuck || !verdict.to_drop.is_empty()) && !ignored.has_answered_first() {
+            pace.forget();
+        }
+        for id in verdict.to_drop {
+            self.handle_ack(id, ReasonCode::UnspecifiedError);
+        }
+        self.send_waiting();
+        is_stuck
+    }
+
+    /// Drops ignored messages, for a source that would not send them again: those that were overtaken, or that hold others up.
+    pub fn drop_ignored(&mut self) {
+        let ids = Self::unanswered(&self.in_flight).map(|(id, _)| id);
+        let is_given_up =
+            |id: &PacketId| self.suspects.ignored.was_overtaken(*id) || self.is_window_full();
+        for id in Vec::from_iter(ids.filter(is_given_up)) {
+            self.handle_ack(id, ReasonCode::UnspecifiedError);
+        }
     }
 
     /// A PUBLISH of the source. `is_echo` gets the translated message, and tells whether the target has it already.
     pub fn handle_publish(&mut self, message: Publish, is_echo: impl FnOnce(&Publish) -> bool) {
         let (id, qos) = (message.packet_id, message.qos);
         // A 3.x broker may repeat a message within a connection.
-        if id.is_some_and(|id| {
-            self.in_flight.contains_key(&id) || self.waiting_ids.contains_key(&id)
-        }) {
+        if id.is_some_and(|id| self.in_flight.contains_key(&id) || self.waiting.contains(id)) {
             return;
         }
         match self.fitted(message) {
@@ -253,16 +336,28 @@ impl Lane {
             }
             Ok((message, bytes)) => {
                 let Some(id) = message.packet_id else {
-                    // QoS 0 needs no window. If it waited, nothing would bound it.
-                    self.held.push(message);
-                    if self.probe == Probe::Off || self.held.len() >= HELD_MAX {
-                        self.send_held();
-                    }
-                    return self.acknowledge(id, qos);
+                    return self.hold(Held {
+                        message,
+                        bytes,
+                        id,
+                        qos,
+                    });
                 };
-                self.waiting_ids.insert(id, qos);
-                self.waiting_bytes += bytes;
-                self.waiting.push_back((message, bytes));
+                if !message.dup {
+                    self.suspects.outdated.remove(&id);
+                }
+                if message.retain {
+                    self.outdate_held(&message);
+                }
+                self.came += 1;
+                self.waiting.insert(Pending {
+                    id,
+                    message,
+                    qos,
+                    place: self.came,
+                    bytes,
+                    refusals: 0,
+                });
                 self.send_waiting();
             }
             Err(why) => {
@@ -282,7 +377,7 @@ impl Lane {
             id,
             Sent {
                 qos: QoS::ExactlyOnce,
-                number: None,
+                unanswered: None,
             },
         );
         self.outputs
@@ -292,27 +387,63 @@ impl Lane {
 
     /// A PUBACK of the target.
     pub fn handle_ack(&mut self, id: PacketId, reason: ReasonCode) {
-        self.handle_received(id, reason);
+        self.handle_answer(id, reason);
         self.finish(id);
     }
 
     /// A PUBREC of the target.
     pub fn handle_received(&mut self, id: PacketId, reason: ReasonCode) {
+        self.handle_answer(id, reason);
+        self.send_waiting();
+    }
+
+    fn handle_answer(&mut self, id: PacketId, reason: ReasonCode) {
         let Some(sent) = self.in_flight.get_mut(&id) else {
             return;
         };
         let qos = sent.qos;
-        if let Some(number) = sent.number.take() {
+        if let Some((number, mut one)) = sent.unanswered.take() {
+            self.answered += 1;
             self.suspects.ignored.handle_answer(id, number);
             self.suspects.search.handle_answer(id);
             self.probe = Probe::Off;
-            self.send_held();
+            if self
+                .quota
+                .handle_answer(&one.message, reason, &mut self.suspects.pace, self.now)
+            {
+                // The refusal has freed the id, so the target gets a new message [MQTT-4.4.0-2].
+                (one.message.dup, one.refusals) = (false, one.refusals.saturating_add(1));
+                self.in_flight.remove(&id);
+                return self.waiting.insert(one);
+            }
+            self.suspects.outdated.remove(&id);
+            if one.message.retain && !reason.is_error() {
+                self.note_retained(&one, number);
+            }
         }
         match reason.is_error() {
             true => self.outputs.dropped.push(Dropped::Refused(reason)),
             false => self.outputs.crossed += 1,
         }
         self.acknowledge(Some(id), qos);
+    }
+
+    /// The target has retained a message. Finds the older ones of its topic that it has overtaken.
+    fn note_retained(&mut self, newer: &Pending, number: u64) {
+        let is_older = |one: &&Pending| one.place < newer.place;
+        // The answers nearly always come in order.
+        let in_flight = (number != self.answered)
+            .then(|| self.in_flight.values())
+            .into_iter()
+            .flatten();
+        let unanswered = in_flight.filter_map(|sent| Some(&sent.unanswered.as_ref()?.1));
+        let older = self
+            .waiting
+            .iter()
+            .take_while(is_older)
+            .chain(unanswered.filter(is_older));
+        let outdated = older.filter(|one| one.message.topic == newer.message.topic);
+        self.suspects.outdated.extend(outdated.map(|one| one.id));
     }
 
     /// A PUBCOMP of the target.
@@ -356,67 +487,7 @@ impl Lane {
     fn unanswered(in_flight: &Ids<Sent>) -> impl Iterator<Item = (PacketId, u64)> {
         in_flight
             .iter()
-            .filter_map(|(id, sent)| Some((*id, sent.number?)))
-    }
-
-    fn send_waiting(&mut self) {
-        if self.is_stopping {
-            return;
-        }
-        if self.suspects.search.is_on() {
-            return self.send_alone();
-        }
-        while self.in_flight.len() < usize::from(self.target.1.receive_maximum) + self.spare
-            && !self.waiting.is_empty()
-        {
-            self.send(0);
-        }
-    }
-
-    fn send_alone(&mut self) {
-        if !self.in_flight.is_empty() || matches!(self.probe, Probe::Pinged(_)) {
-            return;
-        }
-        let search = &mut self.suspects.search;
-        let Some(at) = search.choose(self.waiting.iter().map(|(message, _)| message)) else {
-            return;
-        };
-        if let Probe::Ready { is_clear } = self.probe {
-            self.probe = Probe::Sent { is_clear };
-        } else if search.has_suspect() {
-            self.probe = Probe::Pinged(None);
-            return self.outputs.to_target.push(Packet::PingReq);
-        }
-        self.send(at);
-    }
-
-    fn send(&mut self, at: usize) {
-        let Some((message, bytes)) = self.waiting.remove(at) else {
-            return;
-        };
-        self.waiting_bytes -= bytes;
-        self.sent += 1;
-        if let Some((id, qos)) = message
-            .packet_id
-            .and_then(|id| self.waiting_ids.remove_entry(&id))
-        {
-            self.in_flight.insert(
-                id,
-                Sent {
-                    qos,
-                    number: Some(self.sent),
-                },
-            );
-        }
-        self.outputs.to_target.push(message.into());
-    }
-
-    fn send_held(&mut self) {
-        self.handle_other_traffic();
-        self.outputs.crossed += self.held.len() as u64;
-        self.outputs
-            .to_target
-            .extend(self.held.drain(..).map(Packet::from));
+            .filter_map(|(id, sent)| Some((*id, sent.unanswered.as_ref()?.0)))
     }
 }
 

@@ -113,6 +113,9 @@ section! {
         /// The maximum number of QoS 1 and 2 messages in flight to the remote broker. Unset: what a 5.0 broker allows, up to
         /// `session.inflight_max`; 20 with 3.x.
         inflight_max: Option<u16> = None, in 1..=65_535;
+        /// The most messages a second that go to the remote broker, of any QoS. Unset: no limit, but the bridge slows down when that
+        /// broker refuses or ignores messages.
+        publish_rate: Option<u32> = None, in 1..=10_000_000;
         /// Whether messages wait while the remote broker is away. With false they are dropped, and so are those in flight when the
         /// connection breaks. The queue then has the limits of a clean session, and `clean_start` counts as true.
         queue_offline: bool = true;

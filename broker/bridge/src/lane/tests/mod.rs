@@ -1,5 +1,7 @@
 //! Step-by-step tests of a lane.
 
+mod limited;
+
 use flotte_config::bridge::{Config, Direction, Topic};
 use flotte_mqtt::property::{Properties, Property};
 
@@ -30,7 +32,13 @@ fn lane(limits: Limits) -> Lane {
     };
     let routes = Route::all(&config.mappings().unwrap(), Direction::Out);
     let translation = Translation::new(&routes, &text("here"), &text("there"), 3);
-    Lane::new(translation, Version::V4, limits)
+    Lane::new(
+        translation,
+        Version::V4,
+        limits,
+        Refusals::Temporary,
+        Instant::now(),
+    )
 }
 
 fn id(number: u16) -> PacketId {
@@ -250,7 +258,8 @@ impl Run {
                 .next()
                 .filter(|_| lane.in_flight() > 0 || !lane.waiting.is_empty())
             {
-                if run.has_ended(&mut lane, &mut target) || lane.handle_tick(now) {
+                lane.handle_time(now);
+                if run.has_ended(&mut lane, &mut target) || lane.handle_tick() {
                     break;
                 }
             }
