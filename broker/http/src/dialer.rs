@@ -4,21 +4,26 @@ use std::error::Error;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use flotte_transport::ClientTls;
 use http::uri::Scheme;
 use http::{HeaderValue, Uri};
 use hyper::rt::{Read, ReadBufCursor, Write};
+use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
+use rustls::RootCertStore;
 use tokio::net::TcpStream;
 use tower_service::Service;
+use tracing::warn;
 
+use crate::proxies::Proxies;
 use crate::root_cause;
 
 /// If a tunnel is not open after this time, a direct connection is tried beside it.
@@ -39,13 +44,17 @@ pub enum Proxied {
 #[derive(Clone)]
 pub struct Dialer {
     tcp: HttpConnector<Resolver>,
+    /// Adds TLS for a proxy with an `https` address.
+    to_proxy: HttpsConnector<HttpConnector<Resolver>>,
+    /// Logs the first connection that has gone around its proxy.
+    bypassed: Arc<Once>,
     proxies: Arc<Matcher>,
     proxied: Proxied,
 }
 
-/// A TCP connection.
+/// A TCP connection, with TLS if it leads to an `https` proxy.
 pub struct Stream {
-    io: TokioIo<TcpStream>,
+    io: MaybeHttpsStream<TokioIo<TcpStream>>,
     /// The other end is a proxy that reads the requests. So they must have the whole address.
     is_proxy: bool,
 }
@@ -58,9 +67,18 @@ impl Dialer {
         let mut tcp = HttpConnector::new_with_resolver(Resolver);
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
+        let proxies = Proxies::read(|name| std::env::var(name).ok());
+        // Without CAs of the system, each connection to the proxy reports an unknown issuer.
+        let tls = proxies
+            .has_tls
+            .then(|| ClientTls::trusting("SSL_CERT_FILE", None))
+            .and_then(Result::ok);
+        let tls = tls.unwrap_or_else(|| ClientTls::with_roots(RootCertStore::empty()));
         Self {
+            to_proxy: (tcp.clone(), tls.build()).into(),
+            bypassed: Arc::new(Once::new()),
             tcp,
-            proxies: Arc::new(Matcher::from_env()),
+            proxies: Arc::new(proxies.matcher),
             proxied,
         }
     }
@@ -75,20 +93,19 @@ impl Dialer {
         let host = uri.host()?.trim_matches(['[', ']']);
         let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         let is_proxied = has_tls(uri) || self.proxied == Proxied::All && !is_local;
-        let proxy = self.proxies.intercept(uri).filter(|_| is_proxied)?;
-        (proxy.uri().scheme() == Some(&Scheme::HTTP)).then_some(proxy)
+        self.proxies.intercept(uri).filter(|_| is_proxied)
     }
 
     async fn dial(mut self, uri: Uri) -> Result<Stream, Failure> {
         let opened = |io, is_proxy| Stream { io, is_proxy };
         let Some(proxy) = self.proxy_for(&uri) else {
-            return Ok(opened(self.tcp.call(uri).await?, false));
+            return Ok(opened(self.tcp.call(uri).await?.into(), false));
         };
         if !has_tls(&uri) {
-            let io = self.tcp.call(proxy.uri().clone()).await;
-            return Ok(opened(io.map_err(|error| of_proxy(&proxy, &error))?, true));
+            let io = self.to_proxy.call(proxy.uri().clone()).await;
+            return Ok(opened(io.map_err(|error| of_proxy(&proxy, &*error))?, true));
         }
-        let mut tunnel = Tunnel::new(proxy.uri().clone(), self.tcp.clone());
+        let mut tunnel = Tunnel::new(proxy.uri().clone(), self.to_proxy.clone());
         if let Some(credentials) = proxy.basic_auth() {
             tunnel = tunnel.with_auth(credentials.clone());
         }
@@ -108,13 +125,17 @@ impl Dialer {
         let direct = async { self.tcp.call(uri).await.map_err(|error| root_cause(&error)) };
         let (mut through, mut direct) = (pin!(through), pin!(direct));
         let both = |proxy: &str, direct: &str| format!("{proxy}; without it: {direct}");
+        let bypassing = |io: TokioIo<TcpStream>, why: &str| {
+            self.bypassed.call_once(|| warn!(why, "a service is reached without the proxy: mend the proxy, or add the host to NO_PROXY"));
+            io.into()
+        };
         let io = tokio::select! {
             first = &mut through => match first {
                 Ok(io) => io,
-                Err(refusal) => direct.await.map_err(|error| both(&refusal, &error))?,
+                Err(refusal) => bypassing(direct.await.map_err(|error| both(&refusal, &error))?, &refusal),
             },
             first = &mut direct => match first {
-                Ok(io) => io,
+                Ok(io) => bypassing(io, "the proxy is slow"),
                 Err(error) => through.await.map_err(|refusal| both(&refusal, &error))?,
             },
         };

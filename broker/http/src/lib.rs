@@ -4,6 +4,7 @@
 mod connector;
 mod dialer;
 mod headers;
+mod proxies;
 
 use std::error::Error;
 use std::time::Duration;

@@ -36,7 +36,7 @@ fn tunnels() -> (String, mpsc::Receiver<String>) {
 }
 
 /// Starts a node that has this proxy, and expects that it gets the key of the token.
-fn logs_in(variable: &str, proxy: &str, jwt: &str, key: &Key) {
+fn logs_in(variable: &str, proxy: &str, jwt: &str, key: &Key) -> flotte_tests::Broker {
     let node = Launch::new("proxied")
         .env(variable, format!("http://ann:secret@{proxy}"))
         .arg("--config")
@@ -44,6 +44,7 @@ fn logs_in(variable: &str, proxy: &str, jwt: &str, key: &Key) {
         .start();
     let login = login("any", &key.token("EdDSA", "k"));
     assert_eq!(block_on(code(&node, login)), OK);
+    node
 }
 
 #[test]
@@ -63,7 +64,8 @@ fn a_key_set_with_tls_comes_through_a_tunnel_or_directly_if_the_proxy_fails() {
         head.starts_with("connect ") && head.contains(CREDENTIALS),
         "{head}"
     );
-    logs_in("https_proxy", &free_address().to_string(), &jwt, &key);
+    logs_in("https_proxy", &free_address().to_string(), &jwt, &key)
+        .wait_logged("reached without the proxy");
 }
 
 #[test]
@@ -81,5 +83,22 @@ fn a_key_set_without_tls_is_asked_of_the_proxy_by_its_whole_address() {
     assert!(
         head.starts_with("get http://issuer.invalid/keys ") && head.contains(CREDENTIALS),
         "{head}"
+    );
+}
+
+#[test]
+fn a_proxy_with_an_https_address_is_used() {
+    let (authority, key) = (Authority::new(), Key::ed());
+    let proxy = Service::start(Some(&authority));
+    proxy.always(ok(json!({"keys": [key.jwk("k")]})));
+    let node = Launch::new("proxied")
+        .env("HTTP_PROXY", "")
+        .env("http_proxy", proxy.url(""))
+        .env("SSL_CERT_FILE", authority.path("ca.pem").display())
+        .env("FLOTTE_AUTH__JWT__JWKS_URL", "http://issuer.invalid/keys")
+        .start();
+    assert_eq!(
+        block_on(code(&node, login("any", &key.token("EdDSA", "k")))),
+        OK
     );
 }
