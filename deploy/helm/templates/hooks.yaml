@@ -104,6 +104,11 @@ spec:
         - name: {{ .name }}
           {{- include "flotte.container" $ | nindent 10 }}
           args: {{ concat (list "kubernetes" .name) .args | toJson }}
+          {{- if and (eq .name "scale") $plan.placementWarning }}
+          env:
+            - name: ANTI_AFFINITY_UNSET
+              value: "true"
+          {{- end }}
           resources:
             {{- toYaml $.Values.jobs.resources | nindent 12 }}
 {{- end }}

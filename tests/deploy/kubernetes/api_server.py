@@ -74,7 +74,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
             is_new = objects.setdefault(("Secret", secret["metadata"]["name"]), secret) is secret
             self.answer(201 if is_new else 409, {})
         elif resource == "statefulsets" and ("StatefulSet", name) in objects:
-            self.answer(200, {"spec": {"replicas": objects["StatefulSet", name]["spec"]["replicas"]}})
+            found = objects["StatefulSet", name]
+            self.answer(200, {"spec": {"replicas": found["spec"]["replicas"]}} if part else found)
         elif resource == "endpointslices":
             service = urllib.parse.parse_qs(url.query)["labelSelector"][0].removeprefix("kubernetes.io/service-name=")
             listed = [pod for pod in list(pods.values()) if pod.spec.get("subdomain") == service]

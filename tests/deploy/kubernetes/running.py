@@ -105,6 +105,19 @@ class Short(Case):
         self.assertEqual(release.objects[NODE_TLS], certs)
         self.helm_test()
 
+    def test_a_sync_that_would_drop_the_required_anti_affinity_of_an_older_chart_is_refused(self) -> None:
+        def sync(chart: str, before: str, after: str) -> None:
+            found = self.release.objects[SET] = render({"antiAffinity": before})[SET]
+            found["metadata"]["labels"]["helm.sh/chart"] = f"flotte-{chart}"
+            self.release.run_hooks(render({"antiAffinity": after}), "pre-upgrade")
+
+        sync("0.3.0", "required", "required")
+        sync("0.3.0", "required", "spread")
+        sync("0.4.0", "", "")
+        sync("0.5.0", "required", "")
+        with self.assertRaisesRegex(Failed, "Set antiAffinity to required"):
+            sync("0.3.0", "required", "")
+
     def test_a_node_starts_without_a_zone_if_its_machine_has_none_or_the_search_fails(self):
         release = self.release
 

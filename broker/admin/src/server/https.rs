@@ -1,5 +1,6 @@
 //! TLS on the admin port. A client that speaks plain HTTP to it gets an explanation and nothing else. The health checks
-//! of some load balancers begin with a PROXY header, which is skipped.
+//! of some load balancers begin with a PROXY header, which is skipped. Such a check may ask for `/readyz` without TLS, so that one
+//! configuration of the load balancer works before, while and after the nodes get TLS.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use axum::Router;
 use axum::http::StatusCode;
 use axum::response::Response;
+use axum::routing::get_service;
 use flotte_transport::{Tls, skip_proxy_header};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
@@ -31,7 +33,8 @@ pub(crate) struct Site {
 
 /// Runs the handshake if the port has TLS, and chooses the routes. `None` if the handshake fails.
 pub(crate) async fn open(stream: TcpStream, peer: SocketAddr, site: Site) -> Option<Opened> {
-    let routes = if skip_proxy_header(&stream).await? {
+    let is_proxied = skip_proxy_header(&stream).await?;
+    let routes = if is_proxied {
         site.proxied
     } else {
         site.direct
@@ -49,7 +52,11 @@ pub(crate) async fn open(stream: TcpStream, peer: SocketAddr, site: Site) -> Opt
     let mut first = [0];
     stream.peek(&mut first).await.ok()?;
     if first != [HANDSHAKE] {
-        return opened(Box::new(stream), Router::new().fallback(needs_tls));
+        let mut plain = Router::new().fallback(needs_tls);
+        if is_proxied {
+            plain = plain.route("/readyz", get_service(routes));
+        }
+        return opened(Box::new(stream), plain);
     }
     // The handshake has several small writes. The connection still works if this option fails.
     let _ = stream.set_nodelay(true);

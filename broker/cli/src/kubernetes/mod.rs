@@ -2,6 +2,7 @@
 //! calls the Kubernetes API itself. Every hook can be repeated. A node never uses this module.
 
 mod api;
+mod placement;
 mod rollout;
 mod scale;
 mod zone;
@@ -78,7 +79,11 @@ impl Command {
                 set,
                 replicas,
                 timeout,
-            } => scale::prepare(&api()?, &set, replicas, Duration::from_secs(timeout.into()))?,
+            } => {
+                let api = api()?;
+                placement::check(&api, &set)?;
+                scale::prepare(&api, &set, replicas, Duration::from_secs(timeout.into()))?;
+            }
             Self::Zone {
                 service,
                 machine,
