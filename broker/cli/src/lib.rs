@@ -24,7 +24,8 @@ pub use serve::RunNode;
 
 /// A clustered MQTT broker for fleets of devices.
 #[derive(Debug, Parser)]
-#[command(name = "flotte", version, disable_help_subcommand = true)]
+#[command(name = "flotte", version)]
+#[command(mut_subcommands = with_help)]
 #[command(about = "Flotte, a clustered MQTT broker for fleets of devices")]
 pub struct Cli {
     #[command(subcommand)]
@@ -87,6 +88,13 @@ impl Cli {
             }
             Command::Kubernetes(command) => reported(command.run()),
         }
+    }
+}
+
+fn with_help(command: clap::Command) -> clap::Command {
+    match command.get_name() {
+        "ctl" => ctl::help::with_headings(command),
+        _ => command,
     }
 }
 
@@ -163,6 +171,23 @@ mod tests {
                 "kubernetes"
             ]
         );
+    }
+
+    #[test]
+    fn help_is_a_command() {
+        for (line, words) in [
+            ("help", "Run one node"),
+            ("help ctl", "\nClients:\n"),
+            ("ctl --help", "\nClients:\n"),
+            ("ctl help drain", "--if-safe"),
+        ] {
+            let help =
+                Cli::try_parse_from(["flotte"].into_iter().chain(line.split(' '))).unwrap_err();
+            assert!(
+                help.exit_code() == 0 && help.to_string().contains(words),
+                "{line}: {help}"
+            );
+        }
     }
 
     #[test]

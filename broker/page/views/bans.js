@@ -76,7 +76,7 @@ export function askBan(choices) {
     : Object.entries(KINDS);
   return confirm({
     title: choices ? "Ban this client?" : "Add a ban",
-    text: "Every client that matches is disconnected, and all nodes refuse it until the ban ends.",
+    text: "Every client that matches is disconnected, and all nodes refuse it until the ban ends. Clean sessions lose their queues.",
     fields: [
       field("Ban by", select({ name: "kind" }, kinds), "full"),
       !choices && field("Client id, user, address or network", input({ name: "value", required: true }), "full"),

@@ -64,7 +64,7 @@ export function client({ signal, params }) {
 
   const tools = () => [
     path &&
-      action("Close connection", () => state.data?.client && askClose(id, path).then(refresh), {
+      action("Close connection", () => state.data?.client && askClose(id, path, state.data.client).then(refresh), {
         "aria-disabled": !state.data?.client,
       }),
     action("Ban", () => askBan(banChoices(id, state.data?.client)).then(refresh), { class: "danger" }),
@@ -199,10 +199,15 @@ const unaddressable = () =>
     " for its events, or to close it.",
   );
 
-function askClose(id, path) {
+function askClose(id, path, { session, queued, inflight }) {
+  const unsent = session === "live" ? queued - inflight : 0;
   return confirm({
     title: "Close this connection?",
-    text: [name(id), " is disconnected. It can connect again at once, and a session that outlives its connection stays."],
+    text: [
+      name(id),
+      " is disconnected. It can connect again at once, and a session that outlives its connection stays. ",
+      unsent > 0 && h("strong", `Its clean session ends, and loses ${plural(unsent, "unsent message")}.`),
+    ],
     verb: "Close connection",
     run: () => request("DELETE", path).then(() => "The connection is closed."),
   });

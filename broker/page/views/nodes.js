@@ -44,7 +44,7 @@ export function nodes({ signal, status }) {
     status?.data?.survives?.zones.length > 0 && card({ title: "Zones" }, zoneTable(status.data.survives.zones)),
     card(
       { title: "Members" },
-      loaded(members, ({ items }) => memberTable(items, members.refresh)),
+      loaded(members, ({ items }) => memberTable(items, members.refresh, status?.data?.survives?.critical_nodes ?? [])),
     ),
     card(
       {
@@ -61,18 +61,20 @@ export function nodes({ signal, status }) {
 function zoneTable(zones) {
   const loss = ({ needed_by }) =>
     needed_by.length ? badge("warn", `no majority in ${plural(needed_by.length, "group")}`) : badge("ok", "all groups serve");
+  const health = ({ up, nodes }) => (up === 0 ? badge("bad", "down") : up < nodes ? badge("warn", "partly down") : badge("ok", "up"));
   const columns = [
     ["Zone", ({ name }) => h("strong", name)],
+    ["State", health],
     ["Nodes up", ({ up, nodes }) => `${up} of ${nodes}`],
-    ["Without it", loss],
+    ["Without it", (zone) => (zone.up || zone.needed_by.length ? loss(zone) : muted("the other zones serve"))],
   ];
   return table("Zones", columns, zones, ({ name }) => name);
 }
 
-function memberTable(items, refresh) {
+function memberTable(items, refresh, critical) {
   const last = restartedLast(items);
   const drain = (node) =>
-    action([node.draining ? "Undo drain" : "Drain", unseen(` ${node.name}`)], () => askDrain(node, items).then(refresh));
+    action([node.draining ? "Undo drain" : "Drain", unseen(` ${node.name}`)], () => askDrain(node, items, critical).then(refresh));
   const columns = [
     ["Node", (node) => h("strong", node.name)],
     ["State", state],
@@ -106,7 +108,7 @@ function state(node) {
   return node.draining ? badge("warn", "draining") : badge("ok", "up");
 }
 
-function askDrain({ name, draining }, members) {
+function askDrain({ name, draining }, members, critical) {
   const send = (undo) => request("POST", "drain", { body: { node: name, undo } });
   if (draining) {
     return confirm({
@@ -121,7 +123,9 @@ function askDrain({ name, draining }, members) {
   return confirm({
     title: `Drain ${name}?`,
     text: [
-      "The node disconnects its clients and refuses new ones. It keeps running, and you can undo this. ",
+      "The node disconnects its clients and refuses new ones. Clean sessions lose the messages that wait for them. ",
+      "The node keeps running, and you can undo this. ",
+      critical.includes(name) && h("strong", "Do not stop it: a group would lose its majority, and its clients could not connect. "),
       isLast && h("strong", "No other node accepts clients."),
     ],
     verb: "Drain",

@@ -74,9 +74,9 @@ pub use crate::repeats::{Repeatable, Repeats};
 pub use crate::routings::Routing;
 use crate::runtime::devices::retaining::Retaining;
 pub use crate::runtime::{
-    Copying, GroupPlan, GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions, Membership,
-    NodeStatus, Obstacle, Others, PlacedGroup, RecoveryError, RecoveryPlan, ReshapeError, Restorer,
-    Shape, StartError, State, Status, groups_named,
+    Absence, Copying, GroupPlan, GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions,
+    Membership, NodeStatus, Obstacle, Others, PlacedGroup, RecoveryError, RecoveryPlan,
+    ReshapeError, Restorer, Shape, StartError, State, Status, groups_named,
 };
 use crate::runtime::{Incarnation, Node, Runtime, caught_up, retained};
 

@@ -52,5 +52,6 @@ pub use members::switch_cluster::{JoinError, JoinPlan};
 pub use node::Node;
 pub use recovery::plan::{GroupPlan, Obstacle, Others, RecoveryError, RecoveryPlan};
 pub use start::{StartError, start};
+pub use status::absence::Absence;
 pub use status::model::{GroupStatus, NodeStatus, State, Status};
 pub use status::problems::groups_named;

@@ -92,8 +92,10 @@ pub(super) fn json_of(admin: SocketAddr, line: &str) -> (Value, Option<i32>) {
 /// All commands below `path` according to `--help`, each with its number of required arguments.
 fn commands(path: &str) -> Vec<(String, usize)> {
     let help = String::from_utf8(flotte(&format!("ctl {path} --help")).stdout).expect("text");
-    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let listed = listed.take_while(|line| line.is_empty() || line.starts_with(' '));
+    let listed = help
+        .lines()
+        .skip_while(|line| !["Commands:", "Health:"].contains(line));
+    let listed = listed.take_while(|line| !["Arguments:", "Options:"].contains(line));
     let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let names = names.filter(|name| !name.is_empty() && *name != "help");
     let below: Vec<_> = names

@@ -1,18 +1,22 @@
 //! `flotte ctl doctor` with real faults.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use flotte_tests::broker::START_LIMIT;
 use flotte_tests::cluster::{launches, steady};
 use flotte_tests::dns::Dns;
 use flotte_tests::ports::free_address;
 use flotte_tests::run::until_blocking;
-use flotte_tests::{Broker, Cluster, Launch, Volume, admin, skip};
+use flotte_tests::{
+    Authority, Broker, Cluster, Launch, Version, Volume, admin, block_on, connect, skip,
+};
 use serde_json::Value;
 
 use super::ctl_json::json_of;
 use super::nodes::{get, list};
 use crate::common::ctl;
+use crate::listeners::openssl::Files;
+use crate::listeners::tls::asking;
 use flotte_tests::faults::preload::{Upset, Upsets};
 
 /// The findings and the exit code.
@@ -91,7 +95,12 @@ fn a_wrong_clock_and_a_stopped_node_are_found_from_any_node() {
         Some(1)
     );
     let refused = format!("node n3 at {} fails: refused", cluster.nodes[2].cluster());
-    wait_finding(asked, "n2 ports fail", &refused);
+    until_blocking(START_LIMIT, "one failure, with the reason", || {
+        let (mut findings, _) = doctor(asked);
+        findings.retain(|one| one["verdict"] == "fail");
+        matches!(&findings[..], [only] if only["advice"].to_string().contains(&refused))
+            .then_some(())
+    });
     let (said, _) = ctl(asked.admin(), &["doctor"]);
     assert!(
         said.contains("FAIL     n3    status") && said.contains("-> start it again"),
@@ -218,4 +227,46 @@ fn a_node_with_other_users_or_rules_is_named() {
         "other rules than node n1",
     );
     wait_finding(&cluster.nodes[0], "n2 access ok", "");
+}
+
+#[test]
+fn a_connected_device_whose_certificate_ends_soon_is_named() {
+    let authority = Authority::new();
+    let node = asking(&authority, "required").start();
+    block_on(async {
+        let mut devices = Vec::new();
+        for (id, days, verdict, words) in [
+            ("lasting", 90, "ok", "no certificate of a"),
+            ("ending", 3, "warn", ": 1; that of `ending` expires"),
+        ] {
+            let identity = authority.client_until(
+                id,
+                days,
+                SystemTime::now() + Duration::from_secs(days * 86_400),
+            );
+            let mut device = authority
+                .client_at(node.listener("mqtts"), Some(&identity), Version::V5)
+                .await;
+            device.send(connect(id)).await;
+            assert_eq!(device.recv_kind(2).await.reason(), 0);
+            devices.push(device);
+            wait_finding(&node, &format!("tls certificates {verdict}"), words);
+        }
+    });
+}
+
+#[test]
+fn a_ca_that_ends_soon_is_named() {
+    let Some(files) = Files::new() else {
+        skip!("there is no openssl here that makes X.509 v1");
+    };
+    let keys = [("client_cert", "required"), ("client_ca", "root.pem")];
+    let node = files
+        .listener(Launch::new("n1"), "fleet", "localhost", &keys)
+        .start();
+    wait_finding(
+        &node,
+        "n1 certificates warn",
+        "the CA `CN=root` of `fleet` expires at",
+    );
 }

@@ -4,6 +4,7 @@ mod activity;
 pub mod admin_port;
 mod bans;
 mod clients;
+mod costs;
 mod ctl_json;
 mod doctor;
 mod inspection;

@@ -110,7 +110,7 @@ impl Drop for Dev {
 fn a_zone_is_killed_and_brought_back_and_the_cluster_says_what_it_would_survive() {
     let _seats = Seats::take(6);
     let mut dev = Dev::start();
-    dev.wait_printed("Type `kill a`");
+    dev.wait_printed("Type `kill c`");
     dev.wait_said(
         "status",
         &[ANY_ZONE, "a (2 of 2 up), b (2 of 2 up), c (2 of 2 up)"],
@@ -127,7 +127,28 @@ fn a_zone_is_killed_and_brought_back_and_the_cluster_says_what_it_would_survive(
     }
     let critical = "the loss of zone b or c would cost a group its majority";
     dev.wait_said("status", &["no loss of", "a (0 of 2 up)", critical]);
-    dev.wait_said("doctor", &[critical]);
+    dev.wait_printed(&format!("the web page is now at http://{}/", dev.admin));
+    dev.wait_said("status", &["zone a is down"]);
+    dev.wait_said("doctor", &["zone a is down", critical]);
+    until_blocking(LIMIT, "one finding for the zone", || {
+        let page = admin::json(dev.admin, "/api/v1/doctor")?;
+        let all = page["items"].as_array()?.iter();
+        let related = all.filter(|one| {
+            ["status", "ports", "survival"]
+                .iter()
+                .any(|check| one["check"] == *check)
+        });
+        (related.filter(|one| one["verdict"] != "ok").count() == 1).then_some(())
+    });
+    let status = admin::json(dev.admin, "/api/v1/status").expect("it answers");
+    let needed = status["survives"]["critical_nodes"][0]
+        .as_str()
+        .expect("a name");
+    let (said, code) = ctl(
+        dev.admin,
+        &["drain", "--stop", "--if-safe", "--node", needed],
+    );
+    assert!(code == Some(1) && said.contains("no majority"), "{said}");
     dev.wait_metrics([0.0, 0.0]);
 
     dev.enter("start a");

@@ -19,6 +19,15 @@ export const steps = {
         await eventually("n2 takes clients", () => connect(nodes[1], "drained"));
     },
 
+    async "a zone that is down is not green"({ open, nodes: [n1] }) {
+        const [tab, json] = [await open(), await n1.api("status")];
+        json.survives.zones = ["a", "b", "c"].map((name, up) => ({ name, nodes: 2, up, needed_by: [] }));
+        await tab.page.route("**/api/v1/status", (route) => route.fulfill({ json }));
+        await tab.go("nodes");
+        await tab.sees('table[aria-label="Zones"] tr:has(.bad):not(:has(.ok))', /^a\s+down\s+0 of 2/);
+        await tab.sees('table[aria-label="Zones"] tr:has(.warn)', /^b\s+partly down/);
+    },
+
     async "a node dies and returns, and is the one that was restarted last"({ open, nodes: [n1, n2] }) {
         const [other, own, live] = [await open(n1.url), await open(n2.url), await open(n2.url)];
         own.expected = live.expected = /net::ERR_|WebSocket connection/;
@@ -40,6 +49,9 @@ export const steps = {
         await other.sees(".problems", /^(?![^]*leave --force)[^]*start it again/);
         await other.go("nodes");
         await other.sees("main", "n2 is down", /n2\s+down/, "would survive no loss of a node", "node n1 or n3");
+        await other.press("Drain n3");
+        await other.sees("dialog", "Do not stop it");
+        await other.press("Cancel");
 
         await n2.start();
         await own.sees("main", /^(?![^]*(old data|does not answer))[^]*archiver/);

@@ -9,6 +9,9 @@ pub(crate) struct Judgement {
     pub verdict: Verdict,
     pub finding: String,
     pub advice: Option<String>,
+    /// The member that cannot be reached, if that is the finding.
+    #[serde(default)]
+    pub unreached: Option<String>,
 }
 
 impl Judgement {
@@ -18,6 +21,7 @@ impl Judgement {
             verdict: Verdict::Ok,
             finding: finding.into(),
             advice: None,
+            unreached: None,
         }
     }
 
@@ -35,6 +39,13 @@ impl Judgement {
         Self {
             verdict,
             advice,
+            ..self
+        }
+    }
+
+    pub fn about(self, unreached: &str) -> Self {
+        Self {
+            unreached: Some(unreached.into()),
             ..self
         }
     }

@@ -19,7 +19,7 @@ const SYNC_SLOW_MS: f64 = 100.0;
 /// With syncs this slow, elections and leases fail.
 const SYNC_TOO_SLOW_MS: f64 = 1_000.0;
 /// A certificate ends soon below this. Automatic renewals of 90-day certificates come earlier.
-const CERTIFICATE_DAYS: u64 = 14;
+pub(crate) const CERTIFICATE_DAYS: u64 = 14;
 
 /// `problems` are those of `ctl status`.
 pub(crate) fn status(serves: bool, problems: &[String]) -> Judgement {

@@ -89,7 +89,8 @@ fn time_syncs(dir: &Path) -> io::Result<Duration> {
 
 async fn check_names(shared: &Shared) -> Vec<Judgement> {
     let (cluster, config) = (shared.cluster(), &shared.config.cluster);
-    let members = cluster.status().nodes.into_iter().map(|node| node.address);
+    let (up, down): (Vec<_>, Vec<_>) = cluster.status().nodes.into_iter().partition(|node| node.up);
+    let members = up.into_iter().map(|node| node.address);
     let members = members.chain([cluster.advertise()]);
     let advertised = members.filter_map(|address| address.parse::<HostPort>().ok());
     let advertised = advertised.map(|address| (NameUse::Advertised, address));
@@ -97,7 +98,11 @@ async fn check_names(shared: &Shared) -> Vec<Judgement> {
         .join
         .iter()
         .map(|address| (NameUse::Join, address.clone()));
-    let mut seen = BTreeSet::new();
+    // The check of the ports covers a member that is down. Its name may be gone with its container.
+    let down = down
+        .iter()
+        .filter_map(|node| node.address.parse::<HostPort>().ok());
+    let mut seen = BTreeSet::from_iter(down.map(|address| address.host().to_owned()));
     let named = advertised.chain(joined).filter(|(_, address)| {
         address.host().parse::<IpAddr>().is_err() && seen.insert(address.host().to_owned())
     });

@@ -103,33 +103,25 @@ pub(crate) fn versions(members: &[NodeStatus], builds: &[(&str, &str)], me: &str
     members.iter().filter_map(judge).collect()
 }
 
-/// Reports the members that are not in `builds`.
-pub(crate) fn unexamined(
-    members: &[NodeStatus],
-    builds: &[(&str, &str)],
-    now_ms: u64,
-) -> Vec<Finding> {
-    let is_silent = |node: &&NodeStatus| builds.iter().all(|(name, _)| *name != node.name);
+/// Reports the members that are Up, but not in `builds`.
+pub(crate) fn unexamined(members: &[NodeStatus], builds: &[(&str, &str)]) -> Vec<Finding> {
+    let is_silent =
+        |node: &&NodeStatus| node.up && builds.iter().all(|(name, _)| *name != node.name);
     let judge = |node: &NodeStatus| {
-        let name = &node.name;
-        let found = match (node.up, node.connected) {
-            (false, _) => Judgement::fail(
-                "status",
-                "the node is down, so it was not checked",
-                format!("start it again{}", node.offer_of_removal(now_ms)),
-            ),
-            (true, false) => Judgement::fail(
+        let found = if !node.connected {
+            Judgement::fail(
                 "status",
                 "the node cannot be reached, so it was not checked",
                 "check that it runs, and run `flotte ctl doctor` on its machine",
-            ),
-            (true, true) => Judgement::warn(
+            )
+        } else {
+            Judgement::warn(
                 "status",
                 "the node did not answer the checks: it runs an older version, or is overloaded",
                 "upgrade it, or run `flotte ctl status` on its machine",
-            ),
+            )
         };
-        found.at(name)
+        found.at(&node.name)
     };
     members.iter().filter(is_silent).map(judge).collect()
 }
@@ -223,8 +215,8 @@ pub(crate) mod tests {
             verdicts(&versions(&members, &builds, "n1")),
             [Ok, Warn, Warn]
         );
-        members[3].up = false;
-        assert_eq!(verdicts(&unexamined(&members, &builds, 0)), [Warn, Fail]);
+        members[3].connected = false;
+        assert_eq!(verdicts(&unexamined(&members, &builds)), [Warn, Fail]);
     }
 
     #[test]
@@ -232,7 +224,7 @@ pub(crate) mod tests {
         let mut members = [member("n1")];
         (members[0].up, members[0].since_ms) = (false, 1_000);
         for (now_ms, is_offered) in [(5_000, false), (301_000, true)] {
-            let advice = unexamined(&members, &[], now_ms).remove(0).advice.unwrap();
+            let advice = flotte_cluster::handle::Absence::all(&members, |_| true)[0].advice(now_ms);
             assert_eq!(advice.contains("leave --force n1"), is_offered, "{advice}");
         }
     }

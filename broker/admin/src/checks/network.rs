@@ -66,7 +66,7 @@ pub(crate) fn ports(probes: &[(&NodeStatus, Result<(), String>)]) -> Vec<Judgeme
         );
         Some(match node.up && node.connected {
             true => Judgement::warn("ports", finding + "; an older connection is still open", advice),
-            false => Judgement::fail("ports", finding, advice),
+            false => Judgement::fail("ports", finding, advice).about(name),
         })
     });
     let names: Vec<&str> = probes.iter().map(|(node, _)| &*node.name).collect();

@@ -10,6 +10,8 @@ use flotte_cluster::id::{GroupId, NodeId};
 use super::judgement::Judgement;
 
 const CHECK: &str = "survival";
+const BRING_BACK: &str =
+    "bring back the nodes that are down or not reached, and stop no other node meanwhile";
 
 /// What the loss of nodes or of a zone would cost.
 pub(crate) struct Losses<'a> {
@@ -171,7 +173,7 @@ impl<'a> Losses<'a> {
         if self.present.len() == self.status.nodes.len() {
             if_all_are_present
         } else {
-            "bring back the nodes that are down or not reached, and stop no other node meanwhile"
+            BRING_BACK
         }
     }
 
@@ -239,6 +241,11 @@ impl<'a> Losses<'a> {
             .filter(|node| self.present.contains(&node.id))
             .count()
     }
+}
+
+/// Tells whether a judgement is about a weakness that ends when the missing nodes return.
+pub(crate) fn follows_from_absence(judgement: &Judgement) -> bool {
+    judgement.advice.as_deref() == Some(BRING_BACK)
 }
 
 /// Joins names as in "a, b or c".

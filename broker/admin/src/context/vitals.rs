@@ -57,4 +57,21 @@ impl Vitals {
             .filter_map(|(user, certificate)| Some((user.to_owned(), certificate?)))
             .collect()
     }
+
+    /// The CAs of clients and of nodes, each with a listener's name or "cluster".
+    pub(crate) fn authorities(&self, shared: &Shared) -> Vec<(String, CertificateSummary)> {
+        let listeners = shared.listeners.0.iter().filter_map(|listener| {
+            Some((
+                listener.config.name.as_str(),
+                listener.layering.tls()?.authorities(),
+            ))
+        });
+        let cluster = self
+            .node_tls
+            .as_ref()
+            .map(|tls| ("cluster", tls.authorities()));
+        let all = listeners.chain(cluster);
+        all.flat_map(|(user, all)| all.into_iter().map(move |one| (user.to_owned(), one)))
+            .collect()
+    }
 }

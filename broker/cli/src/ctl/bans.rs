@@ -8,6 +8,7 @@ use flotte_api::bans::{Ban, BanKind, NewBan};
 use flotte_api::output::note;
 use serde_json::json;
 
+use super::costs::{self, Consent};
 use super::http::{Api, CtlError, path_segment};
 use super::show::or_dash;
 use super::table::Table;
@@ -32,6 +33,8 @@ pub(super) enum BansCommand {
         /// How long the ban lasts: seconds, or a time like 15m, 12h or 7d. Default: until it is removed.
         #[arg(long, visible_alias = "for", value_name = "TIME", value_parser = seconds)]
         duration: Option<u32>,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Remove a ban.
     Remove {
@@ -50,7 +53,9 @@ pub(super) fn run(api: &Api, json: bool, command: Option<BansCommand>) -> Result
             value,
             reason,
             duration: duration_s,
+            consent,
         } => {
+            consent.check(costs::data::of_ban(api, kind, &value))?;
             let new = NewBan {
                 kind,
                 value,

@@ -7,6 +7,7 @@ use flotte_api::Exit;
 use flotte_api::retained::DeviceTopic;
 use serde_json::json;
 
+use super::costs::{self, Consent};
 use super::http::{Api, CtlError};
 use super::table::Table;
 use super::{list, pretty, write};
@@ -22,6 +23,8 @@ pub(super) enum DeviceTopicsCommand {
     Add {
         /// A topic filter in which one level is `{client}`, such as `fleet/{client}/cmd/#`.
         pattern: String,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -30,9 +33,10 @@ pub(super) fn run(
     json: bool,
     command: Option<DeviceTopicsCommand>,
 ) -> Result<Exit, CtlError> {
-    let Some(DeviceTopicsCommand::Add { pattern }) = command else {
+    let Some(DeviceTopicsCommand::Add { pattern, consent }) = command else {
         return list(api, json, "/device-topics", None, show);
     };
+    consent.check(costs::data::of_pattern(api, &pattern))?;
     let new = json!(DeviceTopic { pattern });
     let added: DeviceTopic = api.post_within("/device-topics", &new, ADD_MAX)?;
     write(&match json {

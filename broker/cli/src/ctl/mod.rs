@@ -6,8 +6,10 @@ mod backup;
 mod bans;
 mod bridges;
 mod cluster;
+mod costs;
 mod device_topics;
 mod filters;
+pub mod help;
 mod http;
 mod publish;
 mod retained_tree;
@@ -32,6 +34,7 @@ use acl::AclCommand;
 use backup::restore;
 use cluster::health::{alive, ready};
 use cluster::{join, leave, nodes, rebalance, recover, reshape};
+use costs::Consent;
 use filters::{ClientFilters, SubscriptionFilters};
 pub use http::CtlError;
 use http::credentials::Credentials;
@@ -157,6 +160,8 @@ enum Command {
         /// Join even if the node loses retained messages and sessions.
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Make a node leave the cluster, after its replicas have moved. Waits until it has left; Ctrl-C stops only the wait.
     Leave {
@@ -168,13 +173,15 @@ enum Command {
         /// Cancel an earlier request to leave.
         #[arg(long)]
         stay: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Move clients from busy nodes to less busy nodes. Waits until no two nodes differ by 10%, or until the balance stops
     /// improving.
     Rebalance,
     /// Change the number of meta voters or of replicas. Waits until no replica moves, and shows where the replicas are.
     Reshape(reshape::Arguments),
-    /// Write the retained messages and durable sessions of the whole cluster to a file. Clients go on meanwhile.
+    /// Write the retained messages, durable sessions and bans of the whole cluster to a file. Clients go on meanwhile.
     Backup(backup::Arguments),
     /// Load a backup into an empty cluster of any size. Clients cannot connect meanwhile. An interrupted restore can be repeated.
     Restore(restore::Arguments),
@@ -203,6 +210,8 @@ enum ClientsCommand {
     Kick {
         /// The client identifier.
         id: String,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -236,6 +245,8 @@ enum RetainedCommand {
     Delete {
         /// The topic of the message.
         topic: String,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -299,11 +310,20 @@ impl Arguments {
                 return device_topics::run(&api, self.json, command);
             }
             Command::Bans { command } => return bans::run(&api, self.json, command),
-            Command::Join { address, force } => {
-                return join::join(&api, self.json, address, force);
+            Command::Join {
+                address,
+                force,
+                consent,
+            } => {
+                return join::join(&api, self.json, address, force, consent);
             }
-            Command::Leave { node, force, stay } => {
-                return leave::leave(&api, self.json, node, force, stay);
+            Command::Leave {
+                node,
+                force,
+                stay,
+                consent,
+            } => {
+                return leave::leave(&api, self.json, node, force, stay, consent);
             }
             Command::Reshape(arguments) => return arguments.run(&api, self.json),
             Command::Rebalance => return rebalance::rebalance(&api, self.json),
@@ -327,7 +347,8 @@ impl Arguments {
             Some(ClientsCommand::Events { id }) => {
                 return list(api, self.json, &(path(id) + "/events"), None, trace::events);
             }
-            Some(ClientsCommand::Kick { id }) => {
+            Some(ClientsCommand::Kick { id, consent }) => {
+                consent.check(costs::data::of_kick(api, id))?;
                 api.delete(&path(id))?;
                 note(format_args!("{id} was kicked"));
                 if self.json {
@@ -397,7 +418,8 @@ fn retained(api: &Api, json: bool, command: Option<RetainedCommand>) -> Result<E
             written(print_payload(&payload))?;
             Ok(Exit::Done)
         }
-        Some(RetainedCommand::Delete { topic }) => {
+        Some(RetainedCommand::Delete { topic, consent }) => {
+            consent.check(costs::data::of_deleting_retained(api, &topic))?;
             api.delete(&format!("/retained?topic={}", path_segment(&topic)))?;
             note(format_args!("{topic} is deleted"));
             if json {

@@ -8,6 +8,7 @@ use flotte_api::sessions::{Queue, Session};
 use flotte_api::status::Status;
 use serde_json::json;
 
+use super::costs::{self, Consent};
 use super::filters::given;
 use super::http::{Api, CtlError, path_segment};
 use super::show::{duration, or_dash, yes_or_no};
@@ -30,7 +31,8 @@ pub(super) enum SessionsCommand {
         /// The client identifier.
         id: String,
     },
-    /// Delete sessions and their queued messages permanently. Connected clients are disconnected; wills are published.
+    /// Delete sessions and their queued messages permanently. Connected clients are disconnected; wills are published. A shared
+    /// queue is deleted with its last durable member.
     Purge {
         /// Client identifiers. Put `--` before them if one begins with a dash.
         #[arg(required_unless_present = "user", conflicts_with = "user")]
@@ -38,6 +40,8 @@ pub(super) enum SessionsCommand {
         /// Delete all offline sessions of this user; "" means clients without a user name.
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -76,10 +80,22 @@ pub(super) fn run(
             })?;
             Ok(Exit::Done)
         }
-        SessionsCommand::Purge { ids, user: None } => purge_all(api, json, ids),
         SessionsCommand::Purge {
-            user: Some(user), ..
-        } => purge_user(api, json, &user),
+            ids,
+            user: None,
+            consent,
+        } => {
+            consent.check(costs::data::of_purge(api, &ids))?;
+            purge_all(api, json, ids)
+        }
+        SessionsCommand::Purge {
+            user: Some(user),
+            consent,
+            ..
+        } => {
+            consent.check(costs::data::of_purging_user(api, &user))?;
+            purge_user(api, json, &user)
+        }
     }
 }
 

@@ -198,7 +198,7 @@ fn leave_waits_until_the_node_is_no_longer_a_member() {
     ];
     let count = answers.len();
     let (url, served) = node(answers);
-    assert_eq!(run(&url, "leave n3").unwrap(), Exit::Done);
+    assert_eq!(run(&url, "leave n3 --yes").unwrap(), Exit::Done);
     assert_eq!(served.join().unwrap().len(), count);
 }
 
@@ -223,7 +223,7 @@ fn leave_fails_if_it_is_cancelled_while_waiting() {
         ("200 OK", status_with("up", Some(("up", true)), "")),
         ("200 OK", status_with("up", Some(("up", false)), "")),
     ]);
-    let error = run(&url, "leave n3").unwrap_err();
+    let error = run(&url, "leave n3 --yes").unwrap_err();
     assert_eq!(error.exit(), Exit::Refused);
     assert_eq!(error.to_string(), "n3 was asked to stay");
     served.join().unwrap();
@@ -294,9 +294,12 @@ fn filters_are_not_sent_to_a_node_that_would_ignore_them() {
 
 #[test]
 fn client_identifiers_are_percent_encoded() {
-    let (url, served) = node(vec![("204 No Content", String::new())]);
+    let (url, served) = node(vec![
+        ("200 OK", page(&[], None)),
+        ("204 No Content", String::new()),
+    ]);
     assert_eq!(run(&url, "clients kick a/b%?é").unwrap(), Exit::Done);
-    assert!(served.join().unwrap()[0].starts_with("DELETE /api/v1/clients/a%2Fb%25%3F%C3%A9 HTTP"));
+    assert!(served.join().unwrap()[1].starts_with("DELETE /api/v1/clients/a%2Fb%25%3F%C3%A9 HTTP"));
     assert_eq!(path_segment(".."), "%2E%2E");
 }
 

@@ -32,7 +32,7 @@ pub struct Arguments {
     /// How many nodes. With more than five, each further node adds 10 to the ports instead of 10,000.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
     nodes: u8,
-    /// Spread the nodes over this many zones, named a, b, c and so on. Then type `kill a` or `start a` for all nodes of a zone.
+    /// Spread the nodes over this many zones, named a, b, c and so on. Then type `kill c` or `start c` for all nodes of a zone.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
     zones: Option<u8>,
     /// The data directory, with one subdirectory per node. Default: a temporary directory.
@@ -274,7 +274,7 @@ fn announce(plan: &Plan, nodes: &Nodes) {
         ));
     }
     if plan.has_zones() {
-        text.push_str(&format!("{}\n\n", orders::USAGE));
+        text.push_str(&format!("{}\n\n", orders::usage(plan)));
     }
     let _ = print(&text);
 }

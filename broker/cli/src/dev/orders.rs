@@ -10,7 +10,17 @@ use tokio::sync::mpsc;
 use super::nodes::Nodes;
 use super::plan::{NodePlan, Plan};
 
-pub const USAGE: &str = "Type `kill a` to kill zone a, and `start a` to bring it back. Both also take the name of a node.";
+/// Suggests a zone or a node other than that of the first node, which serves the web page and `ctl`.
+pub fn usage(plan: &Plan) -> String {
+    let zones = plan.nodes.iter().filter_map(|node| node.zone.as_deref());
+    let name = match (zones.max(), plan.nodes.last()) {
+        (Some("a"), Some(last)) => &last.name,
+        (zone, _) => zone.unwrap_or_default(),
+    };
+    format!(
+        "Type `kill {name}`, and `start {name}` to bring it back. Both take the name of a zone or a node."
+    )
+}
 
 /// The lines of stdin, if the plan has zones. Otherwise stdin is left alone: it may be the script that has started `dev`.
 pub fn lines(plan: &Plan) -> mpsc::Receiver<String> {
@@ -32,13 +42,24 @@ pub fn obey(line: &str, plan: &Plan, nodes: &mut Nodes) {
     let (verb, name) = match line.split_whitespace().collect::<Vec<_>>()[..] {
         [] => return,
         [verb @ ("kill" | "start"), name] => (verb, name),
-        _ => return note(format_args!("flotte dev: {USAGE}")),
+        _ => return note(format_args!("flotte dev: {}", usage(plan))),
     };
     let is_meant = |node: &&NodePlan| node.name == name || node.zone.as_deref() == Some(name);
     let meant: Vec<&NodePlan> = plan.nodes.iter().filter(is_meant).collect();
     if meant.is_empty() {
         note(format_args!(
             "flotte dev: there is no zone or node {name:?}"
+        ));
+    }
+    let is_left = |node: &&NodePlan| {
+        node.zone.is_some() && !is_meant(node) && nodes.pid_of(&node.name).is_some()
+    };
+    if verb == "kill"
+        && plan.nodes.first().is_some_and(|first| is_meant(&first))
+        && let Some(NodePlan { admin, .. }) = plan.nodes.iter().find(is_left)
+    {
+        note(format_args!(
+            "flotte dev: the web page is now at http://{admin}/, and `ctl` needs --url http://{admin}"
         ));
     }
     for node in meant {

@@ -1,5 +1,6 @@
 //! What a node reports to operators: its status, its problems, and log lines about outages and waits.
 
+pub mod absence;
 pub mod comparisons;
 pub mod model;
 pub mod outages;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::meta::ReplicaSet;
 
+use super::absence::Absence;
 use super::model::{GroupStatus, NodeStatus, State};
 
 /// The advice for a lost quorum.
@@ -223,14 +224,13 @@ impl View<'_> {
     }
 
     fn other_nodes(&self, problems: &mut Vec<String>) {
+        for absence in Absence::all(self.nodes, |node| node.id != self.me) {
+            let (since, advice) = (self.since(absence.latest()), absence.advice(self.now_ms));
+            problems.push(format!("{absence} since {since}: {advice}"));
+        }
         for node in self.nodes.iter().filter(|node| node.id != self.me) {
             let NodeStatus { name, address, .. } = node;
-            if !node.up {
-                let (since, offer) = (self.since(node), node.offer_of_removal(self.now_ms));
-                problems.push(format!(
-                    "node {name} ({address}) is down since {since}: start it again, or check the network if it runs{offer}"
-                ));
-            } else if !node.connected {
+            if node.up && !node.connected {
                 problems.push(format!(
                     "node {name} ({address}) counts as up, but this node does not reach it: check that it runs, and find \
                      out why its port does not answer with `flotte ctl doctor`"

@@ -10,8 +10,9 @@ use axum::extract::{Query, State};
 use axum::response::Response;
 use flotte_api::nodes::Verdict;
 use flotte_api::page::PageQuery;
-use flotte_cluster::handle::{State as NodeState, Status};
+use flotte_cluster::handle::{Absence, State as NodeState, Status};
 use flotte_cluster::id::NodeId;
+use flotte_config::listener::ClientCert;
 use flotte_core::session::wall_ms;
 use flotte_core::state::Shared;
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,7 @@ use crate::checks::access::{self, Access};
 use crate::checks::judgement::Judgement;
 use crate::checks::members::{self, ClockOffset};
 use crate::checks::survival::Losses;
-use crate::checks::{machine, network, replicas};
+use crate::checks::{absences, certificates, machine, network, replicas};
 use crate::context::Context;
 use crate::time::epoch_ms;
 use crate::{erased, queries};
@@ -49,22 +50,32 @@ pub(crate) async fn doctor(
         .collect();
     let mut all = members::clocks(&queries::Answers::read(clocks, Ok).given);
     all.extend(members::versions(&status.nodes, &builds, &status.node_name));
-    all.extend(members::unexamined(&status.nodes, &builds, wall_ms()));
+    all.extend(members::unexamined(&status.nodes, &builds));
+    let absent = Absence::all(&status.nodes, |node| {
+        builds.iter().all(|(name, _)| *name != node.name)
+    });
     let accesses = examined.given.iter();
     let accesses = accesses.filter_map(|(node, found)| Some((&**node, found.access?)));
     all.extend(access::compare(&Vec::from_iter(accesses)));
     all.extend(members::voters(&status.nodes).map(|found| found.at(&status.node_name)));
     all.extend(suggestion.map(|found| found.at(&status.node_name)));
     let survival = Losses::of(&status).map(|losses| losses.judgements());
-    all.extend(
+    let mut found = Vec::from_iter(
         survival
             .into_iter()
             .flatten()
-            .map(|found| found.at(&status.node_name)),
+            .map(|one| (status.node_name.clone(), one)),
     );
-    for (node, found) in examined.given {
-        all.extend(found.judgements.into_iter().map(|one| one.at(&node)));
+    for (node, examination) in examined.given {
+        found.extend(
+            examination
+                .judgements
+                .into_iter()
+                .map(|one| (node.clone(), one)),
+        );
     }
+    all.extend(absences::explain(&absent, &mut found, wall_ms()));
+    all.extend(found.into_iter().map(|(node, one)| one.at(&node)));
     erased::sort_by_key(&mut all, |one| {
         (Reverse(one.verdict), one.node.clone(), one.check.clone())
     });
@@ -102,7 +113,9 @@ impl queries::Query for Examine {
 
     async fn answer(self, context: Context) -> Examination {
         let (shared, vitals) = (&context.shared, &context.vitals);
-        let (sync, mut judgements) = tokio::join!(
+        let cloned = context.clone();
+        let (trusted, sync, mut judgements) = tokio::join!(
+            erased::spawn_blocking(move || trusted_certificates(&cloned)),
             vitals.measurements.disk_sync(shared),
             vitals.measurements.network(shared)
         );
@@ -110,8 +123,17 @@ impl queries::Query for Examine {
         let recent = vitals.samples.after(wall_ms().saturating_sub(JOURNAL_MS));
         let journal_ms = recent.iter().filter_map(|sample| sample.fsync_p99_ms);
         let serves = status.state == NodeState::Up;
+        // The node that asks reports those once.
+        let absent = Vec::from_iter(
+            Absence::all(&status.nodes, |node| node.id != status.node_id)
+                .iter()
+                .map(Absence::to_string),
+        );
+        let mut problems = troubles::of_operation(&context, &status);
+        problems.retain(|problem| !absent.iter().any(|start| problem.starts_with(start)));
+        judgements.extend(trusted.unwrap_or_default());
         judgements.extend([
-            machine::status(serves, &troubles::of_operation(&context, &status)),
+            machine::status(serves, &problems),
             machine::open_files(&open_files(shared)),
             machine::disk_space(&status.disk, status.disk_full),
             machine::disk_sync(sync, journal_ms.collect()),
@@ -194,6 +216,30 @@ fn certificates(context: &Context) -> Vec<Judgement> {
         machine::revocation_list(info.config.name.as_str(), end_ms, now_ms)
     });
     all.chain(lists).collect()
+}
+
+/// Takes time linear in the clients, if a listener requests certificates.
+fn trusted_certificates(context: &Context) -> Vec<Judgement> {
+    let (shared, now_ms) = (&context.shared, wall_ms());
+    let authorities = context.vitals.authorities(shared).into_iter();
+    let mut all = Vec::from_iter(authorities.filter_map(|(user, one)| {
+        certificates::authority(&user, &one.subject, epoch_ms(one.not_after), now_ms)
+    }));
+    if shared
+        .listeners
+        .0
+        .iter()
+        .any(|info| info.config.tls_client_cert != ClientCert::None)
+    {
+        let ending = shared.registry.all().into_iter().filter_map(|session| {
+            let link = session.output().lock().link().cloned()?;
+            let end_ms = link.socket.peer_expiry()?.as_millis() as u64;
+            certificates::ends_soon(end_ms, now_ms)
+                .then(|| (end_ms, session.client.as_str().to_owned()))
+        });
+        all.push(certificates::of_clients(ending.collect(), now_ms));
+    }
+    all
 }
 
 /// Asks a node for its wall clock, in ms since 1970.

@@ -7,6 +7,7 @@ use flotte_api::operations::{Join, Joining};
 use flotte_api::status::Status;
 use serde_json::{Value, json};
 
+use crate::ctl::costs::{self, Consent};
 use crate::ctl::http::{Api, CtlError};
 use crate::ctl::{pretty, write};
 
@@ -16,7 +17,16 @@ const WAIT_MAX: Duration = Duration::from_secs(180);
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
 /// Requests the join and waits for it to finish.
-pub(crate) fn join(api: &Api, json: bool, address: String, force: bool) -> Result<Exit, CtlError> {
+pub(crate) fn join(
+    api: &Api,
+    json: bool,
+    address: String,
+    force: bool,
+    consent: Consent,
+) -> Result<Exit, CtlError> {
+    if force {
+        consent.check(costs::data::of_forced_join(api))?;
+    }
     let asked = Join { address, force };
     let answer: Value = api.post("/cluster/join", &json!(asked))?;
     let joining: Joining =

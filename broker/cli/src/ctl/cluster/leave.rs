@@ -8,6 +8,7 @@ use flotte_api::output::note;
 use flotte_api::status::{Node, Status};
 use serde_json::{Value, json};
 
+use crate::ctl::costs::{self, Consent};
 use crate::ctl::http::{ANSWER_TIMEOUT, Api, CtlError};
 use crate::ctl::{pretty, write};
 
@@ -27,11 +28,17 @@ pub(crate) fn leave(
     node: Option<String>,
     force: Option<String>,
     stay: bool,
+    consent: Consent,
 ) -> Result<Exit, CtlError> {
     let status: Status = api.get("/status", &[])?;
     let name = force.clone().or(node.clone());
     let name = name.unwrap_or_else(|| status.node.name.clone());
     let is_forced = force.is_some();
+    if is_forced {
+        consent.check(Ok(costs::nodes::of_removal(&status, &name)))?;
+    } else if !stay {
+        consent.check(Ok(costs::nodes::of_leave(&status, &name)))?;
+    }
     let asked = Leave {
         node: force.or(node),
         force: is_forced,

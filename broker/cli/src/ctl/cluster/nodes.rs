@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::doctor;
 use super::status;
 use crate::ctl::backup::transfer::size;
+use crate::ctl::costs::{self, Consent};
 use crate::ctl::http::{Api, CtlError};
 use crate::ctl::show::{duration, or_dash, yes_or_no};
 use crate::ctl::table::Table;
@@ -42,6 +43,8 @@ pub(crate) enum NodeCommand {
         /// The name of the node. Default: the contacted node.
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Change the log level of a node until its next reload.
     Log {
@@ -61,12 +64,18 @@ impl NodeCommand {
             Self::Doctor => return doctor::run(api, ctl),
             Self::Listeners => return list(api, ctl.json, "/listeners", None, listeners),
             Self::Certificates => return list(api, ctl.json, "/certificates", None, certificates),
-            Self::Drain { stop, undo, node } => {
+            Self::Drain {
+                stop,
+                undo,
+                node,
+                consent,
+            } => {
                 let (stop, undo, node) = (*stop, *undo, node.clone());
-                ctl.shown(
-                    api.post("/drain", &json!(Drain { stop, undo, node }))?,
-                    drained,
-                )?
+                let drain = Drain { stop, undo, node };
+                if !undo {
+                    consent.check(costs::nodes::of_drain(api, &drain))?;
+                }
+                ctl.shown(api.post("/drain", &json!(drain))?, drained)?
             }
             Self::Log { level, node } => {
                 let (level, node) = (level.clone(), node.clone());

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::leave::removal_max;
 use crate::ctl::backup::transfer::size;
+use crate::ctl::costs::{self, Consent};
 use crate::ctl::http::{Api, CtlError};
 use crate::ctl::{pretty, write};
 
@@ -29,6 +30,8 @@ pub(crate) struct Arguments {
     /// Show the state at once. The replicas move whether or not the command waits.
     #[arg(long)]
     no_wait: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 impl Arguments {
@@ -38,6 +41,10 @@ impl Arguments {
                 voters: self.voters,
                 replication_factor: self.replication_factor,
             };
+            self.consent.check(
+                api.get(PATH, &[])
+                    .map(|now| costs::nodes::of_reshape(&now, &asked)),
+            )?;
             let status: Status = api.get("/status", &[])?;
             api.post_within(PATH, &json!(asked), removal_max(&status))?
         } else {
