@@ -79,11 +79,18 @@ pub async fn dial(
             // The next form has the same dialect.
             Attempt::Unknown => _ = forms.next_if(|_| form.asks_for_cluster),
             Attempt::Doubtful(error) => {
-                if matches!(error, client::Error::Refused(_)) {
+                let refusal = match &error {
+                    client::Error::Refused(reason) => Some(reason.code),
+                    _ => None,
+                };
+                if refusal.is_some() {
                     tokio::time::sleep(REFUSED_PAUSE).await;
                 }
+                // The operator may just have mended the login. Any other refusal would only come again.
+                doubtful.extend(
+                    matches!(refusal, None | Some(ReasonCode::NotAuthorized)).then_some(form),
+                );
                 failure = error;
-                doubtful.push(form);
             }
             Attempt::Accepted(mut accepted) => {
                 let mut is_present = accepted.0.is_session_present();
