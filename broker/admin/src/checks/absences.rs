@@ -26,7 +26,10 @@ pub(crate) fn explain(
                 .any(|node| one.unreached.as_ref() == Some(&node.name))
         };
         // One of them is enough to tell a dead process from a blocked port.
-        if let Some((node, probe)) = found.extract_if(.., |(_, one)| is_probe(one)).last() {
+        if let Some((node, probe)) = found
+            .extract_if(.., |(_, one)| is_probe(one))
+            .reduce(|first, _| first)
+        {
             advice += &format!(". From {node}, {}", probe.finding);
         }
         let weaknesses =

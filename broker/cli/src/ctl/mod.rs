@@ -12,6 +12,7 @@ mod filters;
 pub mod help;
 mod http;
 mod publish;
+mod retained;
 mod retained_tree;
 mod screen;
 mod sessions;
@@ -25,8 +26,6 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -43,9 +42,8 @@ use sessions::SessionsCommand;
 pub(super) use table::Table;
 
 use flotte_api::Exit;
-use flotte_api::output::{note, print, print_payload};
+use flotte_api::output::{note, print};
 use flotte_api::page::Page;
-use flotte_api::retained::Retained;
 use flotte_config::node;
 use flotte_text::visible::{self, Visible};
 
@@ -137,7 +135,7 @@ enum Command {
     /// Retained messages.
     Retained {
         #[command(subcommand)]
-        command: Option<RetainedCommand>,
+        command: Option<retained::RetainedCommand>,
     },
     /// The patterns of the topics that live in the session group of their device.
     DeviceTopics {
@@ -224,32 +222,6 @@ enum RoutesCommand {
     },
 }
 
-#[derive(Debug, Subcommand)]
-enum RetainedCommand {
-    /// List all retained messages, or those that match a filter (the default).
-    List {
-        /// A topic filter. Default: all topics that do not begin with `$`.
-        filter: Option<String>,
-    },
-    /// List one level of the topic tree, with the number of messages in each branch.
-    Tree {
-        /// The topic whose children are listed; "" is the empty first level. Default: the first level.
-        parent: Option<String>,
-    },
-    /// Print the payload of a retained message.
-    Get {
-        /// The topic of the message.
-        topic: String,
-    },
-    /// Delete a retained message.
-    Delete {
-        /// The topic of the message.
-        topic: String,
-        #[command(flatten)]
-        consent: Consent,
-    },
-}
-
 impl Arguments {
     /// Sends the request and prints the response.
     pub fn run(self) -> Result<Exit, CtlError> {
@@ -303,7 +275,7 @@ impl Arguments {
             Command::Routes {
                 command: RoutesCommand::Match { ref topic },
             } => self.shown(api.get("/routes", &[("topic", topic)])?, show::routes)?,
-            Command::Retained { command } => return retained(&api, self.json, command),
+            Command::Retained { command } => return retained::run(&api, self.json, command),
             Command::Sparkplug(arguments) => return arguments.run(&api, self.json),
             Command::Publish(arguments) => return arguments.run(&api, self.json),
             Command::DeviceTopics { command } => {
@@ -391,42 +363,6 @@ impl Arguments {
                 reason: error.to_string(),
             })?;
         Ok(show(&answer))
-    }
-}
-
-fn retained(api: &Api, json: bool, command: Option<RetainedCommand>) -> Result<Exit, CtlError> {
-    match command {
-        None => list(api, json, "/retained", None, show::retained),
-        Some(RetainedCommand::List { filter }) => {
-            let asked = filter.map(|filter| ("filter", filter));
-            list(api, json, "/retained", asked, show::retained)
-        }
-        Some(RetainedCommand::Tree { parent }) => {
-            let asked = parent.map(|parent| ("parent", parent));
-            list(api, json, "/retained/levels", asked, retained_tree::show)
-        }
-        Some(RetainedCommand::Get { topic }) => {
-            let message: Retained = api.get("/retained", &[("topic", &topic)])?;
-            if json {
-                write(&pretty(&json!(message)))?;
-                return Ok(Exit::Done);
-            }
-            let encoded = message.payload_base64.unwrap_or_default();
-            let payload = STANDARD
-                .decode(encoded)
-                .map_err(|error| api.unexpected(&error))?;
-            written(print_payload(&payload))?;
-            Ok(Exit::Done)
-        }
-        Some(RetainedCommand::Delete { topic, consent }) => {
-            consent.check(costs::data::of_deleting_retained(api, &topic))?;
-            api.delete(&format!("/retained?topic={}", path_segment(&topic)))?;
-            note(format_args!("{topic} is deleted"));
-            if json {
-                write(&pretty(&json!({ "topic": topic, "deleted": true })))?;
-            }
-            Ok(Exit::Done)
-        }
     }
 }
 

@@ -9,7 +9,7 @@ use flotte_api::page::Page;
 use flotte_api::retained::{DeviceTopic, Retained};
 use flotte_api::sessions::Session;
 use flotte_api::subscriptions::{Share, Subscription};
-use flotte_mqtt::topic::DevicePattern;
+use flotte_mqtt::topic::{DevicePattern, DeviceTopics};
 use serde::de::DeserializeOwned;
 
 use super::{Costs, counted};
@@ -206,8 +206,11 @@ pub fn of_forced_join(api: &Api) -> Costs {
 /// Also looks for a subscription that fits the pattern, because a misspelt pattern has none.
 pub fn of_pattern(api: &Api, text: &str) -> Costs {
     let known: Page<DeviceTopic> = api.get("/device-topics", &[])?;
-    let is_new = known.items.iter().all(|one| one.pattern != text);
-    let Some(pattern) = DevicePattern::parse(text).ok().filter(|_| is_new) else {
+    let known = DeviceTopics::parse(&Vec::from_iter(known.items.iter().map(|one| &one.pattern)))
+        .unwrap_or_default();
+    // The command itself reports a pattern that is invalid, or overlaps another.
+    let is_new = |one: &DevicePattern| !known.patterns().contains(one) && known.check(one).is_ok();
+    let Some(pattern) = DevicePattern::parse(text).ok().filter(is_new) else {
         return Ok(Vec::new());
     };
     let parts = pattern.filter().as_str().split(['+', '#']);

@@ -91,15 +91,24 @@ impl Trust {
         Some(SystemTime::UNIX_EPOCH + self.lists.as_ref()?.next_update(&keys)?)
     }
 
-    /// The CAs, without those that a later certificate for the same key has renewed.
+    /// The CAs, without the revoked ones, and those that a later certificate for the same key has renewed.
     pub fn summaries(&self) -> Vec<Summary> {
         let all = Vec::from_iter(self.all());
         let is_renewed = |one: &Fields<'_>| {
             all.iter()
                 .any(|(_, other)| other.key == one.key && other.not_after() > one.not_after())
         };
-        let latest = all.iter().filter(|(_, one)| !is_renewed(one));
-        latest.filter_map(|(der, _)| Summary::of(der)).collect()
+        let is_revoked = |at| {
+            self.check_authority(at, &[], UnixTime::now()).err()
+                == Some(CertificateError::Revoked.into())
+        };
+        let latest = all
+            .iter()
+            .zip(0..)
+            .filter(|((_, one), at)| !is_renewed(one) && !is_revoked(*at));
+        latest
+            .filter_map(|((der, _), _)| Summary::of(der))
+            .collect()
     }
 
     /// Verifies an X.509 v3 certificate, but not its names.
