@@ -60,7 +60,7 @@ def puback(bench):
     with three(bench.broker) as members:
         latency = away(bench, members, 50, bench.scaled(200), "--rate 1000")["publish"]["latency_us"]
         sync_ms = 1000 * members[0].metric("flotte_fsync_seconds_sum") / members[0].metric("flotte_fsync_seconds_count")
-    return [Figure("durable PUBACK at 1k/s, p50", "ms", latency["p50"] / 1000, 6 + 2 * sync_ms),
+    return [Figure("durable PUBACK at 1k/s, p50", "ms", latency["p50"] / 1000, 3 + 2 * sync_ms),
             Figure("  p99", "ms", latency["p99"] / 1000, 10 + 2 * sync_ms),
             Figure("  one sync, mean", "ms", sync_ms)]
 
