@@ -1,8 +1,8 @@
 //! Finds messages that the target never answers, although it answers later ones or a ping. Each would keep its place in the window,
 //! until none is left. Only a new connection may send such a message again [MQTT-4.4.0-1]. It does no IO.
 //!
-//! A target that limits the rate takes the first messages of that connection. So a message is dropped only if it is overtaken
-//! there again, and the target has taken none before it.
+//! A target that limits the rate takes the first messages of a burst, or none. So a message is dropped only if it is overtaken again
+//! within the first burst of a connection, and the target has taken none before it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,6 +25,10 @@ pub struct Ignored {
     /// Overtaken on an earlier connection. Bounded by the window.
     once: BTreeSet<PacketId>,
     doublings: u32,
+    /// The number of the last message of the first burst, once that has ended.
+    burst_end: Option<u64>,
+    /// The target is silent, and has only got messages that were overtaken before.
+    lacks_witness: bool,
     /// The lowest number that was answered.
     first_answered: Option<u64>,
     /// The highest number that was answered: now, and at the last check.
@@ -93,6 +97,16 @@ impl Ignored {
         self.silence = None;
     }
 
+    /// The lane has a break in sending, after the message with this number.
+    pub fn handle_break(&mut self, sent: u64) {
+        self.burst_end = self.burst_end.or((sent > 0).then_some(sent));
+    }
+
+    /// Tells whether the next message must wait for a new connection, to go there in one burst with the ignored ones.
+    pub fn lacks_witness(&self) -> bool {
+        self.lacks_witness && !self.has_answers()
+    }
+
     pub fn handle_pong(&mut self, now: Instant) {
         if self.silence == Some(Silence::Pinged) {
             self.silence = Some(Silence::PongAt(now));
@@ -107,7 +121,7 @@ impl Ignored {
     /// `sent` is the number of the newest message. `is_blocked`: other messages wait.
     pub fn check(
         &mut self,
-        unanswered: impl Iterator<Item = (PacketId, u64)>,
+        unanswered: impl Iterator<Item = (PacketId, u64)> + Clone,
         sent: u64,
         is_blocked: bool,
         now: Instant,
@@ -122,6 +136,8 @@ impl Ignored {
             None if sent > self.answered => self.silence = Some(Silence::Since(now)),
             Some(Silence::Since(since)) if now >= since + SILENCE => {
                 (self.silence, verdict.needs_ping) = (Some(Silence::Pinged), true);
+                self.lacks_witness =
+                    !is_blocked && unanswered.clone().all(|(id, _)| self.once.contains(&id));
             }
             Some(Silence::PongAt(at)) if now >= at + SILENCE * (1 << doublings) => {
                 (self.silence, verdict.is_silent) = (None, true);
@@ -134,9 +150,12 @@ impl Ignored {
         }
         self.next_check = Some(now + ANSWER_WITHIN);
         let passed = std::mem::replace(&mut self.answered_before, self.answered);
+        let witness = self
+            .first_answered
+            .filter(|first| self.burst_end.is_none_or(|end| *first <= end));
         for (id, number) in unanswered.filter(|(_, number)| *number < passed) {
             let is_again = !self.once.insert(id);
-            if is_again && Some(number) < self.first_answered {
+            if is_again && Some(number) < witness {
                 verdict.to_drop.push(id);
             } else {
                 verdict.has_overtaken = true;

@@ -81,6 +81,8 @@ pub struct Outputs {
 pub struct Suspects {
     pub search: Search,
     ignored: Ignored,
+    /// Places beyond the window, for messages that can overtake ignored ones. A 5.0 target allows none.
+    spare: usize,
     pub pace: Pace,
     /// Retained messages that a newer one of their topic has overtaken. They go again without the flag, so the newer one stays.
     outdated: BTreeSet<PacketId>,
@@ -124,8 +126,6 @@ pub struct Lane {
     waiting: Waiting,
     quota: Quota,
     now: Instant,
-    /// Places beyond the window, for messages that can overtake ignored ones. A 5.0 target allows none.
-    spare: usize,
     is_stopping: bool,
     pub suspects: Suspects,
     probe: Probe,
@@ -155,7 +155,6 @@ impl Lane {
             waiting: Waiting::default(),
             quota: Quota::new(refusals),
             now,
-            spare: 0,
             is_stopping: false,
             suspects: Suspects::default(),
             probe: Probe::Off,
@@ -195,7 +194,9 @@ impl Lane {
     pub fn is_stalled(&self) -> bool {
         let ignored = &self.suspects.ignored;
         self.quota.has_failed()
-            || self.sent > 0 && !ignored.has_answers() && (self.spare > 0 || ignored.has_failed())
+            || self.sent > 0
+                && !ignored.has_answers()
+                && (self.suspects.spare > 0 || ignored.has_failed())
     }
 
     /// The target has ended the connection, maybe because of a message. Returns whether that has brought the search further.
@@ -226,6 +227,11 @@ impl Lane {
     pub fn take_suspects(&mut self) -> Suspects {
         let all = std::mem::take(&mut self.suspects);
         Suspects {
+            spare: if all.ignored.has_answered_first() {
+                0
+            } else {
+                all.spare
+            },
             ignored: all.ignored.carried(),
             ..all
         }
@@ -273,6 +279,9 @@ impl Lane {
     }
 
     fn check_ignored(&mut self) -> bool {
+        if self.wakes_at().is_none() {
+            self.suspects.ignored.handle_break(self.sent);
+        }
         let verdict = self.suspects.ignored.check(
             Self::unanswered(&self.in_flight),
             self.sent,
@@ -282,7 +291,8 @@ impl Lane {
         self.outputs
             .to_target
             .extend(verdict.needs_ping.then_some(Packet::PingReq));
-        let mut is_stuck = verdict.has_overtaken;
+        let mut is_stuck = verdict.has_overtaken
+            || self.suspects.ignored.lacks_witness() && !self.waiting.is_empty();
         if verdict.is_silent {
             // The target closes no connection for these messages, so they are no case for the search.
             let was_searching = std::mem::take(&mut self.suspects.search).is_on();
@@ -292,7 +302,7 @@ impl Lane {
                 && !self.waiting.is_empty()
                 && !self.suspects.ignored.has_answers()
             {
-                self.spare += 1;
+                self.suspects.spare += 1;
             } else {
                 is_stuck |= !was_searching;
             }
@@ -484,7 +494,7 @@ impl Lane {
         self.send_waiting();
     }
 
-    fn unanswered(in_flight: &Ids<Sent>) -> impl Iterator<Item = (PacketId, u64)> {
+    fn unanswered(in_flight: &Ids<Sent>) -> impl Iterator<Item = (PacketId, u64)> + Clone {
         in_flight
             .iter()
             .filter_map(|(id, sent)| Some((*id, sent.unanswered.as_ref()?.0)))

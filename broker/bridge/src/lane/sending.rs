@@ -1,7 +1,7 @@
 //! Chooses which of its messages a lane sends now.
 
 use flotte_mqtt::packet::{Packet, Publish};
-use flotte_mqtt::{PacketId, QoS};
+use flotte_mqtt::{PacketId, QoS, Version};
 use tokio::time::Instant;
 
 use super::{Dropped, Lane, Probe, Sent, WAITING_BYTES_MAX};
@@ -56,7 +56,13 @@ impl Lane {
     }
 
     pub(super) fn is_window_full(&self) -> bool {
-        self.in_flight.len() >= usize::from(self.target.1.receive_maximum) + self.spare
+        let (version, limits) = self.target;
+        let spare = if version == Version::V5 {
+            0
+        } else {
+            self.suspects.spare
+        };
+        self.in_flight.len() >= usize::from(limits.receive_maximum) + spare
     }
 
     pub(super) fn send_waiting(&mut self) {
@@ -77,7 +83,11 @@ impl Lane {
 
     /// The position of the waiting message that may go now.
     fn choose(&mut self) -> Option<usize> {
-        if self.is_stopping || self.waiting.is_empty() || self.is_window_full() {
+        if self.is_stopping
+            || self.waiting.is_empty()
+            || self.is_window_full()
+            || self.suspects.ignored.lacks_witness()
+        {
             return None;
         }
         let pace = &mut self.suspects.pace;
@@ -85,6 +95,7 @@ impl Lane {
             (self.answered == self.sent)
                 .then(|| self.quota.choose(&self.waiting, pace, self.now))?
         } else if pace.next_learned(self.now).is_some() {
+            self.suspects.ignored.handle_break(self.sent);
             None
         } else if self.suspects.search.is_on() {
             self.choose_alone()

@@ -309,3 +309,28 @@ fn a_held_message_is_acknowledged_when_it_goes_and_replaces_no_newer_one() {
         matches!(&to_target[2], Packet::Publish(last) if last.topic == "remote/a" && !last.retain)
     );
 }
+
+#[test]
+fn a_target_that_counts_over_longer_periods_loses_nothing() {
+    for (period_ms, most) in [(60_000, 100), (17_000, 50), (3_000, 1), (5_000, 30)] {
+        for (version, answer) in [
+            (Version::V5, Some(QUOTA)),
+            (Version::V5, None),
+            (Version::V4, None),
+        ] {
+            let mut taken = Vec::new();
+            let got = run(Setting { version, ..USUAL }, |_, ms| {
+                taken.retain(|at| at / period_ms == ms / period_ms);
+                (taken.len() < most)
+                    .then(|| taken.push(ms))
+                    .map(|()| OK)
+                    .or(answer)
+            });
+            assert_eq!(
+                got.dropped, 0,
+                "{most} in {period_ms} ms, {version:?}, {answer:?}"
+            );
+            assert!(got.taken.len() >= 5 * most);
+        }
+    }
+}

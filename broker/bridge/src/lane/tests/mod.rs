@@ -392,9 +392,41 @@ fn messages_that_the_target_ignores_are_sent_again_and_then_dropped() {
         (vec![6, 7, 8], 0),
         "they fill the window"
     );
-    // No message is left that could overtake the third one a second time. So it stays, and blocks nothing.
-    let run = Run::of(numbered("local/a", 1..=8), target(usize::MAX));
-    assert_eq!((run.taken, run.dropped), (vec![2, 4, 6, 7, 8], 2));
+    let run = Run::of(numbered("local/a", 1..=100), target(usize::MAX));
+    assert_eq!((BTreeSet::from_iter(run.taken).len(), run.dropped), (97, 3));
+}
+
+#[test]
+fn rare_messages_prove_that_one_is_ignored() {
+    let (mut lane, mut queue) = (lane(Limits::NONE), vec![1]);
+    lane.take(message("local/a", 1, 1));
+    for second in 1..400 {
+        lane.handle_time(lane.now + Duration::from_secs(1));
+        if second % 97 == 0 {
+            queue.push(second);
+            lane.take(message("local/a", 1, second));
+        }
+        if lane.handle_tick() {
+            let carried = (lane.take_suspects(), lane.now);
+            lane = self::lane(Limits::NONE);
+            (lane.suspects, lane.now) = carried;
+            queue
+                .iter()
+                .for_each(|number| lane.take(message("local/a", 1, *number)));
+        }
+        lane.handle_pong();
+        queue
+            .iter()
+            .filter(|number| **number != 1)
+            .for_each(|number| lane.handle_ack(id(*number), OK));
+        let answers = sent(&mut lane).0;
+        queue.retain(|number| !answers.contains(&PubAck::new(id(*number), OK).into()));
+        assert!(
+            queue.iter().all(|came| *came == 1 || second - came < 3),
+            "{queue:?} at {second}"
+        );
+    }
+    assert_eq!((queue.len(), lane.outputs.dropped.len()), (0, 1));
 }
 
 #[test]

@@ -82,7 +82,8 @@ fn of_ending(api: &Api, sessions: &[Session]) -> Costs {
     for share in all::<Share>(api, "/shares", &[])? {
         if share.durable && ends_with(api, &share, &ended)? {
             let (filter, messages) = (share.filter, counted(share.messages, "message"));
-            costs.push(format!("no durable member of {filter} is left, so its shared queue is deleted with {messages} ({})", size(share.bytes)));
+            let bytes = size(share.bytes);
+            costs.push(format!("no durable member of {filter} is left, so its shared queue is deleted with {messages} ({bytes})"));
         }
     }
     Ok(costs)
