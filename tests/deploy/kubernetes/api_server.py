@@ -13,7 +13,7 @@ import urllib.parse
 from helm import FLOTTE, NAMESPACE, of_kind, run
 from kubelet import HOST, WORKDIR
 
-PATH = re.compile(rf"/(?:api|apis/([\w.]+))/v1/namespaces/{NAMESPACE}/(\w+)(?:/([^/]+)(/\w+))?")
+PATH = re.compile(rf"/(?:api|apis/([\w.]+))/v1/namespaces/{NAMESPACE}/(\w+)(?:/([^/]+)(/\w+)?)?")
 VERBS = {
     "secrets": ["create"],
     "statefulsets": ["get"],
