@@ -18,6 +18,7 @@ mod lane;
 mod local;
 mod relay;
 mod remote_requests;
+mod repeats;
 mod subscriptions;
 mod supervisor;
 mod translation;

@@ -10,7 +10,7 @@ use flotte_cluster::wire::{Overflow as QueueOverflow, QueueLimits};
 use flotte_config::bridge::{Config, Overflow};
 use flotte_config::listener;
 use flotte_core::connection::{Accepted, Bridging, Workers};
-use flotte_core::state::{ListenerInfo, Shared, lock_id, queue_id};
+use flotte_core::state::{ASKS_FOR_CLUSTER, ListenerInfo, Shared, lock_id, queue_id};
 use flotte_mqtt::packet::{Connect, Packet, Publish, Will};
 use flotte_mqtt::property::{Properties, Property};
 use flotte_mqtt::{ByteStr, QoS, Version};
@@ -78,6 +78,7 @@ impl Local {
         let properties = [
             Property::SessionExpiry(if self.is_durable { u32::MAX } else { 0 }),
             Property::ReceiveMaximum(window),
+            Property::user(text(ASKS_FOR_CLUSTER), text("1")),
         ];
         let connect = Connect {
             clean_start: !self.is_durable,

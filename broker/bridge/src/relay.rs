@@ -20,6 +20,7 @@ use super::error::Error;
 use super::keep_alive::KeepAlive;
 use super::lane::{Dropped, End, Lane};
 use super::remote_requests::{Answered, RemoteRequests};
+use super::repeats::Repeats;
 use super::subscriptions::Requests;
 
 /// How often keep-alive and the drain are checked.
@@ -61,6 +62,7 @@ pub struct Relay<'a> {
     /// The earliest time of the remote requests. `None` once they have begun.
     asks_from: Option<Instant>,
     echoes: Echoes<'a>,
+    repeats: Repeats<'a>,
     /// Watches the remote side.
     keep_alive: KeepAlive,
     ticks: Interval,
@@ -95,6 +97,7 @@ impl<'a> Relay<'a> {
             asking,
             asks_from: Some(Instant::now()),
             echoes,
+            repeats: Repeats::new(shared.cluster()),
             keep_alive,
             ticks,
             pacer: Box::pin(tokio::time::sleep(Duration::ZERO)),
@@ -169,12 +172,14 @@ impl<'a> Relay<'a> {
     fn turn(&mut self, cx: &mut Context<'_>) -> Result<bool, Error> {
         // A side is read only while the other takes what it gets.
         let (local, remote) = (&mut self.local, &mut self.remote);
-        local.lane.handle_time(Instant::now());
+        let now = Instant::now();
+        local.lane.handle_time(now);
+        remote.lane.handle_time(now);
         // The local session keeps to its window, so its lane needs no limit in bytes.
-        let reads_local = !remote.connection.is_congested();
+        let reads_local = !remote.connection.is_congested() && !self.repeats.is_busy();
         let reads_remote = !local.connection.is_congested() && !remote.lane.is_full();
         let mut has_moved = reads_remote && remote.connection.read(cx)?;
-        if local.connection.is_congested() {
+        if !reads_remote {
             self.keep_alive.excuse_silence();
         }
         self.forward(Way::In)?;
@@ -183,6 +188,11 @@ impl<'a> Relay<'a> {
         }
         has_moved |= reads_local && self.local.connection.read(cx).map_err(Error::local)?;
         self.forward(Way::Out).map_err(Error::local)?;
+        while let Poll::Ready(message) = self.repeats.poll(cx) {
+            self.local.lane.handle_publish(message, |_| false);
+            self.forward(Way::Out).map_err(Error::local)?;
+            has_moved = true;
+        }
         if self.ticks.poll_tick(cx).is_ready() {
             self.tick()?;
             has_moved = true;
@@ -219,7 +229,7 @@ impl<'a> Relay<'a> {
     fn report_refusals(&mut self) {
         if self.local.lane.is_over_quota() && !std::mem::replace(&mut self.has_logged_quota, true) {
             warn!(
-                "the remote broker reports an exceeded quota, so the bridge slows down; set its `publish_rate` to avoid that"
+                "the remote broker reports an exceeded quota or a full disk, so the bridge slows down; if it limits the rate, set `publish_rate`"
             );
         }
         let is_stalled = self.local.lane.is_stalled();
@@ -245,7 +255,11 @@ impl<'a> Relay<'a> {
         }
         if let Some(backlog) = &mut self.asking.backlog
             && let Some(session) = self.shared.registry.find(&queue_id(&self.status.name))
-            && !backlog.is_sent(&session, self.local.lane.is_blocked(), now)
+            && !backlog.is_sent(
+                &session,
+                self.local.lane.is_blocked() || self.repeats.is_busy(),
+                now,
+            )
         {
             return Ok(());
         }
@@ -287,6 +301,7 @@ impl<'a> Relay<'a> {
     fn handle_packets(&mut self, way: Way) -> Result<(), Error> {
         loop {
             let (this, other, mut echoes) = match way {
+                Way::Out if self.repeats.is_busy() => return Ok(()),
                 Way::Out => (&mut self.local, &mut self.remote, None),
                 Way::In => (&mut self.remote, &mut self.local, Some(&mut self.echoes)),
             };
@@ -297,6 +312,9 @@ impl<'a> Relay<'a> {
             let is_echo =
                 |message: &Publish| echoes.as_mut().is_some_and(|all| all.is_echo(message));
             match packet {
+                Packet::Publish(message) if way == Way::Out && message.dup && message.retain => {
+                    self.repeats.check(message)
+                }
                 Packet::Publish(message) => this.lane.handle_publish(message, is_echo),
                 Packet::PubRel(release) => this.lane.handle_release(release.packet_id),
                 Packet::PubAck(ack) => other.lane.handle_ack(ack.packet_id, ack.reason),

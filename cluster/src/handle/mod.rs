@@ -328,8 +328,13 @@ impl Cluster {
         let message = retain.message.as_ref();
         let bytes = message.map_or(0, |message| message.payload.len());
         let properties = message.map_or(0, |message| message.properties.len());
+        let topic = || {
+            message
+                .and_then(|message| str::from_utf8(&message.topic).ok())
+                .unwrap_or_default()
+        };
         let needs_space =
-            bytes > 0 && self.has_full_disks() && self.is_full_for(self.holder_of(&retain));
+            bytes > 0 && self.has_full_disks() && self.is_full_for(self.retaining_group(topic()));
         let is_large = bytes > config.retained_payload_max || properties > retained::PROPERTIES_MAX;
         let retaining = Retaining {
             node: Arc::clone(&self.node),
@@ -342,17 +347,10 @@ impl Cluster {
         retaining.propose()
     }
 
-    /// The group that stores a retained message.
-    fn holder_of(&self, retain: &Retain) -> GroupId {
+    /// The group that stores the retained message of a topic.
+    pub fn retaining_group(&self, topic: &str) -> GroupId {
         let meta = self.node.meta.read();
-        let topic = retain
-            .message
-            .as_ref()
-            .map_or(&[][..], |message| &message.topic[..]);
-        let owner = meta
-            .device_patterns()
-            .declared()
-            .owner_of(std::str::from_utf8(topic).unwrap_or_default());
+        let owner = meta.device_patterns().declared().owner_of(topic);
         owner.map_or(GroupId::META, |owner| owner.group)
     }
 

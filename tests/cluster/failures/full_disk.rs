@@ -4,6 +4,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use flotte_tests::bridge::wait_up;
 use flotte_tests::broker::START_LIMIT;
 use flotte_tests::cluster::wait_node_ready;
 use flotte_tests::run::until_blocking;
@@ -204,4 +205,57 @@ fn device_topics_on_a_full_disk_take_what_needs_no_room() {
         live.fence().await;
         device.fence().await;
     });
+}
+
+#[test]
+fn messages_wait_at_a_bridge_while_the_disk_behind_it_is_full() {
+    for direction in ["out", "in"] {
+        let Some(volume) = Volume::mount(VOLUME_MIB) else {
+            skip!("nothing may be mounted here");
+        };
+        let mut launches = [
+            Launch::new("source"),
+            Launch::new("full").data_dir(&volume.data()),
+        ];
+        let turn = usize::from(direction == "in");
+        launches.rotate_left(turn);
+        let [local, remote] = launches;
+        let (remote, keys) = (
+            remote.start(),
+            [("topics", "a/#"), ("qos", "2"), ("direction", direction)],
+        );
+        let mut nodes = [local.bridge("up", remote.mqtt(), &keys).start(), remote];
+        wait_up(nodes[0].admin(), "up");
+        nodes.rotate_left(turn);
+        let [source, full] = nodes;
+        block_on(async {
+            let mut reader = reconnect(full.mqtt(), Version::V5, durable(Version::V5, "d")).await;
+            reader.subscribe("a/#", 1).await;
+            reader.patience = PATIENCE;
+            let mut sender = Client::connect(source.mqtt(), Version::V5, connect("s")).await;
+            sender
+                .publish(publish("a/0").payload("first").retain().qos1(1))
+                .await;
+            reader.take("first").await;
+            volume.fill();
+            wait_full(&full, 1.0);
+            sender
+                .publish(publish("a/1").payload("exact").qos2(1))
+                .await;
+            sender
+                .publish(publish("a/2").payload("kept").retain().qos1(2))
+                .await;
+            until_blocking(START_LIMIT, "the bridge tries again", || {
+                let came = admin::metric(
+                    full.admin(),
+                    r#"flotte_packets_total{direction="in",type="publish"}"#,
+                );
+                (came >= Some(7.0)).then_some(())
+            });
+            volume.free();
+            reader.take("exact").await;
+            reader.take("kept").await;
+            reader.fence().await;
+        });
+    }
 }

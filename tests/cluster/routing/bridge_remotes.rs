@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use flotte_tests::bridge::{wait_down, wait_for, wait_up};
 use flotte_tests::broker::START_LIMIT;
 use flotte_tests::client::received::split_packet;
-use flotte_tests::{Broker, Launch, Received, Relay, Version, admin, publish, until};
+use flotte_tests::{Broker, Cluster, Launch, Received, Relay, Version, admin, publish, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -355,4 +355,45 @@ async fn a_broker_that_refuses_user_properties_in_connect_is_served_with_5_0() {
         send(&mut client(local.mqtt()).await, "a", "x").await;
         there.take("x").await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeat_from_the_next_holder_replaces_no_newer_retained_message() {
+    let (remote, has_moved) = (Launch::new("remote").start(), Arc::new(Mutex::new(false)));
+    let takes_all = Arc::clone(&has_moved);
+    let habit = move |packet: &Received| match packet.is_publish()
+        && packet.payload() == b"old"
+        && !*takes_all.lock().unwrap()
+    {
+        true => Habit::Ignores,
+        false => Habit::Takes,
+    };
+    let address = filtered(&remote, Version::V5, habit).await;
+    let mut cluster =
+        Cluster::start_with(|launch| launch.bridge("up", address, &[("topics", "a/#")]));
+    let holder = wait_up(cluster.nodes[0].admin(), "up")["node"].clone();
+    let (mut there, mut sender) = (
+        reader(remote.mqtt(), "a/#").await,
+        client(cluster.mqtt(0)).await,
+    );
+    for (topic, payload) in [
+        ("a/changed", "old"),
+        ("a/same", "old"),
+        ("a/changed", "new"),
+    ] {
+        sender
+            .publish(publish(topic).qos1(1).retain().payload(payload))
+            .await;
+    }
+    there.take("new").await;
+    cluster
+        .nodes
+        .iter_mut()
+        .find(|node| holder == node.name())
+        .unwrap()
+        .kill9();
+    *has_moved.lock().unwrap() = true;
+    there.patience = START_LIMIT;
+    assert!(!there.take("old").await.retain());
+    assert!(there.take("old").await.retain());
 }

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flotte_core::state::SEND_LATER;
 use flotte_mqtt::packet::Publish;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::{ByteStr, QoS};
@@ -37,6 +38,7 @@ pub enum Refusals {
     /// Some of its subscribers may have got the message, as with Flotte. So QoS 2 is not sent again, and QoS 1 only as long as a
     /// pause helps.
     Partial,
+    /// The target is a Flotte cluster, and no such message is sent again.
     Final,
 }
 
@@ -55,6 +57,8 @@ enum Stage {
     Off,
     /// Messages from before the refusal are still unanswered.
     Draining,
+    /// Like `Draining`, for a full disk.
+    Full,
     Oldest,
     Witness,
     OldestAgain,
@@ -84,6 +88,7 @@ impl Quota {
     pub fn choose(&mut self, waiting: &Waiting, pace: &mut Pace, now: Instant) -> Option<usize> {
         match self.stage {
             Stage::Off | Stage::Oldest | Stage::OldestAgain => return Some(0),
+            Stage::Full => {}
             Stage::Draining => pace.slow_down(HOLD, now),
             Stage::Witness => {
                 if let Some(at) = waiting.witness() {
@@ -103,6 +108,12 @@ impl Quota {
         pace: &mut Pace,
         now: Instant,
     ) -> bool {
+        if reason == SEND_LATER && self.refusals != Refusals::Temporary {
+            // The disk of a Flotte cluster is full. That is about no message and no rate, so all wait in their order.
+            self.has_failed |= self.stage == Stage::Oldest;
+            self.stage = Stage::Full;
+            return true;
+        }
         if reason == ReasonCode::QuotaExceeded && self.may_repeat(message) {
             self.handle_refusal(&message.topic, pace, now);
             return self.is_on();
@@ -115,7 +126,7 @@ impl Quota {
             Stage::Witness if !reason.is_error() => {
                 (self.stage, self.witnesses) = (Stage::OldestAgain, self.witnesses + 1)
             }
-            Stage::Off | Stage::Draining | Stage::Witness => {}
+            Stage::Off | Stage::Draining | Stage::Full | Stage::Witness => {}
             Stage::Oldest | Stage::OldestAgain => self.end_trial(),
         }
         false
@@ -131,7 +142,7 @@ impl Quota {
 
     fn handle_refusal(&mut self, topic: &ByteStr, pace: &mut Pace, now: Instant) {
         match self.stage {
-            Stage::Off | Stage::Draining => self.stage = Stage::Draining,
+            Stage::Off | Stage::Draining | Stage::Full => self.stage = Stage::Draining,
             Stage::Oldest if self.refusals == Refusals::Partial => {
                 *self = Quota::new(Refusals::Final)
             }

@@ -135,6 +135,8 @@ struct Rare {
     pacing: Option<Box<Pacing>>,
     /// The tracing span, or `None` if it is disabled.
     span: Option<Box<Span>>,
+    /// The client is a bridge of a Flotte cluster.
+    is_bridge: bool,
 }
 
 impl Rare {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use flotte_api::bridges::BridgeState;
 use flotte_config::bridge::Config;
 use flotte_mqtt::Version;
+use flotte_mqtt::reason::ReasonCode;
 use metrics::{Counter, counter, gauge};
 use parking_lot::Mutex;
 
@@ -15,6 +16,8 @@ use crate::session::wall_ms;
 pub const ASKS_FOR_CLUSTER: &str = "flotte-bridge";
 /// The user property in CONNACK that has the id of the cluster.
 pub const NAMES_CLUSTER: &str = "flotte-cluster";
+/// The answer to the PUBLISH of a bridge while the disk is full. Unlike 0x97, it says that no subscriber has got the message.
+pub const SEND_LATER: ReasonCode = ReasonCode::ImplementationSpecificError;
 
 /// The client id that the holder of a bridge is connected with.
 pub fn lock_id(name: &str) -> String {

@@ -8,7 +8,8 @@ mod listeners;
 mod rebalancing;
 
 pub use bridges::{
-    ASKS_FOR_CLUSTER, BridgeStatus, Bridges, NAMES_CLUSTER, RemoteStatus, Way, lock_id, queue_id,
+    ASKS_FOR_CLUSTER, BridgeStatus, Bridges, NAMES_CLUSTER, RemoteStatus, SEND_LATER, Way, lock_id,
+    queue_id,
 };
 pub use connect_budget::{PendingConnect, PendingConnects};
 pub use departures::{Departure, Departures};

@@ -10,6 +10,8 @@ struct Setting {
     messages: u16,
     version: Version,
     round_trip_ms: u64,
+    /// The window with 5.0.
+    window: u16,
     rate: Option<u32>,
     refusals: Refusals,
     topic_of: fn(u16) -> &'static str,
@@ -19,6 +21,7 @@ const USUAL: Setting = Setting {
     messages: 1_000,
     version: Version::V5,
     round_trip_ms: 40,
+    window: 100,
     rate: None,
     refusals: Refusals::Temporary,
     topic_of: |_| "local/a",
@@ -34,6 +37,17 @@ struct Outcome {
     was_stalled: bool,
 }
 
+impl Outcome {
+    /// How many different messages were taken, how many were dropped, and which one is retained.
+    fn totals(&self) -> (usize, usize, u16) {
+        (
+            BTreeSet::from_iter(&self.taken).len(),
+            self.dropped,
+            self.retained,
+        )
+    }
+}
+
 /// Runs relays for ten minutes at most. `target` gets the number of a message and the time, and returns its answer, if any.
 fn run(setting: Setting, mut target: impl FnMut(u16, u64) -> Option<ReasonCode>) -> Outcome {
     let (mut queue, mut outcome) = (
@@ -44,7 +58,7 @@ fn run(setting: Setting, mut target: impl FnMut(u16, u64) -> Option<ReasonCode>)
     suspects.pace.limit = setting.rate;
     while !queue.is_empty() && !times.is_empty() {
         let receive_maximum = if setting.version == Version::V5 {
-            100
+            setting.window
         } else {
             20
         };
@@ -140,15 +154,7 @@ fn a_backlog_crosses_a_limited_target_that_refuses_or_ignores_the_rest() {
                 };
                 let got = run(setting, |_, ms| passes(ms).then_some(OK).or(answer));
                 let case = format!("{setting:?}, {answer:?}, limiter {kind}: {} s", got.seconds);
-                assert_eq!(
-                    (
-                        BTreeSet::from_iter(&got.taken).len(),
-                        got.dropped,
-                        got.retained
-                    ),
-                    (1_000, 0, 1_000),
-                    "{case}"
-                );
+                assert_eq!(got.totals(), (1_000, 0, 1_000), "{case}");
                 assert!(got.seconds < seconds_max, "{case}");
                 assert!(answer.is_none() || got.taken.len() == 1_000, "{case}");
             }
@@ -183,15 +189,7 @@ fn a_quota_that_is_used_up_for_minutes_loses_nothing() {
         let got = run(Setting { version, ..USUAL }, |_, ms| {
             (!(100..200_000).contains(&ms)).then_some(OK).or(answer)
         });
-        assert_eq!(
-            (
-                BTreeSet::from_iter(&got.taken).len(),
-                got.dropped,
-                got.retained
-            ),
-            (1_000, 0, 1_000),
-            "{version:?} {answer:?}"
-        );
+        assert_eq!(got.totals(), (1_000, 0, 1_000), "{version:?} {answer:?}");
         assert!(got.was_stalled);
     }
 }
@@ -332,5 +330,18 @@ fn a_target_that_counts_over_longer_periods_loses_nothing() {
             );
             assert!(got.taken.len() >= 5 * most);
         }
+    }
+}
+
+#[test]
+fn a_window_of_one_keeps_the_order_without_a_known_rate() {
+    for mut passes in limiters() {
+        let setting = Setting {
+            window: 1,
+            round_trip_ms: 1,
+            ..USUAL
+        };
+        let got = run(setting, |_, ms| passes(ms).then_some(OK).or(Some(QUOTA)));
+        assert!(got.sent > 1_000 && got.taken.into_iter().eq(1..=1_000));
     }
 }

@@ -2,6 +2,8 @@
 
 mod limited;
 
+use std::time::Duration;
+
 use flotte_config::bridge::{Config, Direction, Topic};
 use flotte_mqtt::property::{Properties, Property};
 

@@ -15,6 +15,12 @@ use crate::state::{ASKS_FOR_CLUSTER, NAMES_CLUSTER, Shared};
 const ANNOUNCED_MAX: u32 = 268_435_455;
 
 impl Admitted {
+    /// Tells whether the client is a bridge of a Flotte cluster.
+    pub(super) fn is_bridge(&self) -> bool {
+        let mut pairs = self.connect.properties.user();
+        pairs.any(|pair| pair.name == ASKS_FOR_CLUSTER)
+    }
+
     /// Returns the CONNACK that accepts the client with a new session.
     pub(super) fn connack(&self, shared: &Shared, listener: &Listener) -> ConnAck {
         let mut connack = ConnAck::refused(ReasonCode::Success);
@@ -71,8 +77,7 @@ impl Admitted {
         if self.keep_alive_s != self.connect.keep_alive_s {
             properties.push(Property::ServerKeepAlive(self.keep_alive_s));
         }
-        let mut pairs = self.connect.properties.user();
-        if pairs.any(|pair| pair.name == ASKS_FOR_CLUSTER)
+        if self.is_bridge()
             && let (Ok(name), Ok(value)) =
                 (NAMES_CLUSTER.try_into(), shared.cluster_name().try_into())
         {

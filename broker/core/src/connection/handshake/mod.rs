@@ -426,8 +426,13 @@ impl Arrival {
             self.signal.raise(Wake::UNAUTHORIZED);
         }
         shared.router.refresh_shares(&session);
+        let is_bridge = admitted.is_bridge();
         let expiring = admitted.subject.ends_at_ms.is_some();
         let rights = expiring.then(|| Rights::new(admitted.subject));
+        let mut rare = Rare::new(listener.mountpoint.clone(), rights, Span::current());
+        if is_bridge {
+            rare.get_or_insert_default().is_bridge = true;
+        }
         let mut input = Input::default();
         input.push(rest);
         Connection {
@@ -448,7 +453,7 @@ impl Arrival {
             unleased_since: Since::NEVER,
             input,
             matches: Default::default(),
-            rare: Rare::new(listener.mountpoint.clone(), rights, Span::current()),
+            rare,
             waiting: Default::default(),
             unacked_since: Since::NEVER,
             requests: Default::default(),

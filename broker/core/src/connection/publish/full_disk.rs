@@ -13,6 +13,7 @@ use futures::future::{BoxFuture, FutureExt};
 use crate::connection::events::DISK_FULL;
 use crate::connection::{Connection, End};
 use crate::router::{DiskRoom, Outgoing};
+use crate::state::SEND_LATER;
 
 /// A publish that waits for the answer of a full group. It has had no effect yet, so it is dropped if the connection ends.
 pub(in crate::connection) struct DiskCheck {
@@ -86,6 +87,14 @@ impl Connection {
         {
             return DiskRoom::Lacking;
         }
+        // The commit would refuse it with 0x97.
+        if self.is_bridge()
+            && message.retain
+            && !message.payload.is_empty()
+            && cluster.is_full_for(cluster.retaining_group(message.topic.as_str()))
+        {
+            return DiskRoom::Lacking;
+        }
         let matched = router.matched_cached(&mut self.matches, &message.topic, &message.publisher);
         matched.disk_room(message, |group| cluster.is_full_for(group))
     }
@@ -97,7 +106,16 @@ impl Connection {
             // MQTT 3.x has no negative acknowledgement, so disconnect the client.
             return Err(End::SentAway(ReasonCode::QuotaExceeded));
         }
-        self.complete(Some(ticket), ReasonCode::QuotaExceeded);
+        let reason = if self.is_bridge() {
+            SEND_LATER
+        } else {
+            ReasonCode::QuotaExceeded
+        };
+        self.complete(Some(ticket), reason);
         Ok(())
+    }
+
+    fn is_bridge(&self) -> bool {
+        self.rare.as_ref().is_some_and(|rare| rare.is_bridge)
     }
 }
