@@ -108,6 +108,7 @@ impl Restorer {
             self.attempt.backup = backup;
             let (file, mut left_out) = (Arc::new(file), None);
             if self.survey.meta.stage() != Stage::Sealed {
+                bans::check_room(&self.node, Reader::new(&file, &AtomicU64::new(0))).await?;
                 let epochs = self.begin().await?;
                 // No pattern is declared during a restore, so this replica now learns all of them.
                 let (index, _) = self.attempt.step(GroupId::META, RestoreStep::Look).await?;
@@ -391,7 +392,7 @@ impl Loader<'_> {
 }
 
 /// Reads the records of a file. Reading and decoding run on a blocking thread.
-struct Reader<'a> {
+pub(super) struct Reader<'a> {
     file: Arc<File>,
     offset: u64,
     decoder: Decoder,
@@ -410,7 +411,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    async fn next(&mut self) -> Result<Option<Record>, Error> {
+    pub(super) async fn next(&mut self) -> Result<Option<Record>, Error> {
         // Consensus shares this thread.
         tokio::task::coop::consume_budget().await;
         while self.records.is_empty() && self.decoder.finish().is_err() {

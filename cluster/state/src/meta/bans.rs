@@ -74,13 +74,21 @@ impl Bans {
             .filter(move |ban| ban.is_in_force(now_ms))
     }
 
+    /// Tells whether all these bans can be added, in this order. Their targets must differ.
+    pub fn has_room_for<'a>(&self, mut bans: impl Iterator<Item = &'a Ban>) -> bool {
+        let (mut count, mut bytes) = (self.all.len(), self.bytes);
+        bans.all(|ban| {
+            let former = self.all.get(&ban.target);
+            count += usize::from(former.is_none());
+            bytes = bytes.saturating_sub(former.map_or(0, Ban::bytes)) + ban.bytes();
+            count <= Self::COUNT_MAX && bytes <= Self::BYTES_MAX
+        })
+    }
+
     /// Adds or replaces a ban if there is capacity. Returns the encoded [`BanReply`].
     pub(super) fn handle_add(&mut self, add: AddBan, now_ms: u64) -> Result<Bytes, String> {
         let ban = Ban::starting(add, now_ms)?;
-        let former = self.all.get(&ban.target);
-        let count = self.all.len() + usize::from(former.is_none());
-        let bytes = self.bytes - former.map_or(0, Ban::bytes) + ban.bytes();
-        if count > Self::COUNT_MAX || bytes > Self::BYTES_MAX {
+        if !self.has_room_for(std::iter::once(&ban)) {
             return Ok(reply(None));
         }
         let reply = reply(Some(&ban));
@@ -218,6 +226,10 @@ mod tests {
             let mut add = |number: usize| add(&mut bans, &client(format!("{number:width$}")), 0);
             assert!((0..count).all(&mut add));
             assert!(!add(count) && add(0));
+            let mut target = Bans::default();
+            assert!(target.has_room_for(bans.all.values()));
+            self::add(&mut target, &client("own"), 0);
+            assert!(!target.has_room_for(bans.all.values()));
         }
     }
 }
